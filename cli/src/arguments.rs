@@ -28,7 +28,7 @@ pub(crate) fn parse_address(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Parses one member of --peers.
+/// Parses one `ID=HOST:PORT` entry of `--peers`.
 pub(crate) fn parse_member(text: &str) -> Result<(u64, String), String> {
     let expected = "expected NUMBER=HOST:PORT, such as 1=10.0.0.1:4600";
     let (id, address) = text.split_once('=').ok_or(expected)?;

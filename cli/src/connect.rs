@@ -78,7 +78,8 @@ impl ClusterArguments {
         self.client_for(Purpose::Job(job), false)
     }
 
-    /// Like [`Self::client`], but skips temporary local clusters that exit with their job.
+    /// Like [`Self::client`], but skips temporary local clusters, which exit when their job
+    /// finishes.
     pub(crate) fn client_for_persistent_cluster(&self) -> Result<Client, Failure> {
         self.client_for(Purpose::LongRunning, false)
     }

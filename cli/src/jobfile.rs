@@ -36,7 +36,7 @@ pub(crate) struct JobArguments {
     pub(crate) locator: RunLocator,
 }
 
-/// A prepared job, with the details of how the command line requested it.
+/// A prepared job, together with its submission options.
 #[derive(Debug)]
 pub(crate) struct JobRequest {
     pub(crate) job: PreparedJob,
@@ -125,7 +125,7 @@ pub(crate) fn prepare_text(
     })
 }
 
-/// Checks a job that the command line built for a program. The program runs in `folder`.
+/// Validates the job that `muster run` generated for a program. The program runs in `folder`.
 pub(crate) fn prepare_program(
     text: &str,
     name: &str,

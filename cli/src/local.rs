@@ -1,6 +1,6 @@
 //! Local runs, which use a cluster on this machine. The coordinators and workers are child
-//! processes of one command, and exit when that command exits. This file starts the coordinator
-//! group and builds worker command lines.
+//! processes of one command, and exit when that command exits. This module starts the coordinators'
+//! Raft group and builds worker command lines.
 
 pub(crate) mod allocation;
 pub(crate) mod child_run;
@@ -27,7 +27,7 @@ pub(crate) use supervisor::{
     ChildSpec, OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Supervisor, start_coordinator,
 };
 
-/// The configuration of a local coordinator group.
+/// The configuration of a local Raft group of coordinators.
 pub(crate) struct CoordinatorGroup {
     /// The directory that holds the members' data directories and logs.
     pub(crate) folder: PathBuf,
@@ -35,7 +35,8 @@ pub(crate) struct CoordinatorGroup {
     pub(crate) host: IpAddr,
     /// The number of members: 1, 3 or 5.
     pub(crate) num_members: u32,
-    /// The port of the first member. The others use the following ports, and 0 picks free ports.
+    /// The port of the first member. The other members use consecutive ports after it. Port 0 gives
+    /// each member a free port.
     pub(crate) port: u16,
     /// Additional command-line arguments for every member.
     pub(crate) arguments: Vec<String>,
@@ -47,7 +48,7 @@ pub(crate) struct Member {
     pub(crate) id: u32,
     pub(crate) address: String,
     pub(crate) pid: u32,
-    /// The URL of its dashboard.
+    /// The URL of the coordinator's dashboard.
     pub(crate) dashboard: Option<String>,
 }
 

@@ -29,7 +29,7 @@ pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
         filter = filter.add_directive(directive);
     }
     // The Raft log store reports a partly written last entry as corruption, although that is normal
-    // after a kill. The coordinator reports real corruption itself.
+    // after a crash. The coordinator reports real corruption itself.
     if !directives.contains(RAFT_STORE_TARGET)
         && let Ok(directive) = format!("{RAFT_STORE_TARGET}=off").parse()
     {
@@ -50,8 +50,8 @@ pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A field formatter that escapes control characters. The default one escapes only the message,
-/// but fields such as `reason` hold a program's text too.
+/// A field formatter that escapes control characters. The default formatter escapes only the
+/// message, but fields such as `reason` can also contain a program's output.
 struct EscapedFields;
 
 impl<'w> FormatFields<'w> for EscapedFields {

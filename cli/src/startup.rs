@@ -107,7 +107,7 @@ fn is_reachable(address: IpAddr) -> bool {
     }
 }
 
-/// Returns 32 unguessable random hex digits.
+/// Returns 32 cryptographically random hex digits.
 pub(crate) fn secret() -> Result<String, Failure> {
     Ok(hex::encode(muster_client::random_id()?))
 }

@@ -33,7 +33,7 @@ impl Row {
     }
 }
 
-/// The metrics of all valid steps of a job, in step order.
+/// The metrics of all steps of a job that were not rolled back, in step order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Steps {
     pub(crate) job: String,
@@ -87,7 +87,7 @@ impl Steps {
             |error| Failure::failed(format!("cannot read {}: {error}", path.display()));
         let mut steps = Self::new(job);
         for line in BufReader::new(File::open(path).map_err(read_error)?).lines() {
-            // Skip lines that were truncated by a kill.
+            // Skip lines that a crash left truncated.
             if let Ok(event) = serde_json::from_str(&line.map_err(read_error)?) {
                 steps.record(&event);
             }

@@ -2,7 +2,7 @@
 //! that retries are idempotent. [`coordinators`](crate::coordinators) chooses which coordinator to
 //! call and how long to retry.
 //!
-//! A job's process groups are called worlds, and its ledger records which of them ran which steps.
+//! A job's process groups are called worlds, and its ledger records which world ran which steps.
 //! The messages in [`v1`] keep the field names of the released protocol.
 
 use std::collections::BTreeMap;
@@ -45,9 +45,9 @@ impl Default for Options {
 }
 
 /// A client for a cluster's coordinators. Clones share the connection. A call that gets no response
-/// is retried, also on other coordinators. Despite retries, a call takes effect at most once. The
-/// exceptions are [`Client::change_group`] and [`Client::transfer_leadership`]. See [`Error`] for
-/// the ways in which calls can fail.
+/// is retried, with failover to other coordinators. Despite retries, a call takes effect at most
+/// once. The exceptions are [`Client::change_group`] and [`Client::transfer_leadership`]. See
+/// [`Error`] for the ways in which calls can fail.
 #[derive(Clone, Debug)]
 pub struct Client {
     coordinators: Coordinators,
@@ -55,8 +55,9 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client for the coordinators at these addresses, such as `10.0.0.1:4600`. One live
-    /// member of a group is enough to find the leader. Connections are opened lazily.
+    /// Creates a client for the coordinators at these addresses, such as `10.0.0.1:4600`. One
+    /// reachable member of the coordinators' Raft group is enough to find the leader. Connections
+    /// are opened lazily.
     ///
     /// # Errors
     /// Returns an error if the list is empty or an address is invalid.
@@ -240,7 +241,8 @@ impl Client {
             .await
     }
 
-    /// Returns the group's status as seen by the first coordinator that responds.
+    /// Returns the status of the coordinators' Raft group, as seen by the first coordinator that
+    /// responds.
     pub async fn group(&self) -> Result<v1::GroupReply, Error> {
         self.coordinators
             .call_operators(|mut rpc| async move {
@@ -249,9 +251,9 @@ impl Client {
             .await
     }
 
-    /// Adds or removes a group member, and returns a message that describes the result. This call
-    /// has no request id: if a response is lost, the retry may be rejected because the first
-    /// attempt succeeded. Use [`Client::group`] to check the membership.
+    /// Adds or removes a member of the Raft group, and returns a message that describes the result.
+    /// This call has no request id: if a response is lost, the retry may be rejected because the
+    /// first attempt succeeded. Use [`Client::group`] to check the membership.
     pub async fn change_group(
         &self,
         change: v1::change_group_request::Change,
@@ -292,7 +294,7 @@ impl Client {
         Ok(reply.await?.failures)
     }
 
-    /// Streams a snapshot of the group's entire state, in chunks.
+    /// Streams a snapshot of the coordinators' replicated state, in chunks.
     pub async fn backup(&self) -> Result<Streaming<v1::SnapshotChunk>, Error> {
         let reply = self.coordinators.call_operators(|mut rpc| async move {
             Ok(rpc.backup(v1::BackupRequest {}).await?.into_inner())

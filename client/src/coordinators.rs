@@ -210,8 +210,8 @@ fn rejection_message(address: &str, status: &Status) -> String {
     }
 }
 
-/// Returns the message of a status. For connection failures, only the innermost cause has the
-/// reason.
+/// Returns the message of a status. For connection failures, returns the innermost error, which is
+/// the only one that explains the failure.
 fn root_cause(status: &Status) -> String {
     let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
     causes

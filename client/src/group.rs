@@ -1,4 +1,4 @@
-//! The status of a coordinator group, collected from each member.
+//! The status of the coordinators' Raft group, collected from each member.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::error::Error;
 /// The timeout for each member's response.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A coordinator group and the responses of its members.
+/// The members of the coordinators' Raft group and their responses.
 #[derive(Clone, Debug)]
 pub struct GroupStatus {
     /// All members, each with its own status, or `None` if it did not respond.

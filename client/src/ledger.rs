@@ -30,8 +30,8 @@ pub fn spans(ledger: &v1::LedgerReply) -> Vec<Span> {
     let worlds = &ledger.worlds;
     let span = |(index, world): (usize, &v1::WorldRecord)| {
         let first = world.first_step;
-        // A world ends where the next one starts. If none has started since a rollback, it ends at
-        // the last checkpoint.
+        // A world ends where the next one starts. If no world has started since a rollback, the
+        // last world ends at the last checkpoint.
         let next = worlds.get(index + 1);
         let end = match next {
             Some(next) if is_foreign(ledger, next.first_step, next.history) => first,

@@ -18,7 +18,7 @@ const RUNNING_DIR: &str = "running";
 /// The name prefix of a file that is still being written.
 const TEMP_PREFIX: &str = ".";
 
-/// The prefix of `what` for a single-job run. The job's name follows it.
+/// The prefix of `LocalCluster::what` for a single-job run, followed by the job's name.
 const TRAIN_PREFIX: &str = "train ";
 
 /// A cluster on this machine.
@@ -28,7 +28,7 @@ pub struct LocalCluster {
     pub what: String,
     /// The addresses of its coordinators.
     pub coordinators: Vec<String>,
-    /// The time of the announcement, in milliseconds since the Unix epoch.
+    /// The time at which the cluster wrote its file, in milliseconds since the Unix epoch.
     since_ms: u128,
 }
 
@@ -172,7 +172,7 @@ fn read(path: &Path) -> Option<LocalCluster> {
         return None;
     }
     if file.try_lock_shared().is_ok() {
-        // The process was killed.
+        // The lock is free, so the process that wrote the file has exited without removing it.
         let _ = fs::remove_file(path);
         return None;
     }

@@ -47,7 +47,7 @@ pub enum LogEntry {
     Command(StampedCommand),
     /// The leader's observations of jobs, which become job events.
     Records(v1::Records),
-    /// A group member that identified itself to the leader.
+    /// A member of the coordinators' Raft group that identified itself to the leader.
     MemberAnnounced(v1::Member),
 }
 

@@ -171,7 +171,7 @@ pub enum EventKind {
         step: u64,
         /// Seconds that a rank has spent on one part of the step.
         stalled_s: u64,
-        /// The ranks that block the step and their activities, in one sentence.
+        /// One sentence that names the ranks that block the step and says what they are doing.
         reason: String,
     },
     /// A rank was lost.

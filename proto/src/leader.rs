@@ -49,16 +49,17 @@ pub fn redirect_address(status: &Status) -> Option<String> {
 }
 
 /// The initial timeout for an attempt on one of several coordinators. A coordinator that accepts
-/// the connection but never responds must not use up the time for the others.
+/// the connection but never responds must not consume the whole deadline before the other
+/// coordinators are tried.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timing of the next attempt, which goes to [`LeaderResolver::current`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Retry {
-    /// Immediately, because that address was reported as the leader.
+    /// Retry immediately, because that address was reported as the leader.
     Immediately,
-    /// After a delay, because no leader is known yet.
+    /// Retry after a delay, because no leader is known yet.
     AfterDelay,
 }
 
@@ -72,8 +73,8 @@ pub struct LeaderResolver {
     index: usize,
     /// The leader's address from the latest redirect.
     redirect: Option<String>,
-    /// The addresses that rejected a call since the last delay. They are not retried immediately,
-    /// or two coordinators that redirect to each other would cause a busy loop.
+    /// The addresses that rejected a call since the last delay. They are not retried immediately.
+    /// Otherwise two coordinators that redirect to each other would cause a busy loop.
     rejected_by: Vec<String>,
 }
 

@@ -59,7 +59,7 @@ fn transport(
     signal: &str,
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<Option<Transport>, String> {
-    // A signal's own variable takes precedence over the general one.
+    // A signal-specific variable takes precedence over the general one.
     let setting = |suffix: &str| {
         let names = [
             format!("OTEL_EXPORTER_OTLP_{signal}_{suffix}"),
@@ -122,8 +122,8 @@ impl Collector {
     }
 }
 
-/// An HTTP client that forwards requests to the runtime, because exporters block on separate
-/// threads that have none.
+/// An HTTP client that runs its requests on the Tokio runtime, because the exporters block on their
+/// own threads, which have no runtime.
 #[derive(Debug)]
 struct RuntimeHttpClient {
     client: HyperClient,

@@ -114,7 +114,8 @@ pub fn start(service: &'static str) -> Result<Option<ExportGuard>, String> {
 /// and both take precedence over the default service name and instance id.
 fn resource(service: &'static str) -> Resource {
     let pid = std::process::id();
-    // Backends tell series apart by this id. A pid alone repeats across machines and containers.
+    // Backends distinguish time series by this id. A pid alone is not unique across machines and
+    // containers.
     let instance = format!("{:016x}", RandomState::new().hash_one(pid));
     let configured = EnvResourceDetector::new().detect();
     let configured = configured
@@ -157,7 +158,8 @@ impl Drop for ExportGuard {
             })
         });
         let num_threads = threads.count();
-        // The SDK may block for longer. Data that is not delivered by the deadline is dropped.
+        // The SDK's shutdown may block for longer than its timeout. Data that is not delivered by
+        // the deadline is dropped.
         let deadline = Instant::now() + FLUSH_TIMEOUT;
         for _ in 0..num_threads {
             let _ = done.recv_timeout(deadline.saturating_duration_since(Instant::now()));

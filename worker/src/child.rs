@@ -48,7 +48,7 @@ pub(crate) struct LaunchOptions {
     pub(crate) threads: usize,
     /// Whether ranks inherit standard input. If so, closing it terminates the whole process tree.
     pub(crate) inherits_stdin: bool,
-    /// The time that a rank keeps running without its worker.
+    /// The time that a rank keeps running after it loses its worker daemon.
     pub(crate) orphan_timeout: Duration,
     /// The UUIDs of the GPUs visible to this worker, by index; empty if it offers none.
     pub(crate) gpus: Vec<String>,
@@ -67,9 +67,10 @@ pub(crate) struct LaunchOptions {
 pub(crate) struct Supervisor {
     /// The process's current key: its job, generation (membership version) and rank.
     pub(crate) key: watch::Receiver<v1::RankKey>,
-    /// Cancelled to ask the process to exit as soon as it can without losing a step.
+    /// Cancelling this token asks the process to exit as soon as it can do so without losing a
+    /// step.
     pub(crate) leave: CancellationToken,
-    /// Cancelled to kill the process immediately.
+    /// Cancelling this token kills the process immediately.
     pub(crate) kill: CancellationToken,
     /// The destination for new log lines; `None` while no coordinator accepts them.
     pub(crate) log_sender: watch::Receiver<Option<LogSender>>,
@@ -222,7 +223,7 @@ fn spawn(
     let log = open_log(&launch.logs.join(job.to_string()), key.process)?;
     let mut command = Command::new(&launch.program);
     command
-        // Users search for these processes by the name of the program that they ran.
+        // Keep the program's name, so that users can find the ranks with `ps` or `pgrep`.
         .arg0(invoked_name())
         .arg("rank")
         .env("MUSTER_RANK_DOOR", &launch.rank_listener)
@@ -245,8 +246,8 @@ fn spawn(
         })
         .stdout(log.try_clone()?)
         .stderr(log.try_clone()?)
-        // Keep signals that a terminal or service manager sends to the daemon's group from reaching
-        // the rank.
+        // Use a separate process group, so that signals that a terminal or service manager sends to
+        // the daemon's group do not reach the rank.
         .process_group(0)
         .kill_on_drop(false);
     if let Some(index) = gpu_index {

@@ -1,6 +1,7 @@
-//! The worker's link to the leading coordinator. One connection carries directives and reports. A
-//! second carries step records and logs, so that bulk data cannot delay directives. If either
-//! connection closes, both are reopened. [`LeaderResolver`] tracks which coordinator is the leader.
+//! The worker's connection to the coordinator that is the Raft leader. One connection carries
+//! directives and reports. A second carries step records and logs, so that bulk data cannot delay
+//! directives. If either connection closes, both are reopened. [`LeaderResolver`] tracks which
+//! coordinator is the leader.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -57,8 +58,8 @@ pub(crate) async fn maintain_connection(
         let status = match outcome {
             // The worker was connected, so retry soon.
             Ok(status) => {
-                // A coordinator that closes every stream immediately is not the leader or rejects
-                // this worker.
+                // A coordinator that closes every stream immediately either is not the leader or is
+                // rejecting this worker.
                 if start.elapsed() > MIN_BACKOFF {
                     let now = Instant::now();
                     // Warn again only if no coordinator responds for a while.
@@ -187,7 +188,8 @@ async fn run_streams(
 }
 
 /// Waits until one stream ends, and returns its status. If the worker closed the streams, also
-/// waits for the other one: the coordinator ends a stream once it has processed all its messages.
+/// waits for the other stream, because the coordinator ends a stream once it has processed all its
+/// messages.
 async fn wait_for_close(
     control: impl Future<Output = Status>,
     bulk: impl Future<Output = Status>,

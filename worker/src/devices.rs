@@ -3,8 +3,8 @@
 //!
 //! There are two sources. NVML, the management library that ships with the driver, lists every GPU
 //! on the machine and is queried by every build. CUDA builds also query CUDA, which is
-//! authoritative for the visible GPUs and their order. Everything else is a function of the two
-//! results.
+//! authoritative for the visible GPUs and their order. The rest of this module computes the
+//! inventory from those two results.
 //!
 //! 1. `source`: the GPU description and the source trait; `nvml` and `cuda`: the two sources.
 //! 2. `visible`: filtering by environment variables; [`Inventory`]: the combined result.

@@ -91,8 +91,9 @@ pub(crate) struct EventLoop {
     /// The tasks that send the last output of exited processes.
     final_output: TaskTracker,
     heartbeat_interval: Duration,
-    /// Cancelled once the process list may be sent to the coordinator. If the list were sent
-    /// earlier, the coordinator would treat processes that are still reconnecting as exited.
+    /// A token that is cancelled once the process list may be sent to the coordinator. If the list
+    /// were sent earlier, the coordinator would treat processes that are still reconnecting as
+    /// exited.
     ready_to_register: CancellationToken,
     /// The number of connections and messages that the rank listener has rejected.
     num_rejections: u64,
@@ -408,7 +409,7 @@ impl EventLoop {
                 if let ToCoordinator::Hello(hello) = &mut message
                     && let Some(worker) = &mut hello.worker
                 {
-                    // The agent's copy of the registration dates from startup, so update it.
+                    // The agent's copy of the registration was made at startup and may be outdated.
                     self.registration.update(worker);
                 }
                 if let Some(control) = &self.control {

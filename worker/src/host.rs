@@ -14,8 +14,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The interval between warnings that no address was found.
 const WARN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The lookup timeout if the worker already has an address. The system resolver waits much longer
-/// for an unresponsive name server.
+/// The timeout for a DNS lookup if the worker already has an address. The system resolver waits
+/// much longer for an unresponsive name server.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time to wait for a configured address to be assigned to this machine.
@@ -32,8 +32,8 @@ pub(crate) struct HostOptions {
     pub(crate) join: Vec<String>,
 }
 
-/// Finds the address. Falls back to `previous`, the last daemon's address, so that running ranks do
-/// not have to wait while the network is down.
+/// Finds the address. Falls back to `previous`, the previous daemon's address, so that running
+/// ranks do not have to wait while the network is down.
 ///
 /// # Errors
 /// Returns an error message, with a suggested fix, if other machines cannot reach the configured

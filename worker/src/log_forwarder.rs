@@ -15,7 +15,7 @@ use crate::task_event::LogSender;
 const MAX_FINAL_LINES: usize = 50_000;
 const MAX_FINAL_BYTES: usize = 8 << 20;
 
-/// The time that the output of an exited process waits for a coordinator.
+/// The time limit for delivering an exited process's remaining output to a coordinator.
 const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Reads a process's log and sends its lines in order.
@@ -27,7 +27,7 @@ pub(crate) struct LogForwarder {
     sender: watch::Receiver<Option<LogSender>>,
     /// The lines that were read and are waiting for room in the connection's queue.
     unsent: VecDeque<String>,
-    /// The key and time of the unsent lines.
+    /// An empty line that supplies the process key and timestamp for the unsent lines.
     template: v1::LogLine,
 }
 
@@ -50,7 +50,8 @@ impl LogForwarder {
         !self.unsent.is_empty()
     }
 
-    /// Reads the next lines of a running process, if they can be sent next.
+    /// Reads a running process's new output, unless earlier lines are still unsent or no
+    /// coordinator accepts lines.
     pub(crate) fn read_new_lines(&mut self) {
         let result = if self.has_unsent() || self.sender.borrow().is_none() {
             self.tail.truncate_if_full()
@@ -183,7 +184,7 @@ mod tests {
         queue
     }
 
-    /// Sends until the forwarder would wait, and returns the queued lines.
+    /// Sends lines until the forwarder would block, and returns the queued lines.
     fn send(forwarder: &mut LogForwarder, queue: &mut mpsc::Receiver<v1::LogLine>) -> Vec<String> {
         let mut context = Context::from_waker(Waker::noop());
         let _ = std::pin::pin!(forwarder.send_unsent()).poll(&mut context);
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_wait_for_room_in_the_queue_and_for_the_next_stream() {
+    fn unsent_lines_are_kept_while_the_queue_is_full_or_the_stream_is_closed() {
         let folder = tempfile::tempdir().unwrap();
         let (mut forwarder, connection) = forwarder(folder.path(), "1\n2\n3\n4\n5\n6");
         let mut queue = connect(&connection);

@@ -16,7 +16,7 @@ use crate::memory::Memory;
 /// The interval between readings.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Attaches each reading to one heartbeat.
+/// Attaches each utilization reading to the next heartbeat.
 pub(crate) struct UsageReporter(watch::Receiver<MachineUse>);
 
 impl UsageReporter {
@@ -115,8 +115,8 @@ impl Counters {
     }
 }
 
-/// Returns the busy and total time of all CPUs from `/proc/stat`. Its first line has user, nice,
-/// system, idle, iowait and interrupt times; guest time is included in the first two.
+/// Returns the busy and total time of all CPUs from `/proc/stat`. The file's first line lists user,
+/// nice, system, idle, iowait and interrupt times; guest time is included in the first two.
 fn cpu_times(stat: &str) -> (u64, u64) {
     let times = stat.lines().next().unwrap_or_default().split_whitespace();
     let times: Vec<u64> = times

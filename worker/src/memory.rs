@@ -19,7 +19,7 @@ pub(crate) use oom::OomDetector;
 pub struct Memory {
     /// The total memory, used and free, or `None` if the OS does not report it.
     pub total_bytes: Option<u64>,
-    /// The memory that a process can allocate without taking it from another one.
+    /// The memory that can still be allocated without swapping or an OOM kill.
     pub available_bytes: Option<u64>,
     /// The control group limit that determines `total_bytes`, if it is below physical memory.
     pub limit: Option<Limit>,

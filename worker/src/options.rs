@@ -36,7 +36,7 @@ pub struct Options {
     /// Whether the whole process tree exits when standard input closes. The ranks inherit standard
     /// input.
     pub exits_on_stdin_close: bool,
-    /// The time that ranks keep running without a daemon before they exit.
+    /// The time that ranks keep running after they lose their worker daemon.
     pub orphan_timeout: Duration,
     /// Receives the machine's resource utilization every few seconds.
     pub machine: watch::Sender<MachineUse>,

@@ -61,8 +61,8 @@ pub(crate) fn invoked_name() -> OsString {
 /// Runs `<program> rank --probe` and parses its one line of JSON.
 pub(crate) async fn probe(program: &Path) -> Result<ProbeResult, Error> {
     let failed = |reason: String| Error::Probe {
-        // Name the program as the user invoked it. Its internal path would be confusing in an
-        // error.
+        // Name the program as the user invoked it. The path that the worker executes
+        // (`/proc/self/exe`) would be confusing in an error message.
         program: invoked_name().into(),
         reason,
     };

@@ -73,7 +73,7 @@ impl ProcessIdentity {
     }
 }
 
-/// A handle to a process that has a different parent.
+/// A pidfd for a process that is not a child of this one.
 #[derive(Debug)]
 pub(crate) struct ProcessHandle {
     identity: ProcessIdentity,

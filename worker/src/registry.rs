@@ -34,7 +34,7 @@ pub(crate) struct Entry {
     /// The key from the process's latest assignment, with its generation and rank.
     pub(crate) key: v1::RankKey,
     pub(crate) token: String,
-    /// `None` if the daemon exited before it could record the identity.
+    /// `None` if the daemon exited before it could record the process's pid and start time.
     pub(crate) process: Option<ProcessIdentity>,
     /// The exit status, once the process has exited.
     pub(crate) exit: Option<Exit>,

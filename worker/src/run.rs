@@ -28,9 +28,9 @@ use crate::takeover::{Takeover, TakeoverInputs};
 use crate::{coordinator_link, host, rank_listener};
 
 /// Runs a worker until `shutdown` or until the coordinator rejects it. All of its ranks have exited
-/// when this returns; in a graceful shutdown, each exits only after its last step is safe. If the
-/// worker process dies instead, its ranks keep running, and the next daemon with the same state
-/// directory adopts them.
+/// when this returns; in a graceful shutdown, each rank exits only once it can do so without losing
+/// a step. If the worker process dies instead, its ranks keep running, and the next daemon with the
+/// same state directory adopts them.
 ///
 /// # Errors
 /// Returns an error if the worker cannot start or is rejected.

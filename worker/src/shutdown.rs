@@ -8,23 +8,24 @@ use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
 /// The signal that a parent sends to ask a Muster process to shut down. Tools that stop a whole
-/// machine, control group or session use other signals. This one therefore identifies the parent as
-/// the sender.
+/// machine, control group or session use other signals. This signal therefore identifies the parent
+/// as the sender.
 pub const SHUTDOWN_SIGNAL: Signal = Signal::POWER;
 
 /// The time limit for writing a final checkpoint. A user who cannot wait can request shutdown
 /// a second time ([`Shutdown::immediate`]).
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The timeout while the worker has no coordinator, since no checkpoint can be committed then.
+/// The shorter time limit that applies while the worker is disconnected, because no checkpoint can
+/// be committed without a coordinator.
 const DISCONNECTED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tokens for requesting a worker's shutdown.
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown {
-    /// Cancelled to shut down without losing a step.
+    /// Cancelling this token shuts the worker down without losing a step.
     pub graceful: CancellationToken,
-    /// Cancelled to shut down immediately, even if steps are lost.
+    /// Cancelling this token shuts the worker down immediately, even if steps are lost.
     pub immediate: CancellationToken,
 }
 

@@ -1,6 +1,6 @@
 //! Formats stack dumps of a job's processes for the job's log. Python frames come from `py-spy` if
-//! it is installed, or else from the program's own `faulthandler`. Other processes show the thread
-//! states that the kernel reports.
+//! it is installed, or else from the program's own `faulthandler`. For other processes, the dump
+//! shows the thread states that the kernel reports.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -25,7 +25,7 @@ const KEEPER_COMMAND: &str = "muster keep";
 /// preloaded interpreter imports slow modules once, and then forks the program at each start.
 const PRELOAD_CODE_SUFFIX: &str = "{'__name__': 'muster'})";
 
-/// The link target of the file to which a Python program dumps its stacks on SIGURG.
+/// The `/proc/PID/fd` link target of the file to which a Python program dumps its stacks on SIGURG.
 const DUMP_FILE: &str = "/memfd:muster-stacks (deleted)";
 
 /// The time limit for such a dump, and the interval for checking whether it is complete.
@@ -71,7 +71,7 @@ pub(crate) async fn dump(pid: u32) -> Vec<String> {
     let mut lines = Vec::new();
     match timeout(DUMP_TIMEOUT, scan).await {
         Ok(Ok(mut process_tree)) => {
-            // The interpreter only waits for the program that it has forked.
+            // Omit the preloaded interpreter, which only waits for the program that it has forked.
             let mut preloaded = (0..)
                 .zip(&process_tree)
                 .filter(|(_, process)| process.is_preloaded);

@@ -32,7 +32,7 @@ pub(crate) struct StateFolder {
 /// process is treated as lost only with proof that it exited.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Incarnation {
-    /// A number higher than that of every earlier incarnation.
+    /// The incarnation number, which is higher than all earlier ones.
     pub(crate) number: u64,
     /// The numerics class of its ranks: the machine properties that affect their results, including
     /// the canary (the hash of a small fixed computation).
@@ -73,9 +73,9 @@ const REGISTRY_DIR: &str = "ranks";
 /// The directory that holds the ranks' logs, with one subdirectory per job.
 const LOGS_DIR: &str = "logs";
 
-/// Returns a worker's directory inside one that is shared by many workers, for example on a network
-/// file system. Older releases used the shared directory itself for a single worker; those files
-/// are moved to the first worker that calls this function.
+/// Returns a worker's state directory inside a directory that is shared by many workers, for
+/// example on a network file system. Older releases used the shared directory itself for a single
+/// worker; those files are moved to the first worker that calls this function.
 ///
 /// # Errors
 /// Returns an error if the files from an older release cannot be moved.

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Longer lines are split.
+/// The maximum line length. Longer lines are split.
 const MAX_LINE_BYTES: usize = 16 << 10;
 
 /// The minimum interval between updates of a line that a program keeps overwriting, such as a

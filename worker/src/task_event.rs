@@ -39,7 +39,7 @@ pub(crate) enum TaskEvent {
     RankHello {
         key: v1::RankKey,
         token: Vec<u8>,
-        /// Whether the connection carries records instead of directives and reports.
+        /// Whether the connection carries step records instead of directives and reports.
         is_bulk: bool,
         /// Whether the process has not received an assignment yet.
         is_new: bool,

@@ -39,7 +39,7 @@ struct ModelArguments {
 }
 
 impl ModelArguments {
-    /// Opens the model and prints a summary of it to stderr.
+    /// Loads the model and prints a summary of it to stderr.
     fn open(&self) -> Result<Model, Failure> {
         self.build(self.open_files()?)
     }

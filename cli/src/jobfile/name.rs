@@ -48,7 +48,7 @@ fn owner(state: &Path, file: &Path) -> Option<PathBuf> {
 
 /// Claims a state directory for a job file.
 pub(super) fn claim(state: &Path, file: &Path) {
-    // If the directory is not writable, the run that is starting reports the error.
+    // If the directory is not writable, the run reports the error later.
     let _ = fs::write(state.join(CLAIM_FILE), file.display().to_string());
 }
 

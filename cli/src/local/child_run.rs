@@ -33,7 +33,7 @@ impl ChildRun {
 
     /// Waits for the run's result. When `stop` completes, asks the run to checkpoint and exit.
     pub(crate) async fn wait(mut self, stop: impl Future<Output = ()>) -> RunSummary {
-        // Keep standard input open, because the child exits when it closes.
+        // Keep standard input open, because the child exits when that pipe closes.
         let (_stdin, stdout, stderr) = (
             self.0.stdin.take(),
             self.0.stdout.take(),

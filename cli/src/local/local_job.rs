@@ -106,7 +106,7 @@ pub(crate) struct LocalJob<'a> {
     pub(crate) coordinators: Option<u32>,
     /// The ranks whose program output is shown.
     pub(crate) filter: RankFilter,
-    /// The settings that `muster run` gives to this machine's ranks.
+    /// The settings that `muster run` passes to this machine's ranks.
     pub(crate) node: Option<Node>,
     /// Warnings for the user, one line each.
     pub(crate) warnings: Vec<String>,
@@ -241,7 +241,8 @@ impl LocalJob<'_> {
         )
     }
 
-    /// Returns the number of coordinators in the last run, and the run that this one replaces.
+    /// Returns the number of coordinators in the last run, and the backup of the previous run, if
+    /// any.
     fn load_previous_run(&self, folder: &Path) -> Result<(u32, Option<PreviousRun>), Failure> {
         if self.request.job.spec.restarts.is_some() {
             let num_coordinators = previous_group_size(folder);

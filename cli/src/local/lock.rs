@@ -1,5 +1,5 @@
 //! The lock on a job's directory, which prevents concurrent runs of one job. The kernel releases
-//! the lock when its process exits for any reason. The process id in the file is only
+//! the lock when the holding process exits for any reason. The process id in the file is only
 //! informational.
 
 use std::fs::{File, OpenOptions};
@@ -11,8 +11,8 @@ use rustix::io::Errno;
 
 use crate::failure::Failure;
 
-/// Creates a job or cluster directory and locks it while the returned file is open. `extra_hint` is
-/// appended to the "in use" error as an additional remedy.
+/// Creates a job or cluster directory and locks it until the returned file is closed. `extra_hint`
+/// is appended to the "in use" error as an additional remedy.
 pub(crate) fn lock(folder: &Path, extra_hint: &str) -> Result<File, Failure> {
     let to_failure = |error: std::io::Error| {
         Failure::bad_input(format!(

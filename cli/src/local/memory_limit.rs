@@ -1,5 +1,5 @@
-//! Limits the number of CPU ranks to the available memory. An out-of-memory kill costs more than
-//! starting fewer ranks.
+//! Limits the number of CPU ranks to what fits in the available memory. An out-of-memory kill costs
+//! more than starting fewer ranks.
 
 use muster_cluster::job::JobSpec;
 use muster_worker::memory::Memory;

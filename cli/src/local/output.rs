@@ -38,7 +38,7 @@ pub(crate) struct RankFilter {
     pub(crate) ranks: Vec<u32>,
     /// The local ranks; empty means all.
     pub(crate) local_ranks: Vec<u32>,
-    /// The only node to show, as returned by [`node_of`].
+    /// If set, only this node's ranks are shown. The value is as returned by [`node_of`].
     pub(crate) node: Option<String>,
 }
 
@@ -53,7 +53,7 @@ impl RankFilter {
         self.node.is_some() || !self.local_ranks.is_empty()
     }
 
-    /// Whether a rank is shown. `workers` has the worker of each rank, or is empty if unknown.
+    /// Whether a rank is shown. `workers` lists the worker of each rank, or is empty if unknown.
     fn is_shown(&self, rank: u32, workers: &[String]) -> bool {
         let is_listed = |list: &[u32], rank| list.is_empty() || list.contains(&rank);
         let matches_node = workers.get(rank as usize).is_none_or(|worker| {
@@ -97,7 +97,7 @@ struct OutputState {
 #[derive(Debug, Default)]
 struct Traceback {
     lines: Vec<String>,
-    /// Whether its last line was seen.
+    /// Whether the traceback's last line has been received.
     is_complete: bool,
 }
 
@@ -213,7 +213,7 @@ fn lock(lines: &Mutex<OutputState>) -> MutexGuard<'_, OutputState> {
 
 impl OutputState {
     /// Advances past the line with this sequence number. Returns a warning if the lines before it
-    /// never arrived. The coordinator keeps only the end of a log, which a slow reader can miss.
+    /// never arrived. The coordinator keeps only the end of a log, so a slow reader can miss lines.
     fn advance(&mut self, seq: u64) -> Option<String> {
         // Sequence numbers start at 1.
         let expected = std::mem::replace(&mut self.next_seq, seq + 1).max(1);

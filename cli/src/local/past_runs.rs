@@ -115,7 +115,7 @@ fn summarize(folder: &Path) -> Option<v1::JobView> {
         submitted_ms: u64::try_from(modified_ms).unwrap_or(u64::MAX),
         ..Default::default()
     };
-    // Skip lines that were truncated by a kill.
+    // Skip lines that a crash left truncated.
     let events = read_tail(&path).ok()?;
     let events = events.lines();
     for event in events.filter_map(|line| serde_json::from_str::<Event>(line).ok()) {

@@ -1,5 +1,5 @@
 //! Crash-safe replacement of a job's previous run for `--fresh`. A run is everything in the job's
-//! directory, in whatever state a power failure or kill left it. The previous run is moved to a
+//! directory, even if a crash or power failure left it incomplete. The previous run is moved to a
 //! backup directory before the new one starts. It is restored if the new run completes no step, and
 //! deleted once the new run has a checkpoint.
 //!
@@ -24,7 +24,7 @@ use crate::failure::Failure;
 /// The subdirectory that holds the previous run.
 const BACKUP_DIR: &str = "replaced";
 
-/// The subdirectory that holds the previous run while it is being moved aside or back.
+/// The subdirectory that holds the previous run while it is being backed up or restored.
 const STAGING_DIR: &str = "replacing";
 
 /// The subdirectory that holds a run while it is being deleted.
@@ -33,7 +33,7 @@ const TRASH_DIR: &str = "removed";
 /// The entries of the job's directory that are not part of a run.
 const RESERVED_ENTRIES: [&str; 4] = ["lock", BACKUP_DIR, STAGING_DIR, TRASH_DIR];
 
-/// The run that a newer one replaces.
+/// The backup of a run that a newer run replaces.
 #[derive(Debug)]
 pub(super) struct PreviousRun {
     /// The job's directory.
@@ -133,8 +133,8 @@ impl PreviousRun {
         Ok(())
     }
 
-    /// Permanently deletes the run and its checkpoints, wherever they are stored. `new` is the
-    /// newer run's checkpoint directory, which is kept.
+    /// Permanently deletes the backed-up run and its checkpoints, wherever they are stored. `new`
+    /// is the newer run's checkpoint directory, which is kept.
     pub(super) fn remove(&self, new: &Path) {
         let (backup_dir, trash_dir) = (self.backup_dir(), self.folder.join(TRASH_DIR));
         for old in self.checkpoint_folders(&backup_dir) {
@@ -149,8 +149,8 @@ impl PreviousRun {
         }
     }
 
-    /// Returns advice on freeing this run's disk space, for when the newer run's checkpoint fails
-    /// on a full disk.
+    /// Returns advice on freeing the backup's disk space. It is shown if the newer run cannot write
+    /// a checkpoint because the disk is full.
     pub(super) fn disk_space_hint(&self) -> Option<String> {
         let backup_dir = self.backup_dir();
         let checkpoints = self.checkpoint_folders(&backup_dir).into_iter();

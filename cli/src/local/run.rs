@@ -34,16 +34,16 @@ pub(super) struct Run<'a> {
     pub(super) folder: &'a Path,
     /// The directory for checkpoints, if Muster writes them.
     pub(super) checkpoints: Option<&'a Path>,
-    /// The server that gives the other machines access to that directory, once it has started.
+    /// The server that gives the other machines access to the checkpoint directory, once started.
     pub(super) served_checkpoints: Option<ServedCheckpoints>,
-    /// The settings that `muster run` gives to this machine's ranks.
+    /// The settings that `muster run` passes to this machine's ranks.
     pub(super) node: Option<&'a Node>,
     pub(super) workers: u32,
     /// The GPU of each worker, or empty if the ranks run on the CPU.
     pub(super) gpus: &'a [u32],
     /// Whether several workers share one GPU.
     pub(super) shares_gpus: bool,
-    /// The heartbeat timeout after which the other ranks continue without a silent rank.
+    /// The heartbeat timeout after which the other ranks continue without an unresponsive rank.
     pub(super) detect_ms: u64,
     pub(super) coordinators: u32,
     /// The connection to the other machines of a multi-machine run, which also run workers.
@@ -112,7 +112,7 @@ impl Run<'_> {
         loop {
             let submit = v1::Submit {
                 // `alone` guarantees that no process of the job is running. That is true until this
-                // run starts its workers, because it holds the directory lock.
+                // run starts its workers, because this run holds the directory lock.
                 alone: !has_workers,
                 ..self.request.to_proto()
             };
@@ -380,13 +380,13 @@ async fn report_queue_reason(client: Client, job: String) {
     }
 }
 
-/// The time that the job waits for more workers once it has its minimum. A long wait is harmless,
-/// because all workers connect promptly unless one fails to start.
+/// The time that the job waits for more workers once it has the minimum number of ranks. A long
+/// wait is harmless, because all workers connect promptly unless one fails to start.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The time after which a silent worker is considered dead. In a local run, a silent worker is left
-/// over from an earlier run that had more workers. The worker exited with that run, and any
-/// orphaned ranks exit after 30 s.
+/// The time without a heartbeat after which a worker is considered dead. In a local run, such a
+/// worker is left over from an earlier run that had more workers. The worker exited with that run,
+/// and any orphaned ranks exit after 30 s.
 const FALLBACK_AFTER_MS: &str = "40000";
 
 /// A job whose events are being followed.

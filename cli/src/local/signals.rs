@@ -134,8 +134,8 @@ impl Signals {
     /// Waits for the next new request: first a graceful one, and then an immediate one.
     pub(crate) async fn next(&mut self) -> StopRequest {
         loop {
-            // Of signals that are pending together, SIGINT is taken first, because after any other
-            // it would force an immediate exit.
+            // If several signals are pending, handle SIGINT first. A SIGINT that followed another
+            // signal would force an immediate exit.
             let (kind, reason) = poll_fn(|context| {
                 for (stream, kind, reason) in &mut self.streams {
                     if stream.poll_recv(context) == Poll::Ready(Some(())) {
@@ -232,7 +232,7 @@ impl IgnoredSignals {
         Self(mask.unwrap_or_default())
     }
 
-    /// Whether this process inherited a signal as deliberately ignored.
+    /// Whether the parent process deliberately set this signal to be ignored.
     fn contains(self, signal: Signal) -> bool {
         let is_ignored = |signal: Signal| self.0 >> (signal.as_raw() - 1) & 1 == 1;
         // Shell scripts start background (`&`) commands with SIGINT and SIGQUIT ignored, but may
@@ -277,7 +277,8 @@ mod tests {
             (&[(Interrupt, 0), (Terminate, 1)], [GRACEFUL, None]),
             (&[(Interrupt, 0), (Terminate, 3_000)], [GRACEFUL, None]),
             (&[(Terminate, 0), (Interrupt, 30)], [GRACEFUL, None]),
-            // A closed session, and a time limit that follows its warning.
+            // A closed session, and a batch system's warning signal followed by SIGTERM at the time
+            // limit.
             (&[(Terminate, 0), (HangUp, 1)], [GRACEFUL, None]),
             (&[(HangUp, 0), (HangUp, 9_000)], [GRACEFUL, None]),
             (&[(Warning, 0), (Terminate, 60_000)], [GRACEFUL, None]),

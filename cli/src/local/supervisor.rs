@@ -24,7 +24,7 @@ use super::signals::PARENT_SIGNAL;
 use crate::failure::Failure;
 use crate::startup::CURRENT_EXE;
 
-/// The shutdown timeout for children that have nothing to save.
+/// The shutdown timeout for child processes that have no state to save.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The shutdown timeout for workers that may still be forwarding a program's output. It is shorter
@@ -39,7 +39,7 @@ pub(crate) struct ChildSpec {
     pub(crate) arguments: Vec<String>,
     /// Environment variables, in addition to this process's.
     pub(crate) variables: Vec<(String, String)>,
-    /// The file that its standard error is appended to.
+    /// The file that the child's standard error is appended to.
     pub(crate) log: PathBuf,
 }
 
@@ -116,8 +116,8 @@ pub(crate) async fn start_coordinator(
             break (running, ready);
         }
         let status = running.child.wait().await.ok();
-        // Retry only after a kill. A coordinator that exited by itself would fail the same way
-        // again.
+        // Retry only if a signal killed the coordinator. A coordinator that exited by itself would
+        // fail the same way again.
         let was_killed = status.is_some_and(|status| status.signal().is_some());
         // The coordinator never became ready. This counts as a fast failure, regardless of how long
         // it ran.
@@ -151,7 +151,7 @@ pub(crate) async fn start_coordinator(
 pub(crate) struct Ready {
     pub(crate) addr: String,
     pub(crate) pid: u32,
-    /// The URL of its dashboard.
+    /// The URL of the coordinator's dashboard.
     pub(crate) dashboard: Option<String>,
 }
 
@@ -168,7 +168,7 @@ async fn read_ready(running: &mut RunningChild) -> Result<Option<Ready>, Failure
 struct ChildGroup {
     /// Stops all children of the group.
     stop: CancellationToken,
-    /// One supervising task per child. Dropping it kills the child.
+    /// One supervising task per child. Dropping a task's handle kills its child.
     tasks: Vec<AbortOnDropHandle<()>>,
 }
 

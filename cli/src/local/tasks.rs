@@ -1,6 +1,7 @@
 //! Multi-machine runs. As in Slurm, a task is one `muster` process, started by `srun`, over ssh, or
-//! by the user on each node ([`nodes`]). The first task drives the run, and hosts the coordinator
-//! and its share of the workers. The other tasks only provide workers until the run finishes.
+//! by the user on each node ([`nodes`]). The first task (task 0) drives the run, and hosts the
+//! coordinator and its share of the workers. The other tasks only provide workers until the run
+//! finishes.
 //!
 //! ```text
 //! task 0: coordinator, workers, the job's events     tasks 1, 2, ...: workers
@@ -43,9 +44,9 @@ pub(crate) struct TaskOptions {
     pub(crate) exports: Vec<String>,
 }
 
-/// Calls `run` in the first task. Every other task starts a worker instead. If there are hosts, the
-/// other tasks are started there over ssh. Otherwise they come from the Slurm step. If there is
-/// only one task, `run` receives `None`.
+/// Calls `run` in task 0. Every other task starts a worker instead. If there are hosts, the other
+/// tasks are started there over ssh. Otherwise they come from the Slurm step. If there is only one
+/// task, `run` receives `None`.
 pub(crate) async fn run_on_all_tasks(
     options: &TaskOptions,
     run: impl AsyncFnOnce(Option<&Rendezvous>) -> Outcome,
@@ -97,7 +98,7 @@ async fn run_on_hosts(
 
 /// Runs a worker for the first task's run, and exits with that run's exit code.
 async fn provide_worker(task: &Task, state: &Path) -> Outcome {
-    // The first task also receives every signal, and handles it once the run has started.
+    // Once the run has started, signals are handled by task 0, which also receives them.
     let mut signals = Signals::new()?;
     let connection = tokio::select! {
         connection = rendezvous::connect(task) => connection?,

@@ -1,5 +1,5 @@
-//! Printing helpers. Results go to stdout and diagnostics to stderr. Neither panics on a closed
-//! pipe. Control characters are escaped here, so that no command can forget it.
+//! Printing helpers. Results go to stdout and diagnostics to stderr. No helper panics on a closed
+//! pipe. Control characters are escaped here, so that no command can forget to escape them.
 
 use std::io::{self, IsTerminal as _, Write};
 
@@ -48,7 +48,8 @@ pub(crate) fn escape_lines(text: &str) -> String {
         match c {
             '\n' | '\t' => escaped.push(c),
             _ if c < ' ' => escaped.extend(c.escape_debug()),
-            // JSON strings may contain these unescaped, so they get JSON's notation.
+            // These characters may appear unescaped in JSON strings, so use JSON's escape syntax to
+            // keep the text valid.
             '\x7f'..='\u{9f}' => escaped += &format!("\\u{:04x}", u32::from(c)),
             _ => escaped.push(c),
         }

@@ -154,7 +154,7 @@ impl Reporter {
             ProgressDrawTarget::hidden()
         };
         let bar = ProgressBar::with_draw_target(None, target);
-        // The bar fills the width that the message leaves.
+        // The bar fills the width that the message does not use.
         bar.set_style(bar_style("{wide_bar} {pos}/{len}  {msg}"));
         Self {
             format,
@@ -298,7 +298,7 @@ impl EventFormatter {
         } else {
             format!(": {reason}")
         };
-        // A failed run usually got a few steps past its last saved state.
+        // A failed run has usually completed a few steps since its last checkpoint.
         let last_step = self.progress.step.max(*step);
         let mut lines = vec![format!("{} {state} at step {last_step}{detail}", event.job)];
         let (mut metrics, mut best) = (metrics.clone(), BTreeMap::new());

@@ -29,8 +29,8 @@ pub(crate) struct RunSummary {
 }
 
 impl RunSummary {
-    /// Returns a metric of the run's best parameters, or of its last parameters if the run does not
-    /// keep the best. Commands that load a model make the same choice.
+    /// Returns a validation metric of the run's best checkpoint, or of its final parameters if the
+    /// run does not keep a best checkpoint. Commands that load a model make the same choice.
     fn metric(&self, name: &str) -> Option<f64> {
         let value = self
             .metrics

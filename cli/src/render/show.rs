@@ -302,7 +302,7 @@ pub(crate) fn short_hash(hash: &str) -> String {
 }
 
 /// Formats the list of workers. The canary is the hash of a small fixed computation, which differs
-/// between machines that round differently.
+/// between machines whose floating-point results differ.
 pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
     if nodes.is_empty() {
         return "no workers; start one with `muster worker --join ADDRESS`".to_owned();

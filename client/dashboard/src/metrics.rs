@@ -144,7 +144,8 @@ fn add_jobs(gauges: &Gauges, jobs: &[v1::JobView]) -> Result<(), prometheus::Err
             |job| job.submitted_ms as f64 / 1000.0,
         ),
     ];
-    // Prometheus has its own label `job`, and renames this one unless `honor_labels` is set.
+    // Prometheus adds its own `job` label and renames ours unless `honor_labels` is set, so
+    // `muster_job` repeats the job name.
     gauges.add_all(&["job", "muster_job"], &job_metrics, &active_jobs)
 }
 

@@ -220,8 +220,8 @@ pub async fn serve_metrics(
     axum::serve(FilteredListener { listener, filter }, router).await
 }
 
-/// Rejects requests that reach a loopback listener under a foreign host name. With DNS rebinding,
-/// another website could otherwise read the cluster's data.
+/// Rejects requests that reach a loopback listener with a `Host` header other than localhost or an
+/// IP address. With DNS rebinding, another website could otherwise read the cluster's data.
 async fn check_host(is_local: bool, request: Request, next: Next) -> Response {
     let host = request
         .headers()
@@ -374,7 +374,7 @@ async fn prometheus(State(app): State<App>) -> Result<Response, ApiError> {
     let client = &app.client;
     let (jobs, nodes, group) =
         tokio::join!(client.jobs(), client.nodes(), GroupStatus::ask(client));
-    // If there is no leader, the coordinator metrics still report that.
+    // Ignore these errors, so that the coordinator metrics are still served without a leader.
     let (jobs, nodes) = (jobs.ok(), nodes.ok().map(|reply| reply.nodes));
     let text = metrics::render(jobs.as_deref(), nodes.as_deref(), &group?);
     let text =

@@ -17,7 +17,7 @@ use tonic::{Response, Status};
 
 use super::*;
 
-/// Much longer than any test needs, even on a busy machine.
+/// A timeout that is much longer than any test needs, even on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;

@@ -7,7 +7,8 @@ use muster_cluster::tree::IndexRange;
 use super::error::BadMessage;
 use crate::v1;
 
-/// A limit above any real world size, so that a short message cannot cause a huge allocation.
+/// The maximum number of ranks, far above any real job's. The limit ensures that a short message
+/// cannot cause a huge allocation.
 const MAX_RANKS: u64 = 1 << 20;
 
 /// Encodes the shards of each rank. Consecutive ranks with the same number of shards share one

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn eight_ranks_of_a_host_take_28_bytes() {
+    fn addresses_of_eight_ranks_on_one_host_take_28_bytes() {
         let original: Vec<String> = (4000..4008)
             .map(|port| format!("10.0.0.1:{port}"))
             .collect();

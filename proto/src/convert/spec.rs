@@ -1,7 +1,7 @@
 //! Protobuf conversions of a resolved (parsed and validated) job and its table of settings. The
 //! messages are stored in the Raft log and snapshots, and sent to ranks. A job is resolved only
-//! once, and every other build reads the result. See [`super::legacy`] for jobs stored by older
-//! builds.
+//! once, and the stored result is used from then on, even by other builds. See [`super::legacy`]
+//! for jobs stored by older builds.
 //!
 //! A logical shard is a fixed slice of the global batch. A job's identity is a fingerprint of the
 //! settings that affect its results.

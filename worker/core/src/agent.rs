@@ -3,9 +3,9 @@
 //! reconnect. The agent makes no decisions about jobs, and performs no IO.
 //!
 //! A *world* is a job's current process group, and its *generation* is its number. A process can
-//! outlive a world: an assignment from the coordinator makes it a rank of the next one. A *history*
-//! is an id that increases whenever the job rolls back or is resubmitted. A [`v1::RankKey`] names a
-//! process together with its history, generation and rank.
+//! outlive a world: an assignment from the coordinator makes the process a rank of the next world.
+//! A *history* is an id that increases whenever the job rolls back or is resubmitted. A
+//! [`v1::RankKey`] names a process together with its history, generation and rank.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -32,14 +32,14 @@ pub enum Input {
     FromCoordinator(FromCoordinator),
     /// A process has started.
     Started {
-        /// The key that it was started with.
+        /// The key that the process was started with.
         key: v1::RankKey,
         /// Its process id.
         pid: u32,
     },
     /// The daemon has adopted a process that an earlier daemon of this worker started.
     Adopted {
-        /// The last key known to have been sent to the process.
+        /// The key of the last assignment that is known to have been sent to the process.
         key: v1::RankKey,
         /// Its process id.
         pid: u32,
@@ -178,9 +178,9 @@ impl Process {
                 | Report::Busy(_)
                 | Report::Exiting(_)
         ) {
-            // No need to store these. Rank 0 of the next world reports the samples that are
-            // suspected of causing crashes again. The exit itself is stored, and the other two
-            // reports are informational.
+            // These reports need not be stored. Rank 0 of the next world repeats the report of
+            // samples that are suspected of causing crashes. The exit itself is stored, and the
+            // other two reports are informational.
         } else if key.generation == self.key.generation
             || key.history == self.key.history && matches!(report, Report::Failed(_))
         {
@@ -276,8 +276,9 @@ impl Agent {
     /// Handles the first connection of a process, and delivers its queued messages.
     ///
     /// A daemon restart may have lost the process's first assignment. The coordinator resends an
-    /// assignment only if the process has not been reported as running. If it has been, the process
-    /// would never get work, so it is killed. It holds no state yet.
+    /// assignment only if the process has not been reported as running. If the process has already
+    /// been reported, it would never get work, so it is killed. No state is lost, because the
+    /// process holds none yet.
     fn on_rank_connected(&mut self, key: &v1::RankKey, outputs: &mut Vec<Output>) {
         let was_registered = self.was_registered;
         let Some(process) = self.live_process_mut(key) else {
@@ -295,8 +296,8 @@ impl Agent {
     }
 
     /// Handles a reconnected process. Prefers the key that the process reports to the persisted
-    /// key, because the last assignment may have been lost in transit. The coordinator resends that
-    /// assignment once it learns the actual key.
+    /// key, because the last assignment may have been lost in transit. The coordinator resends the
+    /// lost assignment once it learns the process's actual key.
     fn on_rank_reconnected(&mut self, key: v1::RankKey, outputs: &mut Vec<Output>) {
         let Some(process) = self.live_process_mut(&key) else {
             return;

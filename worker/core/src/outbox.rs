@@ -1,7 +1,7 @@
 //! Stores the reports that must be resent for a process after a daemon or coordinator restart.
-//! Three are kept: the process's progress as a standby (`Following`), its arrangement (parallel
-//! layout), and the outcome of its work in the current world (the job's process group). A `Closed`
-//! outcome describes the state that a rank holds after it stops training in its world.
+//! Three reports are kept: the process's progress as a standby (`Following`), its arrangement
+//! (parallel layout), and the outcome of its work in the current world (the job's process group). A
+//! `Closed` outcome describes the state that a rank holds after it stops training in its world.
 //!
 //! A standby is a process that is waiting to join a job's ranks.
 

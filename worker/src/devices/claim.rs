@@ -1,6 +1,6 @@
-//! Keeps two workers on one machine from offering the same GPU. A claim is a socket named after the
-//! GPU's UUID. Only one process can bind a name, and the kernel releases the name when that process
-//! exits for any reason.
+//! Keeps two workers on one machine from offering the same GPU. A claim is an abstract Unix socket
+//! named after the GPU's UUID. Only one process can bind a name, and the kernel releases the name
+//! when that process exits for any reason.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;

@@ -92,8 +92,8 @@ impl Inventory {
     }
 }
 
-/// Merges CUDA's description of a GPU with NVML's. For a MIG instance, only CUDA has the name and
-/// memory size, and only NVML has the correct UUID format.
+/// Merges CUDA's description of a GPU with NVML's. For a MIG instance, only CUDA reports the name
+/// and memory size, and only NVML reports the UUID in the correct format.
 fn merge_details(gpu: &Gpu, all: &[Gpu]) -> Gpu {
     let is_match = |uuid: &str| strip_kind(uuid) == bare_id(gpu);
     if let Some(parent) = all.iter().find(|parent| is_match(&parent.uuid)) {
@@ -135,7 +135,8 @@ impl DeviceRef {
             .mig_instance
             .and_then(|instance| gpu.mig_instances.get(instance).cloned())
         {
-            // NVML reports the memory of the whole GPU; only CUDA has that of the instance.
+            // NVML reports the memory of the whole GPU; only CUDA reports the MIG instance's
+            // memory.
             Some(uuid) => Gpu { uuid, ..gpu },
             None => gpu,
         }
@@ -143,7 +144,7 @@ impl DeviceRef {
 }
 
 /// Explains in one sentence why this process cannot use any GPU. If there are several causes,
-/// reports the one closest to the hardware.
+/// reports the lowest-level one.
 fn unavailable_reason(
     nvml: &Result<GpuList, SourceError>,
     cuda: &Result<GpuList, SourceError>,

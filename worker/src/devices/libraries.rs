@@ -85,7 +85,8 @@ pub(super) fn find_driver() -> Result<(), String> {
 fn load(name: &str) -> Result<DynamicLibrary, String> {
     // SAFETY: these are NVIDIA's libraries, loaded by their official names from the system's or the
     // user's LD_LIBRARY_PATH locations. Their initializers place no requirements on the process.
-    // They stay loaded for the lifetime of the handle, and no symbol outlives it here.
+    // They stay loaded for the lifetime of the handle, and no symbol in this module outlives the
+    // handle.
     unsafe { DynamicLibrary::new(name) }.map_err(|error| error.to_string())
 }
 

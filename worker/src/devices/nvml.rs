@@ -1,5 +1,5 @@
 //! Queries NVML for the machine's GPUs. The library ships with the driver and is loaded on demand;
-//! a machine without it has no driver.
+//! if the library is missing, the machine has no driver.
 
 use muster_proto::v1::GpuUse;
 use nvml_wrapper::Device;

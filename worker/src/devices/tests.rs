@@ -75,7 +75,7 @@ fn build_without_cuda_lists_the_gpus_it_cannot_use() {
 }
 
 #[test]
-fn missing_gpu_is_explained_by_the_cause_closest_to_the_hardware() {
+fn missing_gpu_is_explained_by_the_lowest_level_cause() {
     let no_library = || Err(SourceError::NoLibrary("no such file".to_owned()));
     let failed = |reason: &str| Err(SourceError::Failed(reason.to_owned()));
     let empty_env = Environment::default();

@@ -2,10 +2,10 @@
 //! variables that Slurm sets for an allocation.
 //!
 //! `CUDA_VISIBLE_DEVICES` is a list of indices or UUIDs (`GPU-...` or `MIG-...`; a unique prefix is
-//! enough) in the order of the process's own indices. An invalid entry ends the list, and the
-//! entries before it still apply. Listing a GPU twice hides all GPUs. A process sees at most one
-//! MIG instance. (CUDA C++ Programming Guide, "CUDA Environment Variables"; NVIDIA Multi-Instance
-//! GPU User Guide.)
+//! enough) in the order of the device indices that the process sees. An invalid entry ends the
+//! list, and the entries before it still apply. Listing a GPU twice hides all GPUs. A process sees
+//! at most one MIG instance. (CUDA C++ Programming Guide, "CUDA Environment Variables"; NVIDIA
+//! Multi-Instance GPU User Guide.)
 
 use std::env;
 
@@ -49,7 +49,7 @@ pub(super) struct DeviceRef {
 /// The GPUs that the environment allows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Selection {
-    /// The GPUs in the order of the process's indices.
+    /// The GPUs, ordered by the device index that the process sees.
     pub(super) devices: Vec<DeviceRef>,
     /// The variable that was applied, as `NAME="text"`, or `None` if none is set.
     pub(super) variable: Option<String>,

@@ -14,7 +14,7 @@ use crate::coordinator_link::CLOSE_TIMEOUT;
 use crate::shutdown::GracefulShutdown;
 use crate::task_event::TaskEvent;
 
-/// The time that remains for the last messages once an immediate shutdown is requested.
+/// The time limit for delivering the last messages once an immediate shutdown is requested.
 const IMMEDIATE_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl EventLoop {
@@ -105,7 +105,7 @@ impl EventLoop {
     }
 
     /// Notifies the coordinator that this worker is leaving. If the coordinator is also shutting
-    /// down, it then knows to wait for checkpoints.
+    /// down, this notice makes it wait for the checkpoints.
     pub(super) fn announce_shutdown(&self) {
         if let Some(control) = self
             .control

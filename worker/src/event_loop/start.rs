@@ -101,7 +101,7 @@ impl EventLoop {
         }
     }
 
-    /// Probes the numerics class again if a library was replaced and no rank uses the old one.
+    /// Probes the numerics class again if a library was replaced and no rank is still running.
     pub(super) fn check_libraries(&mut self) {
         let replaced = self.launch.libraries.replaced().map(Path::to_owned);
         let may_probe = self.processes.is_empty()

@@ -76,7 +76,8 @@ pub(super) fn resident_bytes(pid: u32) -> Option<u64> {
 #[derive(Debug)]
 pub(crate) struct OomDetector {
     counter: OomCounter,
-    /// The last two counts, at least [`Self::COUNT_INTERVAL`] apart, oldest first.
+    /// The last two readings of the OOM counters, at least [`Self::COUNT_INTERVAL`] apart, oldest
+    /// first.
     recent_counts: [OomCounts; 2],
     counted_at: Instant,
     /// The resident set size at the last sample.
@@ -94,8 +95,8 @@ pub(crate) struct OomKill {
 }
 
 impl OomDetector {
-    /// The interval between counts. A kill older than the last two counts belongs to another
-    /// process.
+    /// The interval between readings of the OOM counters. A kill that happened before the last two
+    /// readings is attributed to another process.
     const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
     pub(crate) fn new() -> Self {
@@ -109,7 +110,7 @@ impl OomDetector {
         }
     }
 
-    /// Takes a sample of the running process.
+    /// Samples the running process's memory use and the OOM counters.
     pub(crate) fn sample(&mut self, pid: u32) {
         // An exiting process has already released its memory.
         let resident = resident_bytes(pid).filter(|bytes| *bytes > 0);
@@ -158,7 +159,8 @@ pub(super) fn describe(memory: &Memory, resident_bytes: u64) -> OomKill {
                 "out of memory: killed at {resident} because its machine has only {}",
                 mib(total)
             );
-            // If other processes used most of the memory, a replacement may find enough free.
+            // If other processes used most of the memory, a replacement process may find enough
+            // free memory.
             let used_most_memory = resident_bytes > total / 2;
             let permanent_failure_reason = format!("{reason}; {HINT}");
             OomKill {

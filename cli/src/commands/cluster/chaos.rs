@@ -1,6 +1,7 @@
 //! `muster chaos`: fault injection. Randomly kills or pauses a job's processes, or partitions a
-//! worker from the network, so that users can test their own cluster. The run is bounded, and it
-//! only affects local processes whose role has been verified ([`victims`], [`links`]).
+//! worker from the network, so that users can test their own cluster. The command stops at a time
+//! or fault limit, and only affects local processes whose role has been verified ([`victims`],
+//! [`links`]).
 
 mod links;
 mod rng;
@@ -82,7 +83,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(3);
 /// The interval at which new connections are found and cut during a partition.
 const CUT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The reason that the command stops.
+/// The reason that fault injection stopped.
 enum StopReason {
     JobFinished(String),
     TimeLimitReached,

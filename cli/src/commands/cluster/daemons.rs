@@ -158,7 +158,7 @@ impl Coordinator {
             resolve_job: muster_job::resolver(),
         };
         let dashboard = Dashboard::listen(self.dashboard.as_deref(), self.tree).await?;
-        // While the coordinator runs, commands can find it without an address.
+        // The announcement lets local commands discover this coordinator without `--coordinator`.
         let mut announcement = None;
         let on_ready = |address: SocketAddr| {
             if !self.tree {
@@ -321,8 +321,8 @@ impl Rank {
             if let Err(failure) = signals::listen_in_rank(muster_rank::leave) {
                 return failure.exit();
             }
-            // The canary is the hash of a small fixed computation. It detects machines that round
-            // differently.
+            // The canary is the hash of a small fixed computation. It detects machines whose
+            // floating-point results differ.
             return muster_rank::rank_main(
                 muster_models::build,
                 crate::heap::HEAP,

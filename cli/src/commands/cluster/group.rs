@@ -1,5 +1,5 @@
 //! `muster coordinator status`, `add`, `remove`, `transfer`, `test-hooks`, `backup` and `restore`:
-//! management of a coordinator group.
+//! management of the coordinators' Raft group.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use crate::render::output::print_lines;
 /// The exit code of `status` if a member is unreachable or there is no leader.
 const UNHEALTHY_EXIT_CODE: u8 = 3;
 
-/// The commands that manage a group of coordinators.
+/// The commands that manage the coordinators' Raft group.
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
     Status(Status),
@@ -318,7 +318,7 @@ fn member_lines(
 impl Add {
     async fn run(self) -> Outcome {
         let client = self.cluster.client()?;
-        // The client chooses the number, so that a repeated call does not add another member.
+        // The client chooses the member id, so that a retried call does not add another member.
         let id = match self.id {
             Some(id) => id,
             None => client.group().await?.newest_member + 1,
@@ -353,7 +353,8 @@ impl Remove {
     }
 }
 
-/// Returns true if member `id` once existed, and the up-to-date reply `after` does not list it.
+/// Returns true if member `id` once existed, and `after` is at least as recent as `before` and no
+/// longer lists that member.
 fn is_removed(id: u64, before: &v1::GroupReply, after: &v1::GroupReply) -> bool {
     let was_assigned = id <= before.newest_member;
     let is_newer = after.committed >= before.committed;

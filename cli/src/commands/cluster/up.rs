@@ -95,7 +95,7 @@ impl Up {
         outcome
     }
 
-    /// Starts the cluster. Returns only if one of its processes fails.
+    /// Starts the cluster. Returns only if one of the cluster's processes fails.
     async fn run_cluster(&self, folder: &Path, supervisor: &mut Supervisor) -> Outcome {
         let coordinators = CoordinatorGroup {
             folder: folder.to_owned(),

@@ -10,7 +10,7 @@ use tokio::task::AbortHandle;
 /// The polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A job's curves, which are updated until this is dropped.
+/// A job's metric curves, which a background task updates until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct CurvePoller {
     curves: Arc<Mutex<Curves>>,

@@ -24,7 +24,8 @@ use crate::startup::{resolve_listen_address, secret};
 /// The offset of the dashboard's default port from its coordinator's port.
 const PORT_OFFSET: u16 = 80;
 
-/// The time that the dashboard waits for a leading coordinator before it reports an error.
+/// The time that the dashboard waits for the coordinators to elect a leader before it reports an
+/// error.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The start of the ephemeral port range. A fixed port in this range could collide with another
@@ -78,8 +79,8 @@ impl DashboardCommand {
     }
 }
 
-/// Resolves a job file entered in the dashboard. Its paths are relative to this command's working
-/// directory.
+/// Resolves a job file entered in the dashboard. Paths in the file are relative to this command's
+/// working directory.
 fn resolve_job(text: &str) -> Result<ParsedJob, String> {
     let arguments = JobArguments {
         file: "job.toml".into(),

@@ -46,7 +46,7 @@ impl Stacks {
         for rank in &reply.silent {
             eprint_line(&format!("rank {rank}: its worker is not responding"));
         }
-        // The lines received so far from each rank that has not finished.
+        // The lines received so far from each rank whose stack dump is incomplete.
         let ranks = reply.ranks.into_iter().map(|rank| (rank, Vec::new()));
         let mut pending: BTreeMap<u32, Vec<String>> = ranks.collect();
         let mut lines = client.logs(v1::LogsRequest {

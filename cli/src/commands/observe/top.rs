@@ -115,7 +115,7 @@ fn json_array<'a>(value: &'a Value, name: &str) -> &'a [Value] {
         .unwrap_or_default()
 }
 
-/// Returns a cell with the state in its standard color.
+/// Returns a table cell that shows the state, color-coded.
 fn state_cell(state: &str) -> Cell<'static> {
     let color = match state {
         "running" | "completed" | "connected" | "leader" | "follower" => Color::Green,

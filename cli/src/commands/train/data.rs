@@ -65,7 +65,7 @@ impl Data {
     }
 }
 
-/// Returns the shortest `[data]` section that reads this file.
+/// Returns a minimal `[data]` section for this file.
 fn section(file: &Path, format: &Format, set: &[String], report: &Inspection) -> String {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let text = |text: &str| serde_json::Value::from(text).to_string();

@@ -1,5 +1,5 @@
 //! `muster plan`: estimates how a model would be partitioned across ranks, without training it. The
-//! command line describes the number of ranks, their memory and their network bandwidth.
+//! command-line options specify the number of ranks, their memory and their network bandwidth.
 //!
 //! A logical shard is a fixed slice of the global batch. An arrangement is a parallel layout: the
 //! model sections (groups of layers) and shards that each rank computes.

@@ -2,8 +2,8 @@
 //! ordinary job.
 //!
 //! 1. `flags` and `torchrun`: torchrun's command line.
-//! 2. `program` and `ranks`: the command, and the number of its copies.
-//! 3. `launch`: the job.
+//! 2. `program` and `ranks`: the command to run, and the number of ranks.
+//! 3. `launch`: builds and runs the job.
 //!
 //! A logical shard is a fixed slice of the global batch.
 

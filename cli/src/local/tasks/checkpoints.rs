@@ -1,5 +1,5 @@
-//! Serves the checkpoint directory of a multi-machine run. The directory belongs to the first task
-//! (`muster` process), and the other tasks may be on another file system.
+//! Serves the checkpoint directory of a multi-machine run. The directory belongs to task 0 (the
+//! `muster` process that drives the run), and the other tasks may be on another file system.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -11,10 +11,10 @@ use super::connection::CheckpointAccess;
 use crate::failure::Failure;
 use crate::startup::secret;
 
-/// A directory that is being served. Dropping it stops the server.
+/// A checkpoint directory that is being served. Dropping this value stops the server.
 pub(crate) struct ServedCheckpoints {
-    /// A file in the directory. A task that can see it shares the file system, and does not need
-    /// the server.
+    /// A marker file in the directory. A task that can see this file shares the file system, and
+    /// does not need the server.
     probe: NamedTempFile,
     server: CheckpointServer,
 }

@@ -1,6 +1,6 @@
-//! The connection between the first task (`muster` process) of a multi-machine run and one of the
-//! others. After a handshake, the first task sends the [`RunState`] whenever it changes. Each
-//! message is one line of JSON.
+//! The connection between the first task (task 0) of a multi-machine run and another task. A task
+//! is one `muster` process. After a handshake, the first task sends the [`RunState`] whenever it
+//! changes. Each message is one line of JSON.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,7 +14,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-/// The timeout for one address or handshake, and the delay before a connection is retried.
+/// The timeout for one connection attempt or handshake, and the delay before a connection is
+/// retried.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -24,7 +25,7 @@ const MAX_LINE_BYTES: usize = 1 << 20;
 /// The time after which a machine that does not respond is considered lost.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The first task's progress.
+/// The state of the run, which the first task sends to the other tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RunState {
     /// The settings of the current job. New settings replace the workers of the previous job.
@@ -59,7 +60,7 @@ pub(crate) struct WorkerSettings {
 /// The ways to reach the first task's checkpoint directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CheckpointAccess {
-    /// A file in the directory. A task that sees it shares the directory.
+    /// A marker file in the directory. A task that can see this file shares the file system.
     pub(crate) probe: PathBuf,
     /// The server through which the ranks of the other tasks reach the directory.
     pub(crate) server: String,
@@ -93,7 +94,7 @@ impl Connection {
         self.stream.write_all(line.as_bytes()).await
     }
 
-    /// Returns the next message. Cancelling the call loses nothing.
+    /// Returns the next message. This method is cancel safe.
     pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         let limit = MAX_LINE_BYTES.saturating_sub(self.pending.len());
         let mut stream = (&mut self.stream).take(limit as u64);
@@ -112,7 +113,7 @@ impl Connection {
                         return;
                     }
                 }
-                // The other task sends nothing, so this is the end of the stream.
+                // The other task never sends a message, so this means that it has disconnected.
                 _ = self.receive::<()>() => return,
             }
         }

@@ -1,5 +1,5 @@
-//! A follower: any task (`muster` process) of a multi-machine run except the first. It provides a
-//! worker for the first task's job, and exits with that job's exit code.
+//! A follower: any task (`muster` process) of a multi-machine run except the first (task 0). A
+//! follower provides a worker for the first task's job, and exits with that job's exit code.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -43,14 +43,14 @@ pub(crate) struct LocalNode {
     pub(crate) state: Option<PathBuf>,
 }
 
-/// A task that is connected to the first one.
+/// A task that is connected to task 0.
 pub(super) struct Follower {
     pub(super) connection: Connection,
     /// The worker's name.
     pub(super) name: String,
     /// A name for the run that is unique on this machine.
     pub(super) run_name: String,
-    /// The task's own settings. Without them, it uses those of the first task, which also prints
+    /// The task's own settings. If `None`, the task uses the settings of task 0, and task 0 prints
     /// all output and handles all signals.
     pub(super) local: Option<LocalNode>,
 }

@@ -1,5 +1,5 @@
 //! Launches a multi-machine run over ssh, for use without a batch system. This process is the first
-//! task of the run, and starts one more task (a `muster` process) on each host.
+//! task (task 0) of the run, and starts one more task (a `muster` process) on each host.
 
 use std::process::Stdio;
 
@@ -43,7 +43,7 @@ const TASK_ENV_VAR: &str = "MUSTER_TASK";
 /// The variable in which sshd provides the client's address.
 const SSH_CONNECTION_ENV_VAR: &str = "SSH_CONNECTION";
 
-/// Returns the first task of a run with these additional hosts.
+/// Returns the description of task 0 for a run with these additional hosts.
 pub(super) fn first_task(hosts: &[String]) -> Result<Task, Failure> {
     if let Some(host) = hosts.iter().find(|host| {
         host.starts_with('-') || host.chars().any(char::is_whitespace) || host.is_empty()
@@ -166,7 +166,8 @@ pub(super) fn start(
     Ok(remote_tasks)
 }
 
-/// Sends a host its script, waits for the ssh session to exit, and describes that as a failure.
+/// Sends a host its script, waits for the ssh session to exit, and returns a failure that describes
+/// the exit.
 async fn wait_for_ssh_exit(host: String, mut ssh: Child, script: String) -> Failure {
     if let Some(mut input) = ssh.stdin.take() {
         // Ignore a write error, because the exit status of ssh describes the failure.

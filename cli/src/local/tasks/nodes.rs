@@ -1,6 +1,6 @@
 //! Multi-machine runs with one launcher per node, as under torchrun. The launchers start in any
-//! order and meet at one address. The one that listens there is the first node, which drives the
-//! run. A node may leave or join at any time, except for the first.
+//! order and rendezvous at one address. The launcher that listens there is the first node (node 0),
+//! which drives the run. Any other node may leave or join at any time.
 
 mod admission;
 mod first;
@@ -35,9 +35,9 @@ pub(crate) struct NodeOptions {
     /// The minimum and maximum number of nodes.
     pub(crate) min: u32,
     pub(crate) max: u32,
-    /// This node's number, unless the first node assigns it.
+    /// This node's rank (`--node-rank`), or `None` if the first node assigns it.
     pub(crate) rank: Option<u32>,
-    /// Whether a node without a number is the first. By default, it is the first if `host` refers
+    /// Whether this node is node 0, if `rank` is not set. By default, it is node 0 if `host` refers
     /// to this machine.
     pub(crate) is_host: Option<bool>,
     /// The address of the first node.
@@ -45,7 +45,7 @@ pub(crate) struct NodeOptions {
     pub(crate) port: u16,
     /// The address at which the other nodes reach this one.
     pub(crate) local_address: Option<String>,
-    /// The time limit for having at least `min` nodes.
+    /// The time limit for at least `min` nodes to join.
     pub(crate) join_timeout: Duration,
     /// The time that a job with `min` nodes waits for more.
     pub(crate) last_call_timeout: Duration,
@@ -69,12 +69,12 @@ impl NodeOptions {
 /// The role of this launcher.
 enum Role {
     First(TcpListener),
-    /// Another node, with its number.
+    /// Any node other than node 0, with its node rank.
     Follower(Connection, u32),
 }
 
-/// Calls `run` on the first node, once enough nodes have joined, with the number of ranks on each.
-/// Every other node starts a worker instead.
+/// Calls `run` on the first node once enough nodes have joined, and passes it the number of ranks
+/// on each node. Every other node starts a worker instead.
 pub(crate) async fn run_on_nodes(
     options: &NodeOptions,
     mut local: LocalNode,
@@ -125,7 +125,7 @@ pub(crate) async fn run_on_nodes(
     follower.run(&state, signals).await
 }
 
-/// Resolves a host. A name may not exist until its machine has started.
+/// Resolves a host name. The name may not resolve until that machine has started.
 async fn resolve(host: &str) -> Vec<IpAddr> {
     let addresses = timeout(CONNECT_TIMEOUT, lookup_host((host, 0))).await;
     let addresses = addresses.into_iter().flatten().flatten();

@@ -1,6 +1,6 @@
 //! The first task's handle to the other tasks (`muster` processes) of a multi-machine run, and the
-//! rendezvous of tasks that Slurm or ssh started. The first task listens. Each other task connects
-//! and sends the step name, which identifies the run. The first task echoes the name back.
+//! rendezvous of tasks that Slurm or ssh started. The first task (task 0) listens. Each other task
+//! connects and sends the step name, which identifies the run. The first task echoes the name back.
 
 use std::io;
 use std::net::IpAddr;
@@ -26,7 +26,8 @@ pub(crate) struct Rendezvous {
     pub(crate) num_tasks: u32,
     /// The prefix of this machine's worker names, if each node has its own launcher.
     pub(crate) worker_prefix: String,
-    /// The time that the job waits for more nodes once it has its minimum, if not the default.
+    /// The time that the job waits for more nodes once it has the minimum number. `None` selects
+    /// the default.
     pub(crate) last_call_timeout: Option<Duration>,
     /// The address at which the other tasks reach this machine, known once one has connected.
     pub(super) host: watch::Sender<Option<IpAddr>>,
@@ -179,7 +180,7 @@ async fn try_connect(address: (IpAddr, u16), step: &str) -> Option<Connection> {
     (reply == step).then_some(connection)
 }
 
-/// Finds the first task.
+/// Connects to the first task, trying each candidate host and port until the timeout.
 pub(super) async fn connect(task: &Task) -> Result<Connection, Failure> {
     let search = async {
         loop {

@@ -1,5 +1,4 @@
-//! Reads this process's task number and the first task's host from the Slurm environment; see
-//! srun(1).
+//! Reads this process's task number and the host of task 0 from the Slurm environment; see srun(1).
 
 use super::task::{Task, ports};
 

@@ -16,9 +16,9 @@ pub(super) struct Task {
     /// A name that uniquely identifies the run: the Slurm job and step ids, or a random string for
     /// a launch over ssh.
     pub(super) step: String,
-    /// The candidate host names or addresses of the first task.
+    /// The candidate host names or addresses of task 0.
     pub(super) hosts: Vec<String>,
-    /// The candidate ports of the first task, in the order in which it tries them.
+    /// The candidate ports of task 0, in the order in which they are tried.
     pub(super) ports: Vec<u16>,
 }
 
@@ -26,7 +26,7 @@ pub(super) struct Task {
 const FIRST_PORT: u64 = 20_000;
 const NUM_PORTS: u64 = 10_000;
 
-/// The number of ports that the first task tries, because some may be in use.
+/// The number of ports that task 0 tries, because some may be in use.
 const NUM_CANDIDATE_PORTS: u64 = 8;
 
 /// Derives the candidate ports from a number that identifies the run.

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_run_is_downsampled_with_its_spike_and_names_are_escaped() {
+    fn downsampling_preserves_spikes_and_names_are_escaped() {
         let points = (0..=100_000).map(|step| (f64::from(step), f64::from(step == 50_000)));
         let rendered = draw(&[("<b>&".to_owned(), points.collect())]);
         assert!(rendered.len() < 30_000);

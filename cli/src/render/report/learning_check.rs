@@ -1,4 +1,4 @@
-//! Detects a completed run whose model learned nothing, and suggests the likely cause. The test
+//! Detects a completed run whose model learned nothing, and suggests the likely cause. The check
 //! compares the loss with the chance-level loss of a uniform prediction.
 
 use std::collections::BTreeMap;

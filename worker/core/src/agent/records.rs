@@ -1,5 +1,5 @@
 //! Step records that a worker buffers until the coordinator acknowledges them. Rank 0 sends the
-//! records. Another process may become rank 0 and send the same ones again, so duplicates are
+//! records. Another process may become rank 0 and resend the same records, so duplicates are
 //! dropped. Records are ordered within a history (an id that increases at each rollback or
 //! resubmission).
 

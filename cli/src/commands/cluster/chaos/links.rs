@@ -43,7 +43,7 @@ struct FilteredSocket(Socket);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Endpoint {
     Address(SocketAddr),
-    /// A rank that shares memory with the other end.
+    /// The pid of a rank that communicates with its peer through shared memory.
     Process(u32),
 }
 
@@ -57,7 +57,7 @@ struct Link {
 }
 
 impl Process {
-    /// Opens the process with this id, if it exists.
+    /// Opens a pidfd for the process with this id, if it exists.
     pub(super) fn open(pid: u32) -> Option<Self> {
         let pidfd = pidfd_open(to_pid(pid)?, PidfdFlags::empty()).ok()?;
         Some(Self { pid, pidfd })

@@ -1,7 +1,7 @@
 //! Finds and signals the processes that `muster chaos` may target. The coordinator reports process
-//! ids that may belong to other machines, so a process is targeted only if its command line has the
-//! expected role. The process is opened as a pidfd before this check, which guards against id
-//! reuse.
+//! ids that may belong to other machines, so a process is targeted only if its command line runs
+//! the expected `muster` subcommand. The process is opened as a pidfd before this check, which
+//! guards against pid reuse.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -56,7 +56,7 @@ pub(super) struct WorkerProcesses {
     pub(super) others: Vec<Process>,
 }
 
-/// A stopped process, which is resumed on drop.
+/// A guard for a paused process, which is resumed on drop.
 #[derive(Debug)]
 pub(super) struct ResumeGuard<'a>(&'a Victim);
 
@@ -166,9 +166,9 @@ impl Victim {
         self.send(Signal::KILL)
     }
 
-    /// Stops the process until the returned value is dropped.
+    /// Pauses the process with SIGSTOP until the returned guard is dropped.
     pub(super) fn stop(&self) -> Result<ResumeGuard<'_>, Failure> {
-        // Create the guard first, so that the process is resumed on every path.
+        // Create the guard first, so that the process is resumed even after an error.
         let stopped = ResumeGuard(self);
         self.send(Signal::STOP)?;
         Ok(stopped)
@@ -217,7 +217,7 @@ fn daemon_pid(rank: u32) -> Option<u32> {
     let environment = read_proc_file(rank, "environ")?;
     let mut variables = split_at_nul(&environment);
     let file = variables.find_map(|variable| variable.strip_prefix("MUSTER_RANK_DOOR="))?;
-    // `<address> <process id> <its start time>`
+    // The file's format is `<address> <pid> <process start time>`.
     let text = std::fs::read_to_string(file).ok()?;
     text.split_ascii_whitespace().nth(1)?.parse().ok()
 }

@@ -10,7 +10,8 @@ use crate::render::output::escape_lines;
 use crate::render::report::EventFormatter;
 use crate::render::show;
 
-/// The number of new records buffered for printing before the streams are blocked.
+/// The maximum number of records buffered for printing. A full buffer applies backpressure to the
+/// streams.
 const MAX_BUFFERED: usize = 256;
 
 enum Record {

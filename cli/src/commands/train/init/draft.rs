@@ -10,7 +10,7 @@ use muster_job::image_shape;
 use crate::failure::Failure;
 use crate::render::output::escape_control_chars;
 
-/// The settings that do not depend on the data: the defaults, written out.
+/// The default settings that do not depend on the data, as job file text.
 const TRAINING_DEFAULTS: &str = r#"# The fraction of the samples reserved for validation.
 holdout = 0.2
 
@@ -71,7 +71,7 @@ impl DraftOptions<'_> {
         Ok(self.render(&report, &model, &data))
     }
 
-    /// Returns the job's text, and warnings about the choices that the job records.
+    /// Returns the job file's text, and warnings about the settings that were guessed.
     pub(super) fn for_table(
         &self,
         format: &'static Format,

@@ -1,5 +1,5 @@
-//! The flags of torchrun, in both spellings, and the `PET_*` variables that provide their defaults.
-//! [`super::torchrun`] interprets the values.
+//! The flags of torchrun, spelled with dashes or underscores, and the `PET_*` variables that
+//! provide their defaults. [`super::torchrun`] interprets the values.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -77,7 +77,7 @@ impl Args for Flags {
                 "module" => flag.short('m'),
                 "redirects" => flag.short('r'),
                 "tee" => flag.short('t'),
-                // Python accepts abbreviations, and this one is common.
+                // torchrun accepts abbreviated flags, and this abbreviation is common.
                 "nnodes" => flag.alias("nnode"),
                 _ => flag,
             };
@@ -140,7 +140,8 @@ impl Flags {
         self.explicit.contains_key(name)
     }
 
-    /// Returns a flag's text. An empty text selects the built-in default, as in torchrun.
+    /// Returns a flag's unparsed value. An empty value selects the built-in default, as in
+    /// torchrun.
     pub(super) fn text(&self, name: &str) -> Option<&str> {
         let text = self.explicit.get(name).or_else(|| self.defaults.get(name));
         text.map(|text| text.trim()).filter(|text| !text.is_empty())

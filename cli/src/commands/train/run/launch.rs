@@ -27,7 +27,7 @@ use crate::startup::secret;
 /// The interval for checking whether the program has reported its number of shards.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Muster's own options; see [`super::Run`].
+/// The options that are specific to Muster; see [`super::Run`].
 pub(super) struct JobOptions {
     pub(super) nproc: Option<NumRanks>,
     pub(super) name: Option<String>,
@@ -48,7 +48,7 @@ pub(super) struct Launch<'a> {
     options: &'a JobOptions,
     torchrun: &'a Torchrun,
     node: Node,
-    /// The ranks of the whole job.
+    /// The number of ranks in the whole job.
     ranks: Ranks,
     /// The number of ranks on this node.
     num_local_ranks: u32,
@@ -102,7 +102,7 @@ impl<'a> Launch<'a> {
         })
     }
 
-    /// Joins the other nodes' launchers, and runs the job if this node is the first.
+    /// Joins the other nodes' launchers, and runs the job if this is node 0.
     pub(super) async fn run_on_nodes(mut self, nodes: &NodeOptions) -> Outcome {
         let local = LocalNode {
             node: self.node.clone(),
@@ -273,8 +273,8 @@ impl<'a> Launch<'a> {
     }
 }
 
-/// Waits until a rank has written its report. The file may be written on another machine, so it is
-/// polled.
+/// Waits until a rank has reported the program's number of shards in `file`. The file may be
+/// written on another machine, so it is polled.
 async fn wait_for_report(file: &Path) -> ShardsReport {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

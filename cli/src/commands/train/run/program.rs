@@ -57,7 +57,7 @@ fn has_interpreter_line(file: &Path) -> bool {
     read.is_ok_and(|metadata| metadata.permissions().mode() & 0o111 != 0) && start == *b"#!"
 }
 
-/// Finds a program as a shell does.
+/// Looks up a program as a shell does: by path if the name has a slash, otherwise on `PATH`.
 fn find(program: &str, folder: &Path) -> Option<PathBuf> {
     if program.contains('/') {
         return Some(folder.join(program)).filter(|file| file.is_file());

@@ -51,7 +51,7 @@ pub(super) struct Ranks {
 }
 
 impl NumRanks {
-    /// Counts this machine's cores or GPUs, if the request depends on them.
+    /// Resolves the request to a number of ranks, counting this machine's cores or GPUs if needed.
     pub(super) fn resolve(self) -> Result<Ranks, Failure> {
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let (min, max, num_gpus) = match self {
@@ -80,7 +80,7 @@ impl NumRanks {
 }
 
 impl Ranks {
-    /// Returns the total for `num_nodes` nodes that each have these ranks.
+    /// Returns the total number of ranks for `num_nodes` nodes that each have these ranks.
     pub(super) fn on_identical_nodes(self, num_nodes: u32) -> Self {
         Self {
             min: self.min.saturating_mul(num_nodes),
@@ -89,9 +89,9 @@ impl Ranks {
         }
     }
 
-    /// Returns the total for a job on `min` to `max` nodes. `ranks_per_node` has the number of
-    /// ranks on each node that has joined, including this one. Each node that has not joined is
-    /// assumed to have as many ranks as the largest one.
+    /// Returns the total number of ranks for a job on `min` to `max` nodes. `ranks_per_node` lists
+    /// the number of ranks on each node that has joined, including this one. Each node that has not
+    /// joined is assumed to have as many ranks as the largest one.
     pub(super) fn on_nodes(self, ranks_per_node: &[u32], (min, max): (u32, u32)) -> Self {
         let mut ranks_per_node = ranks_per_node.to_vec();
         ranks_per_node.sort_unstable();

@@ -32,14 +32,14 @@ pub(super) struct Torchrun {
     pub(super) notes: Vec<String>,
 }
 
-/// The launchers of a job.
+/// The launcher processes that take part in a job.
 #[derive(Debug, PartialEq)]
 pub(super) enum Launchers {
-    /// Only this one, even in a Slurm step.
+    /// Only this process, even in a Slurm step.
     Single,
     /// The tasks of the Slurm step or of `--hosts`, if any.
     Tasks,
-    /// One per node.
+    /// One launcher per node, as with torchrun.
     Nodes(NodeOptions),
 }
 
@@ -92,7 +92,7 @@ impl Torchrun {
     /// Creates this run's log directory, if the options need one.
     pub(super) fn create_log_files(&self) -> Result<Option<LogFiles>, Failure> {
         let (parent, prefix) = match &self.log_dir {
-            // As in torchrun, this turns log files off.
+            // As in torchrun, `/dev/null` disables log files.
             Some(folder) if folder.as_os_str() == "/dev/null" => return Ok(None),
             Some(folder) => (folder.clone(), self.run_id.as_deref().unwrap_or("none")),
             None if self.redirects.is_empty() && self.tee.is_empty() => return Ok(None),
@@ -172,7 +172,7 @@ fn launchers(flags: &Flags, notes: &mut Vec<String>) -> Result<Launchers, String
     Ok(Launchers::Nodes(options))
 }
 
-/// Returns the host and port of the first node.
+/// Returns the rendezvous endpoint: the host and port of node 0.
 fn endpoint(flags: &Flags, is_static: bool) -> Result<(String, u16), String> {
     let parse_port = |name, text: &str| {
         let port = text.parse().ok().filter(|port: &u16| *port > 0);

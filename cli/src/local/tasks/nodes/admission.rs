@@ -1,5 +1,5 @@
-//! Admission control for a multi-node run: the first node decides whether another node may join,
-//! and assigns its number.
+//! Admission control for a multi-node run: the first node (node 0) decides whether another node may
+//! join, and assigns its node rank.
 //!
 //! A logical shard is a fixed slice of the global batch.
 
@@ -17,7 +17,7 @@ pub(super) struct Hello {
     pub(super) run_id: Option<String>,
     /// The minimum and maximum number of nodes.
     pub(super) num_nodes: (u32, u32),
-    /// The node's number, if the user chose it.
+    /// The value of `--node-rank`, if the node rank is static.
     pub(super) rank: Option<u32>,
     /// The number of ranks on the node.
     pub(super) num_ranks: u32,
@@ -29,9 +29,9 @@ pub(super) struct Hello {
 /// The answer to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Reply {
-    /// The node has joined with this number.
+    /// The node has joined with this node rank.
     Admitted(u32),
-    /// The node may join once another one has failed.
+    /// The job is full or the node rank is taken. The node may join once another one has left.
     Occupied(String),
     /// The node's options do not match the job.
     Refused(String),
@@ -68,8 +68,8 @@ impl Hello {
     }
 }
 
-/// Decides whether a node may join. `members` has the connected nodes by number, including the
-/// first.
+/// Decides whether a node may join. `members` holds the connected nodes by node rank, including
+/// node 0.
 pub(super) fn admit(hello: &Hello, first: &Hello, members: &BTreeMap<u32, Hello>) -> Reply {
     let options = hello.shared_options().into_iter();
     for ((name, own), (_, expected)) in options.zip(first.shared_options()) {
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn node_gets_its_own_number_or_the_lowest_free_one() {
+    fn node_gets_its_requested_rank_or_the_lowest_free_rank() {
         let reply = |rank: Option<u32>, taken: &[u32]| {
             let members = taken.iter().map(|index| (*index, hello(None))).collect();
             admit(&hello(rank), &hello(rank.and(Some(0))), &members)

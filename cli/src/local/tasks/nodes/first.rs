@@ -1,5 +1,5 @@
-//! The first node of a run with one launcher per node. It admits the other nodes, and notices when
-//! too few are left.
+//! The first node (node 0) of a run with one launcher per node. It admits the other nodes, and
+//! detects when too few are left.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ use crate::local::tasks::connection::{CONNECT_TIMEOUT, Connection};
 use crate::local::tasks::rendezvous::{Rendezvous, accept};
 use crate::render::output::eprint_line;
 
-/// The longest wait for more nodes that a coordinator accepts.
+/// The maximum `last_call_timeout`, which is the coordinator's limit for `--gather-ms`.
 const MAX_LAST_CALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The state of the first node.
@@ -29,7 +29,7 @@ pub(super) struct FirstNode {
     options: NodeOptions,
     hello: Hello,
     rendezvous: Rendezvous,
-    /// The connected nodes by number, including this one.
+    /// The connected nodes by node rank, including this one.
     members: watch::Sender<BTreeMap<u32, Hello>>,
     /// Whether the job has started. After that, this node's address cannot change.
     has_started: AtomicBool,
@@ -102,7 +102,8 @@ impl FirstNode {
         outcome
     }
 
-    /// Waits until the job has enough nodes and an address. Returns the number of ranks on each.
+    /// Waits until the job has enough nodes and an address. Returns the number of ranks on each
+    /// node.
     async fn wait_for_nodes(&self) -> Result<Vec<u32>, String> {
         let NodeOptions {
             min, join_timeout, ..
@@ -177,7 +178,8 @@ impl FirstNode {
         }
     }
 
-    /// Handles one node until it disconnects. `host` is the address that it connected to.
+    /// Handles one node until it disconnects. `host` is the local address that the node connected
+    /// to.
     async fn serve(self: Arc<Self>, mut connection: Connection, host: Option<IpAddr>) {
         let Ok(Ok(hello)) = timeout(CONNECT_TIMEOUT, connection.receive::<Hello>()).await else {
             return;
@@ -206,7 +208,7 @@ impl FirstNode {
             let state = rendezvous.state.borrow();
             state.settings.is_some() && state.code.is_none()
         };
-        // A failed write is noticed by the next one.
+        // If this write fails, the next write detects the broken connection.
         let _ = connection.send(&reply).await;
         match reply {
             Reply::Admitted(index) => {

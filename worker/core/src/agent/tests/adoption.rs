@@ -118,7 +118,7 @@ fn unassigned_process_already_reported_as_running_is_killed() {
 }
 
 #[test]
-fn exit_while_disconnected_is_reported_and_forgotten_on_request() {
+fn exit_while_disconnected_is_reported_and_tracked_until_the_process_is_ended() {
     let mut agent = agent_with_adopted_process(key(1, 2));
     assert_eq!(last_outputs(&mut agent, [exited_input(key(1, 2))]), []);
     let (ranks, resent) = reconnect(&mut agent);

@@ -5,7 +5,7 @@ use clap::Parser as _;
 use super::*;
 use crate::commands::{Arguments, Command};
 
-/// Resolves `VARIABLE=value ... flags ... program ...`, and returns the options and the command.
+/// Parses `VARIABLE=value ... flags ... program ...`, and returns the options and the command.
 fn resolve(line: &str) -> Result<(Torchrun, Vec<String>), String> {
     let is_variable = |word: &&str| word.starts_with("PET_");
     let (variables, command_line): (Vec<_>, Vec<_>) =
@@ -33,7 +33,7 @@ fn nodes(line: &str) -> NodeOptions {
 }
 
 #[test]
-fn both_flag_spellings_and_variables_are_equivalent() {
+fn dashed_flags_underscored_flags_and_variables_are_equivalent() {
     let flags = "nproc-per-node=4 nnodes=2:3 node-rank=1 master-addr=a master-port=9 \
         rdzv-backend=static rdzv-endpoint=b:7 rdzv-id=x rdzv-conf=timeout=5 local-addr=c \
         max-restarts=0 shutdown-timeout=9 role=r log-dir=d redirects=0:1 tee=2 local-ranks-filter=0,1";
@@ -81,7 +81,7 @@ fn flags_override_variables() {
 }
 
 #[test]
-fn first_node_is_found_as_in_torchrun() {
+fn rendezvous_endpoint_matches_torchrun() {
     for (line, host, port, rank) in [
         ("", "127.0.0.1", 29500, Some(0)),
         (
@@ -115,7 +115,7 @@ fn first_node_is_found_as_in_torchrun() {
 }
 
 #[test]
-fn arguments_after_the_program_belong_to_it() {
+fn arguments_after_the_program_are_passed_through() {
     let line = "-m pkg.train --nnodes 2 -m x --name y --help -- --shards";
     let (options, command) = resolve(line).unwrap();
     assert_eq!(options.launchers, Launchers::Tasks);
