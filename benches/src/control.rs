@@ -2,8 +2,8 @@
 //! installed. Both systems get the same load over the same kind of connection, in alternating
 //! rounds.
 //!
-//! `group` manages the processes, and `system` has the clients of both systems. Each benchmark is
-//! in the module of the same name.
+//! `group` manages the processes of a Raft group, and `system` has the clients of both systems.
+//! Each benchmark is in the module of the same name.
 
 use std::future::Future;
 use std::path::Path;

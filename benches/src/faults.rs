@@ -240,8 +240,8 @@ pub(crate) fn pause(muster: &Path, num_kills: usize) -> Result<String, String> {
                     Some(_) => {}
                     None => baseline.push(gap),
                 }
-                // Schedule the next kill once the world is back at full size, with a delay to let
-                // it run.
+                // Schedule the next kill once the world is back at full size, after a delay that
+                // lets it run some steps.
                 if size == 4 && next_kill.is_none() && killed_at.is_none() {
                     let wait =
                         Duration::from_millis(300) + rng.exponential(Duration::from_millis(200));

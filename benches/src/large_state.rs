@@ -1,4 +1,5 @@
-//! A model with a large training state, and the hardware's time to move that many bytes.
+//! A model with a large training state, and hardware baselines: the time to send or write the same
+//! number of bytes.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -31,7 +32,7 @@ fn payload(megabytes: u64) -> Vec<u8> {
     block.repeat(megabytes as usize)
 }
 
-/// Returns the seconds that it takes to send `megabytes` over loopback TCP into new memory.
+/// Returns the time in seconds to send `megabytes` over loopback TCP into a newly allocated buffer.
 pub(crate) fn time_tcp_copy(megabytes: u64) -> io::Result<f64> {
     let bytes = payload(megabytes);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
@@ -46,7 +47,7 @@ pub(crate) fn time_tcp_copy(megabytes: u64) -> io::Result<f64> {
     })
 }
 
-/// Returns the seconds that it takes to write and fsync `megabytes` in the temporary directory.
+/// Returns the time in seconds to write and fsync `megabytes` in the temporary directory.
 pub(crate) fn time_write(megabytes: u64) -> io::Result<f64> {
     let (bytes, folder) = (payload(megabytes), tempfile::tempdir()?);
     let start = Instant::now();

@@ -1,5 +1,5 @@
-//! Benchmarks scaling to 64 ranks on one machine. The model is tiny and all traffic uses TCP, so the
-//! times are those of Muster's protocols.
+//! Benchmarks scaling to 64 ranks on one machine. The model is tiny and all traffic uses TCP, so
+//! the times measure the overhead of Muster's protocols.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +12,7 @@ use crate::run::{Rng, Run, WaitOutcome, median, number};
 
 const WORLD_SIZES: [usize; 5] = [8, 16, 32, 48, 64];
 const NUM_TIMED_STEPS: usize = 60;
-/// The longest wait for an event.
+/// The timeout for each event.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a 610-parameter MLP with 64 logical shards (fixed slices of the global batch) on exactly
@@ -58,7 +58,8 @@ fn kill_and_recover(run: &mut Run, rng: &mut Rng) -> Result<f64, String> {
     }
 }
 
-/// Returns the median step in milliseconds, and the seconds for start-up, recovery and shutdown.
+/// Returns the median step time in milliseconds, and the start-up, recovery and shutdown times in
+/// seconds.
 fn measure(muster: &Path, num_ranks: usize, rng: &mut Rng) -> Result<[f64; 4], String> {
     let started_at = now_s();
     let mut run = start(muster, num_ranks, 1_000_000)?;

@@ -1,5 +1,5 @@
 //! Graceful shutdown: the time from Ctrl-C to the exit of a job with a large state, compared with a
-//! plain write of as many bytes.
+//! plain write of the same number of bytes.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 use crate::large_state;
 use crate::run::{Rng, Run, WaitOutcome, median, number};
 
-/// The number of steps before the stop. The first ones allocate memory.
+/// The number of steps before the stop. The first steps are slower because they allocate memory.
 const NUM_STEPS: usize = 4;
 const NUM_ROUNDS: usize = 3;
 
-/// Stops a two-rank job at a random point of a step. Returns the seconds of a step and of the stop.
+/// Stops a two-rank job at a random point of a step. Returns the step time and the shutdown time,
+/// in seconds.
 fn measure(muster: &Path, megabytes: u64, rng: &mut Rng) -> Result<[f64; 2], String> {
     let mut arguments = large_state::arguments(megabytes);
     arguments.extend(["--workers", "2", "--set", "workers.min=2"].map(str::to_owned));

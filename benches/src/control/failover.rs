@@ -1,4 +1,5 @@
-//! Failover time: how long a group is unavailable after its leader is killed under a steady load.
+//! Failover time: how long a Raft group is unavailable after its leader is killed under a steady
+//! load.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,5 +1,5 @@
-//! A Muster coordinator group or etcd cluster that runs on loopback and keeps its data in one
-//! directory. Dropping the group kills its processes and removes the directory.
+//! A Raft group of Muster coordinators or etcd members that runs on loopback and keeps its data in
+//! one directory. Dropping the group kills its processes and removes the directory.
 
 use std::fs::File;
 use std::net::TcpListener;

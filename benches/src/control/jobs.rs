@@ -15,7 +15,7 @@ const IN_FLIGHT: usize = 256;
 /// The number of restarts to measure.
 const NUM_STARTS: usize = 3;
 
-/// A coordinator takes a new snapshot when this many log entries follow the last one.
+/// A coordinator takes a new snapshot after this many log entries since its previous snapshot.
 const MAX_ENTRIES_AFTER_SNAPSHOT: u64 = 20_000;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

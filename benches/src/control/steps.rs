@@ -27,8 +27,8 @@ const RETRY_WAIT: Duration = Duration::from_millis(100);
 
 const NUM_WORKERS: usize = 2;
 
-/// Steps to run per kill. At a few milliseconds each, they outlast the failover and
-/// [`SETTLE_TIME`].
+/// The number of steps to run per kill. At a few milliseconds each, they take longer than the
+/// failover plus [`SETTLE_TIME`].
 const STEPS_PER_KILL: usize = 1500;
 
 /// A cluster started by `muster cluster`. Its processes are killed on drop.

@@ -22,7 +22,7 @@ use super::group::Group;
 use super::load;
 use super::system::{System, random_id, submission_with_ranks};
 
-/// Stays below the server's limit of 200 streams per connection.
+/// The number of streams per connection, below the server's limit of 200.
 const STREAMS_PER_CONNECTION: usize = 160;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);

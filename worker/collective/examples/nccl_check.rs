@@ -16,7 +16,7 @@ use muster_cluster::RankId;
 use muster_collective::device::check::CheckOptions;
 use muster_collective::nccl::{Options, check};
 
-/// Time limit for the entire check, sized for the slowest network.
+/// Time limit for the entire check, long enough for the slowest network.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 const USAGE: &str = "usage: nccl_check RANKS DEVICE[,DEVICE...]  (for example: nccl_check 2 0,1)";

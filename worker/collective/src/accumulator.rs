@@ -70,8 +70,8 @@ impl Accumulator {
         self.pool.take(self.num_elements)
     }
 
-    /// Returns whether the contribution of `shard` would be added to a sum at once, instead of
-    /// being stored by itself.
+    /// Returns whether the contribution of `shard` would be added to an existing sum immediately,
+    /// instead of being stored separately.
     #[must_use]
     pub fn holds_sibling_of(&self, shard: ShardId) -> bool {
         self.sibling_index(shard).is_some()

@@ -266,7 +266,8 @@ fn million_elements_match_the_tree_sum_bitwise(driver: Driver) {
 }
 
 fn all_gather_send_and_broadcast_preserve_payloads(driver: Driver) {
-    // Cover empty messages, ones smaller and larger than a frame, and a multiple of a frame.
+    // Cover an empty message, messages smaller and larger than a frame, and an exact multiple of
+    // the frame size.
     let make_bytes = |rank: u32, len: usize| -> Vec<u8> {
         (0..len).map(|i| (i % 241) as u8 ^ rank as u8).collect()
     };

@@ -12,10 +12,11 @@ pub enum Error {
     PeerLost {
         /// The lost rank.
         rank: RankId,
-        /// The way the loss was detected, which indicates how likely it is that the rank crashed.
+        /// How the loss was detected, which indicates how likely it is that the rank crashed.
         reason: LossReason,
     },
-    /// The group was cancelled from outside. A new generation of the process group will follow.
+    /// The group was cancelled through its revoker. A new generation of the process group will
+    /// follow.
     #[error("this generation was revoked")]
     Revoked,
     /// The operation's deadline passed.

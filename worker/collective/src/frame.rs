@@ -56,7 +56,7 @@ const VERSION: u16 = 2;
 pub struct Frame {
     /// The sender's history, an id that increases at each rollback or resubmission of the job.
     pub history: History,
-    /// The sender's generation, the number of its process group.
+    /// The sender's generation, a number that increases with each new process group.
     pub generation: Generation,
     /// The sender.
     pub from: RankId,

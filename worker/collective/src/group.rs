@@ -63,7 +63,7 @@ pub struct Group {
     /// The sequence number of the running operation, or of the next one.
     sequence: u64,
     is_running: bool,
-    /// The next all-reduce, if it already overlaps with computation.
+    /// The next all-reduce, if it was started early to overlap with computation.
     overlap: Option<Box<OverlappedReduction>>,
     /// The number of frames sent for the running or overlapped operation.
     num_sent: u64,

@@ -57,8 +57,8 @@
 //! Guarantees:
 //!
 //! - Results are bitwise identical for any number of ranks.
-//! - A rank has a fixed number of threads, and collectives need a number of links and frames per
-//!   rank that grows with the logarithm of the world size, if hosts have similar numbers of ranks.
+//! - A rank has a fixed number of threads. If hosts have similar numbers of ranks, the number of
+//!   links and frames per rank grows logarithmically with the world size.
 //! - Every operation returns a result or a typed error in bounded time.
 //! - Unknown peers and stale generations are rejected and counted.
 //! - Once an operation over device memory returns, nothing accesses its vectors, unless the error

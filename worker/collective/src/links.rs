@@ -56,9 +56,9 @@ const SPIN_DURATION: Duration = Duration::from_micros(5);
 /// The idle time after which a rank goes to sleep.
 const YIELD_DURATION: Duration = Duration::from_micros(500);
 
-/// The idle time for which a rank on an oversubscribed host blocks on its sockets before it goes to
-/// sleep. This saves a link thread's wakeup per frame, but can delay a cancellation by the same
-/// time.
+/// How long an idle rank on an oversubscribed host blocks on its sockets before it goes to sleep.
+/// Blocking saves one link thread wakeup per frame, but can delay a cancellation by up to this
+/// long.
 const BLOCK_DURATION: Duration = Duration::from_millis(40);
 
 /// The number of link threads if the host has spare cores. Otherwise there is one.
@@ -171,8 +171,8 @@ impl Links {
         for link in self.links.iter().filter(|link| link.is_shared) {
             made_progress |= link.try_receive();
         }
-        // A link thread may take a frame first. Either it sees the flag, or the inbox has the
-        // frame.
+        // A link thread may read a frame first. Either that thread sees the flag and wakes this
+        // rank, or the frame is already in the inbox.
         let waker = &self.context.rank_waker;
         waker.set_needed(!timeout.is_zero());
         if !self.context.inbox.is_empty() {

@@ -74,7 +74,7 @@ pub enum Input {
     Lost {
         /// The lost rank.
         rank: RankId,
-        /// The way the loss was detected.
+        /// How the loss was detected.
         reason: LossReason,
     },
 }
@@ -162,7 +162,7 @@ impl Reduction {
         }
     }
 
-    /// Returns the peers that are holding up this rank, in ascending order.
+    /// Returns the peers that this rank is waiting for, in ascending order.
     #[must_use]
     pub fn waiting_for(&self) -> Vec<RankId> {
         let mut ranks: Vec<RankId> = self.metadata.late_children().map(|c| c.rank).collect();
@@ -170,7 +170,8 @@ impl Reduction {
             let peers = self.topology.peers().iter().copied();
             ranks.extend(peers.filter(|rank| self.is_waiting_for(*rank)));
         } else if ranks.is_empty() {
-            // Until all ranks have started, other peers may be waiting just as this rank is.
+            // Until all ranks have started, other peers may be blocked too, so blame only the
+            // parent.
             ranks.extend(self.topology.parent());
         }
         ranks.sort_unstable();

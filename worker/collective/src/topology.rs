@@ -4,16 +4,16 @@
 //! Ranks are sorted by host and arranged in nested groups of at most `radix` members: first within
 //! each host, then across hosts. Every rank is the root of one spanning tree. In that tree, each
 //! group is represented by the member whose position in the group matches the root's position in
-//! its own. A rank therefore talks only to its counterparts in sibling groups, at most
-//! `radix - 1` per level if the groups are even. Taken together, the trees form the pattern of
-//! recursive halving and doubling.
+//! the root's group. A rank therefore talks only to its counterparts in sibling groups, at most
+//! `radix - 1` per level if the groups have equal sizes. Taken together, the trees form the pattern
+//! of recursive halving and doubling.
 //!
 //! ```text
 //! radix 2, the tree rooted at rank 1:    hosts   [0 1] [2 3]      0 -> 1,  2 -> 3,  3 -> 1
 //! ```
 //!
-//! A world of at most `radix / 2` ranks is *flat*: it is one group whatever the hosts, so all ranks
-//! are linked and every tree is a star. The topology never affects results.
+//! A world of at most `radix / 2` ranks is *flat*: it forms one group regardless of hosts, so all
+//! ranks are linked and every tree is a star. The topology never affects results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -105,8 +105,8 @@ pub(crate) struct Child {
 }
 
 impl Topology {
-    /// Computes the topology. `hosts` identifies each rank's machine, in rank order, and must group
-    /// the ranks in the same way on all of them.
+    /// Computes the topology. `hosts` identifies each rank's machine, in rank order, and every rank
+    /// must pass the same grouping.
     ///
     /// # Errors
     /// Returns [`Error::Invalid`] if the arguments are inconsistent.
@@ -205,8 +205,8 @@ impl Topology {
         self.order[slot * stride % self.order.len()]
     }
 
-    /// Returns the size of the branch that a peer represents when it sends partial sums to this
-    /// rank, for the branches to which a delay can be attributed.
+    /// Returns each child to which a delay can be attributed, with the number of ranks in its
+    /// branch.
     pub(crate) fn attributable_branches(&self) -> BTreeMap<RankId, usize> {
         let children = self.routes.iter().flat_map(|route| &route.children);
         children
@@ -256,8 +256,8 @@ impl Hierarchy {
             }
             let (mut bounds, mut start) = (vec![0], 0);
             for count in &mut counts {
-                // With a power of two, only the lowest level has uneven groups, and the groups
-                // line up with the subtrees of the canonical reduction tree.
+                // With a power of two, only the lowest level has groups of unequal size, and the
+                // groups line up with the subtrees of the canonical reduction tree.
                 let num_groups = count.div_ceil(radix).next_power_of_two();
                 bounds.extend((1..=num_groups).map(|group| start + *count * group / num_groups));
                 start += std::mem::replace(count, num_groups);

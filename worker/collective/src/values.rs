@@ -253,7 +253,8 @@ pub struct Pool {
 const MAX_SPARE: usize = 16;
 
 impl Pool {
-    /// Creates a pool that retains nothing, for callers that return vectors but never take any.
+    /// Creates a pool that keeps no spare vectors, for callers that recycle vectors but never take
+    /// any.
     #[must_use]
     pub fn without_spares() -> Self {
         Self {
@@ -266,7 +267,7 @@ impl Pool {
     #[must_use]
     pub fn take(&self, num_elements: usize) -> Vec<f32> {
         let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
-        // The newest vector is the most likely to be cached.
+        // The newest vector is the most likely to be in the CPU cache.
         let found = spare
             .iter()
             .rposition(|values| values.len() == num_elements);

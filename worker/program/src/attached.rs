@@ -56,7 +56,7 @@ pub struct ProgramTrainer {
     /// A copy of the state before an update.
     undo: Vec<f32>,
     is_undo_current: bool,
-    /// The step of `undo`, as long as `undo` holds the state before the last completed change.
+    /// The progress of the state in `undo`, if that is the state before the last completed change.
     revertible: Option<Progress>,
     /// Whether the state is still valid for `progress` after the program has failed.
     is_state_intact: bool,
@@ -71,11 +71,13 @@ pub struct ProgramTrainer {
     requested_end: Option<EarlyEnd>,
     /// The early end that all ranks have agreed on.
     agreed_end: Option<EarlyEnd>,
-    /// Whether this rank's own program has requested a stop. The request outlives a restart.
+    /// Whether this rank's own program has requested a stop. The request persists across program
+    /// restarts.
     has_requested_stop: bool,
-    /// The program's vote on stopping, or `None` if it has not changed the state since loading it.
+    /// The program's vote on stopping, or `None` if the program has not changed the state since it
+    /// was loaded.
     vote: Option<StopVote>,
-    /// Whether the program's data has ended, which ends training like a requested stop.
+    /// Whether the program's data is exhausted, which ends training like a requested stop.
     is_exhausted: bool,
     is_evaluation_requested: bool,
     last_batch_size: u64,
@@ -212,7 +214,7 @@ impl ProgramTrainer {
         self.memory.reclaim(self.state_range(0..self.layout.len()));
     }
 
-    /// Returns the position of the record of an early end in shared memory.
+    /// Returns the shared memory offset of the record that marks an early end of training.
     fn end_record_start(&self) -> usize {
         let extra_start = self.layout.entries().last().map_or(0, |entry| entry.offset);
         self.state_start() + extra_start + extra::END_OFFSET
@@ -274,7 +276,7 @@ impl ProgramTrainer {
             | (Position::InStep, Reply::Compute(_) | Reply::Update(_)) => Ok(()),
             // The code at the top of the loop has run for a step that will not be completed.
             (Position::InStep, _) => self.process.kill().and_then(|()| self.restart()),
-            // The loss of a rank requires some work to be redone.
+            // The program has exited, but some work must be redone because a rank was lost.
             (Position::Exited, _) => self.restart(),
         }
     }
@@ -342,8 +344,9 @@ impl ProgramTrainer {
                     point.map_or(!changes_state, |point| point == LoopExit::BeforeUpdate);
                 self.is_state_intact = is_unchanged || changes_state && self.restore_undo_state();
                 if let Error::Program { was_killed, .. } = &mut error {
-                    // If the program of rank 0 fails too, that rank fails the job, after a
-                    // checkpoint if it can undo the update. Otherwise only this process is lost.
+                    // Only rank 0 fails the job after an interrupted update, because it may be able
+                    // to undo the update and save a checkpoint first. On other ranks, treat the
+                    // failure as a kill, so that only this process is lost.
                     *was_killed |= !self.is_state_intact && !self.is_rank_zero;
                 }
                 CallError::Other(error)
@@ -427,8 +430,8 @@ impl ProgramTrainer {
     }
 
     /// Restores the state after the program was killed during an update. If other ranks have the
-    /// state, they continue instead of waiting for a restart. After a crash, they may have crashed
-    /// too.
+    /// state, returns an error instead, so that they continue without waiting for a restart. After
+    /// a crash, the state is restored anyway, because the other ranks may have crashed too.
     fn undo_update(&mut self) -> Result<(), Error> {
         match (self.world_size <= 1 || self.process.has_crashed()) && self.restore_undo_state() {
             true => Ok(()),

@@ -73,7 +73,7 @@ fn last_error(log: &str) -> Option<String> {
     Some(truncate(error) + &location)
 }
 
-/// Whether a signal results from the program's own instructions.
+/// Whether a signal indicates a crash in the program itself, as opposed to an external kill.
 pub(crate) fn is_crash(signal: i32) -> bool {
     let crashes = [
         Signal::SEGV,
@@ -149,7 +149,7 @@ mod tests {
             describe(&ExitReason::Signal(11), log),
             "its program was killed by signal 11: Segmentation fault (train.py, line 48)"
         );
-        // The crash was that of a child process.
+        // The crash in the log came from a child process.
         assert_eq!(
             describe(&ExitReason::Signal(9), log),
             "its program was killed by signal 9"

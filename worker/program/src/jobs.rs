@@ -1,8 +1,8 @@
 //! Jobs that run a user's program instead of a built-in model: their job file schema, and the
 //! validation that the coordinator uses.
 //!
-//! Each key declares with [`Affects`] what changing it affects. A [`Table`] holds a job's resolved
-//! settings.
+//! Each key uses [`Affects`] to declare the effect of changing it. A [`Table`] holds a job's
+//! resolved settings.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ pub struct ProgramSpec {
     pub shutdown_timeout: Duration,
 }
 
-/// The default of `program.shutdown_timeout_s`, which is also torchrun's.
+/// The default of `program.shutdown_timeout_s`, the same as in torchrun.
 const DEFAULT_SHUTDOWN_TIMEOUT_S: u64 = 30;
 
 const PROGRAM_KEYS: [Key; 9] = [

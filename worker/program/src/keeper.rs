@@ -37,7 +37,7 @@ use processes::{children, group_handles, is_python};
 use crate::signals::{catch_stop_signals, is_stop_signal};
 
 /// The grace period after a stop signal kills a wrapper such as a shell script. It applies to the
-/// wrapped processes that handle the signal. The rank normally ends them much earlier.
+/// wrapped processes that handle the signal. The rank normally terminates them much earlier.
 const WRAPPED_GRACE: Duration = Duration::from_secs(600);
 
 /// The interval for checking whether those processes have exited.
@@ -246,7 +246,7 @@ impl Keeper {
     fn run(self: &Arc<Self>, launch: Launch) {
         let mut state = self.lock();
         if let Some(interpreter) = &mut state.interpreter {
-            // If the interpreter has just exited, the handler of its exit starts the program.
+            // If the interpreter has just exited, `on_event` starts the program.
             let _ = interpreter.run(&launch);
             state.pending_launch = Some(launch);
             return;

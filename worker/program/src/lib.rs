@@ -12,7 +12,7 @@
 //! 8. [`failure`]: extracts the cause of a program's failure from its output.
 //! 9. [`node`]: the settings that differ between the nodes of `muster run`.
 //! 10. [`log_files`]: per-rank log files, as torchrun writes them.
-//! 11. [`signals`]: protects the processes around a program from the signals that stop a job.
+//! 11. [`signals`]: protects a program's supervising processes from the signals that stop a job.
 //!
 //! This crate does not manage worlds or talk to coordinators.
 //!

@@ -69,7 +69,7 @@ impl Streams {
 /// The log files of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogFiles {
-    /// The run's directory, which gets a subdirectory `attempt_N/LOCAL_RANK` for each start.
+    /// The run's directory, which gets a subdirectory `attempt_N/LOCAL_RANK` for each attempt.
     pub folder: PathBuf,
     /// The streams that go only to files.
     pub redirects: Streams,
@@ -77,7 +77,7 @@ pub struct LogFiles {
     pub tee: Streams,
 }
 
-/// The log files of one start of a program. Dropping it copies the remaining teed output.
+/// The log files of one attempt to run a program. Dropping it copies the remaining teed output.
 #[derive(Debug)]
 pub struct RankLogs {
     folder: PathBuf,
@@ -128,7 +128,7 @@ impl LogFiles {
                 while !is_last {
                     is_last = stopped.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout);
                     for (file, pending) in &mut teed {
-                        // The output is still in the file.
+                        // Ignore errors: the output is still in the log file.
                         let _ = copy_lines(file, pending, is_last);
                     }
                 }

@@ -23,8 +23,8 @@ pub const LOCAL_RANK_MACRO: &str = "${local_rank}";
 /// The settings of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// The node's number if each node has its own launcher. It distinguishes several launchers on
-    /// one machine.
+    /// The node rank, if each node has its own launcher. It distinguishes several launchers on one
+    /// machine.
     pub index: Option<u32>,
     /// The program and its arguments on this node.
     pub command: Vec<String>,
@@ -76,7 +76,7 @@ impl Node {
     pub fn apply_to(&self, program: &mut ProgramSpec) {
         program.command.clone_from(&self.command);
         program.folder.clone_from(&self.folder);
-        // A job that the program starts itself must not inherit the settings.
+        // Any job that the program itself launches must not inherit the settings.
         let cleared = (NODE_ENV_VAR.to_owned(), String::new());
         program.variables.push(cleared);
     }

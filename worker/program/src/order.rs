@@ -41,7 +41,7 @@ impl SampleOrder {
         is_valid.then_some(order)
     }
 
-    /// Returns the sample indices of a shard, in the step that follows `num_steps` completed ones.
+    /// Returns the sample indices of a shard, in the next step after `num_steps` completed steps.
     pub(crate) fn shard_samples(self, num_steps: u64, shard: u32, num_shards: u32) -> Vec<u64> {
         let size = self.batch_size / u64::from(num_shards.max(1));
         let first =
@@ -83,7 +83,7 @@ pub struct SampleCounts {
 }
 
 impl SampleCounts {
-    /// Parses the trailer of a state. Returns `None` if it is of another kind.
+    /// Parses the trailer of a state. Returns `None` if the trailer has a different type.
     #[must_use]
     pub fn from_state(state: &[u8]) -> Option<Self> {
         let [num_samples, num_epochs, _] = trailer_numbers(state, *b"counted\x01")?;

@@ -1,5 +1,5 @@
 //! The stop signals, which batch systems and service managers send to every process of a job. Only
-//! the launcher acts on them, so the processes around a program must survive them.
+//! the launcher acts on them, so the processes that supervise a program must survive them.
 
 use std::io;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ const STOP_SIGNALS: [Signal; 5] = [
     Signal::SIGUSR2,
 ];
 
-/// Makes this process survive the stop signals, and returns a flag that they set. Unlike an ignored
-/// or blocked signal, a caught one has its default action in the programs that this process starts.
+/// Makes this process survive the stop signals, and returns a flag that they set. The signals are
+/// caught, not ignored or blocked, so that child processes still get their default action.
 ///
 /// # Errors
 /// Returns an error if a handler cannot be installed.
@@ -29,8 +29,8 @@ pub fn catch_stop_signals() -> io::Result<Arc<AtomicBool>> {
     Ok(was_signaled)
 }
 
-/// Calls `spawn` with the stop signals blocked. A child inherits the mask, and is thus protected
-/// from its first instruction.
+/// Calls `spawn` with the stop signals blocked. A child inherits the mask, so it is protected as
+/// soon as it starts.
 pub(crate) fn with_stop_signals_blocked<T>(spawn: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let previous = stop_signals().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     let child = spawn();

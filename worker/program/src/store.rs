@@ -296,7 +296,7 @@ impl Shared {
 /// Translates the opcode of a client before PyTorch 2.2.
 fn from_legacy_opcode(opcode: u8) -> u8 {
     match opcode {
-        // This is a deletion up to PyTorch 2.0. Only 2.1 uses it to append, which is not supported.
+        // Opcode 8 means delete up to PyTorch 2.0. In 2.1 it means append, which is not supported.
         8 => 8,
         _ => opcode.saturating_add(1),
     }
@@ -329,7 +329,8 @@ impl State {
             .entry(key.to_vec())
             .or_default()
             .push_back(value);
-        // A client pops as soon as it wakes, and fails if another one has taken the value.
+        // A client pops as soon as it wakes, and fails if another client has taken the value, so
+        // wake only one.
         self.wake_for_key(key, 1);
     }
 
@@ -346,7 +347,7 @@ impl State {
         self.queues.get(key).map_or(0, |queue| queue.len() as u64)
     }
 
-    /// Answers at most `limit` of the clients for which `key` was the last missing key.
+    /// Wakes at most `limit` of the clients for which `key` was the last missing key.
     fn wake_for_key(&mut self, key: &[u8], limit: usize) {
         let mut waiters = std::mem::take(&mut self.waiters);
         let ready = waiters.extract_if(.., |waiter| {

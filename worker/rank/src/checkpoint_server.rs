@@ -1,5 +1,5 @@
-//! A server that gives ranks on other machines access to a checkpoint directory that they do not
-//! share. It performs the file operations that such a rank would perform itself.
+//! A server that gives ranks on other machines access to a checkpoint directory without a shared
+//! file system. It performs the file operations on their behalf.
 //!
 //! ```text
 //! request:   token, operation (u8), a manifest that names the directory, the operation's message,
@@ -76,7 +76,7 @@ impl From<CheckpointError> for RequestError {
 }
 
 impl CheckpointServer {
-    /// Serves the checkpoints below `root` on a free port of `host`, to clients that know `token`.
+    /// Serves the checkpoints under `root` on a free port of `host`, to clients that know `token`.
     ///
     /// # Errors
     /// Returns an error if the port cannot be bound or the thread cannot be spawned.

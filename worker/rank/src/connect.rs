@@ -35,7 +35,7 @@ pub(crate) struct WorldConnector {
     pub(crate) detect_timeout: Duration,
     pub(crate) timeout: Duration,
     pub(crate) device: devices::Connector,
-    /// The libraries, data and initial state of the rank's program, if it runs one.
+    /// The libraries, data and initial state of the user's program, if the rank runs one.
     pub(crate) fingerprint: Option<ProgramFingerprint>,
 }
 

@@ -37,7 +37,7 @@ pub(crate) enum Channel {
 }
 
 impl DaemonEndpoint {
-    /// Returns a source of successive connections for one channel.
+    /// Returns a handle that connects, and later reconnects, one channel.
     pub(crate) fn connections(&self, channel: Channel) -> Connections<'_> {
         Connections {
             endpoint: self,
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rank_connects_to_a_later_daemon() {
+    fn rank_connects_to_a_restarted_daemon() {
         let file = std::env::temp_dir().join(format!("muster-daemon-{}", std::process::id()));
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -276,14 +276,14 @@ mod tests {
     }
 
     #[test]
-    fn a_rank_without_a_daemon_gives_up_in_time() {
+    fn rank_without_a_daemon_times_out() {
         let missing_daemon = endpoint(Path::new("/nonexistent/daemon"), Duration::from_millis(1));
         let mut connections = missing_daemon.connections(Channel::Bulk);
         assert!(connections.next(&v1::RankKey::default()).is_none());
     }
 
     #[test]
-    fn a_rank_that_every_daemon_refuses_gives_up_in_time() {
+    fn rank_that_is_always_rejected_times_out() {
         let (file, listener) = daemon("refused");
         let rank_endpoint = endpoint(&file, Duration::from_millis(300));
         let rank = thread::spawn(move || {

@@ -1,5 +1,5 @@
-//! Failpoints: places where a test can pause a rank, so that it can kill a process at a known
-//! moment. They do nothing unless `MUSTER_RANK_HALT` names a listener, which only tests do.
+//! Failpoints: places where a test can pause a rank in order to kill a process at a known moment.
+//! They do nothing unless `MUSTER_RANK_HALT` names a listener, which only tests do.
 //!
 //! A thread that reaches a failpoint sends one tab-separated line,
 //! `process rank generation step pid failpoint`, and waits until the listener replies with a byte

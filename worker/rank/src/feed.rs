@@ -198,7 +198,7 @@ impl FeedServer {
                         records: part.records,
                     };
                     Frame::Part(header).write(&mut stream)?;
-                    // Dropping each slice once it is sent spares the next update a copy.
+                    // Drop each slice once it is sent, so that the next update need not copy it.
                     for slice in part.values {
                         wire::write_slice(&mut stream, &slice)?;
                     }

@@ -1,4 +1,4 @@
-//! The process of a rank. It provides the clock, threads, connections, files and trainer for
+//! The rank process. It provides the clock, threads, connections, files and trainer for
 //! `muster-rank-engine`, which contains the rank's logic. A binary with custom learners (models
 //! that compute gradients and metrics) passes them to [`rank_main`].
 //!

@@ -162,7 +162,7 @@ fn program_train_spec(spec: &JobSpec, program: &ProgramTrainer) -> TrainSpec {
 }
 
 /// Compares this process with the class that its worker registered. For a GPU rank, only the build
-/// is compared, since the worker got the rest from the GPU driver.
+/// is compared, since the worker obtained the other fields from the GPU driver.
 fn check_class(assignment: &v1::Assignment, class: &NumericsClass) -> Result<(), RankError> {
     let assigned: NumericsClass = assignment.class.clone().unwrap_or_default().into();
     let gpu_class = NumericsClass {

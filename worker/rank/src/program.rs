@@ -33,7 +33,7 @@ use crate::class::CURRENT_EXE;
 use crate::shared::Shared;
 use crate::transport::listen;
 
-/// Placeholder settings: Muster sees no steps, evaluations or checkpoints of such a job.
+/// Placeholder settings: Muster does not track the steps, evaluations or checkpoints of such a job.
 const SETTINGS: JobSettings = JobSettings {
     total_steps: 1,
     checkpoint_every: 1,
@@ -53,13 +53,14 @@ struct ProgramRunner<'a> {
     listener: tcp::Listener,
     program: Program,
     exit_slot: Arc<ExitSlot>,
-    /// Set when this process receives a stop signal. Its program has then probably received it too.
+    /// Set when this process receives a stop signal. The program has probably received the signal
+    /// too.
     was_signaled: Arc<AtomicBool>,
     /// The settings of this node's launcher, under `muster range`.
     node: Option<Node>,
     /// The log files of the running program.
     logs: Option<RankLogs>,
-    /// The number of the job's worlds that ended in a failure; `None` until this rank joins one.
+    /// The number of worlds that ended in a failure; `None` until this rank joins a world.
     num_failures: Option<u64>,
 }
 

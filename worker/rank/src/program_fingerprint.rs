@@ -23,11 +23,11 @@ fn encode(fingerprint: &ProgramFingerprint, has_state: bool) -> Vec<u8> {
     format!("{}\n{numerics}\n{samples}\n{state}", u8::from(has_state)).into_bytes()
 }
 
-/// Compares the programs of a group.
+/// Compares the program fingerprints of all ranks in a group.
 ///
 /// # Errors
 /// Returns an error if this rank's program differs from the reference, or the process group is
-/// closed. The reference is the first rank that holds the state.
+/// closed. The reference is the lowest rank that holds the state.
 pub(crate) fn compare(
     group: &mut Group,
     fingerprint: &ProgramFingerprint,

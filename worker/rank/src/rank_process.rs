@@ -39,7 +39,7 @@ use crate::shared::Shared;
 use crate::telemetry;
 use crate::world_links::WorldLinks;
 
-/// The process of a rank.
+/// A handle to the rank's operating system process.
 #[derive(Clone, Debug)]
 pub(crate) struct RankProcess(Arc<ProcessResources>);
 

@@ -49,7 +49,7 @@ fn send(records: &Receiver<RecordMessage>, bulk: TcpStream) {
         match next {
             Ok(RecordMessage::Connection(stream)) => {
                 bulk = Some(stream);
-                // These are resent along with all other unacknowledged records.
+                // The buffered records are resent along with all other unacknowledged records.
                 buffer.clear();
                 continue;
             }

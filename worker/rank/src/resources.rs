@@ -1,5 +1,5 @@
-//! The machine resources available to this process, and the ids by which ranks detect that they
-//! share them.
+//! The machine resources available to this process, and the ids that let ranks detect which
+//! resources they share.
 
 use std::num::NonZero;
 use std::os::unix::fs::MetadataExt as _;
@@ -29,7 +29,7 @@ pub struct FreeMemory {
     pub gpu: Option<(String, u64)>,
 }
 
-/// The size assumed for unknown memory, which is more than any model needs.
+/// The memory size to assume if it cannot be determined. It is more than any model needs.
 const UNKNOWN_BYTES: u64 = 1 << 44;
 
 pub(crate) fn from_free_memory(free: &FreeMemory) -> Resources {

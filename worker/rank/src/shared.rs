@@ -89,7 +89,7 @@ impl Shared {
         value
     }
 
-    /// Waits until `ready` returns a value. It is called again after each change.
+    /// Waits until `ready` returns a value. `ready` is called again after each change.
     pub(crate) fn wait<T>(&self, ready: impl FnMut(&mut Control<WorldLinks>) -> Option<T>) -> T {
         let result = self.wait_until(None, ready);
         result.expect("invariant: a wait without a deadline cannot time out")
@@ -170,8 +170,9 @@ impl Shared {
         });
     }
 
-    /// Exits the process once nothing more is needed from it. No disconnect message is sent,
-    /// because peers rely on an abruptly closed connection to know that the process has exited.
+    /// Exits the process immediately. Called when the job no longer needs it. No disconnect message
+    /// is sent, because peers rely on an abruptly closed connection to know that the process has
+    /// exited.
     pub(crate) fn exit_now(&self) -> ! {
         tracing::debug!("exiting, since no step depends on this rank");
         std::process::exit(0)

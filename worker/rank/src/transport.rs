@@ -21,7 +21,7 @@ pub(crate) fn listen(host: IpAddr) -> Result<Listener, RankError> {
 }
 
 /// Classifies a failure to listen on `host`. That address was either set by the user or detected
-/// when the worker started. If the machine has lost the address, the job continues on other
+/// when the worker started. If the machine no longer has the address, the job continues on other
 /// machines.
 pub(crate) fn cannot_listen(host: IpAddr, error: &io::Error) -> RankError {
     if error.kind() != io::ErrorKind::AddrNotAvailable {

@@ -22,7 +22,7 @@ use muster_trainer::{Dataset, Replay, Trainer};
 
 use crate::prepare::{Build, checkpoint_folder};
 
-/// The parts of a ledger that the job's data and checkpoints confirm.
+/// The results of verifying a ledger against the job's data and checkpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verified {
     /// The newest step whose trace was compared.

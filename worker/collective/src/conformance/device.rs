@@ -339,7 +339,7 @@ pub(super) fn mismatched_device_reductions_are_detected(driver: Driver) {
         ),
     ];
     for (change, expected) in changes {
-        // Both ranks hold equally many shards, so swapping their assignments is valid too.
+        // Both ranks hold the same number of shards, so swapping their assignments is valid too.
         let range = |start, end| vec![IndexRange::new(start, end)];
         let shards = [range(0, 2), range(2, 4)];
         on_test_ranks(

@@ -7,8 +7,8 @@ use super::*;
 const LEN: usize = 590_001;
 const NUM_SHARDS: u32 = 10;
 
-/// Starts an all-reduce early and supplies `num_parts` parts of the last shard's gradient, back to
-/// front. Returns the operation.
+/// Starts an all-reduce early and supplies `num_parts` parts of the last shard's gradient, in
+/// reverse order. Returns the operation.
 fn start_overlapped(group: &mut Group, step: u64, num_parts: usize) -> Operation {
     const PART: usize = 70_001;
     let operation = operation(group, step, NUM_SHARDS, LEN);

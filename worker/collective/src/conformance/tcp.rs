@@ -17,7 +17,8 @@ use crate::{DirectPeers, TopologyOptions};
 
 pub(super) const TOKEN: Token = Token(*b"sixteen letters.");
 
-/// A failure detection timeout that never expires, for tests that are not about silent peers.
+/// A failure detection timeout that never expires, for tests that do not involve unresponsive
+/// peers.
 pub(super) const DETECT_TIMEOUT: Duration = TIMEOUT;
 
 pub(super) fn listen() -> Listener {
@@ -450,7 +451,7 @@ fn leaving_does_not_wait_for_a_peer_that_stays() {
 
 #[test]
 fn background_close_does_not_wait_for_an_unresponsive_peer() {
-    // A busy machine may stall for longer, but not on every attempt.
+    // A busy machine may exceed the limit on some attempts, but not on all three.
     let elapsed = [(); 3].map(|()| {
         let elapsed = time_background_close();
         (elapsed >= Duration::from_secs(1)).then_some(elapsed)
@@ -462,8 +463,8 @@ fn background_close_does_not_wait_for_an_unresponsive_peer() {
 /// that all data arrives.
 fn time_background_close() -> Duration {
     let (mut group, mut raw) = with_raw_peer(DETECT_TIMEOUT);
-    // More than the kernel buffers hold: dropping the group would wait seconds for the peer to
-    // read.
+    // Send more than the kernel buffers can hold, so that dropping the group would wait seconds for
+    // the peer to read.
     let vector = vec![0; 32 << 20];
     group.send(RankId(0), vector, TIMEOUT).expect("queued");
     let start = Instant::now();

@@ -242,7 +242,7 @@ fn unreachable_peer_is_reported_well_before_the_deadline() {
     connect_to(addr);
 }
 
-/// Uses three ranks. The second is connected to the first but cannot reach the third.
+/// Uses three ranks. Rank 1 is connected to rank 0 but cannot reach rank 2.
 #[test]
 fn failed_connect_sends_goodbye_to_connected_peers() {
     let (listener, closed_addr) = (listen(), listen().addr());

@@ -66,7 +66,8 @@ pub trait TestDevice {
     /// Returns a short description of the library and device for the report.
     fn name(&self) -> String;
 
-    /// Makes this rank crash during a reduction. Does not return if the rank is a process.
+    /// Makes this rank crash during a reduction. Does not return if the rank runs in its own
+    /// process.
     fn crash(&mut self, group: DeviceGroup);
 }
 
@@ -158,8 +159,8 @@ struct Buffers {
     scratch: Region,
 }
 
-/// The assignment of shards to ranks. The total is twice the initial number of ranks, even after a
-/// rank is lost.
+/// The assignment of shards to ranks. The number of shards is twice the initial number of ranks,
+/// even after a rank is lost.
 struct ShardAssignment {
     num_shards: u32,
     holdings: Vec<Vec<IndexRange>>,

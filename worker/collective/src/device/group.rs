@@ -28,8 +28,8 @@ use crate::membership::Membership;
 
 pub use running::RunningReduction;
 
-/// The interval between failure checks while waiting for a transfer. Completion is seen
-/// immediately.
+/// The interval between failure checks while waiting for a transfer. A completed transfer is
+/// detected immediately.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The time that a failed transfer waits for the group to report a cause. The library may see a

@@ -105,7 +105,7 @@ pub trait DeviceTransport: fmt::Debug + Send {
         timeout: Duration,
     ) -> Result<bool, DeviceTransportError>;
 
-    /// Aborts all transfers and the communicator without harming the process, then waits up to
+    /// Aborts all transfers and the communicator without terminating the process, then waits up to
     /// `timeout` until nothing accesses their regions. Returns `false` on timeout, in which case
     /// the memory must not be reused.
     fn abort(&mut self, timeout: Duration) -> bool;

@@ -76,7 +76,8 @@ fn version_2_frames_match_the_recorded_fixture() {
     ));
 }
 
-/// Overwrites bytes of the example `PartialSum` frame, fixes its checksum, and returns the refusal.
+/// Overwrites bytes of the example `PartialSum` frame, fixes its checksum, and returns the reason
+/// why it is rejected.
 fn rejection_with(offset: usize, bytes: &[u8]) -> RejectReason {
     let mut frame = encode(&examples()[1]);
     frame[offset..offset + bytes.len()].copy_from_slice(bytes);

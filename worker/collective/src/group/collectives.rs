@@ -29,8 +29,8 @@ impl Group {
     }
 
     /// Like [`Self::all_reduce`], with the gradient of `shard` read in place from `values` instead
-    /// of from `operation.local_sums`. After a failure, the transport may still read the values for
-    /// a moment; their owner is dropped afterwards.
+    /// of from `operation.local_sums`. After a failure, the transport may briefly keep reading
+    /// `values`, and drops their owner when it is done.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::all_reduce`].

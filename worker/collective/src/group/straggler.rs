@@ -13,9 +13,9 @@ use crate::topology::Topology;
 #[derive(Debug)]
 pub(super) struct StragglerTracker {
     /// The peers to which a delay can be attributed, each with the size of its branch (the ranks
-    /// whose sums it forwards). Such a branch is a single rank or runs on a single remote host. Any
-    /// other frame may be late only because its sender was waiting too. `None` if all ranks are
-    /// linked directly, in which case all frames count.
+    /// whose sums it forwards). Such a branch is a single rank or runs on a single remote host.
+    /// Frames from other peers are ignored, because their senders may have been waiting too. `None`
+    /// if all ranks are linked directly, in which case all frames count.
     branches: Option<BTreeMap<RankId, usize>>,
     all_started_at: Option<Instant>,
     last_frame: Option<(RankId, Instant)>,

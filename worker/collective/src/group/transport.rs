@@ -30,7 +30,8 @@ pub(crate) trait Transport: fmt::Debug + Send {
     /// the IO to those calls.
     fn begin_polling(&self) {}
 
-    /// Undoes [`Self::begin_polling`]. The transport must move frames in the background again.
+    /// Ends the polling that [`Self::begin_polling`] started. The transport must move frames in the
+    /// background again.
     fn end_polling(&self) {}
 
     /// Appends the events in `inbox` to `into`, waiting until there is at least one.

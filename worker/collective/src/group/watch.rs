@@ -1,4 +1,5 @@
-//! Failure detection between a group's operations, while vectors are transferred by other means.
+//! Failure detection between a group's operations, while another transport, such as NCCL, transfers
+//! the vectors.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +11,8 @@ impl Group {
     /// Waits up to `timeout` until a peer is lost, a peer reports a loss, or the group is revoked
     /// (cancelled). Returns `Ok` if none of these happens.
     ///
-    /// Use this while the ranks cooperate outside the group. No rank may leave during that time, so
-    /// even a clean goodbye (disconnect notice) counts as a loss.
+    /// Use this while the ranks communicate outside the group. No rank may leave during that time,
+    /// so even a clean goodbye (disconnect notice) counts as a loss.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::all_reduce`], except that it never times out.

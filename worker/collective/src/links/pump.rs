@@ -15,14 +15,14 @@ use super::wire::SendStatus;
 use crate::error::LossReason;
 use crate::membership::Membership;
 
-/// The interval between checks of whether the rank is still polling, per link of the rank.
-/// Notifying the thread instead would cost one system call per operation.
+/// The interval between checks of whether the rank is still polling. It is multiplied by the rank's
+/// number of links. Notifying the thread instead would cost one system call per operation.
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// The maximum poll interval, regardless of the number of links. This bounds how long a peer waits
 /// for buffer space.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(16);
 
-/// The longest wait, which keeps deadlines from overflowing.
+/// An upper limit on waits, which keeps deadlines from overflowing.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// The thread's state for one link.
@@ -198,8 +198,8 @@ impl<'a> LinkPump<'a> {
             && !has_requested_wakeup
             && (is_asleep || send_status == SendStatus::Blocked)
         {
-            // The peer sends no wakeup for anything it did before it saw the request. So request
-            // the wakeup first, then check once more before sleeping.
+            // The peer sends a wakeup only for activity after it sees the request. To avoid a lost
+            // wakeup, request it first, then check once more before sleeping.
             self.wants_wakeup = true;
             return NextStep::Now;
         }

@@ -13,7 +13,7 @@ use super::link::Link;
 use super::waker::Waker;
 use crate::error::Error;
 
-/// With up to this many TCP links, reading each of them is faster than asking which is ready.
+/// With up to this many TCP links, reading each of them is faster than using epoll.
 const MAX_SCANNED_LINKS: usize = 3;
 const MAX_EVENTS: usize = 64;
 const WAKER_KEY: u64 = u64::MAX;
@@ -23,7 +23,7 @@ const WAKER_KEY: u64 = u64::MAX;
 pub(super) struct Readiness(OwnedFd);
 
 impl Readiness {
-    /// Returns `None` if there are too few TCP links to need it.
+    /// Returns `None` if there are too few TCP links to benefit from epoll.
     pub(super) fn new(links: &[Arc<Link>], waker: &Waker) -> Result<Option<Self>, Error> {
         let tcp_links = || (0u64..).zip(links).filter(|(_, link)| !link.is_shared);
         if tcp_links().count() <= MAX_SCANNED_LINKS {

@@ -3,7 +3,7 @@
 //! A crashed process closes its connections, but a stalled machine or a network that drops all
 //! packets just goes quiet. Every rank therefore sends something to each peer at least once per
 //! [`heartbeat_interval`], and declares a peer lost after `detect_timeout` without traffic. Any
-//! bytes count, even those of an incomplete frame.
+//! received bytes count as traffic, even those of an incomplete frame.
 
 use std::time::{Duration, Instant};
 

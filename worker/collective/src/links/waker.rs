@@ -30,7 +30,7 @@ impl Waker {
         let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
     }
 
-    /// Wakes the thread if it has asked for that with [`Self::set_needed`].
+    /// Wakes the thread if it has requested a wakeup with [`Self::set_needed`].
     pub(super) fn wake_if_needed(&self) {
         if self.is_needed.load(SeqCst) {
             self.wake();

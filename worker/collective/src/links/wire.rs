@@ -40,7 +40,8 @@ pub(super) trait RecvHalf: fmt::Debug + Send {
     /// Returns the next frame if it is complete. A close is reported only after all frames.
     fn receive(&mut self) -> Result<Option<Frame>, ReadError>;
 
-    /// Returns whether [`Self::receive`] has bytes to continue with without a system call.
+    /// Returns whether [`Self::receive`] has buffered bytes that it can decode without a system
+    /// call.
     fn has_buffered(&self) -> bool {
         false
     }

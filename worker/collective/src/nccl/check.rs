@@ -310,7 +310,7 @@ pub fn check(
         .collect()
 }
 
-/// Child processes that are killed on drop, however the check ends.
+/// Child processes that are killed on drop, regardless of how the check ends.
 struct Children(Vec<Child>);
 
 impl Drop for Children {

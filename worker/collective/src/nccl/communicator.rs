@@ -163,15 +163,15 @@ impl Communicator {
         }
     }
 
-    /// Starts a clean shutdown, which settles once every rank has started it and all transfers are
-    /// complete.
+    /// Starts a clean shutdown, which completes once every rank has started it and all transfers
+    /// are complete.
     pub(super) fn finalize(&self) -> Result<(), DeviceTransportError> {
         // SAFETY: the communicator is live.
         let code = unsafe { (self.library.functions.finalize)(self.raw) };
         self.check("ncclCommFinalize", code)
     }
 
-    /// Frees a communicator whose clean shutdown has settled.
+    /// Frees a communicator whose clean shutdown has completed.
     pub(super) fn destroy(mut self) -> Result<(), DeviceTransportError> {
         let raw = std::mem::replace(&mut self.raw, std::ptr::null_mut());
         // SAFETY: the communicator is live, and is not used after this call.

@@ -19,7 +19,7 @@ use crate::device::DeviceTransportError;
 /// # Errors
 /// Returns an error if the driver is missing or finds no device.
 pub(super) fn init() -> Result<(), DeviceTransportError> {
-    // SAFETY: the function only tries to open the library by its names.
+    // SAFETY: the function only tries to open the library under its known file names.
     if !unsafe { sys::is_culib_present() } {
         return Err(DeviceTransportError::new(
             "the CUDA driver was not found: searched for libcuda.so and libcuda.so.1 in the \

@@ -1,5 +1,6 @@
 //! Sets up a reduction and feeds it this rank's own partial sums. The sums are sent in *stripes*
-//! (fixed-size ranges), either all at the start or some of them earlier.
+//! (fixed-size ranges), either when the operation starts or, if it overlaps with computation,
+//! before that.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ fn invalid(detail: String) -> Error {
 
 impl Reduction {
     /// Validates `operation` and creates the state machine for this rank. `sequence` is the
-    /// operation's number within the group. The result vector is taken from `pool`.
+    /// operation's sequence number within the group. The result vector is taken from `pool`.
     ///
     /// # Errors
     /// Returns [`Error::Invalid`] with the reason if the operation is invalid.
@@ -84,7 +85,7 @@ impl Reduction {
     }
 
     /// Makes this rank broadcast its metadata even if it is short enough to be batched with that of
-    /// others, so that all its neighbors in the topology learn at once that it has started.
+    /// others, so that all its neighbors in the topology learn immediately that it has started.
     #[cfg(any(test, feature = "nccl", feature = "host-devices"))]
     pub(crate) fn broadcast_metadata(&mut self) {
         self.metadata.broadcasts = true;

@@ -1,11 +1,11 @@
-//! The all-gather of the ranks' metadata in an operation, which is also its barrier.
+//! The all-gather of the ranks' metadata, which also serves as the operation's barrier.
 //!
 //! Metadata reaches the other ranks in one of two ways:
 //!
 //! - **Broadcast** along the spanning tree rooted at the sender. Every rank receives each byte
-//!   once, and the load is spread over all links, but each sender costs every rank a frame. This is
-//!   used for large payloads, and for all payloads if the topology is flat (small enough that all
-//!   ranks are linked directly).
+//!   once, and the load is spread over all links, but every rank receives a separate frame per
+//!   sender. This is used for large payloads, and for all payloads if the topology is flat (small
+//!   enough that all ranks are linked directly).
 //! - **In a bundle,** which collects the entries of a branch (a rank and its descendants) on the
 //!   way up the tree rooted at rank 0, and carries all entries back down. Each rank sends one
 //!   bundle up and receives one.
@@ -45,7 +45,7 @@ pub(super) struct MetadataExchange {
     num_not_started: usize,
     /// The bundle of each child, in the route's order.
     from_children: Vec<Payload>,
-    /// The bundle of all ranks.
+    /// The complete bundle, with the entries of all ranks.
     from_parent: Payload,
 }
 
@@ -101,7 +101,7 @@ impl MetadataExchange {
         }
     }
 
-    /// Sets this rank's metadata, before the start.
+    /// Sets this rank's metadata. Must be called before `start`.
     pub(super) fn set_local(&mut self, metadata: Vec<u8>) {
         let rank = self.topology.membership().rank;
         self.broadcasts |= metadata.len() > MAX_BUNDLED_BYTES;
@@ -184,7 +184,7 @@ impl MetadataExchange {
 
     pub(super) fn is_waiting_for(&self, rank: RankId) -> bool {
         if !self.topology.is_flat() && !self.have_all_started() {
-            // Only the bundle shows which ranks broadcast.
+            // Until the complete bundle arrives, this rank does not know which ranks broadcast.
             return self.topology.parent() == Some(rank)
                 || self.late_children().any(|child| child.rank == rank);
         }
@@ -220,7 +220,7 @@ impl MetadataExchange {
             Ok(len) if !self.broadcasts => [&len.to_le_bytes(), &self.local[..]].concat(),
             _ => BROADCAST.to_le_bytes().to_vec(),
         };
-        // In rank 0's tree, each rank has the first position of its branch.
+        // In rank 0's tree, each rank comes first in its own branch.
         let route = self.topology.route(RankId(0));
         let mut children: Vec<_> = route.children.iter().zip(&self.from_children).collect();
         children.sort_unstable_by_key(|(child, _)| child.branch.start);
@@ -239,7 +239,7 @@ impl MetadataExchange {
         self.unpack()
     }
 
-    /// Stores the entries of the bundle of all ranks.
+    /// Unpacks the complete bundle, and stores each rank's metadata.
     fn unpack(&mut self) -> Result<(), String> {
         let positions = 0..self.all.len();
         let entries = entries(self.from_parent.get().unwrap_or_default(), &positions)?;

@@ -49,8 +49,8 @@ impl OverlappedReduction {
         })
     }
 
-    /// Processes the sums and totals among `frames`, and returns the others. Those, and any lost
-    /// peers, must be passed to the completed reduction.
+    /// Processes the sums and totals among `frames`, and returns the remaining frames. The caller
+    /// must pass those frames, and any peer losses, to the reduction returned by `complete`.
     pub fn receive(
         &mut self,
         frames: impl IntoIterator<Item = (RankId, Frame)>,

@@ -161,7 +161,7 @@ impl Sums {
         let num_slots = membership.len().min(self.pieces.len() - first);
         // If all ranks are linked directly, start after this rank, so that not all ranks send to
         // the same peer first. Otherwise all ranks use the same order, so that the first pieces can
-        // move on at once.
+        // be forwarded immediately.
         let first_slot = match self.topology.is_flat() {
             true => Membership::index(membership.rank) + 1,
             false => 0,
@@ -227,7 +227,7 @@ impl Sums {
         plan.as_ref().expect("every piece that exists has a plan")
     }
 
-    /// Stores one input of a piece, and adds the inputs if it was the last one.
+    /// Stores one input of a piece, and adds the inputs once all have arrived.
     fn store(
         &mut self,
         index: usize,

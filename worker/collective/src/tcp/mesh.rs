@@ -57,7 +57,8 @@ struct Incoming {
     stream: Socket,
     received: HandshakeBuffer,
     deadline: Instant,
-    /// Whether it arrived on the Unix socket, in which case it must include shared memory.
+    /// Whether the connection arrived on the Unix socket, in which case it must include shared
+    /// memory.
     is_local: bool,
 }
 

@@ -5,15 +5,15 @@
 
 const VARIABLE: &str = "GLIBC_TUNABLES";
 
-/// Requests transparent huge pages (glibc 2.35 and later), takes blocks of up to 32 MiB from the
-/// heap, and keeps up to 256 MiB of free memory at the top of the heap. Larger blocks are still
+/// Requests transparent huge pages (glibc 2.35 and later), allocates blocks of up to 32 MiB from
+/// the heap, and keeps up to 256 MiB of free memory at the top of the heap. Larger blocks are still
 /// returned to the system, because they would fragment the heap. Other C libraries ignore the
 /// variable.
 const TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold=33554432:\
                         glibc.malloc.trim_threshold=268435456";
 
-/// Returns the environment variable with the default settings, unless one of the program's other
-/// variables, which have the given `names`, configures the allocator.
+/// Returns the environment variable with the default settings, unless the user has configured the
+/// allocator. `names` lists the program's other environment variables.
 pub(super) fn default_variable(
     mut names: impl Iterator<Item = String>,
 ) -> Option<(&'static str, &'static str)> {

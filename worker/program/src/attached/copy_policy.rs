@@ -3,7 +3,7 @@
 //! An *undo copy* restores the state after an interrupted update. A *checkpoint copy* lets training
 //! continue while a checkpoint is written. Each takes as much memory as the state.
 
-/// The size up to which a state is copied by default.
+/// The maximum size of a state that is copied by default.
 const MAX_AUTO_BYTES: usize = 256 << 20;
 
 /// The purposes for which the state is copied.
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn large_state_is_copied_by_default_only_in_a_single_rank_job() {
-        // A single rank, the first of two, and the second of two.
+        // The cases are a single rank, rank 0 of two, and rank 1 of two.
         let keeps = |setting, num_bytes| {
             let copy_policy = CopyPolicy::new(setting, num_bytes);
             [(1, true), (2, true), (2, false)]

@@ -7,7 +7,7 @@
 //! end record = step: u64, total steps: u64, early end: u32
 //! ```
 //!
-//! The end record stores that training ended early. The trailers describe the sample order. The
+//! The end record marks an early end of training. The trailers describe the sample order. The
 //! program converts version 1 when loading, and writes the trailers itself.
 
 use muster_trainer::EarlyEnd;
@@ -19,7 +19,7 @@ pub(super) const NAME: &str = "rest";
 pub(super) const END_OFFSET: usize = 2;
 pub(super) const END_LEN: usize = 5;
 
-/// Returns the record that training ended early at `step` of `total_steps`.
+/// Returns the record for training that ended early at `step` of `total_steps`.
 pub(super) fn end_record(step: u64, total_steps: u64, end: EarlyEnd) -> [f32; END_LEN] {
     let code = EarlyEnd::encode(Some(end)).into();
     let words = [step, step >> 32, total_steps, total_steps >> 32, code];
@@ -27,7 +27,7 @@ pub(super) fn end_record(step: u64, total_steps: u64, end: EarlyEnd) -> [f32; EN
 }
 
 /// Returns the early end in `record`. Returns `None` if training has continued since then, or if
-/// the total number of steps has changed, which makes training continue.
+/// the total number of steps has changed, in which case training resumes.
 pub(super) fn recorded_end(record: &[f32], step: u64, total_steps: u64) -> Option<EarlyEnd> {
     let end = EarlyEnd::decode(u8::try_from(record.last()?.to_bits()).ok()?)?;
     let expected = end_record(step, total_steps, end).map(f32::to_bits);
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn early_end_holds_only_for_its_step_and_number_of_steps() {
+    fn early_end_applies_only_if_step_and_total_steps_match() {
         let record = end_record(1 << 40, 9, EarlyEnd::Requested);
         assert_eq!(recorded_end(&record, 1 << 40, 9), Some(EarlyEnd::Requested));
         assert_eq!(recorded_end(&record, 0, 9), None);

@@ -31,7 +31,7 @@ struct Mapping {
     returned: Condvar,
 }
 
-/// A range that is not written until this is dropped.
+/// A borrowed range, which must not be written until this value is dropped.
 struct BorrowedRange {
     mapping: Arc<Mapping>,
     range: Range<usize>,
@@ -118,8 +118,8 @@ impl AsRef<[f32]> for BorrowedRange {
     fn as_ref(&self) -> &[f32] {
         let start = self.mapping.pointer(self.range.start, self.range.len());
         // SAFETY: `pointer` has checked the bounds, and the mapping outlives the borrow. The rank
-        // reclaims a range before it writes there or lets the program do so. Every bit pattern is
-        // a valid f32, so a program that writes out of turn corrupts only its own results.
+        // reclaims a range before it writes there or lets the program do so. Every bit pattern is a
+        // valid f32, so a program that writes at the wrong time corrupts only its own results.
         unsafe { slice::from_raw_parts(start, self.range.len()) }
     }
 }

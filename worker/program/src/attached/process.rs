@@ -27,8 +27,8 @@ const MAX_CRASHES: u32 = 2;
 /// The maximum time to wait for a killed program to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A program that starts faster is always restarted in place, because replacing its rank costs a
-/// transfer of the state.
+/// A program that starts in less than this time is always restarted in place, because replacing its
+/// rank requires a state transfer.
 const MIN_SLOW_STARTUP: Duration = Duration::from_secs(2);
 
 /// A connection from the program, or its exit.
@@ -196,7 +196,7 @@ impl Process {
         self.num_crashes > 0
     }
 
-    /// Whether restarting the program would delay the other ranks more than computing its shards,
+    /// Whether restarting the program would delay the other ranks more than taking over its shards,
     /// which takes `compute_time`.
     pub(super) fn is_restart_slow(&self, compute_time: Duration) -> bool {
         self.startup_time > compute_time.max(MIN_SLOW_STARTUP)
@@ -222,8 +222,9 @@ impl Process {
         };
         let log = log_since(self.log_start).unwrap_or_default();
         let was_killed = match exit_reason {
-            // These repeated crashes are the program's fault. Others, such as an illegal
-            // instruction or an abort after a device error, may not occur on another machine.
+            // Repeated segmentation faults and arithmetic errors are bugs in the program. Other
+            // crashes, such as an illegal instruction or an abort after a device error, may not
+            // occur on another machine.
             ExitReason::Signal(signal) if self.num_crashes >= MAX_CRASHES => {
                 signal != Signal::SEGV.as_raw() && signal != Signal::FPE.as_raw()
             }
@@ -257,8 +258,8 @@ impl Process {
     /// Waits for the exit of a program that has closed its connection.
     ///
     /// # Errors
-    /// Returns an error if the program failed by itself, which would only recur, or if it has been
-    /// killed too often.
+    /// Returns an error if the program exited with an error, which a restart would repeat, or if it
+    /// has been killed too often.
     pub(super) fn classify_exit(&mut self) -> Result<Exit, Error> {
         match self.wait_for_exit() {
             Ok(ExitReason::Signal(signal)) if self.try_count_restart(signal) => Ok(Exit::Killed),

@@ -315,7 +315,7 @@ impl Training for ProgramTrainer {
     }
 
     fn record_stop(&mut self) {
-        // The end of the data is not recorded, because the next run may extend it.
+        // Running out of data is not recorded as a stop, because the next run may have more data.
         if !self.is_exhausted {
             let (step, total_steps) = (self.progress.step.0, self.hello.total_steps);
             let record = extra::end_record(step, total_steps, EarlyEnd::Requested);
@@ -446,7 +446,7 @@ impl Training for ProgramTrainer {
         let has_run_to_end = !self.is_interrupted && (self.was_rank_zero || !self.is_rank_zero);
         match (self.position, stopped) {
             // If this rank has replaced a failed rank 0, the code after the loop must run again,
-            // because only the first rank writes the results.
+            // because only rank 0 writes the results.
             (Position::Exited, _) if stopped || has_run_to_end => {
                 return Ok(());
             }

@@ -29,7 +29,7 @@ use muster_trainer::{Metrics, NonFiniteCause, ShardId, ShardMetadata};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Large, because a hello lists every parameter of the model.
+/// This limit is large because a hello lists every parameter of the model.
 const MAX_HELLO_BYTES: u32 = 64 << 20;
 const MAX_METRICS_BYTES: u32 = 1 << 20;
 /// The program enforces lower limits, with better messages.
@@ -73,8 +73,8 @@ pub(super) struct Hello {
 /// A program's validation set and schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 pub(super) struct Evaluation {
-    /// The number of steps between evaluations. The last step is evaluated too. With 0, only the
-    /// steps for which the program requests it are evaluated.
+    /// The number of steps between evaluations. The last step is evaluated too. With 0, evaluations
+    /// run only when the program requests them.
     pub(super) every: u64,
     pub(super) num_chunks: u32,
     #[serde(default)]
@@ -121,7 +121,7 @@ pub(super) struct Status {
     pub(super) stop_pending: bool,
     /// A checksum of the Python objects in the state.
     pub(super) checksum: u32,
-    /// Whether the program's data has ended before the number of steps in its hello.
+    /// Whether the program ran out of data before reaching the `total_steps` in its hello.
     pub(super) exhausted: bool,
     /// Whether the program requests an evaluation at this step.
     pub(super) evaluate: bool,
@@ -130,12 +130,12 @@ pub(super) struct Status {
     pub(super) learning_rate: Option<f64>,
     /// The factor by which the weights of the shards changed the mean gradient.
     pub(super) gradient_scale: Option<f64>,
-    /// The non-finite gradient for which the update was skipped.
+    /// The non-finite gradient that caused the update to be skipped.
     pub(super) skipped: Option<Skipped>,
 }
 
 /// The point at which a program left its training loop. The program cannot distinguish a `break`
-/// from an exception; its exit code does.
+/// from an exception; the rank tells them apart by the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum LoopExit {

@@ -107,7 +107,8 @@ impl Program {
         self.send(&Request::Run(launch))
     }
 
-    /// Returns the time since the last program started, which excludes imports made in advance.
+    /// Returns the time since the last program started, excluding the time spent preloading
+    /// modules.
     #[must_use]
     pub fn age(&self) -> Duration {
         let started_at = *self

@@ -6,8 +6,9 @@ use std::path::Path;
 /// Words that indicate a change to the environment.
 const ENVIRONMENT_WORDS: [&str; 4] = ["environ", "putenv", "unsetenv", "load_dotenv"];
 
-/// Prefixes of the variables of `torch.compile`. Preloading also imports the compiler. A script
-/// normally imports it later, so the script may set these variables even after `import torch`.
+/// Prefixes of the environment variables that configure `torch.compile`. Preloading also imports
+/// the compiler. A script normally imports it later, so the script may set these variables even
+/// after `import torch`.
 const COMPILER_VARIABLES: [&str; 5] = [
     "TORCH_COMPILE",
     "TORCH_DYNAMO",

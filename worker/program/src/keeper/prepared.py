@@ -31,7 +31,7 @@ def prepare(modules: list[str]) -> None:
             import torch
             import torch.distributed
 
-            # Creating the first optimizer imports about as much as torch itself.
+            # Creating the first optimizer triggers about as many imports as `import torch` does.
             torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 0.1)
 
 
@@ -169,7 +169,7 @@ def main() -> None:
         error = error.with_traceback(strip_launcher(error.__traceback__))
         sys.excepthook(type(error), error, error.__traceback__)
         if isinstance(error, KeyboardInterrupt):
-            # Python then exits by SIGINT, which tells the rank that the program was killed rather than at fault.
+            # Python then exits by SIGINT, which tells the rank that the program was killed and did not fail.
             sys.excepthook = lambda *_: None
             raise
         sys.exit(1)

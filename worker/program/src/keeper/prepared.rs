@@ -52,7 +52,8 @@ impl Launch {
     }
 
     /// Returns the modules to preload. The list contains `torch`, which takes seconds to import, if
-    /// the script imports it and an earlier import makes no difference. Otherwise it is empty.
+    /// the script imports it and importing it early does not change the script's behavior.
+    /// Otherwise it is empty.
     pub(super) fn slow_modules(&self) -> Vec<String> {
         let (source, root) = match self.script() {
             Some([option, module, ..]) if option == "-m" => {

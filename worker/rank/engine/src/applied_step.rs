@@ -12,7 +12,7 @@ use crate::partial_sums::ReducedVector;
 /// Everything that another rank or a follower needs to apply the same step.
 #[derive(Clone, Debug)]
 pub struct AppliedStep {
-    /// The number of the step.
+    /// The step number.
     pub step: u64,
     /// The sum of the gradients of all shards (fixed slices of the global batch).
     pub vector: ReducedVector,
@@ -25,7 +25,7 @@ pub struct AppliedStep {
 /// The data needed to build a step's records (its reported metrics), apart from the step's result.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StepContext {
-    /// The number of the process group that computed the step.
+    /// The generation of the process group that computed the step.
     pub generation: u64,
     /// The newest record known to be durable: its step, and whether it is an evaluation.
     pub acked: (u64, bool),

@@ -50,9 +50,9 @@ pub enum Verdict {
     Inconclusive,
 }
 
-/// Returns the shard to audit in `step`, if any. The last of each `interval` steps is audited. The
-/// choice depends only on the job and the step, so it stays the same if the set of ranks changes in
-/// the middle of the step.
+/// Returns the shard to audit in `step`, if any. Every `interval`-th step is audited. The choice
+/// depends only on the job and the step, so it stays the same if the set of ranks changes in the
+/// middle of the step.
 #[must_use]
 pub fn audited_shard(seed: u64, step: u64, interval: Option<u64>, num_shards: u32) -> Option<u32> {
     let is_due = step.checked_add(1)?.is_multiple_of(interval?);
@@ -94,7 +94,7 @@ impl Audit {
 }
 
 /// Finds the faulty ranks. A rank is faulty if its own results differ, or if it disagrees with the
-/// majority. Each self-consistent rank has one vote. The verdict is undecided if there is no
+/// majority. Each self-consistent rank has one vote. The verdict is inconclusive if there is no
 /// majority or if the majority's result was computed only once.
 #[must_use]
 pub fn tally_votes(votes: &[Vote]) -> Verdict {
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn minority_ranks_are_faulty_and_no_majority_is_undecided() {
+    fn minority_ranks_are_faulty_and_no_majority_is_inconclusive() {
         let wrong = |ranks: &[u32]| Verdict::Faulty(ranks.to_vec());
         for (votes, expected) in [
             // First the contributing rank is wrong (always, or only once), then the auditing rank.

@@ -32,7 +32,7 @@ const STOPPED_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time that a failing rank waits for the coordinator to commit the checkpoint it has written.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The start of a period in which the final checkpoint cannot be written.
+/// The first failed attempt to write the final checkpoint.
 #[derive(Clone, Copy, Debug)]
 struct WriteFailure {
     since: Duration,

@@ -58,7 +58,7 @@ pub struct Control<L> {
     handoff: Handoff<L>,
     /// The reason to close the world after the current step.
     pause_reason: Option<String>,
-    /// The directive to stop, if this rank got one. The other ranks learn this during the next
+    /// The directive to stop, if this rank got one. The other ranks are informed during the next
     /// step.
     stop: Option<v1::StopReason>,
     /// Whether a program that manages its own state is running.
@@ -101,7 +101,7 @@ pub struct Effects {
 pub enum ProcessExit {
     /// The coordinator ordered the process to exit because its work is done.
     Completed,
-    /// The process has no world or worker left to serve.
+    /// The process has lost its world or its worker.
     Orphaned,
     /// The process failed. Its worker reports the exit status and the last log line.
     Fault {
@@ -178,7 +178,8 @@ impl<L> Control<L> {
     /// Returns the effects of all changes since the last call. Revokes the world's connections if
     /// the world is closed.
     pub fn take_effects(&mut self) -> Effects {
-        // Reporting the close would start the next world or end the job while the program runs.
+        // Hold back reports while the program runs: reporting that the world is closed would start
+        // the next world or end the job.
         if !self.is_program_running {
             for report in self.machine.take_reports() {
                 self.report(report);
@@ -322,7 +323,7 @@ impl<L> Control<L> {
             return RankError::Failed(error.to_string());
         }
         if let Error::Device { detail } = error {
-            // No rank has lost any state, so the next world can continue through the host.
+            // No rank has lost any state, so the next world can fall back to host transfers.
             self.disable_device_links(detail);
         }
         let cause = Cause {
@@ -383,7 +384,7 @@ impl<L> Control<L> {
         (!self.machine.is_open()).then_some(Err(RankError::Closed))
     }
 
-    /// Acquires the right to write a checkpoint, which only one task holds at a time.
+    /// Acquires the checkpoint write lock, so that only one task writes at a time.
     pub(crate) fn begin_writing(&mut self) -> Option<Result<(), RankError>> {
         if !self.machine.is_open() && !self.machine.is_saving() {
             return Some(Err(RankError::Closed));
@@ -391,7 +392,7 @@ impl<L> Control<L> {
         (!std::mem::replace(&mut self.is_writing, true)).then_some(Ok(()))
     }
 
-    /// Releases the right to write a checkpoint, once it has been written or abandoned.
+    /// Releases the checkpoint write lock once the checkpoint has been written or abandoned.
     pub(crate) fn finish_writing(&mut self) {
         self.is_writing = false;
     }

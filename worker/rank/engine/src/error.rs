@@ -14,7 +14,7 @@ pub enum RankError {
         history: u64,
         /// The step of the checkpoint.
         step: u64,
-        /// A description of the damage.
+        /// A description of the corruption.
         reason: String,
     },
     /// This process cannot continue, but a replacement might, possibly on another machine.

@@ -26,7 +26,7 @@ pub struct Ticket {
     pub process: ProcessId,
     /// The follower's fetch attempt. Parts from different attempts are never combined.
     pub attempt: u64,
-    /// The number of the part, from 0.
+    /// The zero-based index of the part.
     pub part: u8,
     /// The total number of parts, from 1 to [`MAX_PARTS`].
     pub parts: u8,
@@ -98,7 +98,7 @@ struct Follower<S, T> {
     steps: VecDeque<(u64, T)>,
     /// The first step to keep for the follower, or `None` if no steps are kept.
     retain_from: Option<u64>,
-    /// Whether steps are being sent, which starts once the follower names the first one.
+    /// Whether steps are being sent, which starts once the follower requests its first step.
     is_streaming: bool,
     /// Whether [`Item::CaughtUp`] has been sent since the last step.
     is_caught_up: bool,
@@ -202,8 +202,8 @@ impl<S, T: Clone> Feed<S, T> {
     }
 
     /// Takes each pending ticket for which all parts were announced, together with its connection.
-    /// `tickets` holds those that all ranks announced in a step. The parts are sent after
-    /// that step.
+    /// `tickets` lists the tickets announced by all ranks in a step. The parts are sent after that
+    /// step.
     pub fn take_agreed(&mut self, tickets: &[Ticket]) -> Vec<(u64, Ticket)> {
         let announced: BTreeSet<&Ticket> = tickets.iter().collect();
         let is_complete = |ticket: &Ticket| {

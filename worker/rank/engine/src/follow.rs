@@ -228,7 +228,7 @@ impl<P: Process> FollowerTask<'_, P> {
             };
             reported.push(*progress);
             slices.extend(part.values);
-            // The senders' records differ only by those acknowledged in the meantime.
+            // The senders' lists differ only in records that were acknowledged in the meantime.
             acked = acked.max(part.acked);
             if part.records.len() > records.len() {
                 records = part.records;

@@ -25,7 +25,7 @@ const NUM_PROGRESS_REPORTS: u64 = 16;
 /// An event that a standby process reacts to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// The coordinator names the ranks to follow and the other processes to connect to.
+    /// The coordinator lists the ranks to follow and the other processes to connect to.
     Peers {
         /// The ranks of the newest process group.
         ranks: BTreeSet<ProcessId>,
@@ -68,7 +68,7 @@ pub enum Input {
     Step {
         /// The sending rank.
         from: ProcessId,
-        /// The number of the step.
+        /// The step number.
         step: u64,
     },
     /// A rank has sent every step that it has applied.

@@ -42,7 +42,7 @@ pub struct Job {
 /// addresses that other processes need.
 ///
 /// # Errors
-/// Returns an error if the rank's work ends before that order.
+/// Returns an error if the rank fails before it is ordered to exit.
 pub async fn run_lifecycle<P: Process>(
     process: P,
     job: Job,

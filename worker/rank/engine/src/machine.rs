@@ -70,7 +70,8 @@ pub enum NextAction {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The process is in no world. `generation` is the world that it will enter, or 0 if unknown.
+    /// The process is not in a world. `generation` is the world that it will enter, or 0 if
+    /// unknown.
     Waiting { generation: u64 },
     /// The process is on standby, and is applying a replicated step or adopting a state. `close` is
     /// the cause of a deferred close.
@@ -100,7 +101,7 @@ pub struct RankMachine {
     save_state: SaveState,
     /// The step of the restored checkpoint, whose evaluation has already run.
     restored_step: Option<u64>,
-    /// The step after which the ranks have agreed on an unscheduled evaluation.
+    /// The step after which an unscheduled evaluation runs, as agreed by the ranks.
     requested_evaluation: Option<u64>,
     snapshots: Snapshots,
     /// The mean metrics of the last evaluation.
@@ -184,7 +185,7 @@ impl RankMachine {
         self.resolve_deferred_close();
     }
 
-    /// Records which segments (slices) of the optimizer state the rank holds at its step.
+    /// Records which segments (slices) of the optimizer state the rank holds for its current step.
     pub fn set_segments(&mut self, segments: Vec<IndexRange>) {
         self.holdings.segments = segments;
     }
@@ -199,14 +200,14 @@ impl RankMachine {
         is_open
     }
 
-    /// Records that the rank has all parameters of its step.
+    /// Records that the rank has all parameters of its current step.
     pub fn on_parameters_gathered(&mut self) {
         self.holdings.lacks_parameters = false;
     }
 
-    /// Returns whether a standby may apply a followed step or adopt a state. If so, the caller must
-    /// then call [`Self::finish_follow`] or [`Self::on_state_received`]. Returns `false` once the
-    /// assigned world is closed, because the holdings have been reported.
+    /// Returns whether a standby may apply a replicated step or adopt a state. If so, the caller
+    /// must then call [`Self::finish_follow`] or [`Self::on_state_received`]. Returns `false` once
+    /// the assigned world is closed, because the holdings have been reported.
     pub fn begin_follow(&mut self) -> bool {
         let Phase::Waiting { generation } = self.phase else {
             return false;
@@ -282,8 +283,8 @@ impl RankMachine {
             self.restored_step = None;
             self.holdings.is_evaluated = evaluated;
         }
-        // A rank that was ordered to stop announces it again in this world, so that all ranks stop
-        // after the same step.
+        // A rank that was ordered to stop announces the stop again in this world, so that all ranks
+        // stop after the same step.
         self.is_stopping = false;
         self.leave_outcome = LeaveOutcome::NoneLeaving;
         self.save_state = SaveState::Idle;
@@ -461,8 +462,9 @@ impl RankMachine {
         self.records.remove_acked(position);
     }
 
-    /// Records an acknowledgement that all ranks learn of in this step. Only such acknowledgements
-    /// may affect checkpoint decisions, because a checkpoint is useless if one rank skips it.
+    /// Records an acknowledgement that was shared with all ranks in this step. Only such
+    /// acknowledgements may affect checkpoint decisions, because a checkpoint is useless if one
+    /// rank skips it.
     pub fn on_acked_by_all(&mut self, position: RecordPosition) {
         self.on_acked(position);
         self.snapshots.on_records_durable(position.0);

@@ -34,7 +34,7 @@ pub(crate) struct StepMetadata {
     /// The two hashes of the audited shard (one that is computed twice to detect faulty hardware),
     /// from the contributing rank and the auditing rank.
     pub(crate) audit: [Option<Hash>; 2],
-    /// The requests of standby processes for parts of the training state.
+    /// Requests from standby processes for parts of the training state.
     pub(crate) tickets: Vec<Ticket>,
     /// The metadata of the shards (fixed slices of the global batch) that the rank contributes.
     pub(crate) shards: Vec<ShardMetadata>,

@@ -14,7 +14,7 @@ use muster_cluster::tree::IndexRange;
 /// The resources currently available to a rank's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resources {
-    /// An id that is equal for ranks that share the same CPUs or the same GPU.
+    /// Identifies the rank's CPUs or GPU. Ranks that share them have the same id.
     pub compute_id: u64,
     /// The number of ranks that can run at once on the shared CPUs or GPU.
     pub num_slots: u64,
@@ -27,7 +27,7 @@ pub struct Resources {
 /// A memory pool that several ranks may share: that of a machine, a cgroup or a GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// An id that is equal for all ranks that share the pool.
+    /// Identifies the pool. Ranks that share it have the same id.
     pub pool: u64,
     /// The unused memory.
     pub free_bytes: u64,

@@ -78,8 +78,8 @@ impl PartialSums {
         }
     }
 
-    /// Returns whether the gradient of `shard` would be stored by itself in host memory, instead of
-    /// being added to a sum.
+    /// Returns whether the gradient of `shard` would need its own host buffer, instead of being
+    /// added to an existing sum.
     #[must_use]
     pub fn would_store(&self, shard: ShardId) -> bool {
         matches!(self, PartialSums::Host(sums) if !sums.holds_sibling_of(shard))

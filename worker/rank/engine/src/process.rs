@@ -135,11 +135,11 @@ pub trait Process: Clone {
     /// Returns freed memory to the operating system. Called when memory is short.
     fn release_memory(&self) {}
 
-    /// Receives the record of each step that this rank helped to compute.
+    /// Receives the record of each step that this rank participated in.
     fn on_step_computed(&self, _record: &v1::StepRecord) {}
 
-    /// Exits the process immediately, once nothing more is needed from it. No disconnect message is
-    /// sent, because peers rely on an abruptly closed connection to know that the process has
+    /// Exits the process immediately. Called when the job no longer needs it. No disconnect message
+    /// is sent, because peers rely on an abruptly closed connection to know that the process has
     /// exited.
     fn exit(&self) -> impl Future<Output = Infallible>;
 
@@ -156,8 +156,8 @@ pub trait Connector {
     fn revoker(&self) -> Revoker;
 
     /// Connects to the ranks at `addresses` and checks that they are compatible with this rank.
-    /// Only `direct_peers` are sure to be reachable by point-to-point messages.
-    /// `has_state` is true if this rank already holds the training state that the job resumes from.
+    /// Only `direct_peers` are guaranteed to be reachable by point-to-point messages. `has_state`
+    /// is true if this rank already holds the training state that the job resumes from.
     ///
     /// # Errors
     /// Returns an error if the world is closed or this rank does not match the others.
@@ -293,9 +293,9 @@ pub enum LifecyclePoint {
     Move,
     /// Before gathering parameters.
     Gather,
-    /// Before a standby applies a followed step.
+    /// Before a standby applies a replicated step.
     Follow,
-    /// After a standby has applied a followed step.
+    /// After a standby has applied a replicated step.
     Followed,
     /// After the world is closed.
     Closed,

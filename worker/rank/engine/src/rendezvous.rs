@@ -15,7 +15,8 @@
 //!
 //! - Up to date: the first sender sends only `records`.
 //! - One step behind: only the first sender is asked. It replies with 1, `reduced` and `records`,
-//!   or with 0 if it does not have that step's gradient. After a 0, the rank requests the state.
+//!   or with 0 if it does not have that step's gradient. After a 0, the joining rank requests the
+//!   full state.
 //! - Otherwise: each sender sends one part of the state.
 
 mod exchange;
@@ -35,7 +36,7 @@ use crate::training_loop::TrainingLoop;
 use exchange::Exchange;
 
 impl<P: Process> TrainingLoop<P> {
-    /// Derives from the assignment what this rank must send and receive.
+    /// Uses the assignment to determine which data this rank must send and receive.
     pub(crate) fn rendezvous(
         &self,
         assignment: &v1::Assignment,

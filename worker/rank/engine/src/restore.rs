@@ -78,7 +78,7 @@ fn joins_running_job(assignment: &v1::Assignment) -> bool {
 }
 
 /// Whether the process trains from the model's initial values. Otherwise a checkpoint or another
-/// rank's state replaces them, so they need not be computed.
+/// rank's state replaces those values, so they need not be computed.
 #[must_use]
 pub fn starts_from_initial_values(assignment: &v1::Assignment) -> bool {
     assignment.source.is_none() && !joins_running_job(assignment)

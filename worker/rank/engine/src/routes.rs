@@ -136,7 +136,7 @@ impl Routes {
         &self.leaves[piece.entry]
     }
 
-    /// Whether a rank has computed a piece for all shards.
+    /// Whether `rank` has computed a piece for all shards, and so already has its total.
     pub(crate) fn has_total(&self, piece: &Piece, rank: RankId) -> bool {
         matches!(self.leaves(piece), [(_, only)] if *only == rank)
     }

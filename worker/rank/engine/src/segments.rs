@@ -30,8 +30,8 @@ pub struct BadSegments;
 /// One action in a rank's ordered plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Notify the state machine through [`SegmentChange::update`]. If it refuses, the world is
-    /// closed and the remaining actions are skipped.
+    /// Notify the state machine through [`SegmentChange::update`]. If that returns `false`, the
+    /// world is closed and the remaining actions are skipped.
     Notify(SegmentChange),
     /// Free all segments except the listed ones.
     Free {
@@ -67,9 +67,9 @@ pub enum Action {
 pub enum SegmentChange {
     /// The rank keeps only these segments and is about to free the others.
     Retained(Vec<IndexRange>),
-    /// The rank holds these segments at its step.
+    /// The rank holds these segments for its current step.
     Holding(Vec<IndexRange>),
-    /// The rank has all parameters of its step.
+    /// The rank has all parameters of its current step.
     Gathered,
 }
 

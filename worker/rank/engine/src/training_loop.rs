@@ -66,7 +66,7 @@ pub(crate) struct TimeSpent {
     pub(crate) snapshot: Duration,
     /// The duration of the previous step's update.
     pub(crate) update: Duration,
-    /// The rank that the previous step's reduction waited for longest, and the wait.
+    /// The rank that the previous step's reduction waited for longest, and the wait time.
     pub(crate) straggler: Option<(RankId, Duration)>,
 }
 

@@ -68,7 +68,7 @@ impl StepHeader {
         }
     }
 
-    /// Joins the header with the vector that followed it.
+    /// Combines the header with the vector that followed it.
     #[must_use]
     pub fn with_vector(self, vector: Vec<f32>) -> AppliedStep {
         AppliedStep {

@@ -79,7 +79,8 @@ impl<P: Process> TrainingLoop<P> {
         let result = self.run_steps(&mut links, received, &mut world).await;
         self.begin(ActivityKind::Idle);
         if let Err(error) = &result {
-            // The links stay open meanwhile, so that the peers wait instead of recovering.
+            // Keep the links open while saving, so that the peers wait instead of starting a
+            // recovery.
             self.save_before_failing(error).await;
             self.announce_exit(error);
         }
@@ -153,7 +154,7 @@ impl<P: Process> TrainingLoop<P> {
                 world.plan.first_step
             )));
         }
-        // The sums of a step that no rank applied are recomputed.
+        // Discard the sums of a step that no rank applied; they will be recomputed.
         self.sums = None;
         if let Some(plan) = &world.segments {
             let actions = plan.begin(&self.local_segments());
@@ -196,8 +197,8 @@ impl<P: Process> TrainingLoop<P> {
                     return wait_for(&self.process, |control| control.poll_closed()).await;
                 }
                 NextAction::End { stopped } => {
-                    // The code after a user's training loop may run arbitrarily long, so it is not
-                    // a stall.
+                    // The code after a user's training loop may run arbitrarily long, so it must
+                    // not be reported as a stall.
                     self.begin(ActivityKind::Idle);
                     self.trainer
                         .finish(stopped)

@@ -109,7 +109,7 @@ impl Client {
         }
     }
 
-    /// Performs an operation. A corrupt file is an error of the kind `InvalidData`.
+    /// Performs an operation. A corrupt file is reported as an `InvalidData` error.
     fn call(
         &self,
         operation: u8,

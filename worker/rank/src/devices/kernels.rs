@@ -1,6 +1,6 @@
-//! The on-disk kernel cache shared by the ranks of a machine. It saves later ranks from compiling
-//! and tuning again. It also makes all ranks choose the same kernels, which matters because equally
-//! fast kernels may give different results.
+//! The on-disk kernel cache shared by the ranks of a machine. Later ranks reuse the cached kernels
+//! instead of compiling and tuning them again. It also makes all ranks choose the same kernels,
+//! which matters because equally fast kernels may give different results.
 //!
 //! ```text
 //! <root>/<build and kind of device>/lock          held while one rank tunes
@@ -10,9 +10,10 @@
 //! ```
 //!
 //! Every rank first runs and discards a few warm-up steps, because the tensor library computes an
-//! operation differently the first time. The job's first rank on a machine selects the kernels
-//! during its warm-up, while the others wait. When the ranks connect, they compare the hash of a
-//! warm-up gradient to check that their machines chose equivalent kernels ([`mismatched_ranks`]).
+//! operation differently the first time. The first of a job's ranks to start on a machine selects
+//! the kernels during its warm-up, while the others wait. When the ranks connect, they compare the
+//! hash of a warm-up gradient to check that their machines chose equivalent kernels
+//! ([`mismatched_ranks`]).
 
 mod folder;
 

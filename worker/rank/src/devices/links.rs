@@ -110,7 +110,7 @@ impl Links {
                 if let Error::Device { detail } = &error {
                     // scripts/gpu-check.sh searches the logs for "vectors go".
                     tracing::warn!(%error, "device links failed; vectors go through the host");
-                    // Another attempt would fail again after the same delay.
+                    // Do not retry in later worlds: each attempt would fail after the same delay.
                     on_failure(detail);
                 }
                 // A failed group reports its error when it is next used.

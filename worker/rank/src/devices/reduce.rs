@@ -49,7 +49,7 @@ pub(crate) fn reduce(
     let rank = devices.membership().rank;
     let scratch_elements = schedule.scratch_elements(rank, mode);
     let buffers = Buffers::new(sum.trainer, &local, num_elements, scratch_elements);
-    // Nothing has started yet, and the host may have enough memory.
+    // No transfer has started yet, so fall back to the host, which may have enough memory.
     let buffers = buffers.map_err(|error| {
         let detail = error.to_string();
         CollectiveError::Device { detail }

@@ -15,13 +15,13 @@ use muster_rank_engine::RankError;
 
 use super::ProgramRunner;
 
-/// One rank's part of the exchange.
+/// The information that one rank sends to its peers.
 pub(super) struct PeerInfo {
     /// The address of the rendezvous key-value store on rank 0.
     pub(super) store: Option<SocketAddr>,
     /// A free address for the rank's program, for frameworks that need one.
     pub(super) free_address: SocketAddr,
-    /// The number of the rank's launcher, if each node has its own.
+    /// The node rank, if each node has its own launcher.
     pub(super) node: Option<u32>,
     /// The rank's [`ProgramRunner::num_failures`].
     pub(super) num_failures: Option<u64>,

@@ -66,7 +66,7 @@ impl Shutdown {
 }
 
 impl ProgramRunner<'_> {
-    /// Terminates the running script, and kills it if it outlasts its grace periods.
+    /// Terminates the running script, and kills it if it is still running after its grace periods.
     pub(super) fn terminate(
         &mut self,
         shutdown: Shutdown,
@@ -103,8 +103,8 @@ impl ProgramRunner<'_> {
     }
 
     /// Whether a script that has just exited did so because the job or the worker is stopping. A
-    /// signal to all processes reaches the script before the stop directive reaches the rank, and
-    /// the exit is then neither a completion nor a failure.
+    /// signal sent to all processes reaches the script before the stop directive reaches the rank,
+    /// and the exit is then neither a completion nor a failure.
     pub(super) fn exited_for_stop(&self) -> bool {
         let timeout = match self.was_signaled.swap(false, Ordering::SeqCst) {
             true => STOP_ORDER_TIMEOUT,

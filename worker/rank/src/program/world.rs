@@ -67,8 +67,8 @@ impl ProgramRunner<'_> {
         let pmi = pmi.map_err(|error| cannot_listen(self.host, &error))?;
         let free_address = match &pmi {
             Some(pmi) => Ok(pmi.address()),
-            // The port stays free until the program binds it, unless another process happens to get
-            // it first.
+            // Find a free port and release it for the program to bind. Another process could take
+            // it in the meantime.
             None => TcpListener::bind((self.host, 0)).and_then(|listener| listener.local_addr()),
         };
         let local_info = PeerInfo {

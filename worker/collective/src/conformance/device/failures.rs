@@ -6,8 +6,7 @@
 
 use super::*;
 
-/// A timeout that outlasts the initial exchange, so that it expires during the transfers, not
-/// during the initial exchange.
+/// A timeout that is long enough to expire during the transfers, not during the initial exchange.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A fake transfer backend that injects a fault after a given number of transfers.

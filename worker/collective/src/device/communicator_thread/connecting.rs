@@ -7,8 +7,8 @@ use crate::device::group::{POLL_INTERVAL, diagnose};
 use crate::error::Error;
 use crate::group::Group;
 
-/// The time that this rank keeps waiting to connect after a peer has connected or given up. By
-/// then, the connection either completes soon or never.
+/// The time that this rank keeps waiting to connect after a peer has connected or given up. A
+/// connection that has not completed by then is assumed to be stuck.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until every rank's communicator is connected, while watching the group for failures. If

@@ -61,7 +61,7 @@ impl Plan {
         &self.schedule
     }
 
-    /// Returns the bucket's slot: its share of the scratch memory, or an empty region if it needs
+    /// Returns the bucket's slot: its portion of the scratch memory, or an empty region if it needs
     /// none.
     fn slot(&self, bucket: usize) -> Region {
         let schedule = &self.schedule;

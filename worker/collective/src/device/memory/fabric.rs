@@ -81,7 +81,7 @@ impl Fabric {
         self.update_port(rank, |port| port.is_blocked = true);
     }
 
-    /// Undoes [`Self::block`].
+    /// Resumes the traffic that [`Self::block`] stopped.
     pub fn unblock(&self, rank: RankId) {
         self.update_port(rank, |port| port.is_blocked = false);
     }

@@ -92,7 +92,7 @@ fn thousand_ranks_send_at_most_four_times_the_frames_of_eight() {
 }
 
 #[test]
-fn each_host_sends_the_minimum_over_the_network() {
+fn cross_host_traffic_is_bandwidth_optimal() {
     let (num_hosts, num_elements) = (2, 16 * 16 * 1024);
     let mut sent = vec![0; num_hosts];
     trace(16, num_elements, |from, to, frame| {

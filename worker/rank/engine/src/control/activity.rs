@@ -1,6 +1,6 @@
-//! Tracks a rank's current activity and reports it if it takes long. When a job stalls, most ranks
-//! are merely waiting in a reduction or a rendezvous. The coordinator compares the reports of all
-//! ranks to find the one that is causing the stall.
+//! Tracks a rank's current activity and reports it if it is slow. When a job stalls, most ranks are
+//! merely waiting in a reduction or a rendezvous. The coordinator compares the reports of all ranks
+//! to find the one that is causing the stall.
 
 use std::time::Duration;
 

@@ -45,7 +45,7 @@ pub(crate) enum RendezvousEvent<L> {
 
 #[derive(Debug)]
 pub(super) struct Handoff<L> {
-    /// The number of the process group being connected, or 0 if there is none.
+    /// The generation of the process group being connected, or 0 if there is none.
     generation: u64,
     requested_range: Option<Range<usize>>,
     provided_part: Option<(Progress, Vec<SharedValues>)>,

@@ -14,8 +14,8 @@ const GRACE_PERIOD: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) enum IdleAction {
     Enter(v1::Assignment),
-    /// Write a complete checkpoint alone: the process is leaving and may hold the only copy of the
-    /// state.
+    /// Write a complete checkpoint without the other ranks: the process is leaving and may hold the
+    /// only copy of the state.
     Save,
     ExitOrdered,
 }
@@ -25,7 +25,8 @@ pub(crate) enum IdleAction {
 pub struct GracePeriod {
     /// The last time at which the rank was making progress on saving or handing over its state.
     last_progress: Duration,
-    /// Whether the rank is saving its state alone. An attempt in progress is not interrupted.
+    /// Whether the rank is writing a checkpoint on its own. An attempt in progress is not
+    /// interrupted.
     is_saving: bool,
 }
 
@@ -69,13 +70,14 @@ impl<L> Control<L> {
         self.leave_requested_at
     }
 
-    /// Wait condition for a rank that saves its state alone: ready once it has stopped writing.
+    /// Wait condition for a rank that writes a checkpoint on its own: ready once it has stopped
+    /// writing.
     pub(crate) fn poll_save_written(&self) -> Option<()> {
         (!self.is_writing).then_some(())
     }
 
-    /// Wait condition for a rank that saves its state alone: ready once the checkpoint is committed
-    /// or cannot be.
+    /// Wait condition for a rank that writes a checkpoint on its own: ready once the checkpoint is
+    /// committed or the attempt has ended.
     pub(crate) fn poll_save_finished(&self) -> Option<()> {
         let machine = &self.machine;
         (machine.is_state_committed() || !machine.is_saving() || self.is_exit_ordered).then_some(())

@@ -61,7 +61,7 @@ pub enum Event {
     CaughtUp {
         /// The process.
         from: ProcessId,
-        /// The number of steps that it has applied.
+        /// The number of steps that the process has applied.
         step: u64,
     },
     /// A process does not have the requested data.

@@ -51,7 +51,7 @@ impl RankMachine {
         is_open
     }
 
-    /// Ends the work without another step. All ranks of the world must do the same.
+    /// Stops training without running another step. All ranks of the world must do the same.
     pub(crate) fn stop(&mut self) {
         self.is_stopping = true;
     }

@@ -102,7 +102,7 @@ impl RankMachine {
         }
     }
 
-    /// Whether the process is saving its state alone.
+    /// Whether the process is writing a checkpoint on its own.
     #[must_use]
     pub fn is_saving(&self) -> bool {
         matches!(self.save_state, SaveState::InProgress { .. })

@@ -7,8 +7,8 @@ pub struct JobSettings {
     pub total_steps: u64,
     /// The number of steps between checkpoints; at least 1.
     pub checkpoint_every: u64,
-    /// The number of checkpoints to keep. No checkpoint is added while more than this many are
-    /// waiting for the coordinator.
+    /// The number of checkpoints to keep. Periodic checkpoints are skipped while more than this
+    /// many are waiting to be committed.
     pub checkpoint_keep: u32,
     /// The number of steps between evaluations. The last step is always evaluated, even with
     /// `None`.
@@ -24,7 +24,7 @@ pub struct JobSettings {
 /// A rank's settings for one world.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RankPlan {
-    /// The number of the world.
+    /// The world's generation number.
     pub generation: u64,
     /// The index of the rank, less than `size`.
     pub rank: u32,
@@ -40,7 +40,7 @@ pub struct RankPlan {
 }
 
 impl JobSettings {
-    /// Whether a rank must gather the parameters that other ranks updated after each step.
+    /// Whether, after each step, a rank must gather the parameters that other ranks updated.
     pub(super) fn needs_gather(&self) -> bool {
         self.is_optimizer_sharded && !self.is_partitioned
     }

@@ -29,9 +29,9 @@ impl RankMachine {
     }
 
     /// Takes the reports that are ready to send. A checkpoint file is reported only once the
-    /// records of all steps up to it are durable, since those steps are never run again. Only the
-    /// rank that sends the records needs to wait, because it writes a file of every checkpoint.
-    /// Completion is reported once the final checkpoint is committed.
+    /// records of all steps up to the checkpoint are durable, since those steps are never run
+    /// again. Only the rank that sends the records needs to wait, because it writes a file of every
+    /// checkpoint. Completion is reported once the final checkpoint is committed.
     pub fn take_reports(&mut self) -> Vec<Report> {
         let mut reports: Vec<Report> = self.closed.take().map(Report::Closed).into_iter().collect();
         let is_sender = self.is_saving() || self.plan.rank == 0;

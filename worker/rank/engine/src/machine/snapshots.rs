@@ -1,5 +1,5 @@
 //! Decides when to take a snapshot of the state for a checkpoint. A snapshot is skipped if too many
-//! earlier ones are waiting for the coordinator.
+//! earlier ones are waiting to be committed.
 
 use std::collections::VecDeque;
 
@@ -51,8 +51,8 @@ impl Snapshots {
         (is_last || self.is_overdue || is_due) && self.last != Some(step)
     }
 
-    /// Whether another checkpoint would only fill the disk, since old ones are removed only after a
-    /// commit.
+    /// Whether another checkpoint would only fill the disk, since old checkpoints are removed only
+    /// after a commit.
     pub(super) fn is_full(&self, settings: &JobSettings) -> bool {
         self.waiting.len() > settings.checkpoint_keep as usize
     }

@@ -284,7 +284,7 @@ fn close_before_entering_a_world_is_reported() {
     assert_eq!(closed_holdings(&mut machine), v1::Holdings::default());
     machine.on_prepared(SETTINGS, Some(0));
     assert!(!machine.enter(PLAN));
-    // The close arrives while it computes the last shard of the previous world.
+    // The close arrives while the rank computes the last shard of the previous world.
     machine.on_assigned(2);
     machine.close(1, cause("a late directive"));
     assert_eq!(machine.take_reports(), []);
@@ -376,7 +376,7 @@ fn stop_is_not_carried_over_to_a_recovered_world() {
     assert_eq!(machine.next(), FINAL);
     machine.close(1, cause("rank 1 is gone"));
     assert!(machine.enter(recovery_plan(2, 1, 0)));
-    // A joining rank does not know about the stop, and all ranks must act alike.
+    // A joining rank does not know about the stop, and all ranks must take the same action.
     assert_eq!(machine.next(), NextAction::Step);
 }
 
@@ -413,7 +413,7 @@ fn uncommitted_checkpoint_is_written_again() {
 }
 
 #[test]
-fn records_outlive_the_rank_that_sends_them() {
+fn unacked_records_survive_the_failure_of_rank_0() {
     let mut machine = machine_at_step(0);
     let second_plan = RankPlan {
         rank: 1,

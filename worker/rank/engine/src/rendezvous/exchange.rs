@@ -185,7 +185,7 @@ impl<P: Process> Exchange<'_, P> {
         }
     }
 
-    /// Requests a part of the state from the main task, which owns it.
+    /// Requests a part of the state from the main task, which owns the state.
     async fn fetch_state_part(
         &self,
         index: usize,
@@ -271,7 +271,7 @@ impl<P: Process> Exchange<'_, P> {
                 ))
             })?;
             state_progress = Some(header.progress);
-            // The senders' records differ only by those acknowledged in the meantime.
+            // The senders' lists differ only in records that were acknowledged in the meantime.
             if header.records.len() > records.len() {
                 records = header.records;
             }
@@ -299,7 +299,8 @@ impl TransferRequest {
     }
 }
 
-/// Joins the slices of a state part. Each is freed once it is copied, and a sole one is not copied.
+/// Concatenates the slices of a state part, freeing each slice after copying it. A single slice is
+/// returned without a copy.
 fn concatenate(slices: Vec<SharedValues>) -> SharedValues {
     if let [only] = &slices[..] {
         return only.clone();

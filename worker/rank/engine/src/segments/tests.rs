@@ -180,7 +180,7 @@ fn no_segment_is_released_in_a_closed_world() {
 }
 
 #[test]
-fn rounds_are_filled_up_to_the_limit() {
+fn gather_rounds_are_filled_up_to_the_size_limit() {
     let senders = [vec![0, 1, 2, 3], vec![], vec![4]];
     let len = |segment: u32| [2, 2, 0, 9, 1][segment as usize];
     let expected = vec![

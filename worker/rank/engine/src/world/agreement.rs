@@ -2,8 +2,8 @@
 //! program may request either on any rank.
 //!
 //! The ranks exchange their requests at every step boundary, before they evaluate or take a
-//! snapshot. Before each all-reduce, they exchange whether a program has exited its training loop
-//! or was killed while it computed a shard.
+//! snapshot. Before each all-reduce, they tell each other whether a program has exited its training
+//! loop or was killed while it computed a shard.
 //!
 //! One rank may stop all ranks, but only if its state is the same as theirs. A different state
 //! means that the rank has already reacted to the stop by itself, as a framework's trainer does,
@@ -40,7 +40,8 @@ impl Verdict {
         let Some(first) = cast_votes().find(|vote| vote.is_stopping) else {
             return Self::NotUnanimous;
         };
-        // After a failure, only some ranks may have evaluated. They vote again once all have.
+        // After a failure, only some ranks may have evaluated. They vote again once all ranks have
+        // evaluated.
         let differs = |vote: &StopVote| {
             vote.is_evaluated == first.is_evaluated && vote.checksum != first.checksum
         };
@@ -102,8 +103,8 @@ impl<P: Process> TrainingLoop<P> {
         Ok(())
     }
 
-    /// Fails the job because the ranks have different states at a stop. None of those states may be
-    /// saved, but rank 0 may have a copy of the preceding state.
+    /// Fails the job because the ranks' states differ when training stops. None of those states may
+    /// be saved, but rank 0 may have a copy of the preceding state.
     async fn fail_diverged(
         &mut self,
         stopping: &[usize],
@@ -125,9 +126,9 @@ impl<P: Process> TrainingLoop<P> {
         })
     }
 
-    /// Recycles the last step's all-reduced gradient, which all ranks are known to have applied. It
-    /// is kept if a standby process may lack it, or if the coordinator has been told that this rank
-    /// has it.
+    /// Recycles the last step's all-reduced gradient, which all ranks are known to have applied.
+    /// The gradient is kept if a standby process may still need it, or if it has been reported to
+    /// the coordinator.
     fn release_last_step(&mut self) {
         if self.process.feed(Feed::forget_last_if_unfollowed)
             && self.machine(RankMachine::drop_reduced_vector)
@@ -162,8 +163,8 @@ impl<P: Process> TrainingLoop<P> {
     }
 
     /// Handles a step in which programs were killed. The affected ranks exit, so that the others
-    /// continue without waiting for a restart. If no other rank is left to hold the state, they
-    /// restart their programs instead.
+    /// continue without waiting for a restart. If all ranks are affected, they restart their
+    /// programs instead, since exiting would lose the state.
     fn on_interruption(&mut self, affects_all_ranks: bool) -> Result<(), RankError> {
         if !self.trainer.is_interrupted() {
             return Ok(());

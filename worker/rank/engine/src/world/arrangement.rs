@@ -37,7 +37,7 @@ pub(super) struct ParallelPlan {
     /// This rank's share of the time that the whole model takes to compute one shard.
     pub(super) share: f64,
     pub(super) waits_for_checkpoints: bool,
-    /// Whether memory is too short for the allocator to retain freed buffers between the phases of
+    /// Whether memory is too scarce for the allocator to retain freed buffers between the phases of
     /// a step.
     pub(super) is_memory_tight: bool,
     /// Whether some ranks hold extra optimizer state that they release after the first step.
@@ -174,7 +174,7 @@ impl<P: Process> TrainingLoop<P> {
     }
 
     /// Returns the minimum number of ranks with enough memory for the model. Uses the largest ranks
-    /// first, and assumes that additional ones are like the smallest.
+    /// first, and assumes that additional ranks have as much memory as the smallest.
     fn min_ranks_for_memory(
         &self,
         model: &Model,

@@ -90,9 +90,9 @@ impl<P: Process> TrainingLoop<P> {
         tree::union(&shards)
     }
 
-    /// Computes a contribution in the trainer's own memory, and returns whether the trainer can do
-    /// so. The values stay there unless they can be added to a sum, so a rank with one shard never
-    /// copies its gradient.
+    /// Computes a contribution in the trainer's own memory, and returns `false` if that is not
+    /// possible. The values stay in the trainer unless they can be added to a sum, so a rank with
+    /// one shard never copies its gradient.
     fn contribute_in_place(&mut self, shard: ShardId) -> Result<bool, RankError> {
         self.store_in_place_gradient()?;
         if self.audited_shard() == Some(shard.0) {

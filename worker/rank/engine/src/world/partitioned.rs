@@ -119,7 +119,7 @@ impl<P: Process> TrainingLoop<P> {
         Ok(())
     }
 
-    /// Releases freed memory between two phases of work, if memory is short.
+    /// Returns freed memory to the system between two phases of work, if memory is scarce.
     pub(super) fn release_if_tight(&self, parallel_plan: Option<&ParallelPlan>) {
         if parallel_plan.is_some_and(|parallel_plan| parallel_plan.is_memory_tight) {
             self.process.release_memory();

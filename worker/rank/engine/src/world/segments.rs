@@ -164,8 +164,8 @@ impl<P: Process> TrainingLoop<P> {
         Ok(())
     }
 
-    /// Computes the hash of the sharded optimizer state from the digests of each rank's own
-    /// segments.
+    /// Computes the hash of the sharded optimizer state from the digests of the segments that each
+    /// rank owns.
     pub(super) async fn sharded_optimizer_hash(
         &self,
         links: &mut P::Links,

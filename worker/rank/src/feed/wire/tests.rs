@@ -137,7 +137,7 @@ fn unknown_peers_and_corrupt_bytes_are_rejected() {
 }
 
 #[test]
-fn slices_keep_their_bounds_and_must_fit_their_part() {
+fn slice_boundaries_are_preserved_and_a_wrong_total_length_is_rejected() {
     let slices = [vec![1.0, 2.0], vec![3.0]];
     let mut bytes = Vec::new();
     for slice in &slices {
@@ -153,7 +153,7 @@ fn slices_keep_their_bounds_and_must_fit_their_part() {
 }
 
 #[test]
-fn a_ticket_with_an_impossible_part_is_refused() {
+fn ticket_with_an_out_of_range_part_is_rejected() {
     for (part, parts) in [(0, 0), (2, 2), (0, MAX_PARTS + 1)] {
         let request = FeedRequest::State(Ticket {
             process: ProcessId(9),

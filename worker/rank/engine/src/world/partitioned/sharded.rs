@@ -84,7 +84,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
     }
 
     /// All-reduces the gradients of these parameter tensors. Every rank sums a part and receives
-    /// the whole result. Few ranks hold any one section, so using only their links would be slower.
+    /// the whole result. Sending only to the few ranks that hold a section would be slower, because
+    /// their links would be the bottleneck.
     async fn sum_section(
         &mut self,
         partial_sums: &PartialSums,

@@ -92,7 +92,7 @@ impl<P: Process> WorkloadRunner<'_, P> {
         Ok(sums)
     }
 
-    /// Runs the forward pass. The last stage runs both passes and sends a gradient back.
+    /// Runs the forward pass. The last stage also runs the backward pass and sends a gradient back.
     async fn forward(
         &mut self,
         shard_pass: &mut ShardPass<'_>,
