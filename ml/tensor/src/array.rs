@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::layout::{Dims, Layout, StridedRuns, common_shape};
+use crate::simd::vectorized;
 
 /// A strided view into a shared buffer.
 #[derive(Clone)]
@@ -19,14 +20,6 @@ impl fmt::Debug for Array {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Array({:?})", self.layout.shape)
     }
-}
-
-/// Runs `work` with the widest SIMD instructions that this CPU supports. This affects speed but not
-/// results, because no operations are fused and no sums are reordered. Only code that is inlined
-/// into `work` benefits.
-#[inline(always)]
-pub fn vectorized<R>(work: impl FnOnce() -> R) -> R {
-    pulp::Arch::new().dispatch(work)
 }
 
 impl Array {

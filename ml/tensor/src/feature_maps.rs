@@ -1,9 +1,10 @@
 //! Max pooling and batch normalization of `[images, channels, height, width]` feature maps, and
 //! their gradients.
 
-use crate::array::{Array, vectorized};
+use crate::array::Array;
 use crate::layout::Dims;
 use crate::reduce::sum;
+use crate::simd::vectorized;
 
 /// The output of 2x2 max pooling.
 #[derive(Debug)]

@@ -6,65 +6,75 @@
 //! which a GPU fuses. The other is a single loop for the host, where each tensor operation would be
 //! a separate pass over memory. All tensors are f32.
 
-use crate::array::{Array, vectorized};
+use crate::array::Array;
 use crate::exponential::sigmoid;
+use crate::simd::vectorized;
 use crate::tensor::{Storage, Tensor};
 
 const LINEAR_COEFFICIENT: f64 = 1.595_769_121_605_731;
 const CUBIC_COEFFICIENT: f64 = LINEAR_COEFFICIENT * 0.044_715;
 
+/// The number of gates that are computed at once, and kept in the L1 cache.
+const CHUNK_LEN: usize = 256;
+
 impl Tensor<2> {
     /// Returns the GELU gate of each element.
     #[must_use]
     pub fn gelu_gate(self) -> Self {
-        let Some(arguments) = self.host_slice() else {
+        let Some(arguments) = self.as_slice() else {
             return gate_unfused(self);
         };
-        let inner = |x: f32| x * (x * x * CUBIC_COEFFICIENT as f32 + LINEAR_COEFFICIENT as f32);
         let mut gates = arguments.to_vec();
         vectorized(
             #[inline(always)]
             || {
-                for gate in &mut gates {
-                    *gate = sigmoid(inner(*gate));
+                for value in &mut gates {
+                    *value = gate(*value);
                 }
             },
         );
         Self(Storage::Host(Array::new(gates, self.dims())))
     }
 
-    /// Returns the input gradient of GELU, where `self` is the gradient of the output
-    /// `argument * gate`.
+    /// Returns GELU's output and its derivative at each element.
     #[must_use]
-    pub fn gelu_gradient(self, argument: Self, gate: Self) -> Self {
-        match (self.0, argument.host_slice().zip(gate.host_slice())) {
-            (Storage::Host(gradient), Some((arguments, gates))) => {
-                let mut values = gradient.into_vec();
-                vectorized(
-                    #[inline(always)]
-                    || {
-                        for ((value, x), gate) in values.iter_mut().zip(arguments).zip(gates) {
-                            *value *= gate
-                                + x * gate
-                                    * (1.0 - gate)
-                                    * (x * x * (3.0 * CUBIC_COEFFICIENT) as f32
-                                        + LINEAR_COEFFICIENT as f32);
-                        }
-                    },
-                );
-                Self(Storage::Host(Array::new(values, argument.dims())))
-            }
-            (gradient, _) => gradient_unfused(Self(gradient), argument, gate),
+    pub fn gelu_with_derivative(self) -> (Self, Self) {
+        if self.as_slice().is_none() {
+            let gate = gate_unfused(self.clone());
+            return (self.clone() * gate.clone(), derivative_unfused(self, gate));
         }
+        let shape = self.dims();
+        let mut values = self.into_host().into_vec();
+        let mut outputs: Vec<f32> = Vec::with_capacity(values.len());
+        vectorized(
+            #[inline(always)]
+            || {
+                let mut gates = [0.0; CHUNK_LEN];
+                for values in values.chunks_mut(CHUNK_LEN) {
+                    for (value, x) in gates.iter_mut().zip(&*values) {
+                        *value = gate(*x);
+                    }
+                    outputs.extend(values.iter().zip(&gates).map(|(x, gate)| x * gate));
+                    for (value, gate) in values.iter_mut().zip(&gates) {
+                        *value = derivative(*value, *gate);
+                    }
+                }
+            },
+        );
+        let tensor = |values| Self(Storage::Host(Array::new(values, shape)));
+        (tensor(outputs), tensor(values))
     }
+}
 
-    fn host_slice(&self) -> Option<&[f32]> {
-        match &self.0 {
-            Storage::Host(array) => array.as_slice(),
-            #[cfg(feature = "cube")]
-            Storage::Device(_) => None,
-        }
-    }
+#[inline(always)]
+fn gate(x: f32) -> f32 {
+    sigmoid(x * (x * x * CUBIC_COEFFICIENT as f32 + LINEAR_COEFFICIENT as f32))
+}
+
+#[inline(always)]
+fn derivative(x: f32, gate: f32) -> f32 {
+    let slope = x * x * (3.0 * CUBIC_COEFFICIENT) as f32 + LINEAR_COEFFICIENT as f32;
+    gate + x * gate * (1.0 - gate) * slope
 }
 
 fn gate_unfused(argument: Tensor<2>) -> Tensor<2> {
@@ -77,13 +87,13 @@ fn gate_unfused(argument: Tensor<2>) -> Tensor<2> {
 }
 
 /// `g = x*s`, `s = sigmoid(w)`: `g' = s + x*s*(1-s)*w'`, `w' = SLOPE + 3*CURVE*x^2`.
-fn gradient_unfused(gradient: Tensor<2>, argument: Tensor<2>, gate: Tensor<2>) -> Tensor<2> {
+fn derivative_unfused(argument: Tensor<2>, gate: Tensor<2>) -> Tensor<2> {
     let result = argument.clone() * gate.clone();
     let slope = (argument.clone() * argument)
         .mul_scalar(3.0 * CUBIC_COEFFICIENT)
         .add_scalar(LINEAR_COEFFICIENT);
     let one_minus_gate = gate.clone().mul_scalar(-1.0).add_scalar(1.0);
-    gradient * (gate + result * one_minus_gate * slope)
+    gate + result * one_minus_gate * slope
 }
 
 #[cfg(test)]
@@ -105,17 +115,11 @@ mod tests {
                 .map(f32::to_bits)
                 .collect()
         };
-        let (gate, gradient) = (
-            argument.clone().gelu_gate(),
-            argument.clone().add_scalar(0.3),
-        );
+        let gate = argument.clone().gelu_gate();
         assert_eq!(bits(gate.clone()), bits(gate_unfused(argument.clone())));
-        let actual = gradient
-            .clone()
-            .gelu_gradient(argument.clone(), gate.clone());
-        assert_eq!(
-            bits(actual),
-            bits(gradient_unfused(gradient, argument, gate))
-        );
+        let expected = derivative_unfused(argument.clone(), gate.clone());
+        let (output, derivative) = argument.clone().gelu_with_derivative();
+        assert_eq!(bits(output), bits(argument * gate));
+        assert_eq!(bits(derivative), bits(expected));
     }
 }

@@ -1,14 +1,32 @@
-//! Matrix multiplication using the `gemm` library.
+//! Matrix multiplication. CPUs with AVX2 or AVX-512 use `blocked`, which is built from `pack`,
+//! `kernel` and `vector`. Other CPUs and degenerate shapes use the `gemm` crate (`library`).
 //!
-//! Results depend on the sizes and strides of the operands and on the CPU's cache sizes, but not on
-//! the number of threads.
-#![allow(unsafe_code, reason = "the gemm kernels take raw pointers and strides")]
+//! Results depend on the sizes and strides of the operands, but not on the number of threads. They
+//! are the same on all CPUs with AVX2 or AVX-512. On other CPUs, they depend on the cache sizes.
+#![allow(unsafe_code, reason = "the kernels take raw pointers and strides")]
+#![allow(
+    clippy::multiple_unsafe_ops_per_block,
+    reason = "one argument about bounds covers all accesses of a loop"
+)]
+
+#[cfg(target_arch = "x86_64")]
+mod blocked;
+#[cfg(target_arch = "x86_64")]
+mod kernel;
+mod library;
+#[cfg(target_arch = "x86_64")]
+mod pack;
+mod raw;
+#[cfg(test)]
+mod tests;
+#[cfg(target_arch = "x86_64")]
+mod vector;
 
 use std::mem::MaybeUninit;
 
-use gemm_common::Parallelism;
-
+use self::raw::{Operand, Product};
 use crate::array::Array;
+use crate::simd::InstructionSet;
 use crate::threads;
 
 /// A matrix view: a slice with a row stride and a column stride.
@@ -43,6 +61,14 @@ impl<'a> Matrix<'a> {
         rows * columns == 0
             || (rows - 1) * self.row + (columns - 1) * self.column < self.values.len()
     }
+
+    fn operand(self) -> Operand {
+        Operand {
+            start: self.values.as_ptr(),
+            row: self.row,
+            column: self.column,
+        }
+    }
 }
 
 /// An element of an output buffer, which may be uninitialized.
@@ -58,7 +84,8 @@ pub(crate) fn multiply(
     left: Matrix<'_>,
     right: Matrix<'_>,
 ) {
-    product(out, false, sizes, left, right);
+    let set = InstructionSet::current();
+    product(set, out, Addend::None, sizes, left, right);
 }
 
 /// Like [`multiply`], but adds the product to `out`.
@@ -68,12 +95,24 @@ pub(crate) fn multiply_accumulate(
     left: Matrix<'_>,
     right: Matrix<'_>,
 ) {
-    product(out, true, sizes, left, right);
+    let set = InstructionSet::current();
+    product(set, out, Addend::Output, sizes, left, right);
+}
+
+/// The values that are added to a product.
+#[derive(Clone, Copy, Debug)]
+enum Addend<'a> {
+    None,
+    /// The previous contents of the output, which must be initialized.
+    Output,
+    /// One value per column.
+    Bias(&'a [f32]),
 }
 
 fn product(
+    set: InstructionSet,
     out: &mut [impl Element],
-    accumulate: bool,
+    addend: Addend<'_>,
     [rows, inner, columns]: [usize; 3],
     left: Matrix<'_>,
     right: Matrix<'_>,
@@ -87,49 +126,35 @@ fn product(
         left.covers(rows, inner) && right.covers(inner, columns),
         "an operand is too short for its shape"
     );
-    let parallelism = match threads::should_parallelize(rows * inner * columns) {
-        true => Parallelism::Rayon(0),
-        false => Parallelism::None,
+    let product = Product {
+        rows,
+        inner,
+        columns,
+        left: left.operand(),
+        right: right.operand(),
+        out: out.as_mut_ptr().cast(),
+        out_stride: columns,
+        accumulate: matches!(addend, Addend::Output),
+        bias: match addend {
+            Addend::Bias(bias) => Some(bias[..columns].as_ptr()),
+            Addend::None | Addend::Output => None,
+        },
     };
-    let stride = |stride: usize| stride as isize;
-    // The `gemm` kernels write column by column, so compute the transposed product to get row-major
-    // output.
-    let (sizes, strides, [lhs, rhs]) = if columns > 1 {
-        let [lhs, rhs] = [right, left].map(|factor| Matrix {
-            row: factor.column,
-            column: factor.row,
-            ..factor
-        });
-        ([columns, rows], [columns, 1], [lhs, rhs])
-    } else {
-        ([rows, columns], [1, 1], [left, right])
-    };
-    let gemm = gemm_f32::gemm::f32::get_gemm_fn();
-    // SAFETY: every element that `gemm` reads or writes is within the three slices, as asserted
-    // above. `out` is borrowed exclusively and has the layout of f32. It is read before being
-    // written only for `multiply_accumulate`, whose elements are initialized.
+    // SAFETY: the product is valid, because all of its elements are within the slices, and `out` is
+    // borrowed exclusively and has the layout of f32. The CPU supports `set`. A product with a size
+    // of 0 is degenerate.
     unsafe {
-        gemm(
-            sizes[0],
-            sizes[1],
-            inner,
-            out.as_mut_ptr().cast(),
-            stride(strides[0]),
-            stride(strides[1]),
-            accumulate,
-            lhs.values.as_ptr(),
-            stride(lhs.column),
-            stride(lhs.row),
-            rhs.values.as_ptr(),
-            stride(rhs.column),
-            stride(rhs.row),
-            f32::from(accumulate),
-            1.0,
-            false,
-            false,
-            false,
-            parallelism,
-        );
+        match set {
+            #[cfg(target_arch = "x86_64")]
+            InstructionSet::Avx2 if !library::is_degenerate(&product) => {
+                blocked::AVX2.multiply(&product);
+            }
+            #[cfg(target_arch = "x86_64")]
+            InstructionSet::Avx512 if !library::is_degenerate(&product) => {
+                blocked::AVX512.multiply(&product);
+            }
+            _ => library::multiply(&product),
+        }
     }
 }
 
@@ -137,6 +162,20 @@ impl Array {
     /// Computes a batched matrix product over the last two dimensions. All other dimensions must
     /// match.
     pub(crate) fn matmul(self, rhs: Self) -> Self {
+        self.matmul_with(rhs, Addend::None)
+    }
+
+    /// Computes `self.matmul(rhs).add(bias)` for a `bias` with a single row. In f32, this takes one
+    /// pass over the output.
+    pub(crate) fn matmul_add(self, rhs: Self, bias: Self) -> Self {
+        let is_row = *bias.shape() == [1, rhs.shape()[1]];
+        match bias.as_slice() {
+            Some(row) if is_row && !self.is_bf16() => self.matmul_with(rhs, Addend::Bias(row)),
+            _ => self.matmul(rhs).add(bias),
+        }
+    }
+
+    fn matmul_with(self, rhs: Self, addend: Addend<'_>) -> Self {
         let is_bf16 = self.is_bf16();
         let [left, right] =
             [self, rhs].map(|factor| if is_bf16 { factor.contiguous() } else { factor });
@@ -163,7 +202,7 @@ impl Array {
         };
         let size = rows * columns;
         let output = &mut products.spare_capacity_mut()[..len];
-        threads::for_each_chunk(output, size, size * inner, |batch_index, product| {
+        threads::for_each_chunk(output, size, size * inner, |batch_index, out| {
             let [lhs, rhs] = [&left, &right].map(|array| {
                 let (start, row, column) = matrix(array, batch_index);
                 Matrix {
@@ -172,9 +211,10 @@ impl Array {
                     column,
                 }
             });
-            multiply(product, [rows, inner, columns], lhs, rhs);
+            let set = InstructionSet::current();
+            product(set, out, addend, [rows, inner, columns], lhs, rhs);
         });
-        // SAFETY: the parts cover all `len` elements, and `multiply` has initialized every part.
+        // SAFETY: the parts cover all `len` elements, and `product` has initialized every part.
         unsafe { products.set_len(len) };
         let products = Self::new(products, shape);
         if is_bf16 {

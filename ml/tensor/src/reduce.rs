@@ -4,9 +4,10 @@
 //! [`LANES`] parallel lanes; all others are summed sequentially. The choice depends only on the
 //! shape and strides.
 
-use crate::array::{Array, vectorized};
+use crate::array::Array;
 use crate::exponential::exp;
 use crate::layout::Layout;
+use crate::simd::vectorized;
 
 /// The number of f32 values in the widest current SIMD registers. CPUs with narrower registers add
 /// the same numbers in the same order.
@@ -166,7 +167,7 @@ impl Array {
 }
 
 #[inline(always)]
-fn maximum(row: &[f32]) -> f32 {
+pub(crate) fn maximum(row: &[f32]) -> f32 {
     let larger = |max: f32, value: &f32| if *value > max { *value } else { max };
     let ((blocks, rest), mut lanes) = (row.as_chunks::<LANES>(), [f32::NEG_INFINITY; LANES]);
     for block in blocks {
@@ -174,7 +175,14 @@ fn maximum(row: &[f32]) -> f32 {
             *lane = larger(*lane, value);
         }
     }
-    lanes.iter().chain(rest).fold(f32::NEG_INFINITY, larger)
+    let mut half = LANES / 2;
+    while half > 0 {
+        for index in 0..half {
+            lanes[index] = larger(lanes[index], &lanes[index + half]);
+        }
+        half /= 2;
+    }
+    rest.iter().fold(lanes[0], larger)
 }
 
 fn max_with_index(row: &[f32]) -> (f32, u32) {

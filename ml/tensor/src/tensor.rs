@@ -141,6 +141,14 @@ impl<const D: usize> Tensor<D> {
         }
     }
 
+    /// Like [`Self::as_slice`], but also returns `None` for a bf16 tensor.
+    pub(crate) fn as_f32_slice(&self) -> Option<&[f32]> {
+        match &self.0 {
+            Storage::Host(array) if !array.is_bf16() => array.as_slice(),
+            _ => None,
+        }
+    }
+
     /// Returns the same values with a different shape.
     #[must_use]
     pub fn reshape<const E: usize>(self, shape: [usize; E]) -> Tensor<E> {
@@ -192,7 +200,7 @@ impl<const D: usize> Tensor<D> {
         )
     }
 
-    fn into_host(self) -> Array {
+    pub(crate) fn into_host(self) -> Array {
         match self.0 {
             Storage::Host(array) => array,
             #[cfg(feature = "cube")]
@@ -302,6 +310,16 @@ impl Tensor<1> {
 }
 
 impl Tensor<2> {
+    /// Computes `self.matmul(weight) + bias`, where `bias` is `[1, outputs]`.
+    #[must_use]
+    pub fn matmul_add(self, weight: Self, bias: Self) -> Self {
+        dispatch!(
+            self,
+            x => x.matmul_add(weight.into_host(), bias.into_host()),
+            x => x.matmul(weight.into_burn()).add(bias.into_burn())
+        )
+    }
+
     /// Gathers the rows at `indices`.
     #[must_use]
     pub fn take_rows(self, indices: &Indices) -> Self {

@@ -141,13 +141,16 @@ impl TracedArray {
     }
 
     pub(crate) fn linear(self, weight: Self, bias: Option<Self>) -> Self {
-        let product = self.array.clone().matmul(weight.array.clone());
+        let (inputs, weights) = (self.array.clone(), weight.array.clone());
         let (results, bias_node) = match bias {
             Some(bias) => {
                 let row = [1, bias.array.len()];
-                (product.add(bias.array.reshape(row)), bias.node)
+                (
+                    inputs.matmul_add(weights, bias.array.reshape(row)),
+                    bias.node,
+                )
             }
-            None => (product, None),
+            None => (inputs.matmul(weights), None),
         };
         let first = first_traced([&self.node, &weight.node, &bias_node]);
         Self::from_inputs(results, first, |gradient, gradients| {

@@ -4,8 +4,8 @@
 
 use std::ops::Range;
 
-use crate::array::vectorized;
 use crate::layout::Dims;
+use crate::simd::vectorized;
 use crate::threads;
 use crate::var::Convolution;
 

@@ -1,7 +1,7 @@
 //! Forward and backward passes of causal multi-head self-attention (Vaswani et al. 2017). The input
 //! and output projections are in `block`.
 
-use muster_tensor::{Device, Tensor};
+use muster_tensor::{CausalAttention, Device, Tensor};
 
 use super::ops::{MixedPrecision, apply_mask};
 use crate::dropout::Dropout;
@@ -14,13 +14,20 @@ pub(super) struct Attention {
     precision: MixedPrecision,
     /// The causal mask added to the scores, `[1, 1, context, context]`: minus infinity where a key
     /// comes after its query, and 0 elsewhere.
-    causal_mask: Tensor<4>,
+    /// `None` on the host in f32, where a fused kernel replaces the tensor operations.
+    causal_mask: Option<Tensor<4>>,
+}
+
+/// Values saved for the backward pass.
+pub(super) enum SavedAttention {
+    Fused(CausalAttention),
+    Unfused(SavedTensors),
 }
 
 /// Tensors saved for the backward pass. Queries, keys and values are
 /// `[samples, heads, context, width / heads]`. The probabilities (the softmax of the scores) are
 /// `[samples, heads, context, context]`.
-pub(super) struct SavedAttention {
+pub(super) struct SavedTensors {
     /// Queries, already divided by the square root of the head dimension.
     queries: Tensor<4>,
     keys: Tensor<4>,
@@ -39,12 +46,16 @@ impl Attention {
         let row = |query: usize| {
             (0..context).map(move |key| if key > query { f32::NEG_INFINITY } else { 0.0 })
         };
-        let causal_mask: Vec<f32> = (0..context).flat_map(row).collect();
+        let is_fused = matches!(device, Device::Host) && !precision.is_bf16();
+        let causal_mask = (!is_fused).then(|| {
+            let values = (0..context).flat_map(row).collect();
+            Tensor::new(values, [1, 1, context, context], device)
+        });
         Attention {
             heads,
             context,
             precision,
-            causal_mask: Tensor::new(causal_mask, [1, 1, context, context], device),
+            causal_mask,
         }
     }
 
@@ -64,6 +75,12 @@ impl Attention {
         let [num_rows, columns] = qkv.dims();
         let (heads, context) = (self.heads, self.context);
         let (num_samples, width) = (num_rows / context, columns / 3);
+        let dropout_mask =
+            dropout.mask(site, [num_samples, heads, context, context], &qkv.device());
+        let Some(causal_mask) = &self.causal_mask else {
+            let (attended, saved) = CausalAttention::forward(qkv, heads, context, dropout_mask);
+            return (attended, SavedAttention::Fused(saved));
+        };
         let scale = 1.0 / ((width / heads) as f64).sqrt();
         // These are views, so nothing is copied.
         let qkv_heads = qkv
@@ -80,25 +97,22 @@ impl Attention {
             self.precision.downcast(heads_at(2)),
         );
         let scores = queries.clone().matmul(keys.clone().swap_dims(2, 3));
-        let scores = self.precision.upcast(scores) + self.causal_mask.clone();
+        let scores = self.precision.upcast(scores) + causal_mask.clone();
         let probabilities = self.precision.downcast(scores.softmax());
-        let dropout_mask = dropout
-            .mask(
-                site,
-                [num_samples, heads, context, context],
-                &qkv_heads.device(),
-            )
-            .map(|dropout_mask| self.precision.downcast(dropout_mask));
+        let dropout_mask = dropout_mask.map(|dropout_mask| self.precision.downcast(dropout_mask));
         let attended =
             apply_mask(probabilities.clone(), dropout_mask.clone()).matmul(values.clone());
-        let saved = SavedAttention {
+        let saved = SavedTensors {
             queries,
             keys,
             values,
             probabilities,
             dropout_mask,
         };
-        (attended.swap_dims(1, 2).reshape([num_rows, width]), saved)
+        (
+            attended.swap_dims(1, 2).reshape([num_rows, width]),
+            SavedAttention::Unfused(saved),
+        )
     }
 
     /// Returns the input gradient in f32. `attended` is the output of the forward pass.
@@ -108,13 +122,16 @@ impl Attention {
         attended: Tensor<2>,
         saved: SavedAttention,
     ) -> Tensor<2> {
-        let SavedAttention {
+        let SavedTensors {
             queries,
             keys,
             values,
             probabilities,
             dropout_mask,
-        } = saved;
+        } = match saved {
+            SavedAttention::Fused(saved) => return saved.backward(gradient, attended),
+            SavedAttention::Unfused(saved) => saved,
+        };
         let [num_rows, width] = gradient.dims();
         let (heads, context) = (self.heads, self.context);
         let num_samples = num_rows / context;

@@ -1,9 +1,9 @@
 //! A pre-norm transformer block: `x + attention(norm(x))`, then `x + mlp(norm(x))`.
 
-use muster_tensor::Tensor;
+use muster_tensor::{Normalized, Tensor};
 
 use super::attention::{Attention, SavedAttention};
-use super::ops::{self, LayerNorm, Linear, SavedGelu, SavedNorm, apply_mask};
+use super::ops::{self, LayerNorm, Linear, SavedGelu, apply_mask};
 use crate::dropout::Dropout;
 
 /// The parameters of a block.
@@ -20,14 +20,14 @@ pub(super) struct Block {
 
 /// Activations saved for a block's backward pass.
 pub(super) struct SavedBlock {
-    ln_1: SavedNorm,
+    ln_1: Normalized,
     /// The input of `c_attn`, in matmul precision.
     attention_input: Tensor<2>,
     attention: SavedAttention,
     /// The input of `c_proj`, in matmul precision.
     attended: Tensor<2>,
     attention_mask: Option<Tensor<2>>,
-    ln_2: SavedNorm,
+    ln_2: Normalized,
     /// The input of `c_fc`, in matmul precision.
     mlp_input: Tensor<2>,
     gelu: SavedGelu,
@@ -113,14 +113,14 @@ impl Block {
         attention: &Attention,
     ) -> (Tensor<2>, Vec<Tensor<1>>) {
         let precision = attention.precision();
-        let (hidden, gelu_backward) = ops::recompute_gelu(saved.gelu, precision);
+        let (hidden, gelu_derivative) = saved.gelu.into_results();
         let grad_branch = apply_mask(gradient.clone(), saved.mlp_mask);
         let (grad_hidden, mlp_proj) = self
             .mlp_proj
             .backward(grad_branch, precision.downcast(hidden));
         let (grad_mlp_input, c_fc) = self
             .c_fc
-            .backward(gelu_backward(grad_hidden), saved.mlp_input);
+            .backward(grad_hidden * gelu_derivative, saved.mlp_input);
         let (grad_rows, ln_2) = self.ln_2.backward(grad_mlp_input, saved.ln_2);
         let gradient = gradient + grad_rows;
 

@@ -1,7 +1,7 @@
 //! Layer norm, linear layers and GELU, each with its backward pass, and the casts for mixed
 //! precision.
 
-use muster_tensor::Tensor;
+use muster_tensor::{Normalized, Tensor};
 use muster_trainer::recipe::Precision;
 
 /// Added to the variance, as in PyTorch and GPT-2.
@@ -20,6 +20,10 @@ impl MixedPrecision {
         MixedPrecision {
             is_bf16: precision == Precision::Bf16,
         }
+    }
+
+    pub(super) fn is_bf16(self) -> bool {
+        self.is_bf16
     }
 
     pub(super) fn downcast<const D: usize>(self, tensor: Tensor<D>) -> Tensor<D> {
@@ -54,38 +58,18 @@ pub(super) struct LayerNorm {
     pub(super) bias: Tensor<2>,
 }
 
-/// Tensors saved for the layer norm's backward pass.
-pub(super) struct SavedNorm {
-    normalized: Tensor<2>,
-    /// The reciprocal of each row's standard deviation, `[rows, 1]`.
-    rstd: Tensor<2>,
-}
-
 impl LayerNorm {
-    pub(super) fn forward(&self, input: Tensor<2>) -> (Tensor<2>, SavedNorm) {
-        let mean = input.clone().mean_dim(1);
-        let centered = input - mean;
-        let variance = (centered.clone() * centered.clone()).mean_dim(1);
-        let rstd = variance.add_scalar(NORM_EPSILON).sqrt().recip();
-        let normalized = centered * rstd.clone();
-        let output = normalized.clone() * self.weight.clone() + self.bias.clone();
-        (output, SavedNorm { normalized, rstd })
+    pub(super) fn forward(&self, input: Tensor<2>) -> (Tensor<2>, Normalized) {
+        input.layer_norm(&self.weight, &self.bias, NORM_EPSILON)
     }
 
     /// Returns the input gradient, and the weight and bias gradients.
     pub(super) fn backward(
         &self,
         gradient: Tensor<2>,
-        saved: SavedNorm,
+        saved: Normalized,
     ) -> (Tensor<2>, [Tensor<1>; 2]) {
-        let SavedNorm { normalized, rstd } = saved;
-        let grad_weight = (gradient.clone() * normalized.clone()).sum_dim(0);
-        let grad_bias = gradient.clone().sum_dim(0);
-        let grad_normalized = gradient * self.weight.clone();
-        let mean = grad_normalized.clone().mean_dim(1);
-        let projection = (grad_normalized.clone() * normalized.clone()).mean_dim(1);
-        let grad_input = (grad_normalized - mean - normalized * projection) * rstd;
-        (grad_input, [grad_weight.flat(), grad_bias.flat()])
+        saved.backward(gradient, &self.weight)
     }
 }
 
@@ -100,7 +84,12 @@ pub(super) struct Linear {
 impl Linear {
     /// Takes inputs in matmul precision and returns outputs in f32.
     pub(super) fn forward(&self, inputs: Tensor<2>) -> Tensor<2> {
-        self.precision.upcast(inputs.matmul(self.weight.clone())) + self.bias.clone()
+        let (weight, bias) = (self.weight.clone(), self.bias.clone());
+        if self.precision.is_bf16 {
+            inputs.matmul(weight).into_f32() + bias
+        } else {
+            inputs.matmul_add(weight, bias)
+        }
     }
 
     /// Returns the input gradient, and the weight and bias gradients. `inputs` are the inputs of
@@ -123,36 +112,34 @@ impl Linear {
     }
 }
 
-/// Tensors saved for GELU's backward pass. The input is always saved. In f32 the sigmoid is saved
-/// too, because exponentials are slow on a CPU. In bf16 it is recomputed, because saving it would
-/// lose precision.
-pub(super) struct SavedGelu {
-    input: Tensor<2>,
-    sigmoid: Option<Tensor<2>>,
+/// Tensors saved for GELU's backward pass.
+pub(super) enum SavedGelu {
+    /// In f32, nothing is recomputed, because exponentials are slow on a CPU.
+    Results {
+        output: Tensor<2>,
+        derivative: Tensor<2>,
+    },
+    /// In bf16, only the input is saved, because rounding the derivative would lose precision.
+    Input(Tensor<2>),
 }
 
 pub(super) fn gelu(input: Tensor<2>, precision: MixedPrecision) -> (Tensor<2>, SavedGelu) {
+    if !precision.is_bf16 {
+        let (output, derivative) = input.gelu_with_derivative();
+        return (output.clone(), SavedGelu::Results { output, derivative });
+    }
     // Round the input before using it, so that the gradient matches the value that was computed.
-    let saved = precision.downcast(input);
-    let input = precision.upcast(saved.clone());
-    let sigmoid = input.clone().gelu_gate();
-    let output = input * sigmoid.clone();
-    let saved = SavedGelu {
-        input: saved,
-        sigmoid: (!precision.is_bf16).then_some(sigmoid),
-    };
-    (output, saved)
+    let saved = input.into_bf16();
+    let input = saved.clone().into_f32();
+    (input.clone() * input.gelu_gate(), SavedGelu::Input(saved))
 }
 
-/// Recomputes GELU's output. Also returns a function that maps the output gradient to the input
-/// gradient.
-pub(super) fn recompute_gelu(
-    saved: SavedGelu,
-    precision: MixedPrecision,
-) -> (Tensor<2>, impl FnOnce(Tensor<2>) -> Tensor<2>) {
-    let input = precision.upcast(saved.input);
-    let sigmoid = saved.sigmoid.unwrap_or_else(|| input.clone().gelu_gate());
-    let output = input.clone() * sigmoid.clone();
-    let backward = move |gradient: Tensor<2>| gradient.gelu_gradient(input, sigmoid);
-    (output, backward)
+impl SavedGelu {
+    /// Returns GELU's output and its derivative, in f32.
+    pub(super) fn into_results(self) -> (Tensor<2>, Tensor<2>) {
+        match self {
+            Self::Results { output, derivative } => (output, derivative),
+            Self::Input(input) => input.into_f32().gelu_with_derivative(),
+        }
+    }
 }
