@@ -13,13 +13,15 @@ use crate::run::muster;
 /// Returns the tables for small worlds, or the one named `filter`. Returns `None` if that name is
 /// unknown.
 pub(crate) fn run(num_rounds: usize, filter: Option<&str>) -> Option<Result<String, String>> {
-    let steps = || steps::run(&muster()?, num_rounds);
+    let steps = |family| steps::run(&muster()?, num_rounds, family);
     match filter {
         None => Some(
-            reductions::run(num_rounds).and_then(|first| Ok(format!("{first}\n\n{}", steps()?))),
+            reductions::run(num_rounds)
+                .and_then(|first| Ok(format!("{first}\n\n{}", steps(None)?))),
         ),
         Some("reductions") => Some(reductions::run(num_rounds)),
-        Some("steps") => Some(steps()),
+        Some("steps") => Some(steps(None)),
+        Some("mlp" | "cnn" | "gpt") => Some(steps(filter)),
         Some("large") => Some(reductions::large_worlds(num_rounds)),
         Some("hosts") => Some(hosts::measure(num_rounds)),
         Some(_) => None,

@@ -1,6 +1,8 @@
 //! The median step time of three models in Muster and PyTorch DDP, with AdamW and one thread and
 //! one shard per rank. Set `PYTHON` to an interpreter that has torch.
 //!
+//! `peers ROUNDS mlp`, `cnn` or `gpt` measures one model.
+//!
 //! A shard is a fixed slice of the global batch.
 
 use std::path::Path;
@@ -37,7 +39,12 @@ const MODELS: [(&str, u32, u32, &str); 3] = [
     ),
 ];
 
-pub(super) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
+/// Returns the table for all models, or only for the family named `filter`.
+pub(super) fn run(
+    muster: &Path,
+    num_rounds: usize,
+    filter: Option<&str>,
+) -> Result<String, String> {
     let folder = tempfile::tempdir().map_err(error_string)?;
     write_files(folder.path()).map_err(error_string)?;
     let job = folder.path().join("job.toml");
@@ -45,6 +52,9 @@ pub(super) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
     let has_torch = run_and_parse(python().args(["-c", "import torch"])).is_ok();
     let mut table = "| model | ranks | Muster, ms | PyTorch DDP |\n|---|---|---|---|".to_owned();
     for (family, batch, steps, model_settings) in MODELS {
+        if filter.is_some_and(|name| name != family) {
+            continue;
+        }
         for ranks in [1, 2] {
             let settings = format!(
                 "model.family={family} train.global_batch_size={batch} train.steps={steps} \
