@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+pub use muster_tensor::CpuFeatures;
 use muster_tensor::{Device, HostCopyError, Tensor};
 
 /// The values of a flat parameter buffer, or of another vector of the same length.

@@ -7,6 +7,7 @@ use std::io;
 use std::path::Path;
 
 use muster_cluster::device::NumericsClass;
+use muster_trainer::vector::CpuFeatures;
 use object::elf::{ELF_NOTE_GNU, FileHeader64, NT_GNU_BUILD_ID};
 use object::read::elf::{FileHeader as _, ProgramHeader as _};
 use object::{Endianness, ReadCache};
@@ -18,13 +19,16 @@ pub(crate) const CURRENT_EXE: &str = "/proc/self/exe";
 /// Returns the numerics class of this process. `canary` returns the digest of a fixed computation.
 ///
 /// # Errors
-/// Returns an error if the executable cannot be read.
+/// Returns an error if the executable cannot be read, or one of kind
+/// [`io::ErrorKind::InvalidInput`] if `MUSTER_CPU_FEATURES` is invalid.
 pub fn class(canary: fn() -> String) -> io::Result<NumericsClass> {
+    let allowed = CpuFeatures::from_env()
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     Ok(NumericsClass {
         build: build_id(Path::new(CURRENT_EXE))?,
         canary: canary(),
         libc: libraries(),
-        cpu: cpu_id(),
+        cpu: cpu_id(features(), allowed),
         gpu: String::new(),
     })
 }
@@ -116,8 +120,14 @@ fn libraries() -> String {
 }
 
 /// Returns the architecture and a digest of the CPU features that libraries dispatch on.
-fn cpu_id() -> String {
-    let digest = blake3::hash(features().join(" ").as_bytes()).to_hex();
+///
+/// Muster's own kernels give the same results with AVX2 and AVX-512, but PyTorch's do not. AVX-512
+/// is therefore part of the class unless the user has disabled it.
+fn cpu_id(mut features: Vec<&str>, allowed: CpuFeatures) -> String {
+    if allowed == CpuFeatures::Avx2 {
+        features.retain(|name| !name.starts_with("avx512"));
+    }
+    let digest = blake3::hash(features.join(" ").as_bytes()).to_hex();
     format!("{}:{}", std::env::consts::ARCH, &digest.as_str()[..16])
 }
 
@@ -180,6 +190,17 @@ mod tests {
         assert_eq!(class.canary, "canary");
         let (architecture, digest) = class.cpu.split_once(':').unwrap();
         assert_eq!((architecture, digest.len()), (std::env::consts::ARCH, 16));
+    }
+
+    #[test]
+    fn avx512_cpu_shares_the_class_of_an_avx2_cpu_only_if_limited_to_avx2() {
+        let avx2 = vec!["avx", "avx2", "fma"];
+        let avx512 = [&avx2[..], &["avx512f", "avx512bf16"]].concat();
+        let expected = cpu_id(avx2.clone(), CpuFeatures::Native);
+        assert_eq!(cpu_id(avx2, CpuFeatures::Avx2), expected);
+        assert_eq!(cpu_id(avx512.clone(), CpuFeatures::Avx2), expected);
+        assert_ne!(cpu_id(avx512, CpuFeatures::Native), expected);
+        assert_ne!(cpu_id(vec!["avx"], CpuFeatures::Avx2), expected);
     }
 
     /// Uses the kernel's list as an independent source: it may omit features but never adds any.

@@ -5,7 +5,7 @@ mod gpus;
 use muster_worker::memory::Memory;
 
 use super::finding::{Finding, fail, format_size, ok, warn};
-use super::machine_info::{Clock, Disk, Limits, MachineInfo, Peer, System};
+use super::machine_info::{ClassError, Clock, Disk, Limits, MachineInfo, Peer, System};
 
 /// Evaluates a machine's hardware, disk, clock, network links and limits.
 pub(super) fn run_checks(info: &MachineInfo) -> Vec<Finding> {
@@ -68,7 +68,12 @@ fn check_system(system: &System) -> Vec<Finding> {
                 class.cpu
             ),
         ),
-        Err(error) => fail(
+        Err(ClassError::InvalidVariable(error)) => fail(
+            "numerics",
+            error.clone(),
+            "a worker does not start until the variable is corrected",
+        ),
+        Err(ClassError::Unreadable(error)) => fail(
             "numerics",
             format!("cannot read the muster executable: {error}"),
             "give this user read access to the executable",

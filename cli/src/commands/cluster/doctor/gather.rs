@@ -2,7 +2,7 @@
 //! is omitted or holds the error.
 
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +14,7 @@ use muster_worker::memory::Memory;
 use rustix::process::{Resource, getrlimit};
 
 use super::machine_info::{
-    Clock, ClockOffset, Disk, Gpus, Limits, MachineInfo, Peer, PeerLink, System,
+    ClassError, Clock, ClockOffset, Disk, Gpus, Limits, MachineInfo, Peer, PeerLink, System,
 };
 use crate::failure::Failure;
 
@@ -90,7 +90,10 @@ fn system() -> System {
             .filter(|feature| flags.contains(feature))
             .collect(),
         memory: Memory::of_this_process(),
-        class: muster_rank::class(muster_models::canary_hex).map_err(|error| error.to_string()),
+        class: muster_rank::class(muster_models::canary_hex).map_err(|error| match error.kind() {
+            ErrorKind::InvalidInput => ClassError::InvalidVariable(error.to_string()),
+            _ => ClassError::Unreadable(error.to_string()),
+        }),
     }
 }
 

@@ -32,7 +32,16 @@ pub(super) struct System {
     pub(super) memory: Memory,
     /// The numerics class (the build and CPU kind, which determine floating-point rounding), or the
     /// error that occurred while determining it.
-    pub(super) class: Result<NumericsClass, String>,
+    pub(super) class: Result<NumericsClass, ClassError>,
+}
+
+/// The reason why the numerics class is unknown.
+#[derive(Clone, Debug)]
+pub(super) enum ClassError {
+    /// `MUSTER_CPU_FEATURES` is invalid.
+    InvalidVariable(String),
+    /// The executable cannot be read.
+    Unreadable(String),
 }
 
 #[derive(Clone, Debug)]

@@ -8,7 +8,7 @@ use muster_worker::memory::{Limit, Memory};
 use super::checks::run_checks;
 use super::finding::{Finding, Status};
 use super::machine_info::{
-    Clock, ClockOffset, Disk, Gpus, Limits, MachineInfo, Peer, PeerLink, System,
+    ClassError, Clock, ClockOffset, Disk, Gpus, Limits, MachineInfo, Peer, PeerLink, System,
 };
 use super::{to_json, to_text};
 
@@ -378,4 +378,12 @@ fn json_has_all_findings_and_an_overall_status() {
     assert_eq!(report["ok"], false);
     let text = to_text(&run_checks(&info));
     assert!(text.contains("FAIL disk space: free up space"), "{text}");
+}
+
+#[test]
+fn invalid_cpu_features_variable_fails() {
+    let mut info = cpu_machine();
+    let error = r#"MUSTER_CPU_FEATURES is "avx""#.to_owned();
+    info.system.class = Err(ClassError::InvalidVariable(error));
+    assert_eq!(only_problem(&info, "variable"), (Status::Fail, "numerics"));
 }
