@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::layout::{Dims, Layout, StridedRuns, common_shape};
+use crate::layout::{Dims, Layout, StridedSpans, common_shape};
 use crate::simd::vectorized;
 
 /// A strided view into a shared buffer.
@@ -81,7 +81,7 @@ impl Array {
 
     fn to_vec(&self) -> Vec<f32> {
         let mut copy = Vec::with_capacity(self.len());
-        StridedRuns::new([&self.layout]).for_each(|[start], len, [stride]| match stride {
+        StridedSpans::new([&self.layout]).for_each(|[start], len, [stride]| match stride {
             1 => copy.extend_from_slice(&self.values[start..start + len]),
             _ => copy.extend((0..len).map(|index| self.values[start + index * stride])),
         });
@@ -148,12 +148,12 @@ impl Array {
         vectorized(
             #[inline(always)]
             || {
-                StridedRuns::new([&self.layout]).for_each(
+                StridedSpans::new([&self.layout]).for_each(
                     #[inline(always)]
                     |[start], len, [stride]| match stride {
                         1 => {
-                            let run = &values[start..start + len];
-                            results.extend(run.iter().map(|x| function(*x)));
+                            let span = &values[start..start + len];
+                            results.extend(span.iter().map(|x| function(*x)));
                         }
                         _ => {
                             results.extend(
@@ -172,27 +172,27 @@ impl Array {
     pub(crate) fn zip(mut self, mut other: Self, function: impl Fn(f32, f32) -> f32) -> Self {
         let shape = common_shape(self.shape(), other.shape());
         let layouts = [&self, &other].map(|array| array.layout.broadcast(shape));
-        let runs = StridedRuns::new([&layouts[0], &layouts[1]]);
+        let spans = StridedSpans::new([&layouts[0], &layouts[1]]);
         if self.shape() == shape
             && let Some(values) = self.unique_mut()
         {
             vectorized(
                 #[inline(always)]
-                || zip_in_place(values, &other.values, &runs, &function),
+                || zip_in_place(values, &other.values, &spans, &function),
             );
             return self.round_to_precision();
         }
         if other.shape() == shape
             && let Some(values) = other.unique_mut()
         {
-            let runs = StridedRuns::new([&layouts[1], &layouts[0]]);
+            let spans = StridedSpans::new([&layouts[1], &layouts[0]]);
             vectorized(
                 #[inline(always)]
                 || {
                     zip_in_place(
                         values,
                         &self.values,
-                        &runs,
+                        &spans,
                         #[inline(always)]
                         |right, left| function(left, right),
                     );
@@ -205,7 +205,7 @@ impl Array {
         vectorized(
             #[inline(always)]
             || {
-                runs.for_each(
+                spans.for_each(
                     #[inline(always)]
                     |[l, r], len, strides| match strides {
                         [1, 1] => {
@@ -310,7 +310,7 @@ impl Array {
         let layout = Layout::contiguous(shape).slice_dim(dim, &region);
         let array = self.contiguous();
         let mut rest = array.as_slice().unwrap_or_default();
-        StridedRuns::new([&layout]).for_each(|[start], len, [stride]| {
+        StridedSpans::new([&layout]).for_each(|[start], len, [stride]| {
             let (chunk, remaining) = rest.split_at(len);
             rest = remaining;
             match stride {
@@ -331,10 +331,10 @@ impl Array {
 fn zip_in_place(
     left: &mut [f32],
     right: &[f32],
-    runs: &StridedRuns<2>,
+    spans: &StridedSpans<2>,
     function: impl Fn(f32, f32) -> f32,
 ) {
-    runs.for_each(
+    spans.for_each(
         #[inline(always)]
         |[l, r], len, [left_stride, right_stride]| match (left_stride, right_stride) {
             (1, 1) => {

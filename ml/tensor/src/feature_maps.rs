@@ -8,7 +8,7 @@ use crate::simd::vectorized;
 
 /// The output of 2x2 max pooling.
 #[derive(Debug)]
-pub(crate) struct Pooled {
+pub(crate) struct MaxPoolOutput {
     pub(crate) results: Array,
     /// The row-major index of each maximum within its window.
     pub(crate) indices: Vec<u8>,
@@ -17,7 +17,7 @@ pub(crate) struct Pooled {
 impl Array {
     /// Returns the maximum of each 2x2 window. If the height or width is odd, the last row or
     /// column is ignored.
-    pub(crate) fn max_pool(self) -> Pooled {
+    pub(crate) fn max_pool(self) -> MaxPoolOutput {
         let mut shape = self.shape();
         let [height, width] = [shape[2], shape[3]];
         shape[2] /= 2;
@@ -62,7 +62,7 @@ impl Array {
                 },
             );
         }
-        Pooled {
+        MaxPoolOutput {
             results: Array::new(results, shape),
             indices,
         }

@@ -1,6 +1,6 @@
 //! GPT-2's GELU, which is the tanh approximation (Hendrycks and Gimpel 2016). It is written in the
-//! equivalent form `x * sigmoid(x * (SLOPE + CURVE * x^2))`, which needs only one exponential. The
-//! sigmoid factor is called the *gate*.
+//! equivalent form `x * sigmoid(x * (LINEAR_COEFFICIENT + CUBIC_COEFFICIENT * x^2))`, which needs
+//! only one exponential. The sigmoid factor is called the *gate*.
 //!
 //! Each formula has two implementations with bitwise-identical results. One uses tensor operations,
 //! which a GPU fuses. The other is a single loop for the host, where each tensor operation would be
@@ -86,7 +86,9 @@ fn gate_unfused(argument: Tensor<2>) -> Tensor<2> {
     .sigmoid()
 }
 
-/// `g = x*s`, `s = sigmoid(w)`: `g' = s + x*s*(1-s)*w'`, `w' = SLOPE + 3*CURVE*x^2`.
+/// Computes the input gradient with tensor operations. For `g = x*s` and `s = sigmoid(w)`, the
+/// derivative is `g' = s + x*s*(1-s)*w'`, where `w' = LINEAR_COEFFICIENT +
+/// 3*CUBIC_COEFFICIENT*x^2`.
 fn derivative_unfused(argument: Tensor<2>, gate: Tensor<2>) -> Tensor<2> {
     let result = argument.clone() * gate.clone();
     let slope = (argument.clone() * argument)

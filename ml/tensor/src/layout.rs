@@ -133,18 +133,18 @@ pub(crate) fn common_shape(left: Dims, right: Dims) -> Dims {
 }
 
 /// A row-major traversal of `N` arrays of the same shape in lockstep. It visits the elements in
-/// *runs*: the longest stretches over which every array has a constant stride.
+/// *spans*: the longest stretches over which every array has a constant stride.
 #[derive(Debug)]
-pub(crate) struct StridedRuns<const N: usize> {
+pub(crate) struct StridedSpans<const N: usize> {
     /// The size of each dimension and its stride in each array, innermost first.
     dims: [(usize, [usize; N]); MAX_RANK],
     rank: usize,
     starts: [usize; N],
 }
 
-impl<const N: usize> StridedRuns<N> {
+impl<const N: usize> StridedSpans<N> {
     pub(crate) fn new(layouts: [&Layout; N]) -> Self {
-        let mut runs = Self {
+        let mut spans = Self {
             dims: [(1, [0; N]); MAX_RANK],
             rank: 0,
             starts: layouts.map(|layout| layout.start),
@@ -155,8 +155,8 @@ impl<const N: usize> StridedRuns<N> {
                 continue;
             }
             let strides = layouts.map(|layout| layout.strides[dim]);
-            if runs.rank > 0 {
-                let (len, inner) = &mut runs.dims[runs.rank - 1];
+            if spans.rank > 0 {
+                let (len, inner) = &mut spans.dims[spans.rank - 1];
                 let continues = strides
                     .iter()
                     .zip(&*inner)
@@ -166,25 +166,25 @@ impl<const N: usize> StridedRuns<N> {
                     continue;
                 }
             }
-            runs.dims[runs.rank] = (size, strides);
-            runs.rank += 1;
+            spans.dims[spans.rank] = (size, strides);
+            spans.rank += 1;
         }
-        runs
+        spans
     }
 
-    /// Calls `run` with each run's start offsets, length and strides.
+    /// Calls `visit` with each span's start offsets, length and strides.
     #[inline(always)]
-    pub(crate) fn for_each(&self, mut run: impl FnMut([usize; N], usize, [usize; N])) {
+    pub(crate) fn for_each(&self, mut visit: impl FnMut([usize; N], usize, [usize; N])) {
         let (len, strides) = self.dims[0];
         let outer = &self.dims[1..self.rank.max(1)];
-        let num_runs: usize = outer.iter().map(|(size, _)| size).product();
+        let num_spans: usize = outer.iter().map(|(size, _)| size).product();
         if len == 0 {
             return;
         }
         let mut counts = [0; MAX_RANK];
         let mut offsets = self.starts;
-        for _ in 0..num_runs {
-            run(offsets, len, strides);
+        for _ in 0..num_spans {
+            visit(offsets, len, strides);
             for ((size, strides), count) in outer.iter().zip(&mut counts) {
                 *count += 1;
                 let continues = *count < *size;

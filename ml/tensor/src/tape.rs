@@ -1,5 +1,5 @@
 //! The tape for reverse-mode automatic differentiation on the host. For each result of the forward
-//! pass, it stores a step that propagates the result's gradient to the inputs.
+//! pass, it stores a backward function that propagates the result's gradient to the inputs.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use crate::array::Array;
 
 /// Accumulates the gradients of an operation's inputs, given the gradient of its output.
-type Step = Box<dyn FnOnce(Array, &mut Gradients) + Send>;
+type BackwardFn = Box<dyn FnOnce(Array, &mut Gradients) + Send>;
 
 enum Entry {
-    Step(Step),
+    Backward(BackwardFn),
     /// A parameter that requires a gradient. If it has a name, its gradient is reported as soon as
     /// it is complete.
     Leaf(Option<usize>),
@@ -38,12 +38,12 @@ pub(crate) struct Node {
 pub(crate) struct Gradients(Vec<Option<Array>>);
 
 impl Tape {
-    fn push(&self, step: Entry) -> Node {
-        let mut steps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        steps.push(step);
+    fn push(&self, entry: Entry) -> Node {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.push(entry);
         Node {
             tape: self.clone(),
-            index: steps.len() - 1,
+            index: entries.len() - 1,
         }
     }
 
@@ -56,9 +56,9 @@ impl Node {
     /// Records an operation that has this node as an input.
     pub(crate) fn record_use(
         &self,
-        step: impl FnOnce(Array, &mut Gradients) + Send + 'static,
+        backward: impl FnOnce(Array, &mut Gradients) + Send + 'static,
     ) -> Node {
-        self.tape.push(Entry::Step(Box::new(step)))
+        self.tape.push(Entry::Backward(Box::new(backward)))
     }
 
     /// Backpropagates `gradient` from this node and returns the gradients of all leaves. Empties
@@ -68,16 +68,16 @@ impl Node {
         gradient: Array,
         mut on_gradient: impl FnMut(usize, &Array),
     ) -> Gradients {
-        let mut steps = self.tape.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let steps = std::mem::take(&mut *steps);
-        let mut gradients = Gradients(steps.iter().map(|_| None).collect());
+        let mut entries = self.tape.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = std::mem::take(&mut *entries);
+        let mut gradients = Gradients(entries.iter().map(|_| None).collect());
         gradients.add(self, gradient);
-        for (index, step) in steps.into_iter().enumerate().rev() {
+        for (index, entry) in entries.into_iter().enumerate().rev() {
             let Some(gradient) = gradients.0[index].take() else {
                 continue;
             };
-            match step {
-                Entry::Step(step) => step(gradient, &mut gradients),
+            match entry {
+                Entry::Backward(backward) => backward(gradient, &mut gradients),
                 // Every use of a leaf comes later on the tape, so its gradient is complete here.
                 Entry::Leaf(name) => {
                     if let Some(name) = name {

@@ -98,7 +98,7 @@ impl TracedArray {
         })
     }
 
-    /// Adds elementwise. The shapes must match if either operand is recorded.
+    /// Adds elementwise. The shapes must match if either operand requires a gradient.
     pub(crate) fn add(self, other: Self) -> Self {
         self.check_shape(&other);
         let first = first_traced([&self.node, &other.node, &None]);

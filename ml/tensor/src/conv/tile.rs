@@ -107,7 +107,7 @@ struct Tap {
     /// Ranges of output positions, each paired with the offset of the first pixel that it reads.
     /// Successive pixels are one stride apart. One range can span several rows if they line up in
     /// both the image and the output. Such a range also covers some `padding_positions`.
-    runs: Vec<(Range<usize>, usize)>,
+    ranges: Vec<(Range<usize>, usize)>,
     padding_positions: Vec<usize>,
 }
 
@@ -139,13 +139,13 @@ impl<'a> Tile<'a> {
                     + columns.start * stride
                     + kernel_x
                     - padding;
-                match tap.runs.last_mut() {
-                    Some((run, first))
-                        if *first + (in_tile.start - run.start) * stride == pixel =>
+                match tap.ranges.last_mut() {
+                    Some((range, first))
+                        if *first + (in_tile.start - range.start) * stride == pixel =>
                     {
-                        run.end = in_tile.end;
+                        range.end = in_tile.end;
                     }
-                    _ => tap.runs.push((in_tile, pixel)),
+                    _ => tap.ranges.push((in_tile, pixel)),
                 }
             }
             tap
@@ -174,10 +174,10 @@ impl<'a> Tile<'a> {
         threads::for_each_chunk(patches, len, len * outputs, |channel, patches| {
             let pixels = &images[channel * image[0] * image[1]..];
             for (tap, in_tile) in self.taps.iter().zip(patches.chunks_exact_mut(self.len)) {
-                for (run, first) in &tap.runs {
-                    let (in_tile, pixels) = (&mut in_tile[run.clone()], &pixels[*first..]);
+                for (range, first) in &tap.ranges {
+                    let (in_tile, pixels) = (&mut in_tile[range.clone()], &pixels[*first..]);
                     match conv.stride {
-                        1 => in_tile.copy_from_slice(&pixels[..run.len()]),
+                        1 => in_tile.copy_from_slice(&pixels[..range.len()]),
                         stride => in_tile
                             .iter_mut()
                             .enumerate()
@@ -206,8 +206,9 @@ impl<'a> Tile<'a> {
                         tap.padding_positions
                             .iter()
                             .for_each(|index| in_tile[*index] = 0.0);
-                        for (run, first) in &tap.runs {
-                            let (in_tile, pixels) = (&in_tile[run.clone()], &mut pixels[*first..]);
+                        for (range, first) in &tap.ranges {
+                            let (in_tile, pixels) =
+                                (&in_tile[range.clone()], &mut pixels[*first..]);
                             match conv.stride {
                                 1 => pixels
                                     .iter_mut()
