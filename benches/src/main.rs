@@ -33,7 +33,7 @@ use crate::run::muster;
 
 const USAGE: &str = "usage: cargo run --release -p muster-bench -- overhead [ROUNDS=5] \
 | faults [STEPS=200] [\"0.3 s\" | \"2 s\"] | pause [KILLS=50] \
-| join [STATE_MB=100] | stop [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps | large | hosts] \
+| join [STATE_MB=100] | stop [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps | mlp | cnn | gpt | large | hosts] \
 | scale [ROUNDS=3] | scale-kills [KILLS=100] \
 | control [commits | failover | steps | submit | workers | jobs | pages] [NUMBER]";
 

@@ -65,6 +65,20 @@ fn release_ranks(sandbox: &Sandbox) {
     fs::write(sandbox.path().join("go"), "").unwrap();
 }
 
+#[cfg(target_arch = "x86_64")]
+#[test]
+fn limit_to_avx2_applies_to_pytorch() {
+    if !is_x86_feature_detected!("avx2") {
+        return;
+    }
+    let sandbox = sandbox();
+    let script = "echo $ATEN_CPU_CAPABILITY $MKL_ENABLE_INSTRUCTIONS $ONEDNN_MAX_CPU_ISA";
+    let mut command = run(&sandbox, &["--nproc", "2", "--ranks", "0"], script);
+    let output = command.env("MUSTER_CPU_FEATURES", "avx2").output();
+    let (lines, _) = assert_exited(&sandbox, &output.unwrap(), 0);
+    assert_eq!(lines, ["[0] avx2 AVX2 AVX2"]);
+}
+
 #[test]
 fn ranks_get_their_environment_and_output_is_prefixed() {
     let sandbox = sandbox();

@@ -2,8 +2,8 @@
 //! small, fixed computation whose operations can give different results on different machines.
 //! Machines with the same build and kind of hardware produce the same hash. No model is involved.
 //!
-//! Matrix products vary with the size of the CPU's L1 cache, and `exp`, `log` and `tanh` vary with
-//! the C library. On a given machine, the hash does not depend on the number of threads.
+//! Without AVX2, matrix products vary with the size of the CPU's L1 cache. `exp`, `log` and `tanh`
+//! vary with the C library. On a given machine, the hash does not depend on the number of threads.
 
 use muster_tensor::{Convolution, Device, Tape, Tensor, Var};
 
@@ -34,10 +34,10 @@ struct Canary {
 }
 
 impl Canary {
-    /// Hashes three matrix products: one whose inner dimension exceeds gemm's block size of 512, a
-    /// tall one and a wide one.
+    /// Hashes three matrix products: a deep one, a tall one and a wide one. The deep one has more
+    /// than 64 rows, because only then does gemm's block size follow the L1 cache.
     fn hash_matmuls(&mut self) {
-        for [rows, inner, columns] in [[9, 1100, 37], [130, 70, 5], [3, 33, 260]] {
+        for [rows, inner, columns] in [[65, 1100, 9], [130, 70, 5], [3, 33, 260]] {
             let tape = Tape::default();
             let a = tape.parameter(self.random_tensor([rows, inner]));
             let b = tape.parameter(self.random_tensor([inner, columns]));

@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use muster_trainer::vector::CpuFeatures;
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process, kill_process_group,
     set_child_subreaper, waitid, waitpid,
@@ -42,6 +43,24 @@ const WRAPPED_GRACE: Duration = Duration::from_secs(600);
 
 /// The interval for checking whether those processes have exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The variables that limit PyTorch and its libraries to AVX2. A worker that is limited to AVX2
+/// shares a numerics class with machines that lack AVX-512, so its programs must not use it either.
+const AVX2_VARIABLES: &[(&str, &str)] = &[
+    ("ATEN_CPU_CAPABILITY", "avx2"),
+    ("MKL_ENABLE_INSTRUCTIONS", "AVX2"),
+    ("ONEDNN_MAX_CPU_ISA", "AVX2"),
+];
+
+/// Whether this process is limited to AVX2 on a CPU that has it. PyTorch does not check the CPU
+/// before it follows `ATEN_CPU_CAPABILITY`.
+fn is_limited_to_avx2() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    let has_avx2 = is_x86_feature_detected!("avx2");
+    #[cfg(not(target_arch = "x86_64"))]
+    let has_avx2 = false;
+    has_avx2 && matches!(CpuFeatures::from_env(), Ok(CpuFeatures::Avx2))
+}
 
 /// A request from a rank to its keeper, sent as one line of JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -79,8 +98,14 @@ pub struct Launch {
 impl Launch {
     fn environment(&self) -> impl Iterator<Item = (&str, &str)> {
         let variables = self.variables.iter();
+        let limits = if is_limited_to_avx2() {
+            AVX2_VARIABLES
+        } else {
+            &[]
+        };
         // Makes Python print its stack when it crashes.
         std::iter::once(("PYTHONFAULTHANDLER", "1"))
+            .chain(limits.iter().copied())
             .chain(variables.map(|(name, value)| (name.as_str(), value.as_str())))
     }
 }
