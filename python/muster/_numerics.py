@@ -13,8 +13,11 @@ def numerics(device: torch.device) -> str:
     """
     values = (torch.arange(64 * 64, device=device).remainder(97) - 48).reshape(64, 64) / 31
     images = values.reshape(4, 4, 16, 16)
+    # Libraries split a long inner dimension into blocks whose size can depend on the CPU's caches.
+    deep = (torch.arange(32 * 4096, device=device).remainder(89) - 44).reshape(32, 4096) / 29
     results = [
         values @ values.T,
+        deep @ deep.T,
         F.conv2d(images, images[:, :, :3, :3]),
         F.layer_norm(values, [64]),
         torch.softmax(values, 1),

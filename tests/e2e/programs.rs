@@ -72,11 +72,11 @@ fn limit_to_avx2_applies_to_pytorch() {
         return;
     }
     let sandbox = sandbox();
-    let script = "echo $ATEN_CPU_CAPABILITY $MKL_ENABLE_INSTRUCTIONS $ONEDNN_MAX_CPU_ISA";
+    let script = "echo $ATEN_CPU_CAPABILITY $MKL_ENABLE_INSTRUCTIONS $MKL_CBWR $ONEDNN_MAX_CPU_ISA";
     let mut command = run(&sandbox, &["--nproc", "2", "--ranks", "0"], script);
     let output = command.env("MUSTER_CPU_FEATURES", "avx2").output();
     let (lines, _) = assert_exited(&sandbox, &output.unwrap(), 0);
-    assert_eq!(lines, ["[0] avx2 AVX2 AVX2"]);
+    assert_eq!(lines, ["[0] avx2 AVX2 AVX2 AVX2"]);
 }
 
 #[test]

@@ -49,6 +49,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const AVX2_VARIABLES: &[(&str, &str)] = &[
     ("ATEN_CPU_CAPABILITY", "avx2"),
     ("MKL_ENABLE_INSTRUCTIONS", "AVX2"),
+    // Makes MKL's blocking independent of the cache sizes.
+    ("MKL_CBWR", "AVX2"),
     ("ONEDNN_MAX_CPU_ISA", "AVX2"),
 ];
 
@@ -105,8 +107,9 @@ impl Launch {
         };
         // Makes Python print its stack when it crashes.
         std::iter::once(("PYTHONFAULTHANDLER", "1"))
-            .chain(limits.iter().copied())
             .chain(variables.map(|(name, value)| (name.as_str(), value.as_str())))
+            // These come last, because the numerics class promises them whatever the job sets.
+            .chain(limits.iter().copied())
     }
 }
 
