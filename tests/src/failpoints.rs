@@ -46,7 +46,7 @@ struct Shared {
     changed: Condvar,
 }
 
-/// A TCP server that ranks ask for permission to continue.
+/// A TCP server that tells each rank when it may continue.
 pub struct Failpoints {
     address: SocketAddr,
     shared: Arc<Shared>,

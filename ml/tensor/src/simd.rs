@@ -45,7 +45,7 @@ impl CpuFeatures {
 /// [`Self::current`] or [`Self::supported`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InstructionSet {
-    /// The instructions that every CPU of the target has, which include NEON on ARM.
+    /// The instructions that every CPU of the target architecture supports, including NEON on ARM.
     Baseline,
     /// AVX2 and FMA.
     #[cfg(target_arch = "x86_64")]

@@ -8,11 +8,11 @@
 //! ```
 //!
 //! If a Python program has slow imports, it is forked from an interpreter that has already imported
-//! them. A start then takes a tenth of a second instead of several seconds (see `prepared`).
+//! them. A start then takes a tenth of a second instead of several seconds (see `fork_server`).
 
+mod fork_server;
 mod handle;
 mod imports;
-mod prepared;
 mod processes;
 
 use std::io::{self, BufRead as _, Write as _};
@@ -31,8 +31,8 @@ use rustix::process::{
 };
 use serde::{Deserialize, Serialize};
 
+use fork_server::Interpreter;
 pub use handle::Program;
-use prepared::Interpreter;
 use processes::{children, group_handles, is_python};
 
 use crate::signals::{catch_stop_signals, is_stop_signal};
@@ -237,18 +237,18 @@ impl Keeper {
     }
 
     /// Handles an interpreter's event about a program, or the interpreter's own exit (`None`).
-    fn on_event(self: &Arc<Self>, interpreter_id: u64, event: Option<prepared::Event>) {
+    fn on_event(self: &Arc<Self>, interpreter_id: u64, event: Option<fork_server::Event>) {
         let mut state = self.lock();
         if interpreter_id != state.interpreter_id {
             return;
         }
         match event {
-            Some(prepared::Event::Started(pid)) => {
+            Some(fork_server::Event::Started(pid)) => {
                 state.on_program_start(pid);
                 state.pending_launch = None;
                 state.has_forked = true;
             }
-            Some(prepared::Event::Exited(exit_reason)) => state.on_program_exit(&exit_reason),
+            Some(fork_server::Event::Exited(exit_reason)) => state.on_program_exit(&exit_reason),
             None => {
                 state.interpreter = None;
                 let pending_launch = state.pending_launch.take();

@@ -373,7 +373,7 @@ impl Reconciler<'_> {
             cuda: None,
             layout: convert::encode_layout(if is_rank { &shard_ranges } else { &[] }),
             first_step: world.first_step.0,
-            finish: world.recovery.as_ref().filter(|_| is_rank).map(Into::into),
+            recovery: world.recovery.as_ref().filter(|_| is_rank).map(Into::into),
             source: source.filter(|_| is_rank),
             committed_step: job.committed_step().0,
             job_spec: Some(convert::job_to_proto(&job.spec)),

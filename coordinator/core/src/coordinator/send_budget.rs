@@ -13,7 +13,7 @@ const MAX_LARGE_BYTES_PER_TICK: usize = 16 << 20;
 pub(super) struct SendBudget {
     pub(super) num_messages: usize,
     num_bytes: usize,
-    /// Whether a message was held back the last time that the leader sent directives.
+    /// Whether a message was held back the last time that the leader sent messages to workers.
     pub(super) has_backlog: bool,
 }
 

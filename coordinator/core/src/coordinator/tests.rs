@@ -209,14 +209,14 @@ fn failed_rank_is_replaced_in_the_same_history() {
         assert_eq!(actual, (2, 1, 1), "the job resumes at the same step");
         assert_eq!((assignment.rank, assignment.process), (rank, process));
         assert!(assignment.source.is_none(), "no checkpoint is read");
-        let finish = assignment.finish.as_ref().unwrap();
-        assert!(finish.parts[0].catch_up_from.is_empty());
+        let recovery = assignment.recovery.as_ref().unwrap();
+        assert!(recovery.parts[0].catch_up_from.is_empty());
         assert_eq!(
-            finish.parts[1].catch_up_from,
+            recovery.parts[1].catch_up_from,
             [0],
             "the new rank receives the state from rank 0"
         );
-        assert!(finish.parts[1].needs_full_state);
+        assert!(recovery.parts[1].needs_full_state);
     }
     let lost = harness.events.iter().find_map(|event| match &event.what {
         EventKind::Lost {
@@ -265,7 +265,7 @@ fn job_rolls_back_when_no_rank_has_the_training_state() {
             (new.generation, new.history, new.first_step),
             (old.generation + 1, old.history + 1, 0)
         );
-        assert!(new.finish.is_none() && new.process > 2);
+        assert!(new.recovery.is_none() && new.process > 2);
     }
     // Late records and reports from the old world are ignored.
     let num_events = harness.events.len();
@@ -477,7 +477,7 @@ fn new_leader_completes_a_recovery_in_progress() {
         });
         let assigned = assigned.unwrap();
         assert_eq!((assigned.generation, assigned.first_step), (2, 1));
-        let lagging = &assigned.finish.as_ref().unwrap().parts[1];
+        let lagging = &assigned.recovery.as_ref().unwrap().parts[1];
         assert_eq!(
             (&lagging.catch_up_from[..], lagging.needs_full_state),
             (&[0][..], false)

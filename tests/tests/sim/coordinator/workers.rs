@@ -98,13 +98,13 @@ fn summarize(message: &v1::to_worker::Message) -> String {
     use v1::to_worker::Message as To;
     match message {
         To::Assignment(assignment) => format!(
-            "assignment of process {} rank {} of h{} g{} from {}, finish {:?}",
+            "assignment of process {} rank {} of h{} g{} from {}, recovery {:?}",
             assignment.process,
             assignment.rank,
             assignment.history,
             assignment.generation,
             assignment.first_step,
-            assignment.finish
+            assignment.recovery
         ),
         other => format!("{other:?}"),
     }

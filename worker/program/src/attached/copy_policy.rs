@@ -6,7 +6,7 @@
 /// The maximum size of a state that is copied by default.
 const MAX_AUTO_BYTES: usize = 256 << 20;
 
-/// The purposes for which the state is copied.
+/// Selects which copies of the state a rank keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CopyPolicy {
     All,

@@ -1,9 +1,10 @@
 //! The state machine of a follower, a standby process that replicates the training state before it
-//! joins the job. It decides which processes to connect to and which ranks to fetch the state and
-//! the steps from, and it reports progress. The ranks' side is in [`crate::feed`].
+//! joins the job. It first fetches the state in parts from several ranks. It then receives each
+//! later step's all-reduced gradient, and applies it to stay up to date. This module decides which
+//! ranks to connect to and fetch from, and reports progress. The ranks' side is in [`crate::feed`].
 //!
 //! ```text
-//!         all ranks reached or failed                all parts received
+//!         all ranks connected or unreachable         all parts received
 //! Waiting ----------------------> Fetching the state ----------------------> Following
 //!    ^                                   |                                       |
 //!    +---- a sender is lost or refuses --+------ no rank has the next step ------+
@@ -138,7 +139,8 @@ pub struct Follower {
     reached: BTreeSet<ProcessId>,
     unreachable_peers: BTreeMap<ProcessId, String>,
     attempt: u64,
-    /// The rank that sent part 0 of the last state, and therefore keeps the steps after it.
+    /// The rank that sent part 0 of the last state, and therefore buffers the gradients of later
+    /// steps.
     step_holder: Option<ProcessId>,
     phase: Phase,
     reported: Option<v1::Following>,

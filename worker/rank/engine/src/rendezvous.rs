@@ -43,7 +43,7 @@ impl<P: Process> TrainingLoop<P> {
         connector: P::Connector,
     ) -> Result<Rendezvous<P>, RankError> {
         let local_rank = RankId(assignment.rank);
-        let plan = assignment.finish.clone().map(RecoveryPlan::try_from);
+        let plan = assignment.recovery.clone().map(RecoveryPlan::try_from);
         let plan = plan.transpose().map_err(|error| fatal(&error))?;
         let step = assignment.first_step;
         let last_step = self

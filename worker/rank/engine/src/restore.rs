@@ -74,7 +74,7 @@ pub(crate) async fn restore<P: Process>(
 
 /// Whether the process receives its state from the other ranks.
 fn joins_running_job(assignment: &v1::Assignment) -> bool {
-    assignment.generation == 0 || assignment.finish.is_some()
+    assignment.generation == 0 || assignment.recovery.is_some()
 }
 
 /// Whether the process trains from the model's initial values. Otherwise a checkpoint or another
@@ -118,7 +118,7 @@ fn check_memory<P: Process>(
     };
     Err(match model.required_ranks(workers, |_| limit) {
         // Other ranks hold the state and can continue without this process.
-        _ if is_standby || assignment.finish.is_some() => RankError::Fault(reason),
+        _ if is_standby || assignment.recovery.is_some() => RankError::Fault(reason),
         Some(min_ranks) if min_ranks <= workers.max => {
             report_arrangement(process, assignment.generation, min_ranks_report(min_ranks));
             RankError::Fault(reason)

@@ -111,14 +111,14 @@ impl SegmentPlan {
             return Ok(None);
         }
         let segments = assignment.state_segments.iter().copied();
-        let finish = assignment.finish.as_ref();
-        let moves = finish.into_iter().flat_map(|finish| &finish.moves);
+        let recovery = assignment.recovery.as_ref();
+        let moves = recovery.into_iter().flat_map(|recovery| &recovery.moves);
         let plan = Self {
             rank: RankId(assignment.rank),
             size: assignment.num_ranks() as usize,
             holders: segments.map(Into::into).collect(),
             moves: moves.copied().map(Into::into).collect(),
-            gather: finish.is_some_and(|finish| finish.gather),
+            gather: recovery.is_some_and(|recovery| recovery.gather),
             is_partitioned: false,
         };
         plan.is_valid().then_some(Some(plan)).ok_or(BadSegments)

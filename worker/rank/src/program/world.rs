@@ -43,7 +43,10 @@ impl ProgramRunner<'_> {
             rank: assignment.rank,
             size: assignment.num_ranks(),
             first_step: 0,
-            recovery_evaluated: assignment.finish.as_ref().map(|finish| finish.evaluated),
+            recovery_evaluated: assignment
+                .recovery
+                .as_ref()
+                .map(|recovery| recovery.evaluated),
             committed: 0,
         };
         let revoker = Revoker::default();
@@ -152,7 +155,7 @@ impl ProgramRunner<'_> {
                 Ok(ProgramEvent::ExitOrdered) => return Ok(()),
                 Ok(ProgramEvent::Exited(exit_reason)) => {
                     is_running = false;
-                    let redirected_stderr = self.logs.take().and_then(RankLogs::finish);
+                    let redirected_stderr = self.logs.take().and_then(RankLogs::recovery);
                     let exit_reason = exit_reason.map_err(|error| keeper_lost(&error))?;
                     let is_stopped = self.exited_for_stop();
                     // This ends the process if its worker is shutting down.
@@ -168,7 +171,7 @@ impl ProgramRunner<'_> {
                         // The program failed before it contacted its peers, so a restart would fail
                         // again.
                         ExitReason::Code(_)
-                            if assignment.finish.is_none()
+                            if assignment.recovery.is_none()
                                 && !rendezvous_started.load(Ordering::SeqCst)
                                 && !self.may_have_connected(start.elapsed()) =>
                         {

@@ -22,7 +22,7 @@ fn assignment(rank: u32, gather: bool) -> v1::Assignment {
                 shadow: None,
             })
             .collect(),
-        finish: Some(v1::RecoveryPlan {
+        recovery: Some(v1::RecoveryPlan {
             moves: moves.to_vec(),
             gather,
             ..v1::RecoveryPlan::default()
@@ -147,7 +147,7 @@ fn segments_without_a_valid_holder_are_rejected() {
     let mut holders = assignment(0, false);
     holders.state_segments[7].shadow = Some(3);
     let mut moves = assignment(0, false);
-    moves.finish.as_mut().unwrap().moves[0].segment = NUM_SEGMENTS;
+    moves.recovery.as_mut().unwrap().moves[0].segment = NUM_SEGMENTS;
     let mut too_few = assignment(0, false);
     too_few.state_segments.pop();
     for invalid in [holders, moves, too_few] {

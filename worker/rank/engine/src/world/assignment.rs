@@ -1,8 +1,8 @@
 //! Validates an assignment from the coordinator and converts it into this rank's plan for a world
 //! (process group).
 //!
-//! A shard is a fixed slice of the global batch. A segment is one of 32 fixed slices of the
-//! training state.
+//! A shard is a fixed slice of the global batch. If the optimizer state is sharded across ranks
+//! (ZeRO-style), each of its 32 fixed slices is called a segment.
 
 use muster_cluster::tree::{self, IndexRange};
 use muster_proto::{convert, v1};
@@ -17,10 +17,12 @@ use crate::training_loop::TrainingLoop;
 /// This rank's plan for one world.
 pub(super) struct WorldPlan {
     pub(super) plan: RankPlan,
-    /// The shards that each rank contributes to the first step and to all later steps.
+    /// Each rank's shards in the first step. After a failure, this is the interrupted step: the
+    /// survivors keep the shards that they have computed, and only the missing ones are reassigned.
     pub(super) first_step_shards: Vec<Vec<IndexRange>>,
+    /// Each rank's shards in all later steps.
     pub(super) steady_shards: Vec<Vec<IndexRange>>,
-    /// The placement of the optimizer state's slices, or `None` if every rank keeps all of them.
+    /// The ranks that store each segment, or `None` if every rank keeps all of them.
     pub(super) segments: Option<SegmentPlan>,
     /// The parallel layout of a partitioned model, once the ranks have agreed on it.
     pub(super) parallel_plan: Option<ParallelPlan>,
@@ -50,13 +52,13 @@ impl<P: Process> TrainingLoop<P> {
         }
         let steady_shards: Vec<Vec<IndexRange>> =
             ranges.into_iter().map(|range| vec![range]).collect();
-        let first_step_shards = match &assignment.finish {
+        let first_step_shards = match &assignment.recovery {
             None => steady_shards.clone(),
-            Some(finish) => finish
+            Some(recovery) => recovery
                 .parts
                 .iter()
-                .map(|part| {
-                    convert::ranges_from_proto(part.shards.clone()).map_err(|error| fatal(&error))
+                .map(|rank| {
+                    convert::ranges_from_proto(rank.shards.clone()).map_err(|error| fatal(&error))
                 })
                 .collect::<Result<_, _>>()?,
         };
@@ -67,10 +69,12 @@ impl<P: Process> TrainingLoop<P> {
                 rank: assignment.rank,
                 size,
                 first_step: assignment.first_step,
+                // The previous world may already have evaluated the model at this step. A trainer
+                // that tracks the best validation score needs the result, so it evaluates again.
                 recovery_evaluated: assignment
-                    .finish
+                    .recovery
                     .as_ref()
-                    .map(|finish| finish.evaluated && !self.trainer.tracks_best()),
+                    .map(|recovery| recovery.evaluated && !self.trainer.tracks_best()),
                 committed: assignment.committed_step,
             },
             first_step_shards,

@@ -1,8 +1,9 @@
-"""Starts programs by forking an interpreter that has already imported the modules they need.
+"""A fork server that starts programs from an interpreter that has already imported the modules they need.
 
-Requests arrive on standard input, one line of JSON each: first the modules to import, then one launch per program, one
-at a time. Events go to standard output: the program's pid, then its exit status. The program's output goes to standard
-error, which is its rank's log.
+Its parent is the keeper, the Muster process that supervises a rank's program. Requests arrive on standard input, one
+line of JSON each: first the modules to import, then one launch request per program. Only one program runs at a time.
+Events go to standard output: the program's pid, then its exit status. The program's output goes to standard error,
+which is its rank's log.
 """
 
 import builtins

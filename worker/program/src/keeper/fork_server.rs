@@ -16,7 +16,7 @@ use crate::signals::with_stop_signals_blocked;
 
 /// The interpreter's script. It is sent as the first line of input to keep it out of process
 /// listings.
-const SERVER_SCRIPT: &str = include_str!("prepared.py");
+const SERVER_SCRIPT: &str = include_str!("fork_server.py");
 const BOOTSTRAP_CODE: &str = "import json; exec(json.loads(open(0, 'rb', 0, closefd=False).readline()), {'__name__': 'muster'})";
 
 /// An event from the interpreter about the program that it forked.
