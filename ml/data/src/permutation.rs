@@ -149,8 +149,8 @@ impl SampleOrder {
     }
 }
 
-/// Returns a job's total number of steps, rounded up to a whole step. Returns `None` if the
-/// count overflows a `u64` or the batch size is 0.
+/// Returns a job's total number of steps. A partial final batch counts as a step. Returns `None` if
+/// the count overflows a `u64` or the batch size is 0.
 #[must_use]
 pub fn total_steps(stop: StopSpec, num_samples: u64, batch_size: u32) -> Option<u64> {
     if batch_size == 0 {

@@ -64,6 +64,13 @@ impl Tensor<2> {
         let tensor = |values| Self(Storage::Host(Array::new(values, shape)));
         (tensor(outputs), tensor(values))
     }
+
+    /// Returns the input gradient of GELU, where `self` is the gradient of `argument * gate`.
+    #[deprecated(note = "multiply by the derivative from `gelu_with_derivative`")]
+    #[must_use]
+    pub fn gelu_gradient(self, argument: Self, gate: Self) -> Self {
+        self * derivative_unfused(argument, gate)
+    }
 }
 
 #[inline(always)]
@@ -86,9 +93,8 @@ fn gate_unfused(argument: Tensor<2>) -> Tensor<2> {
     .sigmoid()
 }
 
-/// Computes the input gradient with tensor operations. For `g = x*s` and `s = sigmoid(w)`, the
-/// derivative is `g' = s + x*s*(1-s)*w'`, where `w' = LINEAR_COEFFICIENT +
-/// 3*CUBIC_COEFFICIENT*x^2`.
+/// Computes the derivative with tensor operations. For `g = x*s` and `s = sigmoid(w)`, it is
+/// `g' = s + x*s*(1-s)*w'`, where `w' = LINEAR_COEFFICIENT + 3*CUBIC_COEFFICIENT*x^2`.
 fn derivative_unfused(argument: Tensor<2>, gate: Tensor<2>) -> Tensor<2> {
     let result = argument.clone() * gate.clone();
     let slope = (argument.clone() * argument)

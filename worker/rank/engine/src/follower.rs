@@ -99,7 +99,7 @@ pub enum Output {
     Request(ProcessId, FeedRequest),
     /// Adopt the state made of these ranks' parts, in this order, from the given attempt.
     AdoptState(Vec<ProcessId>, u64),
-    /// Apply the step that has just arrived.
+    /// Apply the gradient that has just arrived.
     Apply,
     /// Report progress to the coordinator.
     Report(v1::Following),
