@@ -18,7 +18,7 @@ quick_tests="
     test_transformers_ranks.RanksTest.test_script_is_relaunched_and_only_one_rank_writes
     test_transformers_ranks.RanksTest.test_run_that_resumed_from_a_checkpoint_survives_kills
     test_lightning.StockComparison.test_split_batches_of_unequal_lengths_match_without_warnings
-    test_lightning_ranks.Ranks.test_successor_continues_the_files_of_a_launch_without_shards
+    test_lightning_ranks.Ranks.test_new_first_rank_appends_to_log_files_after_a_launch_without_shards
 "
 
 # Without this, every process would compile the frameworks again.

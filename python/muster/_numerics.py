@@ -14,7 +14,7 @@ def numerics(device: torch.device) -> str:
     values = (torch.arange(64 * 64, device=device).remainder(97) - 48).reshape(64, 64) / 31
     images = values.reshape(4, 4, 16, 16)
     # Libraries split a long inner dimension into blocks whose size can depend on the CPU's caches.
-    deep = (torch.arange(32 * 4096, device=device).remainder(89) - 44).reshape(32, 4096) / 29
+    deep = (torch.arange(32 * 2048, device=device).remainder(89) - 44).reshape(32, 2048) / 29
     results = [
         values @ values.T,
         deep @ deep.T,
