@@ -155,7 +155,7 @@ impl ProgramRunner<'_> {
                 Ok(ProgramEvent::ExitOrdered) => return Ok(()),
                 Ok(ProgramEvent::Exited(exit_reason)) => {
                     is_running = false;
-                    let redirected_stderr = self.logs.take().and_then(RankLogs::recovery);
+                    let redirected_stderr = self.logs.take().and_then(RankLogs::finish);
                     let exit_reason = exit_reason.map_err(|error| keeper_lost(&error))?;
                     let is_stopped = self.exited_for_stop();
                     // This ends the process if its worker is shutting down.
