@@ -34,6 +34,6 @@ fn full_job_reaches_the_documented_loss() {
         }
     }
     let loss = evaluate(&mut trainer)["loss"];
-    // docs/performance.md reports 1.565.
+    // docs/performance.md reports 1.567.
     assert!(loss < 1.57, "{loss}");
 }
