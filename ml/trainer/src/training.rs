@@ -58,12 +58,13 @@ pub trait Training: std::fmt::Debug {
     ) -> Result<ShardMetadata, Error> {
         self.contribute(shard, out)
     }
-    /// Like [`Self::contribute`], but borrows the trainer's memory instead of copying it. Returns
-    /// `None`, without computing, if the trainer has no such memory. The next contribution or
-    /// update waits until the values are dropped.
+    /// Like [`Self::contribute`], but borrows the trainer's memory instead of copying it, and adds
+    /// `addend` to the contribution. Returns `None`, without computing, if the trainer has no such
+    /// memory. The next contribution or update waits until the values are dropped.
     fn contribute_in_place(
         &mut self,
         _shard: ShardId,
+        _addend: Option<&[f32]>,
     ) -> Result<Option<(SharedValues, ShardMetadata)>, Error> {
         Ok(None)
     }

@@ -70,38 +70,39 @@ impl Accumulator {
         self.pool.take(self.num_elements)
     }
 
-    /// Returns whether the contribution of `shard` would be added to an existing sum immediately,
-    /// instead of being stored separately.
+    /// Returns whether the sum of `node` would be added to an existing sum immediately, instead of
+    /// being stored separately.
     #[must_use]
-    pub fn holds_sibling_of(&self, shard: ShardId) -> bool {
-        self.sibling_index(shard).is_some()
+    pub fn holds_sibling_of(&self, node: IndexRange) -> bool {
+        self.sibling_index(node).is_some()
     }
 
-    /// Like [`Self::push`], but copies `values` only if they cannot be added to a sum in place.
+    /// Like [`Self::push`], for the sum of any `node` of the tree. Copies `values` only if they
+    /// cannot be added to a sum in place.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::push`].
-    pub fn push_slice(&mut self, shard: ShardId, values: &[f32]) -> Result<(), PushError> {
-        self.check(shard, values.len())?;
-        if let Some(index) = self.sibling_index(shard)
+    pub fn push_slice(&mut self, node: IndexRange, values: &[f32]) -> Result<(), PushError> {
+        let insertion_index = self.check(node, values.len())?;
+        if let Some(index) = self.sibling_index(node)
             && let Subtree { range, values: sum } = &mut self.sums[index]
             && let Some(sum) = Arc::get_mut(sum)
         {
             // Addition is commutative, so it does not matter which child is the left one.
             add_to(sum, values);
-            *range = IndexRange::new(range.start.min(shard.0), range.end.max(shard.0 + 1));
+            *range = IndexRange::new(range.start.min(node.start), range.end.max(node.end));
             self.merge_siblings(index);
             return Ok(());
         }
         let mut copy = self.buffer();
         copy.copy_from_slice(values);
-        self.push(shard, copy)
+        self.insert(insertion_index, node, copy);
+        Ok(())
     }
 
-    fn sibling_index(&self, shard: ShardId) -> Option<usize> {
-        let leaf = IndexRange::new(shard.0, shard.0.checked_add(1)?);
+    fn sibling_index(&self, node: IndexRange) -> Option<usize> {
         self.sums.iter().position(|sum| {
-            let (left, right) = (leaf.min(sum.range), leaf.max(sum.range));
+            let (left, right) = (node.min(sum.range), node.max(sum.range));
             self.are_children_of_one_node(left, right)
         })
     }
@@ -131,24 +132,29 @@ impl<V: Summand> Accumulator<V> {
     /// Returns an error, and adds nothing, if the shard is out of range or was already pushed, or
     /// if `values` has the wrong length.
     pub fn push(&mut self, shard: ShardId, values: V) -> Result<(), PushError> {
-        let index = self.check(shard, values.num_elements())?;
-        let leaf = Subtree {
-            range: IndexRange::new(shard.0, shard.0 + 1),
-            values: Arc::new(values),
-        };
-        self.sums.insert(index, leaf);
-        self.merge_siblings(index);
+        let leaf = IndexRange::new(shard.0, shard.0.saturating_add(1));
+        let index = self.check(leaf, values.num_elements())?;
+        self.insert(index, leaf, values);
         Ok(())
     }
 
-    /// Validates a contribution of `len` values, and returns the index at which to insert it.
-    fn check(&self, shard: ShardId, len: usize) -> Result<usize, PushError> {
+    fn insert(&mut self, index: usize, range: IndexRange, values: V) {
+        let values = Arc::new(values);
+        self.sums.insert(index, Subtree { range, values });
+        self.merge_siblings(index);
+    }
+
+    /// Validates a sum of `len` values, and returns the index at which to insert it.
+    fn check(&self, node: IndexRange, len: usize) -> Result<usize, PushError> {
         let (num_shards, expected) = (self.num_shards, self.num_elements);
-        if shard.0 >= num_shards {
+        let shard = ShardId(node.start);
+        if node.start >= num_shards || node.end > num_shards {
+            let shard = ShardId(node.start.max(num_shards));
             return Err(PushError::OutOfRange { shard, num_shards });
         }
-        let index = self.insertion_index(shard).map_err(|index| {
+        let index = self.insertion_index(node).map_err(|index| {
             let subtree = self.sums[index].range;
+            let shard = ShardId(node.start.max(subtree.start));
             PushError::Duplicate { shard, subtree }
         })?;
         if len != expected {
@@ -164,7 +170,8 @@ impl<V: Summand> Accumulator<V> {
     /// Returns whether the contribution of `shard` is included in the sums.
     #[must_use]
     pub fn holds(&self, shard: ShardId) -> bool {
-        self.insertion_index(shard).is_err()
+        let leaf = IndexRange::new(shard.0, shard.0.saturating_add(1));
+        self.insertion_index(leaf).is_err()
     }
 
     /// Returns the pushed shards as a minimal, sorted list of ranges.
@@ -191,12 +198,12 @@ impl<V: Summand> Accumulator<V> {
         }
     }
 
-    /// Returns the index at which `shard` would be inserted, or `Err` with the index of the sum
-    /// that already includes it.
-    fn insertion_index(&self, shard: ShardId) -> Result<usize, usize> {
-        let index = self.sums.partition_point(|sum| sum.range.end <= shard.0);
+    /// Returns the index at which `node` would be inserted, or `Err` with the index of a sum that
+    /// overlaps it.
+    fn insertion_index(&self, node: IndexRange) -> Result<usize, usize> {
+        let index = self.sums.partition_point(|sum| sum.range.end <= node.start);
         match self.sums.get(index) {
-            Some(sum) if sum.range.start <= shard.0 => Err(index),
+            Some(sum) if sum.range.start < node.end => Err(index),
             _ => Ok(index),
         }
     }
@@ -285,10 +292,11 @@ mod tests {
             let mut shared = Vec::new();
             for shard in shards.take(num_pushes) {
                 let num_sums = accumulator.sums.len();
-                let has_sibling = accumulator.holds_sibling_of(ShardId(shard));
+                let leaf = IndexRange::new(shard, shard + 1);
+                let has_sibling = accumulator.holds_sibling_of(leaf);
                 if as_slice >> shard & 1 == 1 {
                     let values = shard_values(shard, num_elements);
-                    prop_assert_eq!(accumulator.push_slice(ShardId(shard), &values), Ok(()));
+                    prop_assert_eq!(accumulator.push_slice(leaf, &values), Ok(()));
                 } else {
                     push_shard(&mut accumulator, shard);
                 }
@@ -360,6 +368,24 @@ mod tests {
         assert_eq!(try_push(1, 3), Err(length));
         assert_eq!(snapshots(&accumulator.subtrees()), before);
         assert!(!accumulator.holds(ShardId(u32::MAX)));
+    }
+
+    #[test]
+    fn sum_of_a_node_is_pushed_like_its_shards() {
+        let (node, all) = (IndexRange::new(2, 4), IndexRange::new(0, 4));
+        let sum = tree_sum(node, 9);
+        for before in [0, 1, 2] {
+            let mut accumulator = Accumulator::new(4, 9, Pool::default());
+            (0..before).for_each(|shard| push_shard(&mut accumulator, shard));
+            assert_eq!(accumulator.push_slice(node, &sum), Ok(()));
+            (before..2).for_each(|shard| push_shard(&mut accumulator, shard));
+            assert_eq!(snapshots(&accumulator.subtrees()), expected(4, &[all], 9));
+        }
+        let mut accumulator = Accumulator::new(4, 9, Pool::default());
+        push_shard(&mut accumulator, 3);
+        let (shard, subtree) = (ShardId(3), IndexRange::new(3, 4));
+        let duplicate = PushError::Duplicate { shard, subtree };
+        assert_eq!(accumulator.push_slice(node, &sum), Err(duplicate));
     }
 
     #[test]

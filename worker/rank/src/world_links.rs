@@ -46,8 +46,8 @@ impl WorldLinks {
         };
         group.set_pool(sum.pool.clone());
         let reduced = match sum.in_place_gradient {
-            Some((shard, values)) => {
-                group.all_reduce_borrowing(operation, shard, Values::borrowed(values), timeout)?
+            Some((node, values)) => {
+                group.all_reduce_borrowing(operation, node, Values::borrowed(values), timeout)?
             }
             None => group.all_reduce(operation, timeout)?,
         };

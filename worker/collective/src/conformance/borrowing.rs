@@ -36,7 +36,8 @@ pub(super) fn borrowed_shard_is_summed_and_then_released(driver: Driver) {
         let (_alive, released) = mpsc::channel();
         let values = shard_values(rank, LEN);
         let values = Values::borrowed(Tracked { values, _alive });
-        let reduced = group.all_reduce_borrowing(operation, ShardId(rank), values, TIMEOUT);
+        let leaf = IndexRange::new(rank, rank + 1);
+        let reduced = group.all_reduce_borrowing(operation, leaf, values, TIMEOUT);
         assert_reduced(&group, 0, &reduced.expect("all ranks take part"), &expected);
         let outcome = released.recv_timeout(TIMEOUT);
         assert_eq!(outcome, Err(mpsc::RecvTimeoutError::Disconnected));

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
+use muster_cluster::RankId;
 use muster_cluster::tree::IndexRange;
-use muster_cluster::{RankId, ShardId};
 
 use super::Group;
 use crate::error::Error;
@@ -28,21 +28,20 @@ impl Group {
         self.run(operation, None, timeout)
     }
 
-    /// Like [`Self::all_reduce`], with the gradient of `shard` read in place from `values` instead
-    /// of from `operation.local_sums`. After a failure, the transport may briefly keep reading
-    /// `values`, and drops their owner when it is done.
+    /// Like [`Self::all_reduce`], with the sum of the shards of `node` read in place from `values`
+    /// instead of from `operation.local_sums`. After a failure, the transport may briefly keep
+    /// reading `values`, and drops their owner when it is done.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::all_reduce`].
     pub fn all_reduce_borrowing(
         &mut self,
         operation: Operation,
-        shard: ShardId,
+        node: IndexRange,
         values: Values,
         timeout: Duration,
     ) -> Result<Reduced, Error> {
-        let leaf = IndexRange::new(shard.0, shard.0.saturating_add(1));
-        self.run(operation, Some((leaf, values)), timeout)
+        self.run(operation, Some((node, values)), timeout)
     }
 
     /// Sends `bytes` to all ranks, and returns every rank's bytes in rank order.

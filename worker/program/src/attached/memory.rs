@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd as _;
+use std::slice;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::{ptr, slice};
 
 use memmap2::{MmapOptions, MmapRaw};
 use muster_trainer::SharedValues;
@@ -71,11 +71,22 @@ impl Memory {
 
     /// Writes `values`, after waiting for the borrows that overlap them.
     pub(super) fn write(&mut self, start: usize, values: &[f32]) {
-        let to = self.mapping.pointer(start, values.len());
-        self.reclaim(start..start + values.len());
-        // SAFETY: `pointer` has checked the bounds. Only borrows refer to this memory, and none
-        // overlaps the range.
-        unsafe { ptr::copy_nonoverlapping(values.as_ptr(), to, values.len()) }
+        self.range_mut(start, values.len()).copy_from_slice(values);
+    }
+
+    /// Like [`Self::write`], but adds `values` to the memory.
+    pub(super) fn add(&mut self, start: usize, values: &[f32]) {
+        for (sum, value) in self.range_mut(start, values.len()).iter_mut().zip(values) {
+            *sum += value;
+        }
+    }
+
+    fn range_mut(&mut self, start: usize, len: usize) -> &mut [f32] {
+        let pointer = self.mapping.pointer(start, len);
+        self.reclaim(start..start + len);
+        // SAFETY: `pointer` has checked the bounds. Only borrows refer to this memory. None
+        // overlaps the range, and no new one can be created while `self` is borrowed.
+        unsafe { slice::from_raw_parts_mut(pointer, len) }
     }
 
     /// Returns `range` without copying it. Call [`Self::reclaim`] before the program may write it.

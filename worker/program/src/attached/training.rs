@@ -64,8 +64,13 @@ impl ProgramTrainer {
         error
     }
 
-    /// Makes the program compute a shard, and returns the contribution in shared memory.
-    fn compute_shard(&mut self, shard: ShardId) -> Result<(SharedValues, ShardMetadata), Error> {
+    /// Makes the program compute a shard, and returns the contribution plus `addend` in shared
+    /// memory.
+    fn compute_shard(
+        &mut self,
+        shard: ShardId,
+        addend: Option<&[f32]>,
+    ) -> Result<(SharedValues, ShardMetadata), Error> {
         let start = Instant::now();
         let request = match self.requested_end == Some(EarlyEnd::LoopExited) || self.is_interrupted
         {
@@ -81,6 +86,9 @@ impl ProgramTrainer {
         }
         let empty = || ShardMetadata::from_metrics(shard, Metrics::default());
         let metadata = request.map_or_else(empty, |request| request.into_metadata(shard));
+        if let Some(addend) = addend {
+            self.memory.add(0, addend);
+        }
         Ok((self.memory.borrow_range(0..self.num_elements()), metadata))
     }
 
@@ -154,7 +162,7 @@ impl Training for ProgramTrainer {
     }
 
     fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardMetadata, Error> {
-        let (values, metadata) = self.compute_shard(shard)?;
+        let (values, metadata) = self.compute_shard(shard, None)?;
         *out = Vector::Host(values.to_vec());
         Ok(metadata)
     }
@@ -162,8 +170,9 @@ impl Training for ProgramTrainer {
     fn contribute_in_place(
         &mut self,
         shard: ShardId,
+        addend: Option<&[f32]>,
     ) -> Result<Option<(SharedValues, ShardMetadata)>, Error> {
-        self.compute_shard(shard).map(Some)
+        self.compute_shard(shard, addend).map(Some)
     }
 
     fn apply(

@@ -70,19 +70,31 @@ impl PartialSums {
         }
     }
 
-    /// Like [`Self::push`], for values in host memory that the caller keeps.
-    pub fn push_slice(&mut self, shard: ShardId, values: &[f32]) -> Result<(), PartialSumsError> {
+    /// Like [`Self::push`], for the sum of a node of the tree, in host memory that the caller keeps.
+    pub fn push_slice(&mut self, node: IndexRange, values: &[f32]) -> Result<(), PartialSumsError> {
         match self {
-            PartialSums::Host(sums) => Ok(sums.push_slice(shard, values)?),
-            PartialSums::Device(_) => self.push(shard, Vector::Host(values.to_vec())),
+            PartialSums::Host(sums) => Ok(sums.push_slice(node, values)?),
+            PartialSums::Device(_) => Err(PartialSumsError::NotOnDevice),
         }
     }
 
-    /// Returns whether the gradient of `shard` would need its own host buffer, instead of being
-    /// added to an existing sum.
+    /// Returns whether the sum of `node` would need its own host buffer, instead of being added to
+    /// an existing sum.
     #[must_use]
-    pub fn would_store(&self, shard: ShardId) -> bool {
-        matches!(self, PartialSums::Host(sums) if !sums.holds_sibling_of(shard))
+    pub fn would_store(&self, node: IndexRange) -> bool {
+        matches!(self, PartialSums::Host(sums) if !sums.holds_sibling_of(node))
+    }
+
+    /// Returns the sum of the sibling of `node`, if that is the only sum.
+    #[must_use]
+    pub fn only_sibling_of(&self, node: IndexRange) -> Option<Subtree> {
+        match self {
+            PartialSums::Host(sums) if sums.holds_sibling_of(node) => {
+                let [sibling] = sums.subtrees().try_into().ok()?;
+                Some(sibling)
+            }
+            _ => None,
+        }
     }
 
     /// Returns the summed shards as a minimal, ordered list of ranges.
@@ -137,6 +149,8 @@ pub enum PartialSumsError {
     Push(#[from] PushError),
     #[error(transparent)]
     Device(#[from] DeviceError),
+    #[error("cannot add a gradient in host memory to sums on a device")]
+    NotOnDevice,
 }
 
 /// The sum over all shards of a step.

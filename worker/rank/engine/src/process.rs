@@ -225,8 +225,8 @@ pub struct StepSum<'a> {
     pub holdings: Vec<Vec<IndexRange>>,
     /// The sums that this rank contributes.
     pub partial_sums: &'a PartialSums,
-    /// The gradient of one more shard, which is still in the trainer's memory.
-    pub in_place_gradient: Option<(ShardId, SharedValues)>,
+    /// One more sum, which is still in the trainer's memory.
+    pub in_place_gradient: Option<(IndexRange, SharedValues)>,
     /// The pool that provides and recycles vectors.
     pub pool: &'a Pool,
     /// The step metadata that this rank sends to all others.

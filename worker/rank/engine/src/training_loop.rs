@@ -6,9 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::ids::{RankId, ShardId};
+use muster_cluster::ids::RankId;
 use muster_cluster::job::JobSpec;
 use muster_cluster::partition::{Link, Timings};
+use muster_cluster::tree::IndexRange;
 use muster_collective::Pool;
 use muster_proto::v1;
 use muster_trainer::recipe::TrainSpec;
@@ -34,8 +35,8 @@ pub(crate) struct TrainingLoop<P: Process> {
     pub(crate) pool: Pool,
     /// The gradient sums for the next step, kept with their metadata until the step is applied.
     pub(crate) partial_sums: PartialSums,
-    /// The newest gradient, if it is still in the trainer's memory instead of in `partial_sums`.
-    pub(crate) in_place_gradient: Option<(ShardId, SharedValues)>,
+    /// The newest sum, if it is still in the trainer's memory instead of in `partial_sums`.
+    pub(crate) in_place_gradient: Option<(IndexRange, SharedValues)>,
     pub(crate) metadata: Vec<ShardMetadata>,
     /// The hash of the gradient that another rank will recompute as a check, if this rank holds it.
     pub(crate) audit_hash: Option<Hash>,

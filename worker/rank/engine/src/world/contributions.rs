@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use muster_cluster::ids::ShardId;
 use muster_cluster::tree::{self, IndexRange};
+use muster_collective::Subtree;
 use muster_trainer::{ShardMetadata, Vector};
 
 use super::assignment::WorldPlan;
@@ -57,7 +58,7 @@ impl<P: Process> TrainingLoop<P> {
                 self.provide_state(range)?;
             }
             self.process.reach(LifecyclePoint::Compute(shard)).await;
-            if self.contribute_in_place(ShardId(shard))? {
+            if self.contribute_in_place(ShardId(shard), last_shard == Some(shard))? {
                 continue;
             }
             let links = overlap
@@ -85,27 +86,40 @@ impl<P: Process> TrainingLoop<P> {
     /// Returns the shards whose contributions this rank has.
     fn held_shards(&self) -> Vec<IndexRange> {
         let mut shards = self.partial_sums.shards();
-        let in_place_gradient = self.in_place_gradient.iter();
-        shards.extend(in_place_gradient.map(|(shard, _)| IndexRange::new(shard.0, shard.0 + 1)));
+        shards.extend(self.in_place_gradient.iter().map(|(node, _)| *node));
         tree::union(&shards)
     }
 
     /// Computes a contribution in the trainer's own memory, and returns `false` if that is not
     /// possible. The values stay in the trainer unless they can be added to a sum, so a rank with
     /// one shard never copies its gradient.
-    fn contribute_in_place(&mut self, shard: ShardId) -> Result<bool, RankError> {
+    fn contribute_in_place(&mut self, shard: ShardId, is_last: bool) -> Result<bool, RankError> {
         self.store_in_place_gradient()?;
         if self.audited_shard() == Some(shard.0) {
             return Ok(false);
         }
-        let computed = self.trainer.contribute_in_place(shard);
+        let (leaf, all) = (
+            IndexRange::new(shard.0, shard.0 + 1),
+            IndexRange::new(0, self.spec.num_shards),
+        );
+        let with_leaf = |sum: &Subtree| {
+            IndexRange::new(sum.range.start.min(leaf.start), sum.range.end.max(leaf.end))
+        };
+        // Adding the only sum to the last gradient frees its buffer for the all-reduce result.
+        let sibling = self.partial_sums.only_sibling_of(leaf);
+        let sibling = sibling.filter(|sum| is_last && with_leaf(sum) != all);
+        let addend = sibling.as_ref().map(|sum| sum.values.as_slice());
+        let computed = self.trainer.contribute_in_place(shard, addend);
         let Some((values, metadata)) = computed.map_err(|error| rank_error(&error))? else {
             return Ok(false);
         };
-        self.in_place_gradient = Some((shard, values));
-        // With a single shard, its gradient is also the all-reduce result, which must outlive the
-        // update.
-        if self.spec.num_shards == 1 || !self.partial_sums.would_store(shard) {
+        let node = sibling.map_or(leaf, |sum| with_leaf(&sum));
+        if node != leaf {
+            self.partial_sums.clear();
+        }
+        self.in_place_gradient = Some((node, values));
+        // The sum of all shards is also the all-reduce result, which must outlive the update.
+        if node == all || !self.partial_sums.would_store(node) {
             self.store_in_place_gradient()?;
         }
         self.metadata.push(metadata);
@@ -113,12 +127,12 @@ impl<P: Process> TrainingLoop<P> {
         Ok(true)
     }
 
-    /// Moves the contribution in the trainer's memory, if there is one, to the partial sums.
+    /// Moves the sum in the trainer's memory, if there is one, to the partial sums.
     fn store_in_place_gradient(&mut self) -> Result<(), RankError> {
-        let Some((shard, values)) = self.in_place_gradient.take() else {
+        let Some((node, values)) = self.in_place_gradient.take() else {
             return Ok(());
         };
-        let pushed = self.partial_sums.push_slice(shard, &values);
+        let pushed = self.partial_sums.push_slice(node, &values);
         pushed.map_err(|error| fatal(&error))
     }
 
