@@ -8,7 +8,7 @@ import math
 import mmap
 import os
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
@@ -17,6 +17,12 @@ _HOST_DEVICE_TYPE = "cpu"
 
 _LIBC = ctypes.CDLL(None)
 _MFD_CLOEXEC = 1
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+
+# The rank configures malloc to reuse blocks of up to this size, and sets the variable unless the user did so.
+_REUSED_BYTES = 32 << 20
+_MAX_REUSED_BYTES = 256 << 20
+_MAY_TUNE_VARIABLE = "MUSTER_PROGRAM_TUNES_MALLOC"
 
 
 def is_on_device(device: torch.device) -> bool:
@@ -74,3 +80,17 @@ def release_freed_memory() -> None:
     """Return freed heap pages to the system. Otherwise, glibc keeps the free pages between live allocations."""
     if trim := getattr(_LIBC, "malloc_trim", None):
         trim(0)
+
+
+def reuse_gradient_blocks(parameters: Iterable[Tensor]) -> None:
+    """Let malloc reuse blocks as large as the gradients of ``parameters``, instead of faulting them in for each shard.
+
+    These blocks have the same sizes in every backward pass, which limits fragmentation. Before glibc 2.35, this has no
+    effect.
+    """
+    sizes = [tensor.numel() * tensor.element_size() for tensor in parameters if not is_on_device(tensor.device)]
+    # An aligned allocation requests slightly more than the tensor's size.
+    limit = max((size for size in sizes if size <= _MAX_REUSED_BYTES), default=0) + mmap.PAGESIZE
+    mallopt = getattr(_LIBC, "mallopt", None)
+    if limit > _REUSED_BYTES and _MAY_TUNE_VARIABLE in os.environ and mallopt and mallopt(_M_MMAP_THRESHOLD, limit):
+        mallopt(_M_TRIM_THRESHOLD, max(7 * limit, _MAX_REUSED_BYTES))

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from muster._buffers import Buffers
 from muster._export import describe_weights
 from muster._journal import Journal
-from muster._memory import is_on_device, map_file, num_values, release_freed_memory, split
+from muster._memory import is_on_device, map_file, num_values, release_freed_memory, reuse_gradient_blocks, split
 from muster._object_area import ObjectArea
 from muster._optimizers import UNFREEZE_ADVICE, OptimizerState, parameters_of, require_no_optimizer
 from muster._serialize import dumps, loads, require_serializable
@@ -167,6 +167,7 @@ class State:
             self._object_area.reset()
             self.save()
         release_freed_memory()
+        reuse_gradient_blocks(parameter for _, parameter in self.parameters)
 
     def save(self) -> None:
         """Copy into the shared memory any state that the last step left outside it."""
@@ -221,6 +222,7 @@ class State:
         private = islice(private, len(self.buffers.named), None)
         for state in self.optimizer_states:
             state.detach(list(islice(private, len(state.slots))))
+        release_freed_memory()
 
     def protecting_parameters(self, memory_file: int) -> AbstractContextManager[None]:
         """Return a context for code that must leave the parameters as they were saved, such as an evaluation."""

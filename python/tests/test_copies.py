@@ -1,6 +1,10 @@
 """Tests that a run does not copy its state, and that evaluation cannot change the state."""
 
 import io
+import os
+import platform
+import subprocess
+import sys
 import unittest
 
 import muster
@@ -18,7 +22,37 @@ def largest_allocation(function):
     return max(event.cpu_memory_usage for event in recording.events())
 
 
+# Prints whether a block of the size of the model's gradient is mapped separately, and so unmapped when it is freed.
+MAPS_GRADIENT = """
+import ctypes, muster, torch
+class Info(ctypes.Structure):
+    _fields_ = [("counts", ctypes.c_size_t * 4), ("mapped_bytes", ctypes.c_size_t), ("rest", ctypes.c_size_t * 5)]
+info = ctypes.CDLL(None).mallinfo2
+info.restype = Info
+model = torch.nn.Linear(4096, 2560, bias=False)
+steps = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=1).steps(count=1)
+next(steps)
+before = info().mapped_bytes
+gradient = torch.empty_like(model.weight)
+print(info().mapped_bytes > before)
+"""
+
+
+def glibc_version():
+    name, version = platform.libc_ver()
+    return tuple(map(int, version.split("."))) if name == "glibc" else ()
+
+
 class CopiesTest(unittest.TestCase):
+    @unittest.skipUnless(glibc_version() >= (2, 35), "needs glibc 2.35")
+    def test_large_gradients_come_from_the_heap_only_if_the_rank_allows_it(self):
+        def is_mapped(**variables):
+            command = [sys.executable, "-c", MAPS_GRADIENT]
+            return subprocess.check_output(command, env={**os.environ, **variables}, text=True).strip()
+
+        self.assertEqual(is_mapped(), "True")
+        self.assertEqual(is_mapped(MUSTER_PROGRAM_TUNES_MALLOC="1"), "False")
+
     def test_run_allocates_nothing_of_the_size_of_a_parameter(self):
         model = nn.Linear(1024, 1024)
         optimizer = optim.AdamW(model.parameters())

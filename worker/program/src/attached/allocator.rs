@@ -12,15 +12,20 @@ const VARIABLE: &str = "GLIBC_TUNABLES";
 const TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold=33554432:\
                         glibc.malloc.trim_threshold=268435456";
 
-/// Returns the environment variable with the default settings, unless the user has configured the
+/// Lets the Python package raise both limits once it knows the size of the model's gradients.
+const MAY_TUNE_VARIABLE: &str = "MUSTER_PROGRAM_TUNES_MALLOC";
+
+/// Returns the environment variables with the default settings, unless the user has configured the
 /// allocator. `names` lists the program's other environment variables.
-pub(super) fn default_variable(
+pub(super) fn default_variables(
     mut names: impl Iterator<Item = String>,
-) -> Option<(&'static str, &'static str)> {
+) -> &'static [(&'static str, &'static str)] {
     // Many platforms limit the number of arenas, which the defaults do not affect.
     let is_setting = |name: &str| name.starts_with("MALLOC_") && !name.starts_with("MALLOC_ARENA_");
-    let is_configured = names.any(|name| name == VARIABLE || is_setting(&name));
-    (!is_configured).then_some((VARIABLE, TUNABLES))
+    match names.any(|name| name == VARIABLE || is_setting(&name)) {
+        true => &[],
+        false => &[(VARIABLE, TUNABLES), (MAY_TUNE_VARIABLE, "1")],
+    }
 }
 
 #[cfg(test)]
@@ -36,7 +41,7 @@ mod tests {
             ("MALLOC_TRIM_THRESHOLD_", false),
         ] {
             let names = ["PATH", name].map(str::to_owned).into_iter();
-            assert_eq!(default_variable(names).is_some(), applies, "{name}");
+            assert_eq!(!default_variables(names).is_empty(), applies, "{name}");
         }
     }
 }

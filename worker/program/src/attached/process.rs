@@ -116,7 +116,11 @@ impl Process {
         let names = spec.variables.iter().map(|(name, _)| name.clone());
         let extra_variables = extra_variables
             .into_iter()
-            .chain(allocator::default_variable(names.chain(inherited)))
+            .chain(
+                allocator::default_variables(names.chain(inherited))
+                    .iter()
+                    .copied(),
+            )
             .map(|(name, value)| (name.to_owned(), value.to_owned()));
         let launch = Launch {
             command: spec.command.clone(),
