@@ -13,6 +13,7 @@
 //! 9. [`node`]: the settings that differ between the nodes of `muster run`.
 //! 10. [`log_files`]: per-rank log files, as torchrun writes them.
 //! 11. [`signals`]: protects a program's supervising processes from the signals that stop a job.
+//! 12. [`idle`]: delays a standby's program briefly while all CPUs are busy.
 //!
 //! This crate does not manage worlds or talk to coordinators.
 //!
@@ -25,6 +26,7 @@
 pub mod attached;
 pub mod environment;
 pub mod failure;
+pub mod idle;
 pub mod jobs;
 pub mod keeper;
 pub mod log_files;

@@ -110,7 +110,11 @@ pub(crate) fn build_trainer(
         Job::Program(mut program) => {
             program.variables.extend(submission_variables(assignment));
             // A standby process, which has not joined the job yet, has generation 0.
-            let is_rank_zero = assignment.generation > 0 && assignment.rank == 0;
+            let is_standby = assignment.generation == 0;
+            if is_standby {
+                muster_program::idle::wait_for_idle_cpu();
+            }
+            let is_rank_zero = !is_standby && assignment.rank == 0;
             let attached =
                 ProgramTrainer::start(spec, &program, Path::new(CURRENT_EXE), is_rank_zero);
             let attached = attached.map_err(|error| rank_error(&error))?;
