@@ -15,7 +15,7 @@ use self::cluster::{chaos, daemons, doctor, drain, nodes, up};
 use self::jobs::{cancel, job, ledger, ps, scale, show, submit, wait};
 use self::observe::{compare, dashboard, logs, metrics, plot, runs, stacks, top};
 use self::train::{data, init, plan, run};
-use crate::failure::Outcome;
+use crate::failure::{Failure, Outcome};
 use crate::render::output;
 use crate::startup::block_on;
 
@@ -93,6 +93,15 @@ pub(crate) enum Command {
 }
 
 pub(crate) fn run(command: Command) -> Outcome {
+    if let Command::Train(_)
+    | Command::Run(_)
+    | Command::Up(_)
+    | Command::Predict(_)
+    | Command::Evaluate(_)
+    | Command::Sample(_) = command
+    {
+        muster_rank::check_cpu_features().map_err(Failure::bad_input)?;
+    }
     match command {
         Command::Rank(rank) => return Ok(rank.run()),
         Command::Keep => return Ok(muster_program::keeper::keep()),

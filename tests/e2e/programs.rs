@@ -80,6 +80,17 @@ fn limit_to_avx2_applies_to_pytorch() {
 }
 
 #[test]
+fn invalid_cpu_features_are_reported_once_before_any_rank_starts() {
+    let sandbox = sandbox();
+    let mut command = run(&sandbox, &["--nproc", "2"], "echo started");
+    let output = command.env("MUSTER_CPU_FEATURES", "avx").output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{errors}");
+    assert_eq!(errors.matches("set it to avx2 or native").count(), 1);
+    assert!(output.stdout.is_empty());
+}
+
+#[test]
 fn ranks_get_their_environment_and_output_is_prefixed() {
     let sandbox = sandbox();
     let script = "echo $RANK of $WORLD_SIZE, $LOCAL_RANK here, \"$OMP_NUM_THREADS\"; test -n \"$MASTER_PORT\"";

@@ -33,6 +33,15 @@ pub fn class(canary: fn() -> String) -> io::Result<NumericsClass> {
     })
 }
 
+/// Checks `MUSTER_CPU_FEATURES`, so that a command can fail before it starts any process.
+///
+/// # Errors
+/// Returns the message for the user if the value is invalid.
+pub fn check_cpu_features() -> Result<(), String> {
+    let features = CpuFeatures::from_env();
+    features.map(drop).map_err(|error| error.to_string())
+}
+
 /// Returns the class as the line of JSON that a worker reads when it probes the rank executable.
 ///
 /// # Errors
