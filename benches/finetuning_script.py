@@ -66,7 +66,9 @@ def with_loop(model: nn.Module, tokens: Tensor, options: argparse.Namespace) -> 
         model(batch, labels=batch).loss.backward()
         optimizer.step()
         clock.on_step(index + 1)
-    torch.distributed.destroy_process_group()
+    # Gloo can hang in its destructor, and a process that exits early would fail its peer.
+    torch.distributed.barrier()
+    os._exit(0)
 
 
 def with_trainer(model: nn.Module, tokens: Tensor, options: argparse.Namespace) -> None:

@@ -216,8 +216,12 @@ pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
         &events,
         &world(3).ok_or("the job never ran with three ranks")?,
     )?;
-    let (before, during_join): (Vec<f64>, Vec<f64>) =
-        old_world.iter().partition(|time| **time < join_time);
+    let num_before = old_world.partition_point(|time| *time < join_time);
+    // The step in which the worker starts counts as part of the join.
+    let (before, during_join) = (
+        &old_world[..num_before],
+        &old_world[num_before.saturating_sub(1)..],
+    );
     let (Some(last), Some(first)) = (old_world.last(), new_world.first()) else {
         return Err("no steps were recorded before or after the join".to_owned());
     };
@@ -227,15 +231,15 @@ pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
         "|---|---|".to_owned(),
         format!(
             "| median step with two ranks | {:.3} |",
-            median(gaps(&before))
+            median(gaps(before))
         ),
         format!(
             "| median step while the third rank starts and catches up | {:.3} |",
-            median(gaps(&during_join))
+            median(gaps(during_join))
         ),
         format!(
             "| longest step in that period | {:.3} |",
-            longest(gaps(&during_join))
+            longest(gaps(during_join))
         ),
         format!(
             "| from the last step with two ranks to the first with three | {:.3} |",

@@ -13,7 +13,6 @@ pub(crate) const ON_HOST: &str = "on-host";
 
 pub(super) const NUM_HOSTS: u32 = 4;
 pub(super) const RANKS_PER_HOST: u32 = 4;
-pub(super) const BITS_PER_SECOND: u64 = 1_000_000_000;
 pub(super) const SUBNET: &str = "10.40.0.0/24";
 
 /// Returns a host's IP address, which is also the name of its namespace.
@@ -36,7 +35,7 @@ pub(super) fn measure(num_rounds: usize) -> Result<String, String> {
     }
 }
 
-/// Creates the hosts. Both directions of each host's link are limited.
+/// Creates the hosts.
 pub(super) fn create() -> Result<(), String> {
     let namespace = |pid| std::fs::read_link(format!("/proc/{pid}/ns/mnt")).map_err(error_string);
     if namespace(std::process::id())? == namespace(std::os::unix::process::parent_id())? {
@@ -44,7 +43,6 @@ pub(super) fn create() -> Result<(), String> {
             "{WITH_HOSTS} is internal; run `peers ROUNDS hosts`"
         ));
     }
-    let limit = format!("root tbf rate {BITS_PER_SECOND}bit burst 256kb latency 50ms");
     let mut script = "mount -t tmpfs tmpfs /run
         ip link set lo up
         ip link add switch type bridge
@@ -58,13 +56,25 @@ pub(super) fn create() -> Result<(), String> {
             ip netns add {ip}
             ip link add port{host} mtu 9000 type veth peer name eth0 mtu 9000 netns {ip}
             ip link set port{host} master switch up
-            tc qdisc add dev port{host} {limit}
             ip -n {ip} address add {ip}/24 dev eth0
             ip -n {ip} link set lo up
-            ip -n {ip} link set eth0 up
-            tc -n {ip} qdisc add dev eth0 {limit}"
+            ip -n {ip} link set eth0 up"
         );
     }
+    run_and_parse(Command::new("sh").args(["-ec", &script])).map(drop)
+}
+
+/// Limits both directions of each host's link.
+pub(super) fn limit_links(bits_per_second: u64) -> Result<(), String> {
+    let limit = format!("root tbf rate {bits_per_second}bit burst 256kb latency 50ms");
+    let lines = (0..NUM_HOSTS).map(|host| {
+        let ip = address(host);
+        format!(
+            "tc qdisc replace dev port{host} {limit}
+            tc -n {ip} qdisc replace dev eth0 {limit}"
+        )
+    });
+    let script = lines.collect::<Vec<_>>().join("\n");
     run_and_parse(Command::new("sh").args(["-ec", &script])).map(drop)
 }
 

@@ -117,19 +117,24 @@ pub(super) fn large_worlds(num_rounds: usize) -> Result<String, String> {
     Ok(table)
 }
 
-/// Compares an 8 MiB all-reduce on the emulated hosts, which must have been created.
+/// Compares an 8 MiB all-reduce on the emulated hosts, which must have been created. The fastest
+/// links show the time that the CPUs need.
 pub(super) fn across_hosts(num_rounds: usize) -> Result<String, String> {
     let (kib, num_hosts) = (8 << 10, hosts::NUM_HOSTS);
     let num_ranks = num_hosts * hosts::RANKS_PER_HOST;
-    let times = Times::measure(num_ranks, Transport::Hosts, &[(kib, 10)], num_rounds)?;
     // Every host must send its share of the other hosts' sums, and its totals to each of them.
     let bits_per_host = (kib * 8192) as f64 * 2.0 * f64::from(num_hosts - 1) / f64::from(num_hosts);
-    Ok(format!(
-        "| 8 MiB on {num_hosts} hosts: Muster, ms | Open MPI | limit of the links |\n\
-         |---|---|---|\n| {} | {:.1} |",
-        times.cells(0),
-        bits_per_host / hosts::BITS_PER_SECOND as f64 * 1e3
-    ))
+    let mut table = format!(
+        "| 8 MiB on {num_hosts} hosts, Mbit/s | Muster, ms | Open MPI | limit of the links |\n\
+         |---|---|---|---|"
+    );
+    for megabits in [500, 1_000, 100_000] {
+        hosts::limit_links(megabits * 1_000_000)?;
+        let times = Times::measure(num_ranks, Transport::Hosts, &[(kib, 10)], num_rounds)?;
+        let limit_ms = bits_per_host / megabits as f64 / 1e3;
+        table += &format!("\n| {megabits} | {} | {limit_ms:.1} |", times.cells(0));
+    }
+    Ok(table)
 }
 
 fn time_mpi(
