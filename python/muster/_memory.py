@@ -17,12 +17,12 @@ _HOST_DEVICE_TYPE = "cpu"
 
 _LIBC = ctypes.CDLL(None)
 _MFD_CLOEXEC = 1
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD = -1
+_MAX_C_INT = (1 << 31) - 1
 
-# The rank configures malloc to reuse blocks of up to this size, and sets the variable unless the user did so.
-_REUSED_BYTES = 32 << 20
-_MAX_REUSED_BYTES = 256 << 20
-_MAY_TUNE_VARIABLE = "MUSTER_PROGRAM_TUNES_MALLOC"
+# With the rank's default settings, malloc does not grow the heap for blocks of this size or more.
+_MMAP_THRESHOLD_BYTES = 32 << 20
+_MAX_RESERVED_BLOCK_BYTES = 256 << 20
 
 
 def is_on_device(device: torch.device) -> bool:
@@ -82,15 +82,27 @@ def release_freed_memory() -> None:
         trim(0)
 
 
-def reuse_gradient_blocks(parameters: Iterable[Tensor]) -> None:
-    """Let malloc reuse blocks as large as the gradients of ``parameters``, instead of faulting them in for each shard.
+def reserve_heap(parameters: Iterable[Tensor]) -> None:
+    """Grow the heap, so that malloc reuses the memory of large gradients instead of faulting it in for each shard.
 
-    These blocks have the same sizes in every backward pass, which limits fragmentation. Before glibc 2.35, this has no
-    effect.
+    glibc maps a large block separately only if it does not fit in the heap. Raising its threshold instead would let
+    activations of varying sizes fragment the heap without limit. The reserve takes memory only once it is used.
     """
     sizes = [tensor.numel() * tensor.element_size() for tensor in parameters if not is_on_device(tensor.device)]
-    # An aligned allocation requests slightly more than the tensor's size.
-    limit = max((size for size in sizes if size <= _MAX_REUSED_BYTES), default=0) + mmap.PAGESIZE
+    largest = max((size for size in sizes if size <= _MAX_RESERVED_BLOCK_BYTES), default=0)
     mallopt = getattr(_LIBC, "mallopt", None)
-    if limit > _REUSED_BYTES and _MAY_TUNE_VARIABLE in os.environ and mallopt and mallopt(_M_MMAP_THRESHOLD, limit):
-        mallopt(_M_TRIM_THRESHOLD, max(7 * limit, _MAX_REUSED_BYTES))
+    if largest < _MMAP_THRESHOLD_BYTES or not (mallopt and _has_default_malloc()):
+        return
+    # A tied embedding has three gradients at a time, and the activations take the rest. The heap may grow further
+    # before malloc trims it, which would release the reserve too.
+    if mallopt(_M_TRIM_THRESHOLD, min(8 * largest, _MAX_C_INT)):
+        malloc, block_bytes = ctypes.CFUNCTYPE(ctypes.c_void_p, ctypes.c_size_t)(("malloc", _LIBC)), 16 << 20
+        for block in [malloc(block_bytes) for _ in range(5 * largest // block_bytes)]:
+            _LIBC.free(ctypes.c_void_p(block))
+
+
+def _has_default_malloc() -> bool:
+    """Return whether the rank's allocator settings are in effect. A wrapper script may have replaced them."""
+    defaults = os.environ.get("MUSTER_PROGRAM_TUNABLES")
+    is_configured = any(name.startswith("MALLOC_") and not name.startswith("MALLOC_ARENA_") for name in os.environ)
+    return defaults is not None and defaults == os.environ.get("GLIBC_TUNABLES") and not is_configured

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from muster._buffers import Buffers
 from muster._export import describe_weights
 from muster._journal import Journal
-from muster._memory import is_on_device, map_file, num_values, release_freed_memory, reuse_gradient_blocks, split
+from muster._memory import is_on_device, map_file, num_values, release_freed_memory, reserve_heap, split
 from muster._object_area import ObjectArea
 from muster._optimizers import UNFREEZE_ADVICE, OptimizerState, parameters_of, require_no_optimizer
 from muster._serialize import dumps, loads, require_serializable
@@ -167,7 +167,7 @@ class State:
             self._object_area.reset()
             self.save()
         release_freed_memory()
-        reuse_gradient_blocks(parameter for _, parameter in self.parameters)
+        reserve_heap(parameter for _, parameter in self.parameters)
 
     def save(self) -> None:
         """Copy into the shared memory any state that the last step left outside it."""

@@ -44,14 +44,15 @@ def glibc_version():
 
 
 class CopiesTest(unittest.TestCase):
-    @unittest.skipUnless(glibc_version() >= (2, 35), "needs glibc 2.35")
-    def test_large_gradients_come_from_the_heap_only_if_the_rank_allows_it(self):
+    @unittest.skipUnless(glibc_version() >= (2, 33), "mallinfo2 needs glibc 2.33")
+    def test_large_gradients_come_from_the_heap_only_with_the_default_settings(self):
         def is_mapped(**variables):
             command = [sys.executable, "-c", MAPS_GRADIENT]
             return subprocess.check_output(command, env={**os.environ, **variables}, text=True).strip()
 
-        self.assertEqual(is_mapped(), "True")
-        self.assertEqual(is_mapped(MUSTER_PROGRAM_TUNES_MALLOC="1"), "False")
+        defaults = dict.fromkeys(["GLIBC_TUNABLES", "MUSTER_PROGRAM_TUNABLES"], "glibc.malloc.mmap_threshold=33554432")
+        self.assertEqual(is_mapped(**defaults), "False")
+        self.assertEqual(is_mapped(**{**defaults, "GLIBC_TUNABLES": ""}), "True")
 
     def test_run_allocates_nothing_of_the_size_of_a_parameter(self):
         model = nn.Linear(1024, 1024)

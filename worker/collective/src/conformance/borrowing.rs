@@ -1,4 +1,4 @@
-//! Tests of reductions that read one shard's gradient from the caller's memory.
+//! Tests of reductions that read one partial sum from the caller's memory.
 //!
 //! A shard is a fixed slice of the global batch.
 
@@ -25,7 +25,7 @@ pub(super) fn borrowed_shard_is_summed_and_then_released(driver: Driver) {
     on_ranks(driver(2, Generation(1)), |mut group| {
         let rank = group.membership().rank.0;
         let mut accumulator = Accumulator::new(4, LEN, group.pool());
-        push(&mut accumulator, (2..4).filter(|_| rank == 1));
+        push(&mut accumulator, (1..2).filter(|_| rank == 1));
         let to_ranges =
             |ranges: &Vec<_>| ranges.iter().map(|&(a, b)| IndexRange::new(a, b)).collect();
         let operation = Operation {
@@ -34,10 +34,10 @@ pub(super) fn borrowed_shard_is_summed_and_then_released(driver: Driver) {
             ..operation(&group, 0, 4, LEN)
         };
         let (_alive, released) = mpsc::channel();
-        let values = shard_values(rank, LEN);
+        let node = [IndexRange::new(0, 1), IndexRange::new(2, 4)][rank as usize];
+        let values = tree_sum(node, LEN);
         let values = Values::borrowed(Tracked { values, _alive });
-        let leaf = IndexRange::new(rank, rank + 1);
-        let reduced = group.all_reduce_borrowing(operation, leaf, values, TIMEOUT);
+        let reduced = group.all_reduce_borrowing(operation, node, values, TIMEOUT);
         assert_reduced(&group, 0, &reduced.expect("all ranks take part"), &expected);
         let outcome = released.recv_timeout(TIMEOUT);
         assert_eq!(outcome, Err(mpsc::RecvTimeoutError::Disconnected));

@@ -12,8 +12,9 @@ const VARIABLE: &str = "GLIBC_TUNABLES";
 const TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold=33554432:\
                         glibc.malloc.trim_threshold=268435456";
 
-/// Lets the Python package raise both limits once it knows the size of the model's gradients.
-const MAY_TUNE_VARIABLE: &str = "MUSTER_PROGRAM_TUNES_MALLOC";
+/// A copy of the defaults. If they are still in effect, the Python package reserves heap memory
+/// for the model's larger gradients.
+const DEFAULTS_VARIABLE: &str = "MUSTER_PROGRAM_TUNABLES";
 
 /// Returns the environment variables with the default settings, unless the user has configured the
 /// allocator. `names` lists the program's other environment variables.
@@ -24,7 +25,7 @@ pub(super) fn default_variables(
     let is_setting = |name: &str| name.starts_with("MALLOC_") && !name.starts_with("MALLOC_ARENA_");
     match names.any(|name| name == VARIABLE || is_setting(&name)) {
         true => &[],
-        false => &[(VARIABLE, TUNABLES), (MAY_TUNE_VARIABLE, "1")],
+        false => &[(VARIABLE, TUNABLES), (DEFAULTS_VARIABLE, TUNABLES)],
     }
 }
 

@@ -70,7 +70,7 @@ impl PartialSums {
         }
     }
 
-    /// Like [`Self::push`], for the sum of a node of the tree, in host memory that the caller keeps.
+    /// Like [`Self::push`], for the sum of a tree node in host memory that the caller keeps.
     pub fn push_slice(&mut self, node: IndexRange, values: &[f32]) -> Result<(), PartialSumsError> {
         match self {
             PartialSums::Host(sums) => Ok(sums.push_slice(node, values)?),

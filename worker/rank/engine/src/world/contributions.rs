@@ -92,7 +92,8 @@ impl<P: Process> TrainingLoop<P> {
 
     /// Computes a contribution in the trainer's own memory, and returns `false` if that is not
     /// possible. The values stay in the trainer unless they can be added to a sum, so a rank with
-    /// one shard never copies its gradient.
+    /// one shard never copies its gradient. For the last shard, the sum is formed in the trainer if
+    /// that leaves the rank without other sums.
     fn contribute_in_place(&mut self, shard: ShardId, is_last: bool) -> Result<bool, RankError> {
         self.store_in_place_gradient()?;
         if self.audited_shard() == Some(shard.0) {
