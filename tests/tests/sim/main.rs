@@ -92,7 +92,13 @@ fn check_detected(bugs: &[(PlantedBug, &str)]) {
     for (bug, expected) in bugs {
         // One coordinator is enough, and faster, for bugs that involve only ranks.
         let size = bug.needs_segments().then_some(1);
-        let found = (0..400).find_map(|seed| {
+        // Few seeds trigger these bugs. The search starts at a known one, to save time.
+        let first = match bug {
+            PlantedBug::IgnoreGeneration => 193,
+            PlantedBug::ReleaseSegmentsEarly => 29,
+            _ => 0,
+        };
+        let found = (first..400).chain(0..first).find_map(|seed| {
             let violation = run(seed, size, *bug, false).violation?;
             violation.contains(expected).then_some((seed, violation))
         });
