@@ -18,7 +18,6 @@ _HOST_DEVICE_TYPE = "cpu"
 _LIBC = ctypes.CDLL(None)
 _MFD_CLOEXEC = 1
 _M_TRIM_THRESHOLD = -1
-_MAX_C_INT = (1 << 31) - 1
 
 # With the rank's default settings, malloc does not grow the heap for blocks of this size or more.
 _MMAP_THRESHOLD_BYTES = 32 << 20
@@ -93,11 +92,11 @@ def reserve_heap(parameters: Iterable[Tensor]) -> None:
     mallopt = getattr(_LIBC, "mallopt", None)
     if largest < _MMAP_THRESHOLD_BYTES or not (mallopt and _has_default_malloc()):
         return
-    # A tied embedding has three gradients at a time, and the activations take the rest. The heap may grow further
+    # A tied embedding has two gradients at a time, and the activations take the rest. The heap may grow further
     # before malloc trims it, which would release the reserve too.
-    if mallopt(_M_TRIM_THRESHOLD, min(8 * largest, _MAX_C_INT)):
+    if mallopt(_M_TRIM_THRESHOLD, 7 * largest):
         malloc, block_bytes = ctypes.CFUNCTYPE(ctypes.c_void_p, ctypes.c_size_t)(("malloc", _LIBC)), 16 << 20
-        for block in [malloc(block_bytes) for _ in range(5 * largest // block_bytes)]:
+        for block in [malloc(block_bytes) for _ in range(4 * largest // block_bytes)]:
             _LIBC.free(ctypes.c_void_p(block))
 
 

@@ -20,6 +20,7 @@ from muster._phases import PhaseSchedule
 from muster._rank import COMPUTE, UPDATE, Host, Reply, ShardResult
 from muster._results import Results, add, concatenate, means, sums, to_transferable
 from muster._state import State
+from muster._tied_weights import find_tied_layers, summing_in_place
 
 # The maximum serialized size of the values of `add` and `gather` for all shards of a step.
 _MAX_EXCHANGED_BYTES = 32 << 20
@@ -60,6 +61,7 @@ class Step:
         num = len(state.parameters)
         self._gradients = Gradients(state, host.memory[: sum(sizes[:num])], views[:num], context.not_finite)
         self._buffer_views = views[num:]
+        self._tied_layers = find_tied_layers(state.modules)
         self._monitor = LoopMonitor(state, context.warnings, host.num_shards)
         self._batch_position, self._round_number = BatchPosition(0, 0, False, None), 0
         self._phase = context.schedule.phases[0]
@@ -188,7 +190,8 @@ class Step:
                 num_samples, self._batch_position.batch_size or num_samples * self.num_shards
             )
             # For later micro-batches, the shared memory holds the sum so far.
-            with self._gradients.area.moving_gradients() if number == 0 else nullcontext():
+            moving_gradients = self._gradients.area.moving_gradients() if number == 0 else nullcontext()
+            with moving_gradients, summing_in_place(self._tied_layers):
                 yield batch
             self._results = None
             if self._versions() != versions:
