@@ -35,7 +35,8 @@ pub(super) fn measure(num_rounds: usize) -> Result<String, String> {
     }
 }
 
-/// Creates the hosts.
+/// Creates the hosts. They use CUBIC, so that results do not depend on the machine's default
+/// congestion control.
 pub(super) fn create() -> Result<(), String> {
     let namespace = |pid| std::fs::read_link(format!("/proc/{pid}/ns/mnt")).map_err(error_string);
     if namespace(std::process::id())? == namespace(std::os::unix::process::parent_id())? {
@@ -58,7 +59,8 @@ pub(super) fn create() -> Result<(), String> {
             ip link set port{host} master switch up
             ip -n {ip} address add {ip}/24 dev eth0
             ip -n {ip} link set lo up
-            ip -n {ip} link set eth0 up"
+            ip -n {ip} link set eth0 up
+            ip -n {ip} route replace {SUBNET} dev eth0 congctl cubic"
         );
     }
     run_and_parse(Command::new("sh").args(["-ec", &script])).map(drop)
