@@ -77,6 +77,13 @@ fn moved_segment_is_retained_until_all_ranks_complete_a_step() {
     }
 }
 
+/// With this seed, a rank fails after a standby has applied its last step, but the other rank has
+/// not. The standby joins that rank, and repeats the step with it.
+#[test]
+fn standby_that_is_ahead_of_the_survivors_adopts_their_state() {
+    check_seed(2533, None);
+}
+
 #[test]
 fn same_seed_produces_identical_run() {
     for seed in 0..3 {

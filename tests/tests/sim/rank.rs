@@ -59,10 +59,11 @@ pub(crate) struct Rank {
     feeds: FeedConnections,
     /// The process at the other end of every connection, including closed ones.
     peers: BTreeMap<StreamId, u32>,
-    /// The number of steps applied to the training state, if the process has any. Once the process
-    /// has been a rank (`was_rank`), this never decreases within a history.
+    /// The number of steps applied to the training state, if the process has any. It decreases
+    /// within a history only while a standby joins its first world.
     step: Option<u64>,
-    was_rank: bool,
+    /// The generation of the first world in which the process was a rank.
+    first_generation: Option<u64>,
     /// The segments (slices of the optimizer state) that the process holds. Every segment that the
     /// process reports must be in this set.
     held_segments: BTreeSet<u32>,
@@ -142,7 +143,7 @@ impl Rank {
             feeds: FeedConnections::default(),
             peers: BTreeMap::new(),
             step: None,
-            was_rank: false,
+            first_generation: None,
             held_segments: BTreeSet::new(),
             has_exited: false,
         }
@@ -311,8 +312,14 @@ impl Rank {
                     .record_step(generation, ProcessId(self.key.process));
             }
             Change::Received => {
-                // A standby may have been ahead of all surviving ranks.
-                if !self.was_rank {
+                // A standby may have been ahead of all surviving ranks. It adopts their state
+                // before it joins them, or at the start of that world.
+                let was_standby = self.key.generation == 0;
+                if was_standby
+                    && self
+                        .first_generation
+                        .is_none_or(|first| generation <= first)
+                {
                     env.oracle.allow_rewind(self.pid, history);
                 }
                 self.step = Some(step);
@@ -344,8 +351,10 @@ impl Rank {
         {
             env.files.borrow_mut().remove_retired(&committed.keep);
         }
-        if let ToRank::Assignment(assignment) = &message {
-            self.was_rank |= assignment.generation > 0;
+        if let ToRank::Assignment(assignment) = &message
+            && assignment.generation > 0
+        {
+            self.first_generation.get_or_insert(assignment.generation);
         }
         match (&self.process, message) {
             (Some(process), message) => process.update(|control| control.handle_message(message)),
