@@ -20,6 +20,7 @@ use crate::arguments::parse_nonzero;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile;
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
+use crate::render::report::format_metrics;
 use crate::run_locator::{RunLocator, has_extension};
 
 /// The options that select a model.
@@ -73,13 +74,9 @@ impl ModelArguments {
         } else {
             ""
         };
-        let metrics = card.metrics.map(|score| {
-            format!(
-                "; validation accuracy {:.2} %, loss {:.4}",
-                100.0 * score.accuracy,
-                score.loss
-            )
-        });
+        let metrics = card
+            .metrics
+            .map(|score| format!("; validation {}", format_metrics(&score.metrics())));
         eprint_line(&escape_control_chars(&format!(
             "{name}: {} at step {}{best}{}",
             card.family,

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use muster_inference::Score;
 use muster_proto::event::{Event, EventKind};
 
 use self::learning_check::LearningCheck;
@@ -263,7 +264,8 @@ fn describe(kind: &EventKind) -> Option<String> {
     }
 }
 
-fn format_metrics(metrics: &BTreeMap<String, f64>) -> String {
+/// Formats metrics as `name value` pairs on one line.
+pub(crate) fn format_metrics(metrics: &BTreeMap<String, f64>) -> String {
     let number = |(name, value): (&String, &f64)| match name.as_str() {
         "accuracy" => format!("{name} {:.2} %", value * 100.0),
         _ => format!("{} {value:.4}", escape_control_chars(name)),
@@ -303,10 +305,7 @@ impl EventFormatter {
         let mut lines = vec![format!("{} {state} at step {last_step}{detail}", event.job)];
         let (mut metrics, mut best) = (metrics.clone(), BTreeMap::new());
         let best_step = metrics.remove("best_step");
-        for name in ["accuracy", "loss"]
-            .into_iter()
-            .filter(|_| best_step.is_some())
-        {
+        for name in Score::METRICS.into_iter().filter(|_| best_step.is_some()) {
             best.extend(
                 metrics
                     .remove(&format!("best_{name}"))

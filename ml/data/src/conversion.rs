@@ -5,6 +5,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::formats::csv::Preprocessing;
+use crate::objective::Objective;
 use crate::table::TableStats;
 
 /// The job settings that a format needs to convert a file. See [`crate::DataSpec`] for the fields.
@@ -13,6 +14,7 @@ pub(crate) struct Conversion<'a> {
     pub(crate) parse_settings: &'a str,
     /// The product of the sample's dimensions.
     pub(crate) num_features: usize,
+    pub(crate) objective: Objective,
     pub(crate) num_classes: u32,
     pub(crate) scale: f64,
     pub(crate) holdout: f64,

@@ -2,6 +2,7 @@
 //! samples, which all ranks on a machine share.
 //!
 //! 1. [`spec`]: the `[data]` section of a job file. `hints`: the keys that guide file inspection.
+//!    [`Objective`]: the kind of target that samples have.
 //! 2. [`formats`]: the supported data formats, one module each.
 //! 3. [`inspection`]: inspects a file once before a job starts. `head` reads the file's first
 //!    bytes, and `findings` defines the results.
@@ -12,7 +13,8 @@
 //!    (statistics over converted rows), `settings` (serialized parse settings), `encoding` (text
 //!    decoding and lines), `decompress`, `file_type` (detection of unsupported files)
 //!    and `humanize`.
-//! 7. `csv_output`: quoting for the CSV files that other crates write.
+//! 7. [`SampleReader`]: streams new data as inputs to a trained model.
+//! 8. `csv_output`: quoting for the CSV files that other crates write.
 //!
 //! This crate does not depend on models or tensors. The samples are fully determined by the file's
 //! bytes and the job's [`DataSpec`].
@@ -37,8 +39,10 @@ mod hints;
 mod holdout;
 mod humanize;
 pub mod inspection;
+mod objective;
 pub mod permutation;
 pub mod philox;
+mod reader;
 pub mod samples;
 mod settings;
 pub mod spec;
@@ -51,6 +55,8 @@ pub use decompress::{ProgressListener, digest_file, set_progress_listener};
 pub use encoding::decode_text;
 pub use error::{DataError, quoted_list};
 pub use formats::{DataHints, FORMATS, Format};
+pub use objective::{MAX_TARGETS, Objective};
+pub use reader::{Input, SampleReader};
 pub use samples::{Samples, check_file};
 pub use spec::DataSpec;
 

@@ -2,7 +2,7 @@
 //! their split into training and validation sets.
 //!
 //! ```text
-//! table    row 0: features, class | row 1 | ...           f32 each; the class is bit-cast
+//! table    row 0: features, label | row 1 | ...           f32 each; a class is bit-cast
 //! tokens   token 0 | token 1 | ...                         1, 2 or 4 bytes each
 //! trailer  metadata as JSON | metadata length | MAGIC
 //! ```
@@ -19,6 +19,7 @@ use crate::digest_file;
 use crate::error::{DataError, MapWriteError};
 use crate::formats::csv::Preprocessing;
 use crate::holdout::Holdout;
+use crate::objective::Objective;
 use crate::spec::DataSpec;
 use crate::table::TableStats;
 
@@ -31,6 +32,7 @@ pub struct Samples {
     entry: Arc<Entry>,
     metadata: Arc<Metadata>,
     num_features: usize,
+    label_len: usize,
     is_tokens: bool,
     split: Split,
 }
@@ -98,6 +100,7 @@ impl Samples {
             entry: Arc::new(entry),
             metadata: Arc::new(metadata),
             num_features,
+            label_len: spec.label_len(),
             is_tokens: spec.format.is_tokens(),
             split,
         })
@@ -143,16 +146,16 @@ impl Samples {
         }
     }
 
-    /// Appends a row's features and its class.
+    /// Appends a row's features and its label, as described in [`Objective::label_len`].
     ///
     /// # Panics
     /// Panics if the row is out of range or the samples are tokens.
-    pub fn read_row(&self, row: u64, features: &mut Vec<f32>, classes: &mut Vec<u32>) {
+    pub fn read_row(&self, row: u64, features: &mut Vec<f32>, labels: &mut Vec<u32>) {
         assert!(!self.is_tokens, "only tables have rows");
-        let row = &self.values::<f32>()[self.value_range(row, self.num_features + 1)];
-        let (class, values) = row.split_last().expect("a row has a class");
+        let range = self.value_range(row, self.num_features + self.label_len);
+        let (values, label) = self.values::<f32>()[range].split_at(self.num_features);
         features.extend_from_slice(values);
-        classes.push(class.to_bits());
+        labels.extend(label.iter().map(|word| word.to_bits()));
     }
 
     /// Appends the tokens of a window to `inputs`, and their next-token targets to `targets`.
@@ -173,7 +176,7 @@ impl Samples {
         let width = if self.is_tokens {
             self.metadata.token_bytes
         } else {
-            (self.num_features + 1) * 4
+            (self.num_features + self.label_len) * 4
         };
         let bytes = usize::try_from(self.metadata.count)
             .unwrap_or(usize::MAX)
@@ -218,6 +221,7 @@ fn cache_entry_name(spec: &DataSpec) -> String {
         source: _,
         format,
         shape,
+        objective,
         num_classes,
         scale,
         holdout,
@@ -233,6 +237,9 @@ fn cache_entry_name(spec: &DataSpec) -> String {
     hash_text(format.name);
     hash_text(parse_settings);
     hash_text(&num_classes.to_string());
+    if *objective != Objective::Classification {
+        hash_text(objective.name());
+    }
     if !format.is_tokens() {
         hash_text(&num_features(shape).to_string());
         hash_text(&format!("{scale:?}"));
@@ -271,6 +278,7 @@ fn write_samples(
         source: path,
         parse_settings: &spec.parse_settings,
         num_features: num_features(&spec.shape),
+        objective: spec.objective,
         num_classes: spec.num_classes,
         scale: spec.scale,
         holdout: spec.holdout,
@@ -305,7 +313,7 @@ fn read_metadata(entry: &Entry, spec: &DataSpec) -> Option<Metadata> {
         metadata.token_bytes
     } else {
         num_features(&spec.shape)
-            .saturating_add(1)
+            .saturating_add(spec.label_len())
             .saturating_mul(4)
     };
     let bytes = metadata.count.checked_mul(width as u64)?;
@@ -318,10 +326,13 @@ fn read_metadata(entry: &Entry, spec: &DataSpec) -> Option<Metadata> {
 struct Split {
     rows: Arc<Entry>,
     num_training: usize,
+    /// Whether the job holds out no rows, and validates on its training set.
+    validates_on_training: bool,
 }
 
 impl Split {
     fn open(cache: &Cache, num_rows: u64, holdout: f64) -> io::Result<Self> {
+        let validates_on_training = holdout == 0.0;
         let holdout = Holdout::new(num_rows, holdout);
         let name = format!("rows-{num_rows}-{}", holdout.num_held_out());
         let write = |file: &File| {
@@ -342,11 +353,16 @@ impl Split {
         Ok(Self {
             rows: Arc::new(entry),
             num_training,
+            validates_on_training,
         })
     }
 
     fn parts(&self) -> (&[u64], &[u64]) {
-        cast::<u64>(self.rows.bytes()).split_at(self.num_training)
+        let rows = cast::<u64>(self.rows.bytes());
+        match self.validates_on_training {
+            true => (rows, rows),
+            false => rows.split_at(self.num_training),
+        }
     }
 }
 

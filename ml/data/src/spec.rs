@@ -1,13 +1,13 @@
 //! The `[data]` section of a job file, and [`DataSpec`], its parsed form. Ranks read the spec from
 //! a [`Table`], which maps each job key to its resolved value.
 
-use std::ops::Bound::Excluded;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use muster_cluster::job::{Affects, Alternative, Choice, Key, Kind, Section, Table, TableError};
 
 use crate::formats::{FORMATS, Format};
+use crate::objective::{MAX_TARGETS, Objective};
 
 pub use crate::hints::{has_hints, hint_values, hints, validate_hints};
 
@@ -21,11 +21,15 @@ pub struct DataSpec {
     /// The shape of one sample. For a table it is `[channels, height, width]` or `[features]`, and
     /// its product is the number of features. For tokens it is `[context]`.
     pub shape: Vec<u32>,
-    /// The number of classes; labels are in `0..num_classes`. For tokens, the vocabulary size.
+    /// The kind of target that the samples have.
+    pub objective: Objective,
+    /// The number of classes; labels are in `0..num_classes`. For tokens, the vocabulary size. For
+    /// regression, the number of targets, and 0 without labels.
     pub num_classes: u32,
     /// The divisor applied to features. Always 1 for tokens.
     pub scale: f64,
-    /// The fraction of samples used for validation, in `(0, 1)`.
+    /// The fraction of samples used for validation, in `[0, 1)`. If it is 0, the training set also
+    /// serves as the validation set.
     pub holdout: f64,
     /// The BLAKE3 digest of the file as stored on disk, in hex.
     pub digest: String,
@@ -41,12 +45,17 @@ impl DataSpec {
     /// # Errors
     /// Returns an error if a key is missing or this build does not support the format.
     pub fn from_table(table: &Table) -> Result<Self, TableError> {
-        let format = format_of(table)?;
+        let (format, objective) = (format_of(table)?, Objective::from_table(table)?);
         Ok(Self {
             source: PathBuf::from(table.text("data.source")?),
             format,
             shape: table.list("data.shape")?,
-            num_classes: table.value(format.num_classes_key())?,
+            objective,
+            num_classes: match objective {
+                Objective::Classification => table.value(format.num_classes_key())?,
+                Objective::Regression => table.optional("data.num_targets")?.unwrap_or(1),
+                Objective::Unsupervised => 0,
+            },
             scale: if format.is_tokens() {
                 1.0
             } else {
@@ -56,6 +65,12 @@ impl DataSpec {
             digest: table.text("data.digest")?.to_owned(),
             parse_settings: table.text("data.reading")?.to_owned(),
         })
+    }
+
+    /// Returns the number of words in one row's label. See [`Objective::label_len`].
+    #[must_use]
+    pub fn label_len(&self) -> usize {
+        self.objective.label_len(self.num_classes as usize)
     }
 }
 
@@ -73,13 +88,18 @@ fn format_of(table: &Table) -> Result<&'static Format, TableError> {
 }
 
 /// The keys shared by all formats.
-const COMMON_KEYS: [Key; 3] = [
+const COMMON_KEYS: [Key; 5] = [
     Key::of("source", Kind::Path, "\"digits.csv.gz\"")
         .affects(Affects::Nothing)
         .about("The path of the data file, relative to the job file."),
-    Key::number("holdout", Excluded(0.0), Excluded(1.0), "0.2")
-        .default_to_example()
-        .about("The fraction of samples used for validation."),
+    Objective::KEY,
+    Key::integer("num_targets", 1, MAX_TARGETS as u64, "1")
+        .optional()
+        .about("Regression only: the number of targets; default: the number found in the file."),
+    Key::fraction("holdout", "0.2").default_to_example().about(
+        "The fraction of samples used for validation. An unsupervised job may set it to 0, to \
+         train and validate on all samples.",
+    ),
     Key::of("reading", Kind::Text, "\"\"")
         .default_to_example()
         .added_later()

@@ -18,6 +18,9 @@ pub struct TableStats {
     /// The class names. Empty if the classes are 0-based indices.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub classes: Vec<String>,
+    /// The names of the regression targets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub targets: Vec<String>,
     /// The mean subtracted from each feature. Empty if features were not standardized.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub means: Vec<f64>,

@@ -25,6 +25,7 @@ use muster_trainer::LearnerError;
 use muster_trainer::checkpoint::CheckpointError;
 
 pub use model::Model;
+pub use muster_trainer::best::Score;
 pub use muster_trainer::checkpoint::{ModelCard, ParameterChoice, SavedError, SavedModel};
 pub use muster_trainer::use_threads;
 pub use weights::ProgramWeights;

@@ -12,7 +12,8 @@ use muster_trainer::job::{Affects, Error, Kind, Table, TableError};
 use muster_trainer::job::{Alternative, Choice, JobDraft, Key, Override, Schema, Section};
 
 pub use crate::family::{
-    ComputeOptions, ConfigError, Decoder, Family, InputKind, PytorchMapping, SampleShape,
+    ComputeOptions, ConfigError, DataInitializer, Decoder, Family, InitialValues, InputKind,
+    PytorchMapping, SampleShape,
 };
 
 /// Deprecated alias of [`ConfigError`].

@@ -7,7 +7,7 @@ use muster_trainer::job::{Key, Table, TableError};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::{Precision, Recompute};
 use muster_trainer::sequential::Parameters;
-use muster_trainer::{Entry, Learner};
+use muster_trainer::{Dataset, Entry, Learner, Objective};
 
 /// A model architecture: defines its options, computes the model size, and builds the [`Learner`],
 /// which computes the loss and gradients for the trainer.
@@ -20,6 +20,68 @@ pub trait Family: fmt::Debug + Sync {
 
     /// Returns the kind of samples that this family trains on.
     fn takes(&self) -> InputKind;
+
+    /// Returns the objectives that this family supports. The first is preferred.
+    fn objectives(&self) -> &'static [Objective] {
+        &[Objective::Classification]
+    }
+
+    /// Whether this family is designed for sequences, so that a table with a time column is read as
+    /// a time series by default.
+    fn is_recurrent(&self) -> bool {
+        false
+    }
+
+    /// Whether a classification job that does not configure its preprocessing gets standardized or
+    /// scaled features. Jobs with other objectives always do.
+    fn scales_inputs_by_default(&self) -> bool {
+        false
+    }
+
+    /// Returns `(key, value)` pairs that replace the general defaults for this family, such as
+    /// `("optimizer.learning_rate", "0.01")`. Values are written as on the command line.
+    fn job_defaults(&self) -> &'static [(&'static str, &'static str)] {
+        &[]
+    }
+
+    /// Whether this family can train on a GPU.
+    fn runs_on_gpus(&self) -> bool {
+        true
+    }
+
+    /// Returns small configurations that exercise every code path. The tests of gradients and
+    /// pipeline stages, and `muster doctor --compute`, run all of them.
+    fn test_cases(&self) -> &'static [TestCase] {
+        &[]
+    }
+
+    /// Describes the model's outputs other than its class scores or predicted values. They follow
+    /// those in each row of the result of `SequentialModel::infer`, in this order.
+    ///
+    /// # Errors
+    /// Returns an error if the options belong to another family.
+    fn outputs(&self, _options: &Table, _samples: &SampleShape) -> Result<Vec<Output>, TableError> {
+        Ok(Vec::new())
+    }
+
+    /// Returns the function that derives initial parameter values from the training set, if any.
+    fn data_initializer(&self) -> Option<DataInitializer> {
+        None
+    }
+
+    /// Returns one-sentence warnings about a job with this many training samples and steps.
+    ///
+    /// # Errors
+    /// Returns an error if the options belong to another family.
+    fn warnings(
+        &self,
+        _options: &Table,
+        _samples: &SampleShape,
+        _num_samples: u64,
+        _num_steps: u64,
+    ) -> Result<Vec<String>, TableError> {
+        Ok(Vec::new())
+    }
 
     /// Whether this family supports mixed precision (`train.precision = "bf16"`) and activation
     /// checkpointing (`train.recompute = "blocks"`).
@@ -67,6 +129,57 @@ pub trait Family: fmt::Debug + Sync {
         samples: &SampleShape,
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError>;
+}
+
+/// Computes initial values by parameter name, from the model options, the job's data and its seed.
+/// The result must be bitwise identical on every rank.
+pub type DataInitializer = fn(&Table, &Dataset, u64) -> Result<InitialValues, TableError>;
+
+/// Initial parameter values, by name.
+pub type InitialValues = Vec<(String, Vec<f32>)>;
+
+/// A small model configuration for automated checks.
+#[derive(Clone, Copy, Debug)]
+pub struct TestCase {
+    /// The name of the check in `muster doctor --compute`.
+    pub name: &'static str,
+    /// The model options, such as `hidden=[8]`.
+    pub settings: &'static [&'static str],
+    /// The shape of one sample.
+    pub shape: &'static [usize],
+    /// The objective.
+    pub objective: Objective,
+    /// Whether the model's update is the gradient of its `loss` and `penalty` metrics.
+    pub is_gradient_of_loss: bool,
+}
+
+/// A group of output values that a model computes for each sample.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Output {
+    /// The name in the output of `muster predict`.
+    pub name: &'static str,
+    /// The number of values.
+    pub len: usize,
+    /// The meaning of the values.
+    pub kind: OutputKind,
+}
+
+/// The meaning of an [`Output`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutputKind {
+    /// One number whose mean is a metric; lower is better. The first output of an unsupervised
+    /// model has this kind, and is its loss.
+    Score,
+    /// One number.
+    Number,
+    /// One integer, such as a row of a map.
+    Index,
+    /// A learned representation of the sample.
+    Features,
+    /// One value per input feature, on the scale of the preprocessed features.
+    Inputs,
+    /// One value per regression target, in the units of the data.
+    Targets,
 }
 
 /// A language model that caches the tokens it has processed, for text generation.
@@ -117,7 +230,8 @@ pub enum InputKind {
 pub struct SampleShape {
     /// The shape of one sample; `[context]` for tokens.
     pub shape: Vec<usize>,
-    /// The number of classes, or the vocabulary size for tokens.
+    /// The number of classes, or the vocabulary size for tokens. For regression, the number of
+    /// targets, and 0 for unsupervised learning.
     pub num_classes: usize,
 }
 

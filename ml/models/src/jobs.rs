@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use muster_trainer::job::spec::{JobSpec, Partition, sections, top_level};
 use muster_trainer::job::{Affects, Error, JobDraft, Resolved, Schema, Table, TableError};
 use muster_trainer::recipe::{self, Precision, Recipe, Recompute, resolve_stop};
-use muster_trainer::{Submission, schedule};
+use muster_trainer::{Objective, Submission, schedule};
 
 use crate::families::{self, family_of};
 use crate::family::{ConfigError, Family, InputKind, ModelSize, SampleShape};
@@ -98,6 +98,7 @@ fn check_with_parse_settings(
     if let Some(message) = format_mismatch(&resolved.table) {
         return Err(Error::new(&draft.location("data.format"), message));
     }
+    check_objective(&mut resolved);
     resolve_stop(&mut resolved);
     crate::fine_tuning::validate(&mut resolved, data_digest);
     muster_trainer::data::validate_hints(&mut resolved, data_digest);
@@ -180,6 +181,50 @@ fn format_mismatch(table: &Table) -> Option<String> {
     Some(format!(
         "family {family:?} cannot use format = {format:?}; {expected}"
     ))
+}
+
+/// Rejects an objective that the family does not support, and keys of other objectives.
+fn check_objective(resolved: &mut Resolved<'_>) {
+    let table = &resolved.table;
+    // An unknown family, format or objective has already been rejected.
+    let (Ok(family), Ok(objective), Ok(is_tokens)) = (
+        family_of(table),
+        Objective::from_table(table),
+        muster_trainer::data::is_tokens(table),
+    ) else {
+        return;
+    };
+    let supported = family.objectives();
+    if !supported.contains(&objective) {
+        let names: Vec<String> = supported.iter().map(|name| format!("\"{name}\"")).collect();
+        let message = format!(
+            "family {:?} does not support the objective \"{objective}\"; set objective = {}, or \
+             choose another model.family",
+            family.name(),
+            names.join(" or ")
+        );
+        return resolved.refuse("data.objective", message);
+    }
+    let draft = resolved.draft();
+    let has_classes = draft.value("data.num_classes").is_some();
+    let missing = (objective == Objective::Classification && !is_tokens && !has_classes)
+        .then(|| draft.missing("data.num_classes", "num_classes = 10"));
+    let keys = [
+        ("data.num_classes", Objective::Classification),
+        ("data.num_targets", Objective::Regression),
+    ];
+    let misplaced = keys.map(|(key, owner)| {
+        (owner != objective && draft.value(key).is_some()).then_some((key, owner))
+    });
+    if let Some(message) = missing {
+        resolved.refuse("data.num_classes", message);
+    }
+    for (key, owner) in misplaced.into_iter().flatten() {
+        let message = format!(
+            "{key} applies only to {owner}, but the objective is \"{objective}\"; remove it"
+        );
+        resolved.refuse(key, message);
+    }
 }
 
 /// Rejects mixed precision and activation checkpointing if the family does not support them.

@@ -42,7 +42,7 @@ pub use canary::{canary, canary_hex};
 #[expect(deprecated, reason = "keeps the former names available")]
 pub use families::{Computing, Takes};
 pub use families::{FAMILIES, options};
-pub use family::{ComputeOptions, Family, InputKind, SampleShape};
+pub use family::{ComputeOptions, Family, InputKind, Output, OutputKind, SampleShape, TestCase};
 #[expect(
     deprecated,
     reason = "keeps the former name of `resolve_job` available"

@@ -5,34 +5,72 @@ use std::collections::BTreeMap;
 use muster_cluster::job::{Table, TableError};
 use serde::{Deserialize, Serialize};
 
-/// The validation metrics at one step. Both metrics are finite.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+/// The validation metrics at one step. Which metrics are present depends on the job's objective.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Score {
     /// The number of steps completed before the evaluation.
     pub step: u64,
-    /// The mean loss.
+    /// The mean loss, which is finite.
     pub loss: f64,
     /// The fraction of correct predictions.
-    pub accuracy: f64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accuracy: Option<f64>,
+    /// The mean absolute error.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mae: Option<f64>,
+    /// The coefficient of determination, R².
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub r2: Option<f64>,
+    /// The root mean squared error.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rmse: Option<f64>,
 }
 
 impl Eq for Score {}
 
 impl Score {
+    /// The names of the metrics, in alphabetical order.
+    pub const METRICS: [&str; 5] = ["accuracy", "loss", "mae", "r2", "rmse"];
+
     /// Returns `None` if the loss is not finite, so that such parameters are never selected.
-    pub(crate) fn from_metrics(step: u64, means: &BTreeMap<String, f64>) -> Option<Self> {
+    #[must_use]
+    pub fn from_metrics(step: u64, means: &BTreeMap<String, f64>) -> Option<Self> {
+        let metric = |name| means.get(name).copied().filter(|value| value.is_finite());
+        let [accuracy, loss, mae, r2, rmse] = Self::METRICS.map(metric);
         Some(Self {
             step,
-            loss: means.get("loss").copied().filter(|loss| loss.is_finite())?,
-            accuracy: means.get("accuracy").copied().unwrap_or_default(),
+            loss: loss?,
+            accuracy,
+            mae,
+            r2,
+            rmse,
         })
+    }
+
+    /// Returns the metrics that are present, by name.
+    #[must_use]
+    pub fn metrics(&self) -> BTreeMap<String, f64> {
+        let values = [self.accuracy, Some(self.loss), self.mae, self.r2, self.rmse];
+        let metrics = Self::METRICS.into_iter().zip(values);
+        metrics
+            .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+            .collect()
+    }
+
+    /// Returns `value` with its sign chosen so that a higher result is better for `metric`.
+    #[must_use]
+    pub fn quality(metric: &str, value: f64) -> f64 {
+        match metric {
+            "accuracy" | "r2" => value,
+            _ => -value,
+        }
     }
 }
 
 /// The metric that selects the best evaluation, and the early stopping patience.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Selection {
-    uses_accuracy: bool,
+    metric: &'static str,
     patience: Option<u64>,
 }
 
@@ -40,21 +78,23 @@ impl Selection {
     /// Returns `None` if best-model selection is disabled.
     pub(crate) fn from_table(table: &Table) -> Result<Option<Self>, TableError> {
         let patience = table.optional("train.patience")?;
-        let uses_accuracy = match table.get("train.best") {
+        let name = match table.get("train.best") {
             None if patience.is_none() => return Ok(None),
-            None | Some("loss") => false,
-            Some("accuracy") => true,
-            Some(_) => return Err(table.unknown("train.best", "a metric supported by this build")),
+            name => name.unwrap_or("loss"),
         };
-        Ok(Some(Self {
-            uses_accuracy,
-            patience,
-        }))
+        let metric = Score::METRICS.into_iter().find(|metric| *metric == name);
+        let metric = metric
+            .ok_or_else(|| table.unknown("train.best", "a metric supported by this build"))?;
+        Ok(Some(Self { metric, patience }))
     }
 
-    /// Returns the better score. Ties in accuracy are broken by lower loss, then by earlier step.
+    /// Returns the better score. Ties are broken by lower loss, then by earlier step.
     pub(crate) fn better(self, earlier: Option<Score>, later: Option<Score>) -> Option<Score> {
-        let sort_key = |score: Score| (self.uses_accuracy.then_some(score.accuracy), -score.loss);
+        let sort_key = |score: Score| {
+            let value = score.metrics().remove(self.metric);
+            let quality = value.map(|value| Score::quality(self.metric, value));
+            (quality, -score.loss)
+        };
         if later.map(sort_key) > earlier.map(sort_key) {
             later
         } else {
@@ -68,11 +108,7 @@ impl Selection {
         let patience = self
             .patience
             .filter(|patience| num_evaluations >= *patience)?;
-        let metric = if self.uses_accuracy {
-            "accuracy"
-        } else {
-            "loss"
-        };
+        let metric = self.metric;
         Some(format!(
             "stopped early because the validation {metric} did not improve (train.patience \
              = {patience})"
@@ -108,9 +144,9 @@ mod tests {
             (score(2, 0.5, 0.8), 1, 1),
             (score(2, f64::NAN, 0.9), 1, 1),
         ] {
-            let best = |uses_accuracy| {
+            let best = |metric| {
                 Selection {
-                    uses_accuracy,
+                    metric,
                     patience: None,
                 }
                 .better(score(1, 0.5, 0.8), later)
@@ -118,10 +154,28 @@ mod tests {
                 .step
             };
             assert_eq!(
-                [best(false), best(true)],
+                [best("loss"), best("accuracy")],
                 [by_loss, by_accuracy],
                 "{later:?}"
             );
+        }
+    }
+
+    #[test]
+    fn errors_are_minimized_and_r2_is_maximized() {
+        let score = |step, value| {
+            let means = ["mae", "r2", "rmse"].map(|name| (name.to_owned(), value));
+            let mut means = BTreeMap::from(means);
+            means.insert("loss".to_owned(), 1.0);
+            Score::from_metrics(step, &means)
+        };
+        for (metric, best_step) in [("mae", 1), ("r2", 2), ("rmse", 1)] {
+            let selection = Selection {
+                metric,
+                patience: None,
+            };
+            let best = selection.better(score(1, 0.25), score(2, 0.5)).unwrap();
+            assert_eq!(best.step, best_step, "{metric}");
         }
     }
 }

@@ -5,8 +5,8 @@
 use std::ops::Range;
 use std::path::Path;
 
-use muster_data::Samples;
 use muster_data::table::TableStats;
+use muster_data::{Objective, Samples};
 
 use crate::learner::{Batch, Inputs};
 
@@ -57,11 +57,13 @@ impl Dataset {
         self.samples.table_stats()
     }
 
-    /// Returns the class names, or their indices if they are unnamed. Empty for token data.
+    /// Returns the class names, or their indices if they are unnamed. Empty unless the job
+    /// classifies rows or images.
     #[must_use]
     pub fn classes(&self, spec: &DataSpec) -> Vec<String> {
         match &self.table_stats().classes[..] {
-            [] if !self.is_tokens => (0..spec.num_classes)
+            [] if !self.is_tokens && spec.objective == Objective::Classification => (0..spec
+                .num_classes)
                 .map(|class| class.to_string())
                 .collect(),
             names => names.to_vec(),

@@ -118,7 +118,7 @@ pub struct Batch {
     /// The concatenated samples, with `shape.product()` values each.
     pub inputs: Inputs,
     /// The prediction targets: the class of each sample or, for token inputs, the next token at
-    /// each position.
+    /// each position. For regression, see [`Self::targets`]. Empty for unsupervised learning.
     pub labels: Vec<u32>,
 }
 
@@ -127,6 +127,13 @@ impl Batch {
     #[must_use]
     pub fn num_samples(&self) -> usize {
         self.inputs.len() / self.shape.iter().product::<usize>().max(1)
+    }
+
+    /// Returns the regression targets as `[samples, targets]`, in the units of the data.
+    /// [`Self::labels`] holds their bit patterns.
+    #[must_use]
+    pub fn targets(&self) -> Vec<f32> {
+        self.labels.iter().copied().map(f32::from_bits).collect()
     }
 }
 
@@ -177,7 +184,8 @@ pub struct Metrics {
     /// The number of predictions summed: one per sample, or one per token for token inputs. The
     /// mean loss of a token model is therefore per token, and its exponential is the perplexity.
     pub num_samples: u64,
-    /// The sums by name: `loss` (total loss) and `accuracy` (number of correct predictions).
+    /// The sums by name: `loss` (total loss) and, for a classifier, `accuracy` (number of correct
+    /// predictions). See also [`crate::regression`].
     pub sums: BTreeMap<String, f64>,
 }
 
@@ -211,5 +219,14 @@ impl Metrics {
             .iter()
             .map(|(name, sum)| (name.clone(), sum / count))
             .collect()
+    }
+
+    /// Returns the metrics to report: the [`Self::means`], with RMSE and R² in place of the sums
+    /// that they are derived from.
+    #[must_use]
+    pub fn summary(&self) -> BTreeMap<String, f64> {
+        let mut means = self.means();
+        crate::regression::derive_metrics(&mut means);
+        means
     }
 }

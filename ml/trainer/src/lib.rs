@@ -47,6 +47,7 @@ pub mod optimizer;
 pub mod optimizers;
 pub mod parameter_hash;
 pub mod recipe;
+pub mod regression;
 #[cfg(test)]
 mod released_api;
 pub mod resident;
@@ -66,7 +67,7 @@ pub mod vector;
 pub use muster_cluster::command::Submission;
 pub use muster_cluster::job;
 pub use muster_cluster::{Device, History, JobName, ShardId, Step, tree};
-pub use muster_data::permutation;
+pub use muster_data::{Objective, permutation};
 pub use muster_tensor::{num_threads, use_threads};
 
 pub use data::{DataError, Dataset};

@@ -8,9 +8,9 @@ use muster_cluster::job::key::{Affects, Key};
 use muster_cluster::job::spec::{MAX_SHARDS, MAX_STEPS};
 use muster_cluster::job::table::identity;
 use muster_cluster::job::{JobSpec, Resolved, Section, Table, TableError};
-use muster_data::DataSpec;
+use muster_data::{DataSpec, Objective};
 
-use crate::best::Selection;
+use crate::best::{Score, Selection};
 use crate::optimizers::{self, OptimizerSpec};
 use crate::schedule::{self, ScheduleSpec};
 
@@ -179,7 +179,7 @@ const TRAIN_KEYS: [Key; 14] = [
             "Steps between evaluations on the validation set; default: only at the end, or once \
              per epoch if best is set.",
         ),
-    Key::choice("best", "metric", &["accuracy", "loss"], "\"loss\"")
+    Key::choice("best", "metric", &Score::METRICS, "\"loss\"")
         .optional()
         .affects(Affects::StopOrReports)
         .about(
@@ -300,6 +300,23 @@ impl Recipe {
             resolved.refuse("train.logical_shards", format!("{message}; {suggestion}"));
         }
         schedule::validate(&self.schedule, self.train.stop, resolved);
+        let objective = self.data.objective;
+        if let Some(metric) = self.table.get("train.best")
+            && !objective.metrics().contains(&metric)
+        {
+            let message = format!(
+                "best = {metric:?} is not a metric of the objective \"{objective}\"; use one of {:?}",
+                objective.metrics()
+            );
+            resolved.refuse("train.best", message);
+        }
+        if self.data.holdout == 0.0 && objective != Objective::Unsupervised {
+            let message = format!(
+                "holdout = 0 leaves no samples to validate a {objective} model; use a value \
+                 above 0, e.g. holdout = 0.2"
+            );
+            resolved.refuse("data.holdout", message);
+        }
     }
 }
 

@@ -98,6 +98,12 @@ impl ShardRng {
         Self { seed, step, shard }
     }
 
+    /// Returns the number of completed steps, for models whose training changes over time.
+    #[must_use]
+    pub fn step(&self) -> u64 {
+        self.step
+    }
+
     /// Returns the stream for the layer or operation called `name`. The same name always gives
     /// the same numbers.
     #[must_use]

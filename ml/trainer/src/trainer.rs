@@ -346,7 +346,7 @@ impl Trainer {
         Ok(StepReport {
             step: self.step,
             skipped,
-            means: metrics.means(),
+            means: metrics.summary(),
             grad_norm,
             learning_rate,
         })

@@ -272,6 +272,15 @@ macro_rules! forward_methods {
 }
 
 impl Training for Trainer {
+    fn combine_chunks(
+        &mut self,
+        metadata: &[ShardMetadata],
+    ) -> Result<BTreeMap<String, f64>, Error> {
+        let mut sum = Metrics::default();
+        metadata.iter().for_each(|chunk| sum.add(&chunk.metrics));
+        Ok(sum.summary())
+    }
+
     fn on_evaluation(&mut self, means: &BTreeMap<String, f64>) -> Result<(), Error> {
         self.record_evaluation(means);
         Ok(())

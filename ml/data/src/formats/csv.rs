@@ -47,6 +47,7 @@ const KEYS: [Key; 8] = [
          file's feature count, arranged as a square for images.",
     ),
     Key::integer("num_classes", 2, 1 << 16, "10")
+        .optional()
         .about("The number of classes; default: the number found in the file."),
     hint(Key::of("label", Kind::TextOrNumber, "\"species\"")).about(
         "The label column: a name, a 1-based number, \"first\" or \"last\"; default: \

@@ -23,6 +23,7 @@ fn fixture(name: &str, bytes: &[u8]) -> Fixture {
         source,
         format: &csv::FORMAT,
         shape: vec![1, 2],
+        objective: crate::Objective::Classification,
         num_classes: 3,
         scale: 4.0,
         holdout: 0.25,

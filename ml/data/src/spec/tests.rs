@@ -35,6 +35,7 @@ fn spec_is_read_for_tables_and_tokens() {
         source: PathBuf::from("/jobs/a.csv"),
         format: &crate::formats::csv::FORMAT,
         shape: vec![1, 8, 8],
+        objective: crate::Objective::Classification,
         num_classes: 10,
         scale: 16.0,
         holdout: 0.2,

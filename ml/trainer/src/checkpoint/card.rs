@@ -2,9 +2,11 @@
 //! model. For compatibility, keys may be added but never changed or removed.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use muster_cluster::job::{Affects, Table};
-use muster_data::formats::csv::{MissingValues, Preprocessing};
+use muster_data::formats::csv::{InferenceRows, MissingValues, Preprocessing};
+use muster_data::{DataError, Objective, SampleReader};
 use serde::{Deserialize, Serialize};
 
 use crate::best::Score;
@@ -23,8 +25,11 @@ pub struct ModelCard {
     pub settings: BTreeMap<String, String>,
     /// The shape of a sample.
     pub shape: Vec<usize>,
-    /// The class names, in output order; empty for token models.
+    /// The class names, in output order; empty unless the model classifies rows or images.
     pub classes: Vec<String>,
+    /// The names of the regression targets, in output order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub targets: Vec<String>,
     /// The vocabulary size of a token model.
     pub vocabulary: Option<u32>,
     /// The preprocessing that converts table rows to samples.
@@ -44,7 +49,9 @@ pub struct ModelCard {
 impl ModelCard {
     /// The card's key in the safetensors metadata.
     pub(super) const KEY: &str = "model";
-    const VERSION: u32 = 1;
+    /// Version 2 adds regression, unsupervised models, time series and images. Other models are
+    /// still written as version 1, so that earlier builds can read them.
+    const VERSION: u32 = 2;
 
     /// Creates the card of a job before its first step. Returns `None` if the job has no
     /// `model.family`.
@@ -58,8 +65,10 @@ impl ModelCard {
             number => number.parse().ok().map(MissingValues::Value),
         });
         let inputs = dataset.samples().preprocessing().cloned();
+        let is_version_1 = data.objective == Objective::Classification
+            && ["csv", "text", "tokens"].contains(&data.format.name);
         Some(Self {
-            version: Self::VERSION,
+            version: if is_version_1 { 1 } else { Self::VERSION },
             family: table.get("model.family")?.to_owned(),
             settings: table
                 .iter()
@@ -67,6 +76,7 @@ impl ModelCard {
                 .collect(),
             shape: data.shape.iter().map(|size| *size as usize).collect(),
             classes: dataset.classes(data),
+            targets: dataset.table_stats().targets.clone(),
             vocabulary,
             inputs: inputs.map(|inputs| Preprocessing {
                 missing: inputs.missing.or(fill),
@@ -92,6 +102,22 @@ impl ModelCard {
             table.set(key, text, Affects::Nothing);
         }
         table
+    }
+
+    /// Opens new data as inputs to this model. Returns `None` if the model reads tokens, or has too
+    /// many features to store its preprocessing.
+    ///
+    /// # Errors
+    /// Returns an error if the data cannot be read or does not match the model.
+    pub fn open_samples<'a>(
+        &'a self,
+        path: &'a Path,
+    ) -> Result<Option<Box<dyn SampleReader + 'a>>, DataError> {
+        let Some(inputs) = &self.inputs else {
+            return Ok(None);
+        };
+        let rows = InferenceRows::open(path, inputs, &self.classes)?;
+        Ok(Some(Box::new(rows)))
     }
 
     pub(super) fn to_json(&self) -> String {

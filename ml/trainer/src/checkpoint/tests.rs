@@ -422,6 +422,7 @@ fn wrong_tensor_names_and_shapes_are_rejected() {
 fn classes_means_and_deviations_are_stored_with_the_parameters() {
     let mut tabular = snapshot();
     tabular.table_stats = TableStats {
+        targets: Vec::new(),
         classes: vec!["setosa".to_owned(), "virginica".to_owned()],
         means: vec![5.5],
         deviations: vec![0.25],

@@ -157,17 +157,18 @@ fn decode_position(rest: &mut &[u8]) -> Option<(u64, bool)> {
 
 /// Appends a [`Progress`], which identifies a training state without its values. The encoding is
 /// `step: u64, trace: 32 bytes, has_best: u8`, where `trace` is the hash of the samples read. The
-/// best evaluation, if any, follows as `step: u64, loss: f64, accuracy: f64`.
+/// best evaluation, if any, follows as `step: u64` and one f64 for each of [`Score::METRICS`],
+/// which is NaN if the metric is absent.
 fn encode_progress(progress: Progress, bytes: &mut Vec<u8>) {
     bytes.extend(progress.step.0.to_le_bytes());
     bytes.extend(progress.trace);
     bytes.push(u8::from(progress.best.is_some()));
     if let Some(best) = progress.best {
-        bytes.extend(
-            [best.step, best.loss.to_bits(), best.accuracy.to_bits()]
-                .map(u64::to_le_bytes)
-                .concat(),
-        );
+        bytes.extend(best.step.to_le_bytes());
+        let metrics = best.metrics();
+        for name in Score::METRICS {
+            bytes.extend(metrics.get(name).unwrap_or(&f64::NAN).to_le_bytes());
+        }
     }
 }
 
@@ -176,11 +177,15 @@ fn decode_progress(rest: &mut &[u8]) -> Option<Progress> {
     let (step, trace) = (Step(read_u64(rest)?), read_array(rest)?);
     let best = match read_array(rest)? {
         [0] => None,
-        _ => Some(Score {
-            step: read_u64(rest)?,
-            loss: f64::from_bits(read_u64(rest)?),
-            accuracy: f64::from_bits(read_u64(rest)?),
-        }),
+        _ => {
+            let step = read_u64(rest)?;
+            let read = |name: &str| Some((name.to_owned(), f64::from_bits(read_u64(rest)?)));
+            let metrics = Score::METRICS
+                .into_iter()
+                .map(read)
+                .collect::<Option<_>>()?;
+            Some(Score::from_metrics(step, &metrics)?)
+        }
     };
     Some(Progress { step, trace, best })
 }

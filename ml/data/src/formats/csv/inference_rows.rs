@@ -2,6 +2,7 @@
 //! that training would produce from the same rows.
 
 mod positions;
+mod reader;
 
 use std::fmt;
 use std::path::Path;

@@ -201,6 +201,7 @@ fn recount_classes(
     classes: &mut Classes,
 ) -> Result<u64, DataError> {
     let conversion = Conversion {
+        objective: crate::Objective::Classification,
         source: path,
         parse_settings: "",
         num_features,

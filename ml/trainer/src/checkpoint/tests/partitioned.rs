@@ -30,7 +30,8 @@ fn version_1_golden_segment_files_are_read_and_reproduced() {
     let score = Score {
         step: 5,
         loss: 0.1 + 0.2,
-        accuracy: 0.75,
+        accuracy: Some(0.75),
+        ..Score::default()
     };
     snapshot.partitioned.insert(segment, parameters.clone());
     snapshot.best = Some((score, best.clone().into()));

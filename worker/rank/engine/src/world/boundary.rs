@@ -194,11 +194,8 @@ impl<P: Process> TrainingLoop<P> {
         };
         let best_status = self.trainer.best_status();
         let best = best_status.best.into_iter().flat_map(|best| {
-            [
-                ("step", best.step as f64),
-                ("loss", best.loss),
-                ("accuracy", best.accuracy),
-            ]
+            let step = ("step".to_owned(), best.step as f64);
+            best.metrics().into_iter().chain([step])
         });
         let mut done = v1::Done {
             early_end: best_status.early_end.unwrap_or_default(),

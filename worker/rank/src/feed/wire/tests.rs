@@ -31,7 +31,9 @@ fn frames() -> Vec<Frame> {
         best: Some(Score {
             step: 60,
             loss: 0.25,
-            accuracy: 0.75,
+            accuracy: Some(0.75),
+            r2: Some(-0.5),
+            ..Score::default()
         }),
     };
     let shard_metadata = ShardMetadata {

@@ -37,6 +37,7 @@ fn build_samples(
         source,
         format: &FORMAT,
         shape: vec![inspection.num_features as u32],
+        objective: crate::Objective::Classification,
         num_classes: inspection.num_classes,
         scale: 3.0,
         holdout: 0.2,

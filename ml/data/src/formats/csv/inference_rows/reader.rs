@@ -1,0 +1,85 @@
+//! Implements [`SampleReader`] for tables.
+
+use super::{InferenceRows, Row};
+use crate::error::{DataError, quoted};
+use crate::reader::{Input, SampleReader};
+
+impl SampleReader for InferenceRows<'_> {
+    fn read(&mut self, features: &mut Vec<f32>) -> Result<Option<Row>, DataError> {
+        InferenceRows::read(self, features)
+    }
+
+    fn read_label(&self, labels: &mut Vec<u32>) -> Result<bool, DataError> {
+        let label = self.label()?;
+        labels.extend(label);
+        Ok(label.is_some())
+    }
+
+    fn expect_labels(&self) -> Result<(), DataError> {
+        InferenceRows::expect_labels(self)
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.notices().collect()
+    }
+
+    fn find_column(&self, name: &str) -> Result<usize, DataError> {
+        let width = self.positions.width;
+        let index = name.parse::<usize>().ok().and_then(|n| n.checked_sub(1));
+        index.filter(|index| *index < width).ok_or_else(|| {
+            let problem = format!("there is no column {}; expected 1 to {width}", quoted(name));
+            DataError::unsuitable(self.path, problem)
+        })
+    }
+
+    fn field(&self, column: usize) -> &str {
+        match column < self.record.len() {
+            true => self.record.field(column),
+            false => "",
+        }
+    }
+
+    fn inputs(&self) -> Vec<Input> {
+        let mut features = 0..;
+        let columns = self.preprocessing.columns.iter();
+        let inputs = columns.map(|column| Input {
+            name: match column.name.as_str() {
+                "" => (column.index + 1).to_string(),
+                name => name.to_owned(),
+            },
+            features: (features.by_ref().take(column.categories.len().max(1))).collect(),
+            is_categorical: !column.categories.is_empty(),
+        });
+        inputs.collect()
+    }
+
+    fn feature_names(&self) -> Vec<String> {
+        let mut names = Vec::new();
+        for (input, column) in self.inputs().into_iter().zip(&self.preprocessing.columns) {
+            let categories = column.categories.iter();
+            names.extend(categories.map(|category| format!("{}={category}", input.name)));
+            names.extend((!input.is_categorical).then_some(input.name));
+        }
+        names
+    }
+
+    fn feature_units(&self) -> Vec<(f64, f64)> {
+        let preprocessing = self.preprocessing;
+        let scales = preprocessing.columns.iter().flat_map(|column| {
+            let scale = match column.categories.len() {
+                0 => preprocessing.scale,
+                _ => 1.0,
+            };
+            std::iter::repeat_n(scale, column.categories.len().max(1))
+        });
+        let features = scales.zip(preprocessing.offsets()).enumerate();
+        let units =
+            features.map(
+                |(index, (scale, offset))| match preprocessing.deviations.get(index) {
+                    Some(deviation) => (deviation * scale, preprocessing.means[index] * scale),
+                    None => (scale, offset * scale),
+                },
+            );
+        units.collect()
+    }
+}

@@ -1,0 +1,97 @@
+//! Regression metrics. RMSE and R² are not means over samples, so shards exchange per-target sums,
+//! and the metrics are derived once the sums are complete.
+
+use std::collections::BTreeMap;
+
+use crate::learner::Metrics;
+
+/// The prefixes of the per-target sums, which are followed by the target's index.
+const SQUARED_ERROR: &str = "squared_error.";
+const TARGET: &str = "target.";
+const SQUARED_TARGET: &str = "squared_target.";
+
+/// Sums the errors of `predictions` in f64 and in sample order. Both slices have the shape
+/// `[samples, targets]` and the units of the data.
+///
+/// `scale` holds the mean and standard deviation of each target over the training set. The loss is
+/// the squared error in units of these deviations, averaged over the targets.
+#[must_use]
+pub fn sums(predictions: &[f32], targets: &[f32], scale: &[(f32, f32)]) -> Metrics {
+    let num_targets = scale.len().max(1);
+    let (mut sums, mut loss, mut absolute_error) = (BTreeMap::new(), 0.0, 0.0);
+    for (index, &(mean, deviation)) in scale.iter().enumerate() {
+        let pairs = predictions.iter().zip(targets).skip(index);
+        let (mut squared_error, mut sum, mut squares) = (0.0, 0.0, 0.0);
+        for (&prediction, &target) in pairs.step_by(num_targets) {
+            let error = f64::from(prediction) - f64::from(target);
+            squared_error += error * error;
+            absolute_error += error.abs();
+            // Centering avoids cancellation when the variance is derived from these sums.
+            let centered = f64::from(target) - f64::from(mean);
+            sum += centered;
+            squares += centered * centered;
+        }
+        loss += squared_error / (f64::from(deviation) * f64::from(deviation));
+        sums.insert(format!("{SQUARED_ERROR}{index}"), squared_error);
+        sums.insert(format!("{TARGET}{index}"), sum);
+        sums.insert(format!("{SQUARED_TARGET}{index}"), squares);
+    }
+    sums.insert("loss".to_owned(), loss / num_targets as f64);
+    sums.insert("mae".to_owned(), absolute_error / num_targets as f64);
+    Metrics {
+        num_samples: (targets.len() / num_targets) as u64,
+        sums,
+    }
+}
+
+/// Replaces the means of the per-target sums with `rmse` and `r2`, each averaged over the targets.
+/// R² is omitted if a target is constant.
+pub(crate) fn derive_metrics(means: &mut BTreeMap<String, f64>) {
+    let (mut rmse, mut r2, mut num_targets) = (0.0, Some(0.0), 0_u32);
+    while let Some(mse) = means.remove(&format!("{SQUARED_ERROR}{num_targets}")) {
+        let [mean, mean_square] = [TARGET, SQUARED_TARGET]
+            .map(|prefix| means.remove(&format!("{prefix}{num_targets}")))
+            .map(Option::unwrap_or_default);
+        let variance = mean_square - mean * mean;
+        // The variance of a constant is rounding error, not necessarily zero.
+        let varies = variance > 1e-12 * mean_square;
+        r2 = r2.filter(|_| varies).map(|sum| sum + 1.0 - mse / variance);
+        rmse += mse.sqrt();
+        num_targets += 1;
+    }
+    if num_targets > 0 {
+        means.insert("rmse".to_owned(), rmse / f64::from(num_targets));
+        means.extend(r2.map(|sum| ("r2".to_owned(), sum / f64::from(num_targets))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metrics_match_their_definitions_however_the_samples_are_split() {
+        let targets = [1.0, 10.0, 2.0, 30.0, 3.0, 20.0];
+        let predictions = [2.0, 10.0, 2.0, 20.0, 3.0, 20.0];
+        let scale = [(0.5, 2.0), (15.0, 10.0)];
+        let mut metrics = sums(&predictions[..2], &targets[..2], &scale);
+        metrics.add(&sums(&predictions[2..], &targets[2..], &scale));
+        let summary = metrics.summary();
+        let expected = [
+            ("loss", (0.25 + 1.0) / 6.0),
+            ("mae", 11.0 / 6.0),
+            ("r2", 0.5),
+            ("rmse", 5.5 / 3.0_f64.sqrt()),
+        ];
+        assert_eq!(summary.len(), expected.len(), "{summary:?}");
+        for (name, value) in expected {
+            assert!((summary[name] - value).abs() < 1e-12, "{summary:?}");
+        }
+    }
+
+    #[test]
+    fn constant_target_has_no_r2() {
+        let summary = sums(&[1.0, 2.0, 4.0], &[0.1; 3], &[(7.0, 1.0)]).summary();
+        assert_eq!(Vec::from_iter(summary.keys()), ["loss", "mae", "rmse"]);
+    }
+}
