@@ -5,11 +5,11 @@ use muster_tensor::Device as TensorDevice;
 use muster_trainer::job::Table;
 use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::Recipe;
-use muster_trainer::{Device, Learner};
+use muster_trainer::{Device, Learner, Objective};
 
 use crate::families::{family_of, section};
 use crate::family::{ComputeOptions, SampleShape};
-use crate::jobs::check_keys_are_known;
+use crate::jobs::{check_keys_are_known, cpu_only, unsupported_objective};
 use crate::limits;
 
 /// Builds the learner for `recipe`, the job's parsed training settings.
@@ -42,6 +42,13 @@ pub fn build_model(
     let mut options = options.clone();
     section().complete(&mut options);
     let family = family_of(&options)?;
+    let objective = Objective::from_table(&options)?;
+    if !family.objectives().contains(&objective) {
+        return Err(LearnerError(unsupported_objective(family, objective)));
+    }
+    if !family.runs_on_gpus() && compute.device != TensorDevice::Host {
+        return Err(LearnerError(cpu_only(family)));
+    }
     limits::check_samples(samples)?;
     limits::check(family.size(&options, samples)?, 1)?;
     family.build(&options, samples, compute)

@@ -2,11 +2,19 @@
 //! module and one line in [`FAMILIES`]. Its [`Family`] implementation supplies everything that job
 //! validation, the job reference and the trainer need.
 
+mod autoencoder;
+mod bayesian;
 mod cnn;
+mod dbn;
 mod gpt;
+mod gru;
+mod hopfield;
 mod lstm;
 mod mlp;
+mod rbf;
 mod resnet;
+mod rnn;
+mod som;
 
 use muster_trainer::job::{Affects, Error, Kind, Table, TableError};
 use muster_trainer::job::{Alternative, Choice, JobDraft, Key, Override, Schema, Section};
@@ -33,13 +41,20 @@ pub type Computing = ComputeOptions;
 pub type InPytorch = PytorchMapping;
 
 /// All families that a job file can select, in alphabetical order.
-#[rustfmt::skip] // One family per line.
 pub static FAMILIES: &[&dyn Family] = &[
+    &autoencoder::Family,
+    &bayesian::Family,
     &cnn::Family,
+    &dbn::Family,
     &gpt::Family,
+    &gru::Family,
+    &hopfield::Family,
     &lstm::Family,
     &mlp::Family,
+    &rbf::Family,
     &resnet::Family,
+    &rnn::Family,
+    &som::Family,
 ];
 
 /// The `[model]` keys shared by all families, which configure fine-tuning.

@@ -9,6 +9,8 @@ use muster_trainer::recipe::{Precision, Recompute};
 use muster_trainer::sequential::Parameters;
 use muster_trainer::{Dataset, Entry, Learner, Objective};
 
+use crate::test_case::TestCase;
+
 /// A model architecture: defines its options, computes the model size, and builds the [`Learner`],
 /// which computes the loss and gradients for the trainer.
 pub trait Family: fmt::Debug + Sync {
@@ -138,19 +140,13 @@ pub type DataInitializer = fn(&Table, &Dataset, u64) -> Result<InitialValues, Ta
 /// Initial parameter values, by name.
 pub type InitialValues = Vec<(String, Vec<f32>)>;
 
-/// A small model configuration for automated checks.
-#[derive(Clone, Copy, Debug)]
-pub struct TestCase {
-    /// The name of the check in `muster doctor --compute`.
-    pub name: &'static str,
-    /// The model options, such as `hidden=[8]`.
-    pub settings: &'static [&'static str],
-    /// The shape of one sample.
-    pub shape: &'static [usize],
-    /// The objective.
-    pub objective: Objective,
-    /// Whether the model's update is the gradient of its `loss` and `penalty` metrics.
-    pub is_gradient_of_loss: bool,
+/// The objectives of a family whose output layer can hold either logits or predicted values.
+pub(crate) const SUPERVISED: &[Objective] = &[Objective::Classification, Objective::Regression];
+
+/// Returns the layer widths in `model.hidden`.
+pub(crate) fn widths(options: &Table) -> Result<Vec<usize>, TableError> {
+    let hidden = options.list("model.hidden")?;
+    Ok(hidden.into_iter().map(|size| size as usize).collect())
 }
 
 /// A group of output values that a model computes for each sample.
@@ -162,6 +158,12 @@ pub struct Output {
     pub len: usize,
     /// The meaning of the values.
     pub kind: OutputKind,
+}
+
+impl Output {
+    pub(crate) fn new(name: &'static str, len: usize, kind: OutputKind) -> Self {
+        Self { name, len, kind }
+    }
 }
 
 /// The meaning of an [`Output`].
@@ -288,6 +290,14 @@ impl ModelSize {
             num_parameters: self.num_parameters.saturating_add(num_parameters),
             max_layer_width: self.max_layer_width.max(num_values),
         }
+    }
+
+    /// Adds linear layers that map `inputs` values through each of `widths`.
+    pub(crate) fn with_linears(self, inputs: usize, widths: &[usize]) -> Self {
+        let layers = std::iter::once(&inputs).chain(widths).zip(widths);
+        layers.fold(self, |size, (&inputs, &outputs)| {
+            size.with_linear(inputs as u64, outputs as u64)
+        })
     }
 
     /// Adds a linear layer with a bias.

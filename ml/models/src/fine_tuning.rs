@@ -4,6 +4,7 @@
 
 mod frozen;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use muster_trainer::checkpoint::{ParameterChoice, SavedModel};
@@ -11,12 +12,13 @@ use muster_trainer::data::quoted_list;
 use muster_trainer::job::{JobSpec, Resolved, Table, TableError};
 use muster_trainer::recipe::Recipe;
 use muster_trainer::sequential::SequentialModel;
-use muster_trainer::{Dataset, Device, Learner, LearnerError, NotFinite};
+use muster_trainer::{Dataset, Device, Learner, LearnerError, NotFinite, Objective};
 
 use self::frozen::FineTuningLearner;
 use crate::families::family_of;
-use crate::family::InputKind;
+use crate::family::{DataInitializer, InputKind};
 use crate::saved::{MatchedTensors, strip_layer_prefix};
+use crate::statistics;
 
 /// Rejects invalid combinations of the fine-tuning keys.
 pub(crate) fn validate(resolved: &mut Resolved<'_>, data_digest: &str) {
@@ -56,16 +58,36 @@ fn parse_renames(table: &Table) -> Option<Vec<(String, String)>> {
         .collect()
 }
 
-/// Wraps `learner` for fine-tuning if the job sets `model.from` or `model.freeze`.
+/// Wraps `learner` if the job sets `model.from` or `model.freeze`, or if the model has initial
+/// values that depend on the data.
 pub(crate) fn with_fine_tuning(
     learner: Box<dyn Learner>,
     recipe: &Recipe,
 ) -> Result<Box<dyn Learner>, LearnerError> {
     let frozen = string_list(&recipe.table, "model.freeze")?;
-    if frozen.is_empty() && recipe.table.get("model.from").is_none() {
+    let is_fine_tuning = !frozen.is_empty() || recipe.table.get("model.from").is_some();
+    if !is_fine_tuning && data_initializers(recipe)?.is_empty() {
         return Ok(learner);
     }
     Ok(Box::new(FineTuningLearner::new(learner, recipe, &frozen)?))
+}
+
+fn data_initializers(recipe: &Recipe) -> Result<Vec<DataInitializer>, TableError> {
+    let is_regression = recipe.data.objective == Objective::Regression;
+    let targets = is_regression.then_some(statistics::target_scale as DataInitializer);
+    let initializers = [targets, family_of(&recipe.table)?.data_initializer()];
+    Ok(initializers.into_iter().flatten().collect())
+}
+
+/// Returns the initial values that depend on the training set, by parameter name.
+fn values_from_data(recipe: &Recipe) -> Result<BTreeMap<String, Vec<f32>>, LearnerError> {
+    let mut values = BTreeMap::new();
+    for initializer in data_initializers(recipe)? {
+        let dataset =
+            Dataset::load(&recipe.data).map_err(|error| LearnerError(error.to_string()))?;
+        values.extend(initializer(&recipe.table, &dataset, recipe.train.seed)?);
+    }
+    Ok(values)
 }
 
 fn pretrained_error(error: impl std::fmt::Display) -> LearnerError {
@@ -98,10 +120,10 @@ fn load_pretrained(
     }
     let (family, layout) = (family_of(table)?, model.layout());
     // A language model's output layer is tied to its embedding, so it cannot be reinitialized.
-    let output_layer = model
-        .sections()
-        .last()
-        .filter(|_| family.takes() != InputKind::Tokens);
+    // An unsupervised model has no output layer.
+    let has_output_layer =
+        family.takes() != InputKind::Tokens && recipe.data.objective != Objective::Unsupervised;
+    let output_layer = model.sections().last().filter(|_| has_output_layer);
     let output_layer = output_layer
         .into_iter()
         .flat_map(|section| &section.entries);
@@ -116,13 +138,13 @@ fn load_pretrained(
         &output_layer,
     )
     .map_err(pretrained_error)?;
-    if let Some(card) = &saved.card
-        && card.classes
-            != Dataset::load(&recipe.data)
-                .map_err(pretrained_error)?
-                .classes(&recipe.data)
-    {
-        matched.remove(&output_layer);
+    if let Some(card) = &saved.card {
+        let dataset = Dataset::load(&recipe.data).map_err(pretrained_error)?;
+        if card.classes != dataset.classes(&recipe.data)
+            || card.targets != dataset.table_stats().targets
+        {
+            matched.remove(&output_layer);
+        }
     }
     Ok(Some(matched))
 }

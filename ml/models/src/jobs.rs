@@ -120,6 +120,10 @@ fn check_with_parse_settings(
     if let Some(context) = family.context(table).map_err(|error| job_error(&error))? {
         table.set("data.shape", format!("[{context}]"), Affects::Nothing);
     }
+    check_device(family, &mut resolved);
+    if !resolved.is_valid() {
+        return Err(collect_errors(resolved));
+    }
     schedule::add_implied_keys(&mut resolved.table);
     let recipe = Recipe::read(&resolved.table).map_err(|error| job_error(&error))?;
     check_compute_settings(family, &recipe, &mut resolved);
@@ -194,16 +198,8 @@ fn check_objective(resolved: &mut Resolved<'_>) {
     ) else {
         return;
     };
-    let supported = family.objectives();
-    if !supported.contains(&objective) {
-        let names: Vec<String> = supported.iter().map(|name| format!("\"{name}\"")).collect();
-        let message = format!(
-            "family {:?} does not support the objective \"{objective}\"; set objective = {}, or \
-             choose another model.family",
-            family.name(),
-            names.join(" or ")
-        );
-        return resolved.refuse("data.objective", message);
+    if !family.objectives().contains(&objective) {
+        return resolved.refuse("data.objective", unsupported_objective(family, objective));
     }
     let draft = resolved.draft();
     let has_classes = draft.value("data.num_classes").is_some();
@@ -224,6 +220,34 @@ fn check_objective(resolved: &mut Resolved<'_>) {
             "{key} applies only to {owner}, but the objective is \"{objective}\"; remove it"
         );
         resolved.refuse(key, message);
+    }
+}
+
+pub(crate) fn unsupported_objective(family: &dyn Family, objective: Objective) -> String {
+    let names = family.objectives().iter().map(|name| format!("\"{name}\""));
+    format!(
+        "family {:?} does not support the objective \"{objective}\"; set objective = {}, or \
+         choose another model.family",
+        family.name(),
+        names.collect::<Vec<_>>().join(" or ")
+    )
+}
+
+pub(crate) fn cpu_only(family: &dyn Family) -> String {
+    let name = family.name();
+    format!("family {name:?} does not run on GPUs; set workers.device = \"cpu\"")
+}
+
+/// Keeps a family that has no GPU implementation on the CPU.
+fn check_device(family: &dyn Family, resolved: &mut Resolved<'_>) {
+    if family.runs_on_gpus() {
+        return;
+    }
+    match resolved.table.remove("workers.device") {
+        Some(entry) if ["cpu", "auto"].contains(&entry.text.as_str()) => {
+            resolved.table.set("workers.device", "cpu", entry.affects);
+        }
+        _ => resolved.refuse("workers.device", cpu_only(family)),
     }
 }
 

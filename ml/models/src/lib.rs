@@ -7,17 +7,18 @@
 //!    pass.
 //! 2. [`jobs`]: the job file schema and its validation. [`limits`]: model size limits.
 //! 3. [`build()`]: builds a job's learner on a device.
-//! 4. `classifier`: the learner for a network. It validates batches, runs the forward and backward
-//!    passes, and computes metrics.
+//! 4. `learner`: the learner for a network. It validates batches, and runs the forward and backward
+//!    passes. `loss`: the loss function and metrics of each objective.
 //! 5. `network`: layers, their parameters, and sections (groups of layers that are never split
-//!    across ranks).
-//! 6. `init`: parameter initialization. `dropout`: dropout masks.
+//!    across ranks). `ops` and `recurrent`: computations that several families share.
+//! 6. `init`: parameter initialization. `statistics`: values computed from the training set.
+//!    `dropout`: dropout masks.
 //! 7. [`canary()`]: a hash that fingerprints this machine's floating-point behaviour. [`smoke()`]:
-//!    checks that a device's results match the host's.
+//!    checks that a device's results match the host's, using each family's [`TestCase`]s.
 //! 8. [`saved`]: maps parameters to the tensors in a model file. [`fine_tuning`]: fine-tuning from
 //!    such a file.
 //!
-//! To add a classifier family, create a file in `families/` with its `Network` and `Family`, and
+//! To add a family, create a file in `families/` with its `Network` and `Family`, and
 //! add a line to [`FAMILIES`]. The layout, initial values and gradients are derived from the
 //! layers. The job keys, their reference text and their validation are derived from the options.
 //!
@@ -25,24 +26,29 @@
 
 mod build;
 mod canary;
-mod classifier;
 mod dropout;
 pub mod families;
 mod family;
 pub mod fine_tuning;
 mod init;
 pub mod jobs;
+mod learner;
 pub mod limits;
+mod loss;
 mod network;
+mod ops;
+mod recurrent;
 pub mod saved;
 mod smoke;
+mod statistics;
+mod test_case;
 
 pub use build::{build, build_model, tensors};
 pub use canary::{canary, canary_hex};
 #[expect(deprecated, reason = "keeps the former names available")]
 pub use families::{Computing, Takes};
 pub use families::{FAMILIES, options};
-pub use family::{ComputeOptions, Family, InputKind, Output, OutputKind, SampleShape, TestCase};
+pub use family::{ComputeOptions, Family, InputKind, Output, OutputKind, SampleShape};
 #[expect(
     deprecated,
     reason = "keeps the former name of `resolve_job` available"
@@ -50,3 +56,4 @@ pub use family::{ComputeOptions, Family, InputKind, Output, OutputKind, SampleSh
 pub use jobs::understand;
 pub use jobs::{check, estimate_rank_memory, resolve_job, schema};
 pub use smoke::{KernelCheck, OperationCheck, check_kernels, smoke};
+pub use test_case::TestCase;

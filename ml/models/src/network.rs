@@ -1,20 +1,22 @@
-//! Building blocks for classifier networks: parameters, layers, sections (groups of layers that are
-//! never split across ranks), and the state of a forward pass.
-//!
-//! Layers register their parameters in the layout, an ordered list with one entry per tensor.
+//! [`Network`], a model as a sequence of sections (groups of layers that are never split across
+//! ranks). `layers` has the building blocks, and `pass` the state of a forward pass.
 
-use std::cell::OnceCell;
+mod layers;
+mod pass;
+
 use std::fmt;
 use std::ops::Range;
 
-use muster_tensor::{Convolution, Gradients, Tape, Tensor, Var};
-use muster_trainer::sequential::{Contribution, Parameters, Section};
-use muster_trainer::{Entry, Group, Layout};
+use muster_tensor::Var;
+use muster_trainer::sequential::Section;
+use muster_trainer::{Entry, Layout};
 
-use crate::dropout::Dropout;
+pub(crate) use self::layers::{BatchNorm, Conv, Linear, NoiseVariance};
+pub(crate) use self::pass::{ForwardPass, Parameter};
 use crate::init;
 
-/// A sequence of sections that maps each sample to one score per class.
+/// A sequence of sections that maps each sample to one logit per class, to its standardized
+/// regression targets, or to the scores of an unsupervised model.
 ///
 /// Activations have shape `[samples, channels, height, width]`. Linear layers use a height and
 /// width of 1.
@@ -96,13 +98,26 @@ impl Network {
         self.activation_counts[section]
     }
 
-    /// Appends the final section, a linear layer that outputs the class scores.
-    pub(crate) fn output(&mut self, name: &str, inputs: usize, classes: usize) {
+    /// Appends the final section, a linear layer with one output per class or target.
+    pub(crate) fn output(&mut self, name: &str, inputs: usize, outputs: usize) {
         self.section(name, [inputs, 1, 1], |layout| {
-            let layer = Linear::new(layout, name, inputs, classes);
+            let layer = Linear::new(layout, name, inputs, outputs);
             move |activations, pass| unflatten(layer.forward(flatten(activations), pass))
         });
-        self.declare_activations(4 * classes);
+        self.declare_activations(4 * outputs);
+    }
+
+    /// Adds the entries that `add_entries` creates to the last section.
+    pub(crate) fn extend_last_section<T>(
+        &mut self,
+        add_entries: impl FnOnce(&mut Layout) -> T,
+    ) -> T {
+        let first = self.layout.entries().len();
+        let result = add_entries(&mut self.layout);
+        if let Some(section) = self.sections.last_mut() {
+            section.entries.extend(first..self.layout.entries().len());
+        }
+        result
     }
 
     pub(crate) fn layout(&self) -> &Layout {
@@ -114,7 +129,10 @@ impl Network {
     }
 
     pub(crate) fn initialize(&self, entry: &Entry, seed: u64, out: &mut [f32]) {
-        (self.initializer)(&self.layout, entry, seed, out);
+        match crate::statistics::placeholder(&entry.name) {
+            Some(value) => out.fill(value),
+            None => (self.initializer)(&self.layout, entry, seed, out),
+        }
     }
 
     /// Runs the sections in `range` and returns their output as `[samples, values]`.
@@ -144,226 +162,4 @@ pub(crate) fn flatten(activations: Var<4>) -> Var<2> {
 pub(crate) fn unflatten(rows: Var<2>) -> Var<4> {
     let [num_samples, values] = rows.dims();
     rows.reshape([num_samples, values, 1, 1])
-}
-
-/// A handle to a layout entry with `D` dimensions.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Parameter<const D: usize> {
-    index: usize,
-    shape: [usize; D],
-}
-
-impl<const D: usize> Parameter<D> {
-    /// Appends a parameter to the layout. One-dimensional parameters are exempt from weight decay.
-    fn new(layout: &mut Layout, name: String, shape: [usize; D]) -> Self {
-        let group = if D > 1 { Group::Weight } else { Group::Bias };
-        Self::with_group(layout, name, shape, group)
-    }
-
-    fn with_group(layout: &mut Layout, name: String, shape: [usize; D], group: Group) -> Self {
-        let index = layout.entries().len();
-        layout.push(name, shape, group);
-        Self { index, shape }
-    }
-
-    fn get(self, pass: &ForwardPass<'_>) -> Var<D> {
-        pass.values(self.index).reshape(self.shape)
-    }
-}
-
-/// The state of one forward pass through a range of sections.
-pub(crate) struct ForwardPass<'a> {
-    parameters: &'a Parameters,
-    /// The parameters that need gradients, keyed by layout index. Each is added to the tape on
-    /// first use.
-    tracked: Vec<(usize, OnceCell<Var<1>>)>,
-    pub(crate) tape: Tape,
-    pub(crate) dropout: Dropout<'a>,
-    /// Updated buffer values, keyed by layout index. `None` during evaluation.
-    buffers: Option<Vec<(usize, Tensor<1>)>>,
-}
-
-impl<'a> ForwardPass<'a> {
-    /// Creates a training pass that records no gradients until [`Self::with_gradients`] is called.
-    pub(crate) fn for_training(parameters: &'a Parameters, dropout: Dropout<'a>) -> Self {
-        Self {
-            parameters,
-            tracked: Vec::new(),
-            tape: Tape::default(),
-            dropout,
-            buffers: Some(Vec::new()),
-        }
-    }
-
-    /// Creates an evaluation pass, without dropout or buffer updates.
-    pub(crate) fn for_evaluation(parameters: &'a Parameters) -> Self {
-        Self {
-            buffers: None,
-            ..Self::for_training(parameters, Dropout::Off)
-        }
-    }
-
-    /// Enables gradient recording for the parameters of `sections`.
-    pub(crate) fn with_gradients(mut self, layout: &Layout, sections: &[Section]) -> Self {
-        let indices = sections.iter().flat_map(|section| &section.entries);
-        let trainable = indices.filter(|&&index| layout.entries()[index].group != Group::Buffer);
-        self.tracked = trainable.map(|&index| (index, OnceCell::new())).collect();
-        self
-    }
-
-    fn values(&self, entry: usize) -> Var<1> {
-        let tracked = self
-            .tracked
-            .binary_search_by_key(&entry, |(index, _)| *index);
-        match tracked {
-            Ok(slot) => {
-                let record = || self.tape.named(entry, self.parameters.get(entry));
-                self.tracked[slot].1.get_or_init(record).clone()
-            }
-            Err(_) => self.parameters.get(entry).into(),
-        }
-    }
-
-    /// Returns the updated buffer values, keyed by layout index.
-    pub(crate) fn buffers(&self) -> &[(usize, Tensor<1>)] {
-        self.buffers.as_deref().unwrap_or_default()
-    }
-
-    /// Returns the parameter gradients and updated buffer values, keyed by layout index.
-    pub(crate) fn contributions(self, gradients: &mut Gradients) -> Vec<(usize, Contribution)> {
-        let parameter_gradients = self.tracked.into_iter();
-        let parameter_gradients = parameter_gradients
-            .filter_map(|(index, values)| Some((index, gradients.take(values.get()?)?)));
-        let buffer_values = self.buffers.into_iter().flatten();
-        parameter_gradients
-            .chain(buffer_values)
-            .map(|(index, values)| (index, Contribution::Values(values)))
-            .collect()
-    }
-}
-
-/// A linear layer with a `weight` of shape `[inputs, outputs]` and an optional `bias`.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Linear {
-    weight: Parameter<2>,
-    bias: Option<Parameter<1>>,
-}
-
-impl Linear {
-    pub(crate) fn new(layout: &mut Layout, name: &str, inputs: usize, outputs: usize) -> Self {
-        let layer = Self::without_bias(layout, name, inputs, outputs);
-        let bias = Parameter::new(layout, format!("{name}.bias"), [outputs]);
-        Self {
-            bias: Some(bias),
-            ..layer
-        }
-    }
-
-    pub(crate) fn without_bias(
-        layout: &mut Layout,
-        name: &str,
-        inputs: usize,
-        outputs: usize,
-    ) -> Self {
-        Self {
-            weight: Parameter::new(layout, format!("{name}.weight"), [inputs, outputs]),
-            bias: None,
-        }
-    }
-
-    pub(crate) fn forward(&self, samples: Var<2>, pass: &ForwardPass<'_>) -> Var<2> {
-        let bias = self.bias.map(|bias| bias.get(pass));
-        samples.linear(self.weight.get(pass), bias)
-    }
-}
-
-/// A padded convolution whose output size is the input size divided by `stride`. It has a `weight`
-/// of shape `[outputs, inputs, size, size]` and an optional `bias`.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Conv {
-    weight: Parameter<4>,
-    bias: Option<Parameter<1>>,
-    geometry: Convolution,
-}
-
-impl Conv {
-    /// Creates a 3x3 convolution with a bias.
-    pub(crate) fn new(layout: &mut Layout, name: &str, inputs: usize, outputs: usize) -> Self {
-        let layer = Self::without_bias(layout, name, [inputs, outputs], 3, 1);
-        let bias = Parameter::new(layout, format!("{name}.bias"), [outputs]);
-        Self {
-            bias: Some(bias),
-            ..layer
-        }
-    }
-
-    pub(crate) fn without_bias(
-        layout: &mut Layout,
-        name: &str,
-        [inputs, outputs]: [usize; 2],
-        size: usize,
-        stride: usize,
-    ) -> Self {
-        let shape = [outputs, inputs, size, size];
-        Self {
-            weight: Parameter::new(layout, format!("{name}.weight"), shape),
-            bias: None,
-            geometry: Convolution {
-                stride,
-                padding: size / 2,
-            },
-        }
-    }
-
-    pub(crate) fn forward(&self, images: Var<4>, pass: &ForwardPass<'_>) -> Var<4> {
-        let bias = self.bias.map(|bias| bias.get(pass));
-        images.conv2d(self.weight.get(pass), bias, self.geometry)
-    }
-}
-
-/// The fraction of a running statistic that each step replaces, as in PyTorch.
-const MOMENTUM: f64 = 0.1;
-
-/// Batch normalization with `weight`, `bias`, and the buffers `running_mean` and `running_var`.
-///
-/// During training, statistics are computed per logical shard (a fixed slice of the global batch),
-/// so results do not depend on which rank computes which shard. Each shard returns its updated
-/// buffer values along with its gradient. The step averages those values over all shards, and
-/// evaluation uses the averages.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct BatchNorm {
-    parameters: [Parameter<1>; 2],
-    running: [Parameter<1>; 2],
-}
-
-impl BatchNorm {
-    pub(crate) fn new(layout: &mut Layout, name: &str, channels: usize) -> Self {
-        let mut vector = |part: &str, group| {
-            Parameter::with_group(layout, format!("{name}.{part}"), [channels], group)
-        };
-        Self {
-            parameters: ["weight", "bias"].map(|part| vector(part, Group::Bias)),
-            running: ["running_mean", "running_var"].map(|part| vector(part, Group::Buffer)),
-        }
-    }
-
-    pub(crate) fn forward(&self, images: Var<4>, pass: &mut ForwardPass<'_>) -> Var<4> {
-        let parameters = self.parameters.map(|parameter| parameter.get(pass));
-        let running = self.running.map(|buffer| buffer.get(pass));
-        let Some(buffers) = &mut pass.buffers else {
-            return images.norm_by(running, parameters);
-        };
-        let [samples, _, height, width] = images.dims();
-        let (normed, [mean, variance]) = images.batch_norm(parameters);
-        // As in PyTorch, normalization uses the biased variance and the running statistic uses the
-        // unbiased one. A single value has no unbiased variance, so its correction factor is 1.
-        let count = samples * height * width;
-        let unbiased = count as f64 / (count.max(2) - 1) as f64;
-        let batch_stats = [mean, variance.mul_scalar(unbiased)];
-        for ((buffer, old), new) in self.running.iter().zip(running).zip(batch_stats) {
-            let decayed = old.value().mul_scalar(1.0 - MOMENTUM);
-            buffers.push((buffer.index, decayed + new.mul_scalar(MOMENTUM)));
-        }
-        normed
-    }
 }

@@ -74,7 +74,7 @@ fn run_unsplit(
 }
 
 /// Checks that the gradients reported during the backward pass are final, are reported once, and
-/// cover every parameter except the token and position embeddings.
+/// cover every parameter that has a gradient, except the token and position embeddings.
 fn assert_reported_gradients(
     model: &dyn SequentialModel,
     flat_params: &FlatParams,
@@ -104,12 +104,13 @@ fn assert_reported_gradients(
     let entries = model.layout().entries().iter();
     let entries =
         entries.filter(|entry| !entry.name.starts_with("wte") && !entry.name.starts_with("wpe"));
-    assert_eq!(
-        reported,
-        entries
-            .map(muster_trainer::Entry::range)
-            .collect::<Vec<_>>()
-    );
+    // Statistics have no gradient, and an RBM has one only in some phases of training.
+    let entries = entries.filter(|entry| {
+        let is_optional = entry.name.starts_with("statistics.") || entry.name.starts_with("rbm");
+        !is_optional || expected[entry.range()].iter().any(|value| *value != 0.0)
+    });
+    let entries: Vec<_> = entries.map(muster_trainer::Entry::range).collect();
+    assert_eq!(reported, entries);
 }
 
 fn run_split(
@@ -177,12 +178,22 @@ fn assert_splits_match_on(
     };
     let learner = build_model(model, &samples, &ComputeOptions::on(device));
     let mut learner = learner.expect("a valid model");
+    let model = learner.as_sequential().expect("every family can be split");
+    assert_eq!(
+        model.sections().len(),
+        num_sections,
+        "{:?}",
+        model.sections()
+    );
+    assert_learner_splits_match(&mut *learner, batch, &ShardRng::new(8, 13, 21));
+}
+
+fn assert_learner_splits_match(learner: &mut dyn Learner, batch: &Batch, rng: &ShardRng) {
     let flat_params = learner.init(5);
-    let rng = ShardRng::new(8, 13, 21);
-    let expected = run_unsplit(&mut *learner, &flat_params, batch, &rng);
+    let expected = run_unsplit(learner, &flat_params, batch, rng);
     let model = learner.as_sequential().expect("every family can be split");
     let sections = model.sections();
-    assert_eq!(sections.len(), num_sections, "{sections:?}");
+    let num_sections = sections.len();
 
     let one_stage_per_section: Vec<_> = (0..num_sections)
         .map(|section| section..section + 1)
@@ -190,11 +201,18 @@ fn assert_splits_match_on(
     let two_stage_splits =
         (1..num_sections).map(|split_point| vec![0..split_point, split_point..num_sections]);
     for stages in two_stage_splits.chain([one_stage_per_section]) {
-        let actual = run_split(model, &flat_params, batch, &rng, &stages);
+        let actual = run_split(model, &flat_params, batch, rng, &stages);
         assert!(
             actual == expected,
             "results differ when the model is split into {stages:?}: {sections:?}"
         );
+    }
+}
+
+#[test]
+fn every_family_can_be_split_between_any_two_sections() {
+    for mut built in common::all_cases() {
+        assert_learner_splits_match(&mut *built.learner, &built.batch, &ShardRng::new(1, 2, 3));
     }
 }
 

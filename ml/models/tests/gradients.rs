@@ -1,7 +1,9 @@
 //! Checks the gradient of every layer that the built-in models use against central finite
-//! differences of the f64 reference implementations.
+//! differences of the f64 reference implementations. `families` checks every family in f32.
 
 mod common;
+#[path = "gradients/families.rs"]
+mod families;
 
 use common::reference::{Classifier, Gpt, Reference};
 use common::{batch, cnn, gpt, learner, mlp, resnet, windows};

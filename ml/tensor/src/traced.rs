@@ -98,6 +98,33 @@ impl TracedArray {
         })
     }
 
+    pub(crate) fn exp(self) -> Self {
+        let results = self.array.exp();
+        let saved = results.clone();
+        Self::from_unary(results, self.node, |gradient| gradient.mul(saved))
+    }
+
+    pub(crate) fn mul_scalar(self, value: f32) -> Self {
+        Self::from_unary(self.array.mul_scalar(value), self.node, move |gradient| {
+            gradient.mul_scalar(value)
+        })
+    }
+
+    pub(crate) fn add_scalar(self, value: f32) -> Self {
+        Self::from_unary(self.array.add_scalar(value), self.node, |gradient| gradient)
+    }
+
+    pub(crate) fn transpose(self) -> Self {
+        Self::from_unary(self.array.swap_dims(0, 1), self.node, |gradient| {
+            gradient.swap_dims(0, 1)
+        })
+    }
+
+    /// Subtracts elementwise, with the same shape rule as [`Self::add`].
+    pub(crate) fn sub(self, other: Self) -> Self {
+        self.add(other.mul_scalar(-1.0))
+    }
+
     /// Adds elementwise. The shapes must match if either operand requires a gradient.
     pub(crate) fn add(self, other: Self) -> Self {
         self.check_shape(&other);

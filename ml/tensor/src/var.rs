@@ -1,7 +1,7 @@
 //! [`Var`], a tensor whose operations are recorded so that parameter gradients can be computed.
 
 use std::fmt;
-use std::ops::{Add, Mul, Range};
+use std::ops::{Add, Mul, Range, Sub};
 
 use crate::array::Array;
 use crate::device::Device;
@@ -174,6 +174,24 @@ impl<const D: usize> Var<D> {
         dispatch!(self, x => x.tanh(), x => x.tanh())
     }
 
+    /// Computes the exponential elementwise.
+    #[must_use]
+    pub fn exp(self) -> Self {
+        dispatch!(self, x => x.exp(), x => x.exp())
+    }
+
+    /// Adds `value` to each element.
+    #[must_use]
+    pub fn add_scalar(self, value: f64) -> Self {
+        dispatch!(self, x => x.add_scalar(value as f32), x => x.add_scalar(value))
+    }
+
+    /// Multiplies each element by `value`.
+    #[must_use]
+    pub fn mul_scalar(self, value: f64) -> Self {
+        dispatch!(self, x => x.mul_scalar(value as f32), x => x.mul_scalar(value))
+    }
+
     #[cfg(feature = "cube")]
     fn into_burn(self) -> Option<burn::tensor::Tensor<D>> {
         match self.0 {
@@ -209,6 +227,7 @@ macro_rules! operator {
 }
 
 operator!(Add, add, add);
+operator!(Sub, sub, sub);
 operator!(Mul, mul, mul);
 
 impl Var<2> {
@@ -224,6 +243,12 @@ impl Var<2> {
                 module::linear(x, weight, bias.and_then(Var::into_burn))
             }
         )
+    }
+
+    /// Swaps rows and columns.
+    #[must_use]
+    pub fn transpose(self) -> Self {
+        dispatch!(self, x => x.transpose(), x => x.swap_dims(0, 1))
     }
 
     /// Computes the log-softmax of each row.

@@ -1,15 +1,18 @@
 //! The `cnn` family: 3x3 convolutions, each followed by ReLU and 2x2 max-pooling, then a hidden
 //! linear layer with ReLU and dropout, and an output layer.
 
-use muster_trainer::Learner;
 use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
+use muster_trainer::{Learner, Objective};
 
-use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
-use crate::family::{self, ComputeOptions, ConfigError, InputKind, ModelSize, SampleShape};
+use crate::family::{
+    self, ComputeOptions, ConfigError, InputKind, ModelSize, SUPERVISED, SampleShape,
+};
+use crate::learner::NetworkLearner;
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{Conv, Linear, Network, flatten, unflatten};
+use crate::test_case::TestCase;
 
 /// The `cnn` entry in `FAMILIES`.
 #[derive(Debug)]
@@ -36,6 +39,21 @@ impl family::Family for Family {
 
     fn takes(&self) -> InputKind {
         InputKind::Images
+    }
+
+    fn objectives(&self) -> &'static [Objective] {
+        SUPERVISED
+    }
+
+    fn test_cases(&self) -> &'static [TestCase] {
+        const {
+            &[TestCase::new(
+                "cnn forward and backward pass",
+                &["channels=[8, 16]", "hidden=32", "dropout=0.25"],
+                &[1, 8, 8],
+                Objective::Classification,
+            )]
+        }
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
@@ -81,7 +99,7 @@ impl family::Family for Family {
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let network = build_network(&CnnConfig::new(options, samples)?);
-        ClassifierLearner::boxed(network, options, samples, compute)
+        NetworkLearner::boxed(network, options, samples, compute)
     }
 }
 

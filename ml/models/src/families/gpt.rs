@@ -37,7 +37,7 @@ mod weights;
 use muster_trainer::job::{Key, Table, TableError};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::sequential::Parameters;
-use muster_trainer::{Entry, Learner};
+use muster_trainer::{Entry, Learner, Objective};
 
 use self::config::GptConfig;
 use self::decoder::GptDecoder;
@@ -47,6 +47,7 @@ use crate::family::{
     self, ComputeOptions, ConfigError, Decoder, InputKind, ModelSize, PytorchMapping, SampleShape,
 };
 use crate::limits::MAX_WIDTH;
+use crate::test_case::TestCase;
 
 /// The `gpt` entry in `FAMILIES`.
 #[derive(Debug)]
@@ -84,6 +85,23 @@ impl family::Family for Family {
 
     fn takes(&self) -> InputKind {
         InputKind::Tokens
+    }
+
+    fn test_cases(&self) -> &'static [TestCase] {
+        const {
+            &[TestCase::new(
+                "gpt forward and backward pass",
+                &[
+                    "layers=2",
+                    "heads=2",
+                    "width=16",
+                    "context=12",
+                    "dropout=0.1",
+                ],
+                &[12],
+                Objective::Classification,
+            )]
+        }
     }
 
     fn has_precisions(&self) -> bool {

@@ -1,22 +1,22 @@
 //! The `lstm` family: a single long short-term memory layer (Hochreiter and Schmidhuber 1997, with
 //! the forget gates of Gers et al. 2000), and an output layer applied to the final hidden state.
-//!
-//! A sample of shape `[steps, features]` is used as is. A `[steps]` sample supplies one value per
-//! time step, and a `[channels, height, width]` image supplies one row per time step.
 
 use muster_tensor::{Tensor, Var};
 use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
-use muster_trainer::{Entry, Layout, Learner};
+use muster_trainer::{Entry, Layout, Learner, Objective};
 
-use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
 use crate::family::{
-    self, ComputeOptions, ConfigError, InputKind, ModelSize, PytorchMapping, SampleShape,
+    self, ComputeOptions, ConfigError, InputKind, ModelSize, PytorchMapping, SUPERVISED,
+    SampleShape,
 };
 use crate::init;
+use crate::learner::NetworkLearner;
 use crate::limits::MAX_WIDTH;
 use crate::network::{ForwardPass, Linear, Network, unflatten};
+use crate::recurrent::{sequence_shape, time_steps};
+use crate::test_case::TestCase;
 
 /// The `lstm` entry in `FAMILIES`.
 #[derive(Debug)]
@@ -41,6 +41,25 @@ impl family::Family for Family {
 
     fn takes(&self) -> InputKind {
         InputKind::Rows
+    }
+
+    fn objectives(&self) -> &'static [Objective] {
+        SUPERVISED
+    }
+
+    fn is_recurrent(&self) -> bool {
+        true
+    }
+
+    fn test_cases(&self) -> &'static [TestCase] {
+        const {
+            &[TestCase::new(
+                "lstm regression",
+                &["hidden=5"],
+                &[4, 3],
+                Objective::Regression,
+            )]
+        }
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
@@ -78,16 +97,7 @@ impl family::Family for Family {
         });
         network.declare_activations(8 * hidden * sequence_shape(samples)[0]);
         network.output("fc", hidden, samples.num_classes);
-        ClassifierLearner::boxed(network, options, samples, compute)
-    }
-}
-
-/// Returns the number of time steps in a sample, and the number of features per step.
-fn sequence_shape(samples: &SampleShape) -> [usize; 2] {
-    match samples.shape[..] {
-        [channels, height, width] => [height, channels * width],
-        [steps, features] => [steps, features],
-        _ => [samples.num_features(), 1],
+        NetworkLearner::boxed(network, options, samples, compute)
     }
 }
 
@@ -113,32 +123,14 @@ impl Lstm {
         }
     }
 
-    /// Reshapes the samples to `[samples, steps, features]`.
-    fn to_sequences(&self, samples: Tensor<4>) -> Tensor<3> {
-        let [num_samples, ..] = samples.dims();
-        let [steps, features] = sequence_shape(&self.sample);
-        match self.sample.shape[..] {
-            [channels, height, width] => {
-                let images = samples.reshape([num_samples, channels, height, width]);
-                images
-                    .swap_dims(1, 2)
-                    .reshape([num_samples, steps, features])
-            }
-            _ => samples.reshape([num_samples, steps, features]),
-        }
-    }
-
     /// Returns the hidden state after the last time step.
     fn forward(&self, samples: Tensor<4>, pass: &ForwardPass<'_>) -> Var<2> {
-        let samples = self.to_sequences(samples);
-        let [num_samples, steps, features] = samples.dims();
+        let [num_samples, ..] = samples.dims();
         let hidden = self.hidden;
         let zeros = Tensor::zeros([num_samples, hidden], &samples.device());
         let mut state = Var::from(zeros);
         let mut cell = state.clone();
-        for step in 0..steps {
-            let input = samples.clone().slice_dim(1, step..step + 1);
-            let input = input.reshape([num_samples, features]).into();
+        for input in time_steps(samples, &self.sample) {
             let gates = self.input.forward(input, pass) + self.recurrent.forward(state, pass);
             let gate = |index: usize| {
                 gates

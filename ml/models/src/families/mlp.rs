@@ -1,14 +1,17 @@
 //! The `mlp` family: a multilayer perceptron with ReLU and dropout after each hidden layer.
 
-use muster_trainer::Learner;
-use muster_trainer::job::{Key, Table, TableError};
+use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
+use muster_trainer::{Learner, Objective};
 
-use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
-use crate::family::{self, ComputeOptions, ConfigError, InputKind, ModelSize, SampleShape};
+use crate::family::{
+    self, ComputeOptions, ConfigError, InputKind, ModelSize, SUPERVISED, SampleShape, widths,
+};
+use crate::learner::NetworkLearner;
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{Linear, Network, flatten, unflatten};
+use crate::test_case::TestCase;
 
 /// The `mlp` entry in `FAMILIES`.
 #[derive(Debug)]
@@ -34,25 +37,24 @@ impl family::Family for Family {
         InputKind::Rows
     }
 
+    fn objectives(&self) -> &'static [Objective] {
+        SUPERVISED
+    }
+
+    fn test_cases(&self) -> &'static [TestCase] {
+        const {
+            &[TestCase::new(
+                "mlp regression",
+                &["hidden=[9, 7]", "dropout=0.25"],
+                &[6],
+                Objective::Regression,
+            )]
+        }
+    }
+
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
-        if !matches!(samples.shape[..], [_] | [_, _, _]) {
-            let shape = &samples.shape;
-            let message = format!(
-                "shape = {shape:?} is neither [features] nor [channels, height, width]; use \
-                 one of these forms, e.g. shape = [64]"
-            );
-            return Err(ConfigError::new("data.shape", message));
-        }
-        let mut size = ModelSize::new(samples);
-        let mut inputs = samples.num_features() as u64;
-        let outputs = hidden_sizes(options)?
-            .into_iter()
-            .chain([samples.num_classes]);
-        for outputs in outputs.map(|size| size as u64) {
-            size = size.with_linear(inputs, outputs);
-            inputs = outputs;
-        }
-        Ok(size)
+        let widths = [widths(options)?, vec![samples.num_classes]].concat();
+        Ok(ModelSize::new(samples).with_linears(samples.num_features(), &widths))
     }
 
     fn build(
@@ -61,14 +63,9 @@ impl family::Family for Family {
         samples: &SampleShape,
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let network = build_network(samples, &hidden_sizes(options)?);
-        ClassifierLearner::boxed(network, options, samples, compute)
+        let network = build_network(samples, &widths(options)?);
+        NetworkLearner::boxed(network, options, samples, compute)
     }
-}
-
-fn hidden_sizes(options: &Table) -> Result<Vec<usize>, TableError> {
-    let hidden = options.list("model.hidden")?;
-    Ok(hidden.into_iter().map(|size| size as usize).collect())
 }
 
 /// Builds the network. Its parameters are `fc1.weight`, `fc1.bias`, `fc2.weight`, and so on.

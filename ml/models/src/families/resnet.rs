@@ -5,15 +5,17 @@
 use muster_tensor::Var;
 use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
-use muster_trainer::{Entry, Layout, Learner};
+use muster_trainer::{Entry, Layout, Learner, Objective};
 
-use crate::classifier::ClassifierLearner;
 use crate::family::{
-    self, ComputeOptions, ConfigError, InputKind, ModelSize, PytorchMapping, SampleShape,
+    self, ComputeOptions, ConfigError, InputKind, ModelSize, PytorchMapping, SUPERVISED,
+    SampleShape,
 };
 use crate::init;
+use crate::learner::NetworkLearner;
 use crate::limits::MAX_WIDTH;
 use crate::network::{BatchNorm, Conv, ForwardPass, Linear, Network, Shape, unflatten};
+use crate::test_case::TestCase;
 
 /// The `resnet` entry in `FAMILIES`.
 #[derive(Debug)]
@@ -37,6 +39,21 @@ impl family::Family for Family {
 
     fn takes(&self) -> InputKind {
         InputKind::Images
+    }
+
+    fn objectives(&self) -> &'static [Objective] {
+        SUPERVISED
+    }
+
+    fn test_cases(&self) -> &'static [TestCase] {
+        const {
+            &[TestCase::new(
+                "resnet forward and backward pass",
+                &["width=8"],
+                &[3, 8, 8],
+                Objective::Classification,
+            )]
+        }
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
@@ -89,7 +106,7 @@ impl family::Family for Family {
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let (sample, width) = (samples.image("resnet")?, options.value("model.width")?);
         let network = build_network(sample, width, samples.num_classes);
-        ClassifierLearner::boxed(network, options, samples, compute)
+        NetworkLearner::boxed(network, options, samples, compute)
     }
 }
 

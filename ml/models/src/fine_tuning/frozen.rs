@@ -1,5 +1,7 @@
 //! Wraps a [`Learner`] (the trainer's interface to a model) for fine-tuning: loads pretrained
-//! weights and freezes layers. A frozen layer has no gradient and no weight decay, so no optimizer
+//! weights or initial values that depend on the data, and freezes layers.
+//!
+//! A frozen layer has no gradient and no weight decay, so no optimizer
 //! changes it. Its buffers, such as batch norm statistics, are still updated, as in PyTorch.
 
 use std::ops::Range;
@@ -14,6 +16,7 @@ use muster_trainer::sequential::{
 use muster_trainer::{Batch, Entry, Group, Layout, Learner, LearnerError, Metrics};
 
 use crate::saved::strip_layer_prefix;
+use crate::statistics;
 
 pub(super) struct FineTuningLearner {
     learner: Box<dyn Learner>,
@@ -51,7 +54,10 @@ impl FineTuningLearner {
         let is_frozen = |entry: &Entry| {
             entry.group != Group::Buffer && frozen.iter().any(|layer| is_in_layer(entry, layer))
         };
-        if entries().all(|entry| entry.group == Group::Buffer || is_frozen(entry)) {
+        let is_trainable = |entry: &Entry| {
+            entry.group != Group::Buffer && statistics::placeholder(&entry.name).is_none()
+        };
+        if !frozen.is_empty() && entries().all(|entry| !is_trainable(entry) || is_frozen(entry)) {
             return Err(LearnerError(
                 "model.freeze includes all layers, so nothing would be trained; remove at \
                  least one"
@@ -122,12 +128,19 @@ impl SequentialModel for FineTuningLearner {
     }
 
     fn saved_values(&self) -> Result<Option<SavedValues>, LearnerError> {
-        let Some(matched) = super::load_pretrained(self, &self.recipe)? else {
+        let matched = super::load_pretrained(self, &self.recipe)?;
+        let from_data = super::values_from_data(&self.recipe)?;
+        if matched.is_none() && from_data.is_empty() {
             return Ok(None);
-        };
+        }
         Ok(Some(Box::new(move |entry, out| {
-            if let Some(values) = matched.values(entry) {
-                out.copy_from_slice(&values);
+            // The size of the training set is a property of this job, not of the pretrained model.
+            let pretrained = matched
+                .as_ref()
+                .filter(|_| entry.name != statistics::SAMPLE_WEIGHT);
+            let pretrained = pretrained.and_then(|matched| matched.values(entry));
+            if let Some(values) = pretrained.as_ref().or(from_data.get(&entry.name)) {
+                out.copy_from_slice(values);
             }
         })))
     }

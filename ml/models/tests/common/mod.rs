@@ -5,7 +5,9 @@
 pub(crate) mod reference;
 pub(crate) mod training;
 
-use muster_models::{ComputeOptions, SampleShape, build_model, options};
+use muster_models::{
+    ComputeOptions, FAMILIES, Family, SampleShape, TestCase, build_model, options,
+};
 use muster_trainer::job::Table;
 use muster_trainer::rng::ParamRng;
 use muster_trainer::{Batch, Inputs, Learner};
@@ -91,4 +93,45 @@ pub(crate) fn hash(values: &[f32]) -> String {
         hasher.update(&value.to_bits().to_le_bytes());
     }
     hasher.finalize().to_hex()[..16].to_owned()
+}
+
+/// A family's test case, ready to run on the host.
+pub(crate) struct BuiltCase {
+    pub(crate) family: &'static dyn Family,
+    pub(crate) case: TestCase,
+    pub(crate) options: Table,
+    pub(crate) samples: SampleShape,
+    pub(crate) batch: Batch,
+    pub(crate) learner: Box<dyn Learner>,
+}
+
+pub(crate) fn build_case(family: &'static dyn Family, case: TestCase) -> BuiltCase {
+    let options =
+        case.with_objective(options(family.name(), case.settings).expect("valid options"));
+    let (samples, batch) = case.samples(family.takes());
+    let compute = ComputeOptions::on(muster_tensor::Device::Host);
+    let learner = build_model(&options, &samples, &compute).expect("a valid model");
+    BuiltCase {
+        family,
+        case,
+        options,
+        samples,
+        batch,
+        learner,
+    }
+}
+
+/// Returns the test cases of all families.
+pub(crate) fn all_cases() -> impl Iterator<Item = BuiltCase> {
+    FAMILIES.iter().flat_map(|&family| {
+        assert!(
+            !family.test_cases().is_empty(),
+            "{} has no test case",
+            family.name()
+        );
+        family
+            .test_cases()
+            .iter()
+            .map(move |case| build_case(family, *case))
+    })
 }

@@ -1,6 +1,6 @@
-//! Implements [`Learner`], the trainer's interface to a model, for a classifier [`Network`]. It
-//! validates batches, runs the forward and backward passes, and sums the metrics. Each model family
-//! defines its network in `families/`.
+//! Implements [`Learner`], the trainer's interface to a model, for a [`Network`]. It validates
+//! batches and runs the forward and backward passes. Each model family defines its network in
+//! `families/`, and the job's objective selects the [`Loss`].
 //!
 //! A network is a sequence of sections (groups of layers). With pipeline parallelism, a rank runs
 //! only a range of them. Each training pass processes one [`Shard`], a fixed slice of the global
@@ -8,42 +8,57 @@
 
 use std::ops::Range;
 
-use muster_tensor::{Device, Tensor, Var, read_at_once};
+use muster_tensor::{Device, Tensor, Var};
 use muster_trainer::job::Table;
 use muster_trainer::learner::LearnerError;
 use muster_trainer::sequential::{
     Activations, DeferredMetrics, ForwardState, GradientHook, Gradients, Parameters, Section,
     SequentialModel, Shard,
 };
-use muster_trainer::{Batch, Entry, Inputs, Layout, Learner, Metrics};
+use muster_trainer::{Batch, Entry, Inputs, Layout, Learner, Metrics, Objective};
 
 use crate::dropout::Dropout;
 use crate::family::{ComputeOptions, SampleShape};
+use crate::loss::Loss;
 use crate::network::{ForwardPass, Network};
+use crate::ops;
 
-/// A classifier trained with softmax cross-entropy loss.
+/// A network together with its loss function.
 #[derive(Debug)]
-pub(crate) struct ClassifierLearner {
+pub(crate) struct NetworkLearner {
     network: Network,
+    loss: Loss,
     device: Device,
     sample_shape: Vec<usize>,
-    num_classes: usize,
     dropout: f64,
 }
 
-impl ClassifierLearner {
-    /// Wraps `network` in a learner. Dropout is disabled if the family has no `dropout` option.
+impl NetworkLearner {
+    /// Wraps `network` in a learner for a supervised objective.
     pub(crate) fn boxed(
         network: Network,
         options: &Table,
         samples: &SampleShape,
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
+        Self::with_scores(network, &[], options, samples, compute)
+    }
+
+    /// Wraps `network` in a learner. If the objective is unsupervised, the network outputs one
+    /// column for each name in `scores`. Dropout is disabled if the family has no `dropout` option.
+    pub(crate) fn with_scores(
+        mut network: Network,
+        scores: &'static [&'static str],
+        options: &Table,
+        samples: &SampleShape,
+        compute: &ComputeOptions,
+    ) -> Result<Box<dyn Learner>, LearnerError> {
+        let objective = Objective::from_table(options)?;
         Ok(Box::new(Self {
+            loss: Loss::new(objective, samples.num_classes, scores, &mut network),
             network,
             device: compute.device.clone(),
             sample_shape: samples.shape.clone(),
-            num_classes: samples.num_classes,
             dropout: options.optional("model.dropout")?.unwrap_or_default(),
         }))
     }
@@ -60,9 +75,11 @@ impl ClassifierLearner {
                 "the samples are tokens; the model expects features".to_owned(),
             ));
         }
-        let (num_values, samples) = (batch.inputs.len(), batch.labels.len());
+        let (num_values, label_len) = (batch.inputs.len(), self.loss.label_len());
+        let samples = batch.labels.len().checked_div(label_len);
+        let samples = samples.unwrap_or(batch.num_samples());
         let expected = self.num_features().checked_mul(samples);
-        if expected != Some(num_values) {
+        if expected != Some(num_values) || samples * label_len != batch.labels.len() {
             return Err(LearnerError(format!(
                 "the batch has {num_values} feature values for {samples} samples of shape {:?}; \
                  expected {} per sample",
@@ -70,16 +87,7 @@ impl ClassifierLearner {
                 self.num_features()
             )));
         }
-        let out_of_range = |&label: &u32| label as usize >= self.num_classes;
-        if let Some(sample) = batch.labels.iter().position(out_of_range) {
-            return Err(LearnerError(format!(
-                "sample {sample} of the batch has label {}; the model has {} classes, from 0 to {}",
-                batch.labels[sample],
-                self.num_classes,
-                self.num_classes - 1
-            )));
-        }
-        Ok(())
+        self.loss.validate_labels(&batch.labels)
     }
 
     fn num_features(&self) -> usize {
@@ -87,58 +95,36 @@ impl ClassifierLearner {
     }
 
     fn features_tensor(&self, batch: &Batch) -> Tensor<2> {
-        let shape = [batch.labels.len(), self.num_features()];
+        let shape = [batch.num_samples(), self.num_features()];
         Tensor::new(batch.inputs.features().to_vec(), shape, &self.device)
-    }
-
-    /// Returns the gradient of the mean cross-entropy of `n` samples with respect to their
-    /// log-probabilities: `-1/n` at each sample's label, and 0 elsewhere.
-    fn loss_gradient(&self, labels: &[u32]) -> Tensor<2> {
-        let mut targets = vec![0.0; labels.len() * self.num_classes];
-        for (row, &label) in targets.chunks_exact_mut(self.num_classes).zip(labels) {
-            row[label as usize] = (-1.0 / labels.len() as f64) as f32;
-        }
-        Tensor::new(targets, [labels.len(), self.num_classes], &self.device)
-    }
-
-    /// Sums the loss and the number of correct predictions on the host, in f64 and in sample order.
-    fn metrics(&self, outputs: Scores, labels: &[u32]) -> Result<Metrics, LearnerError> {
-        let Scores {
-            logits,
-            log_probabilities,
-        } = outputs;
-        let (values, _) = read_at_once(vec![logits, log_probabilities], Vec::new())?;
-        let [logits, log_probabilities] =
-            <[_; 2]>::try_from(values).expect("invariant: one result per requested tensor");
-        let scores = logits.chunks_exact(self.num_classes);
-        let rows = scores.zip(log_probabilities.chunks_exact(self.num_classes));
-        let (mut loss, mut correct) = (0.0, 0.0);
-        for ((scores, row), &label) in rows.zip(labels) {
-            loss -= f64::from(row[label as usize]);
-            correct += f64::from(u8::from(is_correct(scores, label as usize)));
-        }
-        let sums = [("loss".to_owned(), loss), ("accuracy".to_owned(), correct)];
-        Ok(Metrics {
-            num_samples: labels.len() as u64,
-            sums: sums.into(),
-        })
     }
 
     /// Returns the input to a range of sections: the previous section's activations if given,
     /// otherwise the samples.
     fn input(&self, batch: &Batch, input: Option<Tensor<2>>) -> Result<Tensor<2>, LearnerError> {
         self.validate_batch(batch)?;
-        if batch.labels.is_empty() {
+        if batch.inputs.is_empty() {
             return Err(LearnerError::no_samples());
         }
         Ok(input.unwrap_or_else(|| self.features_tensor(batch)))
     }
 
-    fn dropout<'a>(&self, shard: Shard<'a>) -> Dropout<'a> {
-        Dropout::On {
-            rng: shard.rng,
-            rate: self.dropout,
-        }
+    fn training_pass<'a>(&self, parameters: &'a Parameters, shard: Shard<'a>) -> ForwardPass<'a> {
+        let (rng, rate) = (shard.rng, self.dropout);
+        ForwardPass::new(parameters, shard.batch, Dropout::On { rng, rate })
+    }
+
+    /// Runs the sections in `range` in evaluation mode.
+    fn evaluation_pass<'a>(
+        &self,
+        range: Range<usize>,
+        parameters: &'a Parameters,
+        batch: &'a Batch,
+        input: Option<Tensor<2>>,
+    ) -> Result<(Var<2>, ForwardPass<'a>), LearnerError> {
+        let input = self.input(batch, input)?.into();
+        let mut pass = ForwardPass::new(parameters, batch, Dropout::Off);
+        Ok((self.network.forward(range, input, &mut pass), pass))
     }
 
     /// Records the forward pass through `range` on the autodiff tape, then runs the backward pass.
@@ -153,10 +139,10 @@ impl ClassifierLearner {
         shard: Shard<'_>,
         input: Tensor<2>,
         on_gradient: GradientHook<'_>,
-        finish_forward: impl FnOnce(Var<2>) -> (Var<2>, Tensor<2>, R),
+        finish_forward: impl FnOnce(Var<2>, &ForwardPass<'_>) -> (Var<2>, Tensor<2>, R),
     ) -> (Gradients, R) {
         let (layout, sections) = (self.network.layout(), self.network.sections());
-        let pass = ForwardPass::for_training(parameters, self.dropout(shard));
+        let pass = self.training_pass(parameters, shard);
         let mut pass = pass.with_gradients(layout, &sections[range.clone()]);
         let is_first = range.start == 0;
         let input = if is_first {
@@ -164,36 +150,25 @@ impl ClassifierLearner {
         } else {
             pass.tape.parameter(input)
         };
-        let (result, gradient, extra) =
-            finish_forward(self.network.forward(range, input.clone(), &mut pass));
+        let activations = self.network.forward(range, input.clone(), &mut pass);
+        let (mut result, mut gradient, extra) = finish_forward(activations, &pass);
+        let terms = [pass.penalty.take(), pass.surrogate_loss.take()];
+        for term in terms.into_iter().flatten() {
+            result = ops::sum(result * gradient.into()) + term;
+            gradient = ops::ones([1, 1], &self.device);
+        }
         for (entry, values) in pass.buffers() {
             on_gradient(*entry, values);
         }
-        let mut gradients = result.backward_with_callback(gradient, on_gradient);
+        // A model that only updates buffers has nothing to differentiate.
+        let mut gradients = (pass.has_recorded() || !is_first)
+            .then(|| result.backward_with_callback(gradient, on_gradient));
+        let input_gradient = gradients.as_mut().filter(|_| !is_first);
         let gradients = Gradients {
-            input: if is_first {
-                None
-            } else {
-                gradients.take(&input)
-            },
-            entries: pass.contributions(&mut gradients),
+            input: input_gradient.and_then(|gradients| gradients.take(&input)),
+            entries: pass.contributions(gradients),
         };
         (gradients, extra)
-    }
-}
-
-/// The forward-pass outputs needed to compute metrics, each `[samples, classes]`.
-struct Scores {
-    logits: Tensor<2>,
-    log_probabilities: Tensor<2>,
-}
-
-impl Scores {
-    fn new(logits: &Var<2>, log_probabilities: &Var<2>) -> Self {
-        Self {
-            logits: logits.value(),
-            log_probabilities: log_probabilities.value(),
-        }
     }
 }
 
@@ -201,7 +176,7 @@ impl Scores {
 /// forward pass again (activation checkpointing). Otherwise a device would hold the recorded
 /// operations of many shards at once.
 struct RecomputedSections<'a> {
-    learner: &'a ClassifierLearner,
+    learner: &'a NetworkLearner,
     range: Range<usize>,
     shard: Shard<'a>,
     input: Tensor<2>,
@@ -209,7 +184,7 @@ struct RecomputedSections<'a> {
 
 impl ForwardState for RecomputedSections<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
-        let finish_forward = |activations| (activations, gradient, ());
+        let finish_forward = |activations, _: &ForwardPass<'_>| (activations, gradient, ());
         let (learner, range) = (self.learner, self.range);
         let (gradients, ()) = learner.forward_backward(
             range,
@@ -223,7 +198,7 @@ impl ForwardState for RecomputedSections<'_> {
     }
 }
 
-impl SequentialModel for ClassifierLearner {
+impl SequentialModel for NetworkLearner {
     fn layout(&self) -> &Layout {
         self.network.layout()
     }
@@ -258,7 +233,7 @@ impl SequentialModel for ClassifierLearner {
         input: Option<Tensor<2>>,
     ) -> Result<(Tensor<2>, Box<dyn ForwardState + 'a>), LearnerError> {
         let input = self.input(shard.batch, input)?;
-        let mut pass = ForwardPass::for_training(parameters, self.dropout(shard));
+        let mut pass = self.training_pass(parameters, shard);
         let activations = self
             .network
             .forward(range.clone(), input.clone().into(), &mut pass);
@@ -279,16 +254,17 @@ impl SequentialModel for ClassifierLearner {
         input: Option<Tensor<2>>,
         on_gradient: GradientHook<'_>,
     ) -> Result<(Gradients, DeferredMetrics<'a>), LearnerError> {
-        let labels = &shard.batch.labels;
         let input = self.input(shard.batch, input)?;
         let range = first..self.network.sections().len();
-        let (gradients, outputs) =
-            self.forward_backward(range, parameters, shard, input, on_gradient, |logits| {
-                let log_probabilities = logits.clone().log_softmax();
-                let outputs = Scores::new(&logits, &log_probabilities);
-                (log_probabilities, self.loss_gradient(labels), outputs)
-            });
-        Ok((gradients, Box::new(|| self.metrics(outputs, labels))))
+        let finish_forward = |outputs, pass: &ForwardPass<'_>| {
+            let (result, values) = self.loss.forward(outputs, pass);
+            let gradient = self.loss.gradient(&result, pass);
+            (result, gradient, values)
+        };
+        let (gradients, values) =
+            self.forward_backward(range, parameters, shard, input, on_gradient, finish_forward);
+        let metrics = move || self.loss.metrics(values, shard.batch);
+        Ok((gradients, Box::new(metrics)))
     }
 
     fn infer(
@@ -298,9 +274,17 @@ impl SequentialModel for ClassifierLearner {
         batch: &Batch,
         input: Option<Tensor<2>>,
     ) -> Result<Tensor<2>, LearnerError> {
-        let input = self.input(batch, input)?.into();
-        let mut pass = ForwardPass::for_evaluation(parameters);
-        Ok(self.network.forward(range, input, &mut pass).value())
+        let is_last = range.end == self.network.sections().len();
+        let (activations, mut pass) = self.evaluation_pass(range, parameters, batch, input)?;
+        if !is_last {
+            return Ok(activations.value());
+        }
+        let predictions = self.loss.predictions(activations.value(), &pass);
+        if pass.outputs.is_empty() {
+            return Ok(predictions);
+        }
+        pass.outputs.insert(0, predictions);
+        Ok(Tensor::cat(pass.outputs, 1))
     }
 
     fn measure(
@@ -310,21 +294,13 @@ impl SequentialModel for ClassifierLearner {
         batch: &Batch,
         input: Option<Tensor<2>>,
     ) -> Result<Metrics, LearnerError> {
-        if batch.labels.is_empty() {
+        if batch.inputs.is_empty() {
             self.validate_batch(batch)?;
-            return Ok(Metrics::none());
+            return Ok(self.loss.empty_metrics());
         }
         let range = first..self.network.sections().len();
-        let logits = Var::from(self.infer(range, parameters, batch, input)?);
-        let log_probabilities = logits.clone().log_softmax();
-        self.metrics(Scores::new(&logits, &log_probabilities), &batch.labels)
+        let (outputs, pass) = self.evaluation_pass(range, parameters, batch, input)?;
+        let (_, values) = self.loss.forward(outputs, &pass);
+        self.loss.metrics(values, batch)
     }
-}
-
-/// Whether `label` has the highest score. Ties go to the lowest class, and NaN is never the
-/// highest.
-fn is_correct(scores: &[f32], label: usize) -> bool {
-    let score = scores[label];
-    scores[..label].iter().all(|&other| score > other)
-        && scores[label..].iter().all(|&other| score >= other)
 }

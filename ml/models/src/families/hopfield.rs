@@ -1,0 +1,167 @@
+//! The `hopfield` family: an associative memory, which recalls a stored pattern from a corrupted
+//! one. `classic` and `modern` contain the two variants.
+
+mod classic;
+mod modern;
+
+use std::ops::Bound::Included;
+
+use muster_trainer::job::{Key, Table, TableError};
+use muster_trainer::learner::LearnerError;
+use muster_trainer::{Learner, Objective};
+
+use crate::family::{
+    self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, Output, OutputKind,
+    SampleShape,
+};
+use crate::learner::NetworkLearner;
+use crate::limits::MAX_WIDTH;
+use crate::statistics;
+use crate::test_case::TestCase;
+
+/// The `hopfield` entry in `FAMILIES`.
+#[derive(Debug)]
+pub(crate) struct Family;
+
+const OPTIONS: [Key; 4] = [
+    Key::choice("variant", "variant", &["classic", "modern"], "\"modern\"")
+        .default_to_example()
+        .about("\"classic\" for binary patterns and the Hebbian rule, or \"modern\"."),
+    Key::integer("patterns", 1, MAX_WIDTH as u64, "256")
+        .default_to_example()
+        .about(
+            "Modern only: number of stored patterns. With more samples, prototypes are learned.",
+        ),
+    Key::number("beta", Included(1e-3), Included(1e6), "32.0")
+        .default_to_example()
+        .about("Modern only: inverse temperature, relative to the total variance of the features."),
+    Key::number("noise", Included(0.0), Included(1e3), "0.2")
+        .default_to_example()
+        .about(
+            "Modern only: standard deviation of the noise added to the preprocessed training cues.",
+        ),
+];
+
+const SCORES: [&str; 1] = ["recall_error"];
+
+/// The number of random patterns per unit that a classic network can recall (Amit et al. 1985).
+const CLASSIC_CAPACITY: f64 = 0.138;
+
+impl family::Family for Family {
+    fn name(&self) -> &'static str {
+        "hopfield"
+    }
+
+    fn options(&self) -> &'static [Key] {
+        &OPTIONS
+    }
+
+    fn takes(&self) -> InputKind {
+        InputKind::Rows
+    }
+
+    fn objectives(&self) -> &'static [Objective] {
+        &[Objective::Unsupervised]
+    }
+
+    fn job_defaults(&self) -> &'static [(&'static str, &'static str)] {
+        &[
+            // A memory must store every pattern.
+            ("data.holdout", "0.0"),
+            ("train.steps", "1000"),
+            ("train.evaluate_every_steps", "250"),
+        ]
+    }
+
+    fn runs_on_gpus(&self) -> bool {
+        false
+    }
+
+    fn test_cases(&self) -> &'static [TestCase] {
+        const {
+            &[
+                TestCase::new(
+                    "modern hopfield",
+                    &["patterns=4", "beta=0.5"],
+                    &[5],
+                    Objective::Unsupervised,
+                ),
+                TestCase::new(
+                    "classic hopfield",
+                    &["variant=classic"],
+                    &[5],
+                    Objective::Unsupervised,
+                )
+                .with_learning_rule(),
+            ]
+        }
+    }
+
+    fn outputs(&self, _: &Table, samples: &SampleShape) -> Result<Vec<Output>, TableError> {
+        Ok(vec![
+            Output::new(SCORES[0], 1, OutputKind::Score),
+            Output::new("recalled", samples.num_features(), OutputKind::Inputs),
+        ])
+    }
+
+    fn data_initializer(&self) -> Option<DataInitializer> {
+        Some(|options, dataset, seed| {
+            if is_classic(options)? {
+                return Ok(statistics::feature_ranges(dataset));
+            }
+            let count = options.value("model.patterns")?;
+            let patterns = statistics::random_samples(modern::PATTERNS, dataset, count, seed);
+            Ok(vec![patterns, statistics::gamma(dataset)])
+        })
+    }
+
+    fn warnings(
+        &self,
+        options: &Table,
+        samples: &SampleShape,
+        num_samples: u64,
+        _num_steps: u64,
+    ) -> Result<Vec<String>, TableError> {
+        let units = samples.num_features();
+        let (capacity, consequence) = match is_classic(options)? {
+            true => (
+                (CLASSIC_CAPACITY * units as f64) as u64,
+                "so recall will fail; use fewer patterns, or variant = \"modern\"",
+            ),
+            false => (
+                options.value("model.patterns")?,
+                "so it recalls prototypes; raise model.patterns to store every sample",
+            ),
+        };
+        let warning = format!(
+            "the data has {num_samples} patterns, but this network stores at most {capacity}, {consequence}"
+        );
+        Ok(Vec::from_iter((num_samples > capacity).then_some(warning)))
+    }
+
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
+        let features = samples.num_features() as u64;
+        let width = match is_classic(options)? {
+            true => features,
+            false => options.value("model.patterns")?,
+        };
+        Ok(ModelSize::new(samples).with_layer(features * width, width))
+    }
+
+    fn build(
+        &self,
+        options: &Table,
+        samples: &SampleShape,
+        compute: &ComputeOptions,
+    ) -> Result<Box<dyn Learner>, LearnerError> {
+        let network = match is_classic(options)? {
+            true => classic::network(samples.num_features()),
+            false => modern::network(options, samples.num_features())?,
+        };
+        NetworkLearner::with_scores(network, &SCORES, options, samples, compute)
+    }
+}
+
+fn is_classic(options: &Table) -> Result<bool, TableError> {
+    Ok(options.text("model.variant")? == "classic")
+}
