@@ -3,8 +3,8 @@
 
 use std::ops::Range;
 
-use muster_data::DataError;
-use muster_data::formats::csv::{InferenceRows, Row};
+use muster_data::formats::csv::Row;
+use muster_data::{DataError, SampleReader};
 use muster_trainer::trainer::SAMPLES_PER_EVAL_CHUNK;
 use muster_trainer::{Batch, Dataset, Inputs};
 use rayon::prelude::*;
@@ -22,6 +22,16 @@ pub(crate) struct Chunk {
     /// The range of row numbers read for this chunk, including dropped rows. Empty if the chunk
     /// comes from a job's validation set.
     pub(crate) row_range: Range<u64>,
+    /// A text for each row in `row_range`, such as its file name. Empty if the rows have none.
+    pub(crate) texts: Vec<String>,
+}
+
+impl Chunk {
+    /// Returns the text of a row in `row_range`.
+    pub(crate) fn text(&self, row: u64) -> Option<&str> {
+        let index = row.checked_sub(self.row_range.start)?;
+        self.texts.get(index as usize).map(String::as_str)
+    }
 }
 
 /// Returns the chunks of a job's validation set.
@@ -39,35 +49,43 @@ pub(crate) fn validation_chunks(
                 batch: dataset.validation_batch(start..start + rows.len() as u64),
                 rows: rows.iter().map(|row| row + 1).collect(),
                 row_range: 0..0,
+                texts: Vec::new(),
             })
         })
 }
 
-/// Returns the chunks of a table up to the first invalid row, followed by that row's error. Drops
-/// rows for which `label` returns `None`.
-pub(crate) fn table_chunks(
+/// Returns the chunks of new data up to the first invalid row, followed by that row's error.
+///
+/// `label` appends a row's label, or returns `false` to drop the row. The chunks' texts are the
+/// values of `column`, or the samples' names without a column.
+pub(crate) fn reader_chunks(
     model: &Model,
-    table: &mut InferenceRows<'_>,
-    mut label: impl FnMut(&InferenceRows<'_>) -> Result<Option<u32>, DataError>,
+    reader: &mut dyn SampleReader,
+    column: Option<usize>,
+    mut label: impl FnMut(&dyn SampleReader, &mut Vec<u32>) -> Result<bool, DataError>,
 ) -> impl Iterator<Item = Result<Chunk, DataError>> {
     let (mut next, mut end) = (1, None);
     std::iter::from_fn(move || {
-        let (first, mut features, mut labels, mut rows) =
-            (next, Vec::new(), Vec::new(), Vec::new());
+        let (first, mut features, mut labels) = (next, Vec::new(), Vec::new());
+        let (mut rows, mut texts) = (Vec::new(), Vec::new());
         while end.is_none() && next < first + SAMPLES_PER_EVAL_CHUNK {
-            let start = features.len();
-            let outcome = table.read(&mut features).and_then(|row| match row {
-                Some(Row::Read) => label(table).map(Some),
-                other => Ok(other.map(|_| None)),
+            let starts = (features.len(), labels.len());
+            let outcome = reader.read(&mut features).and_then(|row| match row {
+                Some(Row::Read) => label(reader, &mut labels).map(Some),
+                other => Ok(other.map(|_| false)),
             });
-            if let Ok(Some(Some(label))) = outcome {
-                labels.push(label);
+            if let Ok(Some(true)) = outcome {
                 rows.push(next);
             } else {
-                features.truncate(start);
+                features.truncate(starts.0);
+                labels.truncate(starts.1);
             }
             match outcome {
-                Ok(Some(_)) => next += 1,
+                Ok(Some(_)) => {
+                    let field = column.map(|column| reader.field(column));
+                    texts.extend(field.or(reader.sample_name()).map(str::to_owned));
+                    next += 1;
+                }
                 last => end = Some(last.err()),
             }
         }
@@ -83,6 +101,7 @@ pub(crate) fn table_chunks(
             batch,
             rows,
             row_range: first..next,
+            texts,
         }))
     })
 }
@@ -95,8 +114,8 @@ pub(crate) fn compute<T: Send>(
     process_chunk: impl Fn(&Chunk) -> Result<T, Error> + Sync,
     mut on_result: impl FnMut(T) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let values_per_chunk = (model.samples().num_features() + model.samples().num_classes)
-        * SAMPLES_PER_EVAL_CHUNK as usize;
+    let values_per_chunk =
+        (model.samples().num_features() + model.num_outputs()) * SAMPLES_PER_EVAL_CHUNK as usize;
     let chunks_per_batch = (VALUES_PER_BATCH / values_per_chunk)
         .max(1)
         .next_multiple_of(rayon::current_num_threads());

@@ -2,24 +2,17 @@
 //! and summed in chunk order.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
-use muster_data::formats::csv::count_dropped_rows;
-use muster_data::{DataError, DataHints, DataSpec, digest_file, inspection};
-use muster_trainer::{Dataset, LearnerError};
+use muster_data::Objective;
 use serde::{Deserialize, Serialize};
 
 use crate::chunks::{self, Chunk};
+use crate::predictions::Prediction;
+pub use crate::source::Samples;
+use crate::source::{Source, sample_names};
+pub use crate::totals::TargetMetrics;
+use crate::totals::Totals;
 use crate::{Error, Model};
-
-/// The samples to evaluate.
-#[derive(Clone, Copy, Debug)]
-pub enum Samples<'a> {
-    /// The validation set of the model's training job, whose data file is at this path.
-    HeldOut(&'a Path),
-    /// All samples in a file.
-    All(&'a Path),
-}
 
 /// The subset of chunks that one rank evaluates.
 #[derive(Clone, Copy, Debug)]
@@ -45,26 +38,44 @@ pub struct Misclassification {
     pub loss: f32,
 }
 
+/// A row with a large regression error, or with a high score from an unsupervised model.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Outlier {
+    /// The 1-based row number.
+    pub row: u64,
+    /// The row's loss, as training defines it.
+    pub loss: f64,
+    /// The true value of each target. Empty for an unsupervised model.
+    pub actual: Vec<f32>,
+    /// The predicted value of each target, or the value of each of the model's scores.
+    pub predicted: Vec<f32>,
+    /// The index of the target that contributes most to the loss.
+    pub worst_target: usize,
+}
+
 /// The evaluation results for a set of chunks.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Evaluation {
-    /// The summed loss of each chunk.
-    losses: Vec<f64>,
+    /// The totals of each chunk. They are kept apart until the chunks of all ranks can be added in
+    /// order.
+    chunks: Vec<Totals>,
+    /// The sum of the chunks that have been added.
+    totals: Totals,
     /// The number of rows or tokens evaluated.
     pub num_samples: u64,
-    #[serde(rename = "num_right")]
-    num_correct: u64,
-    /// The number of rows dropped because their class or another value is missing.
+    /// The number of rows dropped because their label or another value is missing.
     #[serde(rename = "num_left_out")]
     pub num_incomplete: u64,
     /// The number of rows that the job dropped before it split off the evaluated validation set.
     pub num_dropped_by_job: u64,
-    /// One-sentence warnings about the table.
+    /// One-sentence warnings about the data.
     pub warnings: Vec<String>,
     /// The sparse confusion matrix: row counts by true class, then by predicted class.
     pub confusion: BTreeMap<usize, BTreeMap<usize, u64>>,
     /// The misclassified rows, highest loss first.
     pub worst: Vec<Misclassification>,
+    /// The rows with the highest loss, highest first, if the model is not a classifier.
+    pub outliers: Vec<Outlier>,
 }
 
 /// The metrics of one class. A ratio is `None` if its denominator is 0.
@@ -80,8 +91,8 @@ pub struct ClassMetrics {
     pub f1: Option<f64>,
 }
 
-/// Evaluates one rank's share of the samples, and keeps the `num_worst` misclassified rows with the
-/// highest loss.
+/// Evaluates one rank's share of the samples, and keeps the `num_worst` rows with the highest loss.
+/// For a classifier, it keeps only misclassified rows.
 ///
 /// # Errors
 /// Returns an error if the file is not the job's data file, or contains invalid input for the
@@ -92,146 +103,120 @@ pub fn evaluate(
     share: Share,
     num_worst: usize,
 ) -> Result<Evaluation, Error> {
-    let dataset;
-    let (mut opened_table, mut sum) = (None, Evaluation::default());
-    let all_chunks: Box<dyn Iterator<Item = Result<Chunk, DataError>>> = match samples {
-        Samples::All(path) if model.card().vocabulary.is_none() => {
-            let table = opened_table.insert(model.rows(path)?);
-            table.expect_labels()?;
-            Box::new(chunks::table_chunks(model, table, |table: &_| {
-                table.label()
-            }))
-        }
-        _ => {
-            let spec = data_spec(model, samples)?;
-            dataset = Dataset::load(&spec)?;
-            if share.rank == 0 && !spec.format.is_tokens() {
-                let num_samples = dataset.train_len() + dataset.validation_len();
-                sum.num_dropped_by_job =
-                    count_dropped_rows(&spec.source, &spec.parse_settings, num_samples)?;
-            }
-            Box::new(chunks::validation_chunks(&dataset))
-        }
-    };
-    let rank_chunks = all_chunks.skip(share.rank).step_by(share.num_ranks);
+    let (mut source, mut sum) = (Source::open(model, samples)?, Evaluation::default());
+    if share.rank == 0 {
+        sum.num_dropped_by_job = source.num_dropped_by_job()?;
+    }
+    let rank_chunks = source.chunks(model).skip(share.rank);
     chunks::compute(
         model,
-        rank_chunks,
+        rank_chunks.step_by(share.num_ranks),
         |chunk| evaluate_chunk(model, chunk),
         |result| {
             sum.add(result, num_worst);
+            if share.num_ranks == 1 {
+                sum.chunks
+                    .drain(..)
+                    .for_each(|chunk| sum.totals.add(&chunk));
+            }
             Ok(())
         },
     )?;
-    // Every rank reads the whole table, so only rank 0 reports its warnings.
-    if let Some(table) = opened_table.filter(|_| share.rank == 0) {
-        sum.warnings.extend(table.notices());
+    // Every rank reads all of the data, so only rank 0 reports its warnings.
+    if let (Source::Reader(reader), 0) = (source, share.rank) {
+        sum.warnings.extend(reader.warnings());
     }
     Ok(sum)
 }
 
-/// Returns a data spec whose validation set is the requested samples.
-fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
-    let (Samples::HeldOut(path) | Samples::All(path)) = samples;
-    let mut card = model.card().clone();
-    card.settings
-        .insert("data.source".to_owned(), String::new());
-    let spec = DataSpec {
-        source: path.to_owned(),
-        ..DataSpec::from_table(&card.table()).map_err(LearnerError::from)?
-    };
-    let digest = digest_file(path)?;
-    match samples {
-        Samples::HeldOut(_) if digest == spec.digest && (0.0..1.0).contains(&spec.holdout) => {
-            Ok(spec)
-        }
-        Samples::HeldOut(_) => Err(Error::Unsuitable(format!(
-            "{}: this is not the file that the model was trained on; pass that file with \
-             --held-out, or omit --held-out to evaluate any file",
-            path.display()
-        ))),
-        Samples::All(_) => {
-            let hints = DataHints {
-                num_classes: card.vocabulary,
-                ..DataHints::for_format(spec.format)
-            };
-            Ok(DataSpec {
-                parse_settings: inspection::inspect_file(path, &digest, &hints)?.parse_settings,
-                digest,
-                holdout: 1.0,
-                ..spec
-            })
-        }
-    }
-}
-
 fn evaluate_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
     let mut result = Evaluation {
-        num_samples: chunk.batch.labels.len() as u64,
         num_incomplete: (chunk.row_range.end - chunk.row_range.start)
             .saturating_sub(chunk.rows.len() as u64),
         ..Evaluation::default()
     };
+    let mut totals = Totals::default();
     if model.card().vocabulary.is_some() {
-        let sums = model.metrics(&chunk.batch)?.sums;
-        return Ok(Evaluation {
-            losses: vec![sums["loss"]],
-            num_correct: sums["accuracy"] as u64,
-            ..result
-        });
-    }
-    let (scores, mut sum) = (model.scores(&chunk.batch, &chunk.rows)?, 0.0);
-    for (((predicted, log_probs), label), row) in
-        scores.rows().zip(&chunk.batch.labels).zip(&chunk.rows)
-    {
-        let (class, loss) = (*label as usize, -log_probs[*label as usize]);
-        sum += f64::from(loss);
-        result.count(class, predicted, 1);
-        match predicted == class {
-            true => result.num_correct += 1,
-            false => result.worst.push(Misclassification {
-                row: *row,
-                class,
-                predicted,
-                probability: log_probs[predicted].exp(),
-                loss,
-            }),
+        totals.use_metrics(model.metrics(&chunk.batch)?);
+    } else {
+        let predictions = model.infer(&chunk.batch, &chunk.rows)?;
+        for ((prediction, label), row) in predictions.with_labels(&chunk.batch).zip(&chunk.rows) {
+            totals.add_sample(prediction, label);
+            result.add_sample(model, *row, prediction, label);
+        }
+        // Only the model defines the loss of the other objectives.
+        if model.objective() != Objective::Classification && !chunk.rows.is_empty() {
+            totals.use_metrics(model.metrics(&chunk.batch)?);
         }
     }
-    Ok(Evaluation {
-        losses: vec![sum],
-        ..result
-    })
+    result.num_samples = totals.num_samples;
+    result.chunks.push(totals);
+    Ok(result)
 }
 
 impl Evaluation {
     /// Merges the results of all ranks, which must be in rank order.
     #[must_use]
-    pub fn merge(shares: Vec<Self>, num_worst: usize) -> Self {
-        let rounds = 0..shares.first().map_or(0, |first| first.losses.len());
-        let losses = rounds.flat_map(|round| {
-            shares
-                .iter()
-                .filter_map(move |share| share.losses.get(round))
-        });
-        let (losses, mut sum) = (losses.copied().collect(), Self::default());
+    pub fn merge(mut shares: Vec<Self>, num_worst: usize) -> Self {
+        let mut sum = Self::default();
+        for round in 0..shares.first().map_or(0, |first| first.chunks.len()) {
+            let chunks = shares.iter().filter_map(|share| share.chunks.get(round));
+            chunks.for_each(|chunk| sum.totals.add(chunk));
+        }
+        shares.iter_mut().for_each(|share| share.chunks.clear());
         shares
             .into_iter()
             .for_each(|share| sum.add(share, num_worst));
         sum.truncate_worst(num_worst);
-        Self { losses, ..sum }
+        sum
     }
 
-    /// Returns the mean cross-entropy loss.
+    /// Returns the metrics that validation reports during training, by name.
+    #[must_use]
+    pub fn metrics(&self) -> BTreeMap<String, f64> {
+        self.sum().metrics()
+    }
+
+    /// Returns the mean loss, which for a classifier is the cross-entropy.
     #[must_use]
     pub fn loss(&self) -> f64 {
-        self.losses.iter().sum::<f64>() / self.num_samples as f64
+        self.metrics().remove("loss").unwrap_or(f64::NAN)
     }
 
-    /// Returns the fraction of correct predictions.
+    /// Returns the fraction of correct predictions, or NaN if the model is not a classifier.
     #[must_use]
     pub fn accuracy(&self) -> f64 {
-        self.num_correct as f64 / self.num_samples as f64
+        self.metrics().remove("accuracy").unwrap_or(f64::NAN)
+    }
+
+    /// Returns the metrics of each regression target.
+    #[must_use]
+    pub fn targets(&self) -> Vec<TargetMetrics> {
+        self.sum().targets()
+    }
+
+    /// Returns the most frequent true class and its share of the rows. The first class wins a tie.
+    #[must_use]
+    pub fn majority_class(&self) -> Option<(usize, f64)> {
+        let rows = self.confusion.iter().rev();
+        let counts = rows.map(|(class, row)| (*class, row.values().sum::<u64>()));
+        let (class, count) = counts.max_by_key(|(_, count)| *count)?;
+        Some((class, count as f64 / self.num_samples as f64))
+    }
+
+    /// Looks up the names of the worst rows, by row number. The result is empty unless samples have
+    /// names, as images do.
+    ///
+    /// # Errors
+    /// Returns an error if the samples can no longer be read.
+    pub fn worst_names(
+        &self,
+        model: &Model,
+        samples: Samples<'_>,
+    ) -> Result<BTreeMap<u64, String>, Error> {
+        let mistakes = self.worst.iter().map(|mistake| mistake.row);
+        let rows = mistakes.chain(self.outliers.iter().map(|outlier| outlier.row));
+        sample_names(model, samples, &rows.collect::<Vec<_>>())
     }
 
     /// Returns the non-zero cells of the confusion matrix as (true class, predicted class, row
@@ -263,6 +248,56 @@ impl Evaluation {
         counts.into_iter().map(class_metrics).collect()
     }
 
+    fn sum(&self) -> Totals {
+        let mut sum = self.totals.clone();
+        self.chunks.iter().for_each(|chunk| sum.add(chunk));
+        sum
+    }
+
+    fn add_sample(&mut self, model: &Model, row: u64, prediction: Prediction<'_>, label: &[u32]) {
+        match model.objective() {
+            Objective::Classification => {
+                let (class, predicted) = (label[0] as usize, prediction.class());
+                self.count(class, predicted, 1);
+                if predicted != class {
+                    self.worst.push(Misclassification {
+                        row,
+                        class,
+                        predicted,
+                        probability: prediction.log_probabilities[predicted].exp(),
+                        loss: -prediction.log_probabilities[class],
+                    });
+                }
+            }
+            Objective::Regression => {
+                let actual: Vec<f32> = label.iter().copied().map(f32::from_bits).collect();
+                let pairs = prediction.values().iter().zip(&actual);
+                let errors = pairs.zip(model.target_deviations()).map(|((a, b), scale)| {
+                    ((f64::from(*a) - f64::from(*b)) / f64::from(scale)).powi(2)
+                });
+                let errors: Vec<f64> = errors.collect();
+                let largest = (0..errors.len()).max_by(|a, b| errors[*a].total_cmp(&errors[*b]));
+                self.outliers.push(Outlier {
+                    row,
+                    loss: errors.iter().sum::<f64>() / actual.len() as f64,
+                    worst_target: largest.unwrap_or_default(),
+                    actual,
+                    predicted: prediction.values().to_vec(),
+                });
+            }
+            Objective::Unsupervised => {
+                let scores: Vec<f32> = prediction.scores().map(|(_, score)| score).collect();
+                self.outliers.push(Outlier {
+                    row,
+                    loss: scores.first().copied().unwrap_or_default().into(),
+                    actual: Vec::new(),
+                    predicted: scores,
+                    worst_target: 0,
+                });
+            }
+        }
+    }
+
     fn count(&mut self, class: usize, predicted: usize, count: u64) {
         *self
             .confusion
@@ -277,13 +312,14 @@ impl Evaluation {
             .cells()
             .for_each(|(class, predicted, count)| self.count(class, predicted, count));
         self.num_samples += other.num_samples;
-        self.num_correct += other.num_correct;
         self.num_incomplete += other.num_incomplete;
         self.num_dropped_by_job += other.num_dropped_by_job;
         self.warnings.extend(other.warnings);
-        self.losses.extend(other.losses);
+        self.chunks.extend(other.chunks);
+        self.totals.add(&other.totals);
+        self.outliers.extend(other.outliers);
         self.worst.extend(other.worst);
-        if self.worst.len() / 2 > num_worst {
+        if (self.worst.len() + self.outliers.len()) / 2 > num_worst {
             self.truncate_worst(num_worst);
         }
     }
@@ -292,5 +328,8 @@ impl Evaluation {
         self.worst
             .sort_by(|a, b| b.loss.total_cmp(&a.loss).then(a.row.cmp(&b.row)));
         self.worst.truncate(limit);
+        self.outliers
+            .sort_by(|a, b| b.loss.total_cmp(&a.loss).then(a.row.cmp(&b.row)));
+        self.outliers.truncate(limit);
     }
 }

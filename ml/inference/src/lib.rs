@@ -17,7 +17,10 @@ mod chunks;
 pub mod evaluate;
 mod model;
 pub mod predict;
+mod predictions;
 pub mod sample;
+mod source;
+mod totals;
 mod weights;
 
 use muster_data::DataError;
@@ -25,6 +28,8 @@ use muster_trainer::LearnerError;
 use muster_trainer::checkpoint::CheckpointError;
 
 pub use model::Model;
+pub use muster_data::Objective;
+pub use muster_models::{Output, OutputKind};
 pub use muster_trainer::best::Score;
 pub use muster_trainer::checkpoint::{ModelCard, ParameterChoice, SavedError, SavedModel};
 pub use muster_trainer::use_threads;

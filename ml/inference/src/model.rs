@@ -4,17 +4,19 @@
 use std::fmt;
 use std::path::Path;
 
-use muster_data::formats::csv::{InferenceRows, MAX_PREPROCESSED_FEATURES};
+use muster_data::formats::csv::MAX_PREPROCESSED_FEATURES;
+use muster_data::{Objective, SampleReader};
 use muster_models::families::{Decoder, family_of};
 use muster_models::saved::{MatchedTensors, for_pytorch};
-use muster_models::{ComputeOptions, Family, SampleShape, build_model, options};
-use muster_tensor::{Device, Var};
+use muster_models::{ComputeOptions, Family, Output, SampleShape, build_model, options};
+use muster_tensor::Device;
 use muster_trainer::checkpoint::{self, ModelCard, NamedTensor, SavedModel};
-use muster_trainer::job::Table;
+use muster_trainer::job::{Affects, Table};
 use muster_trainer::recipe::Precision;
 use muster_trainer::sequential::{Parameters, SequentialModel};
 use muster_trainer::{Batch, Learner, LearnerError, Metrics, shard_pass};
 
+use crate::predictions::Predictions;
 use crate::{Error, ProgramWeights};
 
 /// A trained model, fully loaded into memory.
@@ -23,7 +25,9 @@ pub struct Model {
     card: ModelCard,
     family: &'static dyn Family,
     options: Table,
+    objective: Objective,
     samples: SampleShape,
+    outputs: Vec<Output>,
     /// The model's layers and loss function, without parameter values.
     learner: Box<dyn Learner>,
     parameters: Parameters,
@@ -32,30 +36,6 @@ pub struct Model {
 impl fmt::Debug for Model {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Model({}, step {})", self.card.family, self.card.step)
-    }
-}
-
-/// A classifier's outputs for a batch. Both vectors have the shape `[samples, classes]`.
-pub(crate) struct Scores {
-    logits: Vec<f32>,
-    log_probabilities: Vec<f32>,
-    num_classes: usize,
-}
-
-impl Scores {
-    /// Returns the highest-scoring class and the log-probabilities of each sample. The first class
-    /// wins a tie.
-    pub(crate) fn rows(&self) -> impl Iterator<Item = (usize, &[f32])> {
-        let argmax = |row: &[f32]| {
-            (0..row.len()).fold(
-                0,
-                |best, index| if row[index] > row[best] { index } else { best },
-            )
-        };
-        self.logits
-            .chunks_exact(self.num_classes)
-            .map(argmax)
-            .zip(self.log_probabilities.chunks_exact(self.num_classes))
     }
 }
 
@@ -92,17 +72,19 @@ impl Model {
             })
             .collect();
         let assignments: Vec<&str> = assignments.iter().map(String::as_str).collect();
-        let options = options(family.name(), &assignments).map_err(|error| saved.error(error))?;
+        let mut options =
+            options(family.name(), &assignments).map_err(|error| saved.error(error))?;
+        let objective = Objective::from_table(&table).map_err(|error| saved.error(error))?;
+        options.set("data.objective", objective, Affects::Nothing);
         let samples = SampleShape {
             shape: card.shape.clone(),
             num_classes: card
                 .vocabulary
-                .map_or(card.classes.len(), |size| size as usize),
+                .map_or(card.classes.len() + card.targets.len(), |size| {
+                    size as usize
+                }),
         };
-        if samples.num_classes < 2
-            || samples.shape.contains(&0)
-            || card.vocabulary.is_some() == (card.inputs.is_some() || !card.classes.is_empty())
-        {
+        if !is_consistent(&card, objective) || !family.objectives().contains(&objective) {
             return Err(saved
                 .error("the model card is inconsistent; copy or export the model again")
                 .into());
@@ -112,6 +94,9 @@ impl Model {
             compute_options.precision = Precision::Bf16;
         }
         let learner = build_model(&options, &samples, &compute_options)
+            .map_err(|error| saved.error(error))?;
+        let outputs = family
+            .outputs(&options, &samples)
             .map_err(|error| saved.error(error))?;
         let model = as_sequential(&*learner);
         let matched = MatchedTensors::strict(&saved, family, model.layout())?;
@@ -128,7 +113,9 @@ impl Model {
             card,
             family,
             options,
+            objective,
             samples,
+            outputs,
             learner,
             parameters,
         })
@@ -138,6 +125,27 @@ impl Model {
     #[must_use]
     pub fn card(&self) -> &ModelCard {
         &self.card
+    }
+
+    /// Returns the kind of target that the model predicts.
+    #[must_use]
+    pub fn objective(&self) -> Objective {
+        self.objective
+    }
+
+    /// Describes the model's outputs other than its class scores or predicted values.
+    #[must_use]
+    pub fn outputs(&self) -> &[Output] {
+        &self.outputs
+    }
+
+    /// Returns the shape and the row-major values of a parameter, by Muster's name for it.
+    #[must_use]
+    pub fn parameter(&self, name: &str) -> Option<(Vec<usize>, Vec<f32>)> {
+        let entries = as_sequential(&*self.learner).layout().entries();
+        let index = entries.iter().position(|entry| entry.name == name)?;
+        let values = self.parameters.get(index).into_vec().ok()?;
+        Some((entries[index].shape.clone(), values))
     }
 
     /// Exports the model as a single file, with Muster's or PyTorch's tensor names and shapes.
@@ -171,9 +179,12 @@ impl Model {
         )?)
     }
 
-    /// Opens a table whose rows are read as inputs to this model.
-    pub(crate) fn rows<'a>(&'a self, path: &'a Path) -> Result<InferenceRows<'a>, Error> {
-        let inputs = self.card.inputs.as_ref().ok_or_else(|| {
+    /// Opens data whose samples are read as inputs to this model.
+    pub(crate) fn open_samples<'a>(
+        &'a self,
+        path: &'a Path,
+    ) -> Result<Box<dyn SampleReader + 'a>, Error> {
+        let reader = self.card.open_samples(path)?.ok_or_else(|| {
             self.saved.error(match self.card.vocabulary {
                 Some(_) => format!(
                     "this is a {:?} model, which generates text and has no classes; use \
@@ -185,36 +196,41 @@ impl Model {
                      columns; export it and preprocess the rows yourself"
                 ),
             })
-        })?;
-        Ok(InferenceRows::open(path, inputs, &self.card.classes)?)
+        });
+        Ok(reader?)
     }
 
-    /// Computes the scores of a batch. `rows` holds the samples' row numbers for error messages.
-    pub(crate) fn scores(&self, batch: &Batch, rows: &[u64]) -> Result<Scores, LearnerError> {
-        let (model, num_classes) = (as_sequential(&*self.learner), self.samples.num_classes);
-        let mut scores = Scores {
-            logits: Vec::new(),
-            log_probabilities: Vec::new(),
-            num_classes,
-        };
+    /// Computes the outputs of a batch. `rows` holds the samples' row numbers for error messages.
+    pub(crate) fn infer(&self, batch: &Batch, rows: &[u64]) -> Result<Predictions<'_>, Error> {
+        if batch.inputs.len() != rows.len() * self.samples.num_features() {
+            let problem = "the model card is inconsistent, because its inputs do not match its \
+                           shape; copy or export the model again";
+            return Err(self.saved.error(problem).into());
+        }
+        let mut values = Vec::new();
         if !rows.is_empty() {
-            let logits = model.infer(0..model.sections().len(), &self.parameters, batch, None)?;
-            scores.log_probabilities =
-                Var::from(logits.clone()).log_softmax().value().into_vec()?;
-            scores.logits = logits.into_vec()?;
+            let model = as_sequential(&*self.learner);
+            let tensor = model.infer(0..model.sections().len(), &self.parameters, batch, None)?;
+            values = tensor.into_vec().map_err(LearnerError::from)?;
         }
-        match scores
-            .log_probabilities
-            .iter()
-            .position(|value| !value.is_finite())
-        {
-            Some(index) => Err(LearnerError(format!(
-                "the model output is NaN or infinite for row {}; expected input values on \
-                 the same scale as the training data",
-                rows[index / num_classes]
-            ))),
-            None => Ok(scores),
-        }
+        Ok(Predictions::new(self, values, rows)?)
+    }
+
+    /// Returns the number of values that the model computes for one sample.
+    pub(crate) fn num_outputs(&self) -> usize {
+        let lengths = self.outputs.iter().map(|output| output.len);
+        self.samples.num_classes + lengths.sum::<usize>()
+    }
+
+    /// Returns the standard deviation of each target over the training set.
+    pub(crate) fn target_deviations(&self) -> Vec<f32> {
+        let parameter = self.parameter("target.deviation");
+        parameter.map_or_else(|| vec![1.0; self.card.targets.len()], |(_, values)| values)
+    }
+
+    /// Returns the number of words in one sample's label.
+    pub(crate) fn label_len(&self) -> usize {
+        self.objective.label_len(self.samples.num_classes)
     }
 
     pub(crate) fn metrics(&self, batch: &Batch) -> Result<Metrics, LearnerError> {
@@ -227,9 +243,14 @@ impl Model {
             .family
             .decoder(&self.options, &self.samples, &self.parameters);
         let message = format!(
-            "this model belongs to the family {:?}, which classifies samples and does not \
-             generate text; use muster predict",
-            self.family.name()
+            "this model belongs to the family {:?}, which {} and does not generate text; use \
+             muster predict",
+            self.family.name(),
+            match self.objective {
+                Objective::Classification => "classifies samples",
+                Objective::Regression => "predicts numbers",
+                Objective::Unsupervised => "scores samples",
+            }
         );
         Ok(decoder.ok_or_else(|| self.saved.error(message))?)
     }
@@ -237,6 +258,21 @@ impl Model {
     pub(crate) fn samples(&self) -> &SampleShape {
         &self.samples
     }
+}
+
+/// Whether the card describes the outputs that its objective needs, and no others.
+fn is_consistent(card: &ModelCard, objective: Objective) -> bool {
+    let (num_classes, num_targets) = (card.classes.len(), card.targets.len());
+    let has_outputs = match (objective, card.vocabulary) {
+        (Objective::Classification, Some(size)) => {
+            size >= 2 && num_classes + num_targets == 0 && card.inputs.is_none()
+        }
+        (Objective::Classification, None) => num_classes >= 2 && num_targets == 0,
+        (Objective::Regression, None) => num_classes == 0 && num_targets > 0,
+        (Objective::Unsupervised, None) => num_classes + num_targets == 0,
+        (_, Some(_)) => false,
+    };
+    has_outputs && !card.shape.contains(&0)
 }
 
 fn as_sequential(learner: &dyn Learner) -> &dyn SequentialModel {

@@ -1,7 +1,10 @@
 //! `muster evaluate`: evaluates a model, either in this process or on several ranks. Each rank runs
 //! this same command on its share of the samples.
 
+mod json;
 mod report;
+mod tables;
+mod text;
 
 use std::fs;
 use std::num::NonZero;
@@ -9,17 +12,18 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use muster_inference::Model;
 use muster_inference::evaluate::{Evaluation, Samples, Share, evaluate};
+use muster_inference::{Model, Objective};
 
+use self::report::Report;
 use super::ModelArguments;
 use crate::arguments::{parse_nonzero, state_folder};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::Signals;
 use crate::local::child_run::ChildRun;
-use crate::render::output::{eprint_line, print_lines};
+use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 
-/// Evaluate a model: per-class metrics, confusion matrix and worst errors
+/// Evaluate a model: its metrics overall and per class or target, and its worst rows
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples: muster evaluate iris
@@ -27,12 +31,12 @@ Examples: muster evaluate iris
 pub(crate) struct Evaluate {
     #[command(flatten)]
     model: ModelArguments,
-    /// A labelled table or a text file [default: the job's validation set]
+    /// A labelled table, a folder of images or a text file [default: the job's validation set]
     data: Option<PathBuf>,
     /// Treat DATA as the training file and evaluate only its validation split
     #[arg(long)]
     held_out: bool,
-    /// Number of misclassified rows to show
+    /// Number of rows to show with the largest errors or the highest scores
     #[arg(long, value_name = "N", default_value_t = 10)]
     worst: usize,
     /// Distribute the samples over this many ranks; results are identical [default: use threads in
@@ -100,7 +104,7 @@ impl Evaluate {
         // Export once so that all ranks use the same parameters, even if the job is still training.
         let file = folder.path().join("model.safetensors");
         model.export(&file, false)?;
-        let (Samples::HeldOut(data) | Samples::All(data)) = samples;
+        let data = samples.path();
         let mut command = ChildRun::command("run")?;
         command
             .args([
@@ -164,20 +168,23 @@ impl Evaluate {
             eprint_line(&format!("warning: {warning}"));
         }
         if evaluation.num_samples == 0 {
-            let (Samples::HeldOut(path) | Samples::All(path)) = samples;
-            let expected = if card.vocabulary.is_some() {
-                "more tokens than model.context"
-            } else {
-                "labelled rows"
+            let expected = match model.objective() {
+                _ if card.vocabulary.is_some() => "more tokens than model.context",
+                Objective::Unsupervised => "rows without missing values",
+                _ => "labelled rows",
             };
             return Err(Failure::bad_input(format!(
                 "{}: nothing to evaluate; expected {expected}",
-                path.display()
+                samples.path().display()
             )));
         }
+        let report = Report::new(model, samples, evaluation)?;
+        for warning in report.warnings() {
+            eprint_line(&format!("warning: {}", escape_control_chars(&warning)));
+        }
         print_lines([match self.json {
-            true => report::json(card, &evaluation).to_string(),
-            false => report::text(card, &evaluation, matches!(samples, Samples::HeldOut(_))),
+            true => json::render(&report).to_string(),
+            false => text::render(&report),
         }]);
         Ok(ExitCode::SUCCESS)
     }

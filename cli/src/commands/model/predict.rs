@@ -1,16 +1,16 @@
-//! `muster predict`: batch inference on a table.
+//! `muster predict`: batch inference on a table, a time series or a folder of images.
 
 use std::io::Write as _;
 use std::path::PathBuf;
 
 use clap::Args;
-use muster_inference::predict::{OutputFormat, predict};
+use muster_inference::predict::{OutputFormat, predict_outputs};
 
 use super::{ModelArguments, ignore_broken_pipe};
 use crate::failure::Outcome;
 use crate::render::output::{ModelOutput, eprint_line};
 
-/// Predict the class of each row of a table
+/// Predict a class, numbers or scores for each row of a table or image in a folder
 #[derive(Debug, Args)]
 #[command(
     after_help = "Columns are matched by name, or by position if there is no header. The label column is \
@@ -20,11 +20,15 @@ use crate::render::output::{ModelOutput, eprint_line};
 pub(crate) struct Predict {
     #[command(flatten)]
     model: ModelArguments,
-    /// A table of any size, in any format that jobs can read
+    /// A table of any size in any format that jobs can read, or a folder of images
     data: PathBuf,
     /// Also print the probability of every class
     #[arg(long)]
     probabilities: bool,
+    /// The model's additional outputs to print, such as reconstruction [default: its single
+    /// numbers, and the main vector of an unsupervised model]
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    outputs: Vec<String>,
     /// Print one JSON object per line instead of CSV
     #[arg(long)]
     json: bool,
@@ -42,12 +46,14 @@ impl Predict {
             is_for_spreadsheet: self.spreadsheet,
         };
         ignore_broken_pipe(
-            predict(&model, &self.data, output_format, &mut out).and_then(|notices| {
-                notices
-                    .iter()
-                    .for_each(|notice| eprint_line(&format!("warning: {notice}")));
-                Ok(out.flush()?)
-            }),
+            predict_outputs(&model, &self.data, output_format, &self.outputs, &mut out).and_then(
+                |notices| {
+                    notices
+                        .iter()
+                        .for_each(|notice| eprint_line(&format!("warning: {notice}")));
+                    Ok(out.flush()?)
+                },
+            ),
         )
     }
 }

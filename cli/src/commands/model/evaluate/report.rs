@@ -1,154 +1,172 @@
-//! Formats an evaluation as text or JSON.
+//! The contents of an evaluation report, which are the same in every output format.
 
-use muster_inference::ModelCard;
-use muster_inference::evaluate::{ClassMetrics, Evaluation, Misclassification};
-use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
-use crate::render::output::escape_control_chars;
-use crate::render::show::table;
+use muster_inference::evaluate::{Evaluation, Samples};
+use muster_inference::{Error, Model, Objective, OutputKind};
 
-/// The maximum number of classes for which the full confusion matrix is shown. With more classes,
-/// only the `MAX_MATRIX_SIZE` most frequent confusions are listed.
-const MAX_MATRIX_SIZE: usize = 20;
+/// The results of `muster evaluate`.
+pub(super) struct Report<'a> {
+    pub(super) model: &'a Model,
+    pub(super) samples: Samples<'a>,
+    pub(super) evaluation: Evaluation,
+    /// See [`Evaluation::metrics`].
+    pub(super) metrics: BTreeMap<String, f64>,
+    /// The file names of the worst rows, by row number. Empty for tables.
+    pub(super) files: BTreeMap<u64, String>,
+}
 
-fn percent(fraction: f64) -> String {
+/// The result of the best constant prediction for the evaluated rows.
+pub(super) enum Baseline<'a> {
+    MajorityClass { class: &'a str, accuracy: f64 },
+    Mean { rmse: f64 },
+}
+
+impl<'a> Report<'a> {
+    pub(super) fn new(
+        model: &'a Model,
+        samples: Samples<'a>,
+        evaluation: Evaluation,
+    ) -> Result<Self, Error> {
+        Ok(Self {
+            model,
+            samples,
+            metrics: evaluation.metrics(),
+            files: evaluation.worst_names(model, samples)?,
+            evaluation,
+        })
+    }
+
+    pub(super) fn is_language_model(&self) -> bool {
+        self.model.card().vocabulary.is_some()
+    }
+
+    /// Describes the evaluated samples, such as `30 validation rows`.
+    pub(super) fn describe_samples(&self) -> String {
+        let holdout = self.model.card().settings.get("data.holdout");
+        let set = match self.samples {
+            Samples::All(_) => "",
+            _ if holdout.is_some_and(|text| text.parse() == Ok(0.0)) => " training",
+            Samples::HeldOut(_) => " validation",
+        };
+        let unit = match self.is_language_model() {
+            true => "tokens",
+            false => "rows",
+        };
+        format!("{}{set} {unit}", self.evaluation.num_samples)
+    }
+
+    /// Describes the rows that were not evaluated, if there are any.
+    pub(super) fn describe_skipped(&self) -> Option<String> {
+        let evaluation = &self.evaluation;
+        match (evaluation.num_incomplete, evaluation.num_dropped_by_job) {
+            (0, 0) => None,
+            (0, number) => Some(format!(
+                "rows that the job dropped because of missing values: {number}"
+            )),
+            (number, _) => Some(format!("skipped because of missing values: {number}")),
+        }
+    }
+
+    /// Returns the names of an unsupervised model's scores.
+    pub(super) fn score_names(&self) -> Vec<&'static str> {
+        let outputs = self.model.outputs().iter();
+        let scores = outputs.filter(|output| output.kind == OutputKind::Score);
+        scores.map(|output| output.name).collect()
+    }
+
+    /// Returns the names of the metrics to show, most important first.
+    pub(super) fn metric_names(&self) -> Vec<&'static str> {
+        match self.model.objective() {
+            Objective::Classification => vec!["accuracy", "loss"],
+            Objective::Regression => vec!["rmse", "mae", "r2"],
+            Objective::Unsupervised => self.score_names(),
+        }
+    }
+
+    /// Returns the label and formatted value of each overall metric.
+    pub(super) fn summary(&self) -> Vec<(&'static str, String)> {
+        let mut names = self.metric_names();
+        names.extend((self.model.objective() == Objective::Regression).then_some("loss"));
+        let metric = |name| (label(name), format_metric(name, self.metrics.get(name)));
+        let mut summary: Vec<_> = names.into_iter().map(metric).collect();
+        if self.is_language_model() {
+            let perplexity = self.evaluation.loss().exp();
+            summary.push(("perplexity", format!("{perplexity:.2}")));
+        }
+        summary
+    }
+
+    pub(super) fn baseline(&self) -> Option<Baseline<'a>> {
+        if let Some((class, accuracy)) = self.evaluation.majority_class() {
+            let class = &self.model.card().classes[class];
+            return Some(Baseline::MajorityClass { class, accuracy });
+        }
+        let targets = self.evaluation.targets();
+        let sum: f64 = targets.iter().map(|target| target.deviation).sum();
+        let rmse = sum / targets.len() as f64;
+        (!targets.is_empty()).then_some(Baseline::Mean { rmse })
+    }
+
+    /// Returns a warning for each prediction that is no better than a constant. Rows with a single
+    /// class or value give no warning, because no model could beat that constant.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        const ADVICE: &str = "train longer, or check that the inputs determine the";
+        if let Some(Baseline::MajorityClass { class, accuracy }) = self.baseline() {
+            let warning = format!(
+                "the model does no better than always predicting the majority class {class:?} \
+                 (accuracy {} against {}); {ADVICE} class",
+                percent(self.evaluation.accuracy()),
+                percent(accuracy)
+            );
+            let is_useless = accuracy < 1.0 && self.evaluation.accuracy() <= accuracy;
+            return Vec::from_iter(is_useless.then_some(warning));
+        }
+        let names = self.model.card().targets.iter();
+        let targets = names.zip(self.evaluation.targets());
+        let useless = targets.filter(|(_, target)| target.r2.is_some_and(|r2| r2 <= 0.0));
+        let warnings = useless.map(|(name, target)| {
+            format!(
+                "the model does no better than always predicting the mean of {name:?} (RMSE {} \
+                 against {}); {ADVICE} target",
+                number(target.rmse),
+                number(target.deviation)
+            )
+        });
+        warnings.collect()
+    }
+}
+
+/// Returns the display name of a metric.
+pub(super) fn label(metric: &str) -> &str {
+    match metric {
+        "rmse" => "RMSE",
+        "mae" => "MAE",
+        "r2" => "R²",
+        name => name,
+    }
+}
+
+/// Formats the value of a metric, or a dash if it is undefined.
+pub(super) fn format_metric(metric: &str, value: Option<&f64>) -> String {
+    match (metric, value) {
+        (_, None) => "-".to_owned(),
+        ("accuracy", Some(value)) => percent(*value),
+        ("loss" | "r2", Some(value)) => format!("{value:.4}"),
+        (_, Some(value)) => number(*value),
+    }
+}
+
+pub(super) fn percent(fraction: f64) -> String {
     format!("{:.2} %", 100.0 * fraction)
 }
 
-pub(super) fn text(card: &ModelCard, evaluation: &Evaluation, is_held_out: bool) -> String {
-    let sample_count = format!(
-        "{}{}",
-        evaluation.num_samples,
-        if is_held_out { " validation" } else { "" }
-    );
-    let summary = format!(
-        "accuracy {}, loss {:.4}",
-        percent(evaluation.accuracy()),
-        evaluation.loss()
-    );
-    if card.vocabulary.is_some() {
-        return format!(
-            "{sample_count} tokens: {summary}, perplexity {:.2}",
-            evaluation.loss().exp()
-        );
+/// Formats a number of any magnitude.
+pub(super) fn number(value: f64) -> String {
+    match value.abs() {
+        0.0 => "0".to_owned(),
+        0.01..1e3 => format!("{value:.4}"),
+        1e3..1e12 => format!("{value:.1}"),
+        _ => format!("{value:.3e}"),
     }
-    let skipped = match (evaluation.num_incomplete, evaluation.num_dropped_by_job) {
-        (0, 0) => String::new(),
-        (0, number) => format!("; rows that the job dropped because of missing values: {number}"),
-        (number, _) => format!("; skipped because of missing values: {number}"),
-    };
-    let names: Vec<String> = card
-        .classes
-        .iter()
-        .map(|name| escape_control_chars(name))
-        .collect();
-    let class = |(name, metrics): (&String, ClassMetrics)| {
-        let percentages = [metrics.precision, metrics.recall, metrics.f1]
-            .map(|fraction| fraction.map_or("-".to_owned(), percent));
-        [name.clone(), metrics.num_rows.to_string()]
-            .into_iter()
-            .chain(percentages)
-            .collect()
-    };
-    let classes: Vec<_> = names
-        .iter()
-        .zip(evaluation.classes(names.len()))
-        .map(class)
-        .collect();
-    let mut parts = vec![
-        format!("{sample_count} rows: {summary}{skipped}"),
-        table(&["CLASS", "ROWS", "PRECISION", "RECALL", "F1"], &classes),
-        confusion(&names, evaluation),
-    ];
-    let mistake_row = |mistake: &Misclassification| {
-        let [class, predicted] =
-            [mistake.class, mistake.predicted].map(|class| names[class].clone());
-        vec![
-            mistake.row.to_string(),
-            class,
-            predicted,
-            percent(mistake.probability.into()),
-            format!("{:.4}", mistake.loss),
-        ]
-    };
-    if !evaluation.worst.is_empty() {
-        let rows: Vec<_> = evaluation.worst.iter().map(mistake_row).collect();
-        parts.push(format!(
-            "worst errors:\n{}",
-            table(&["ROW", "CLASS", "PREDICTED", "PROBABILITY", "LOSS"], &rows)
-        ));
-    }
-    parts.join("\n\n")
-}
-
-fn confusion(names: &[String], evaluation: &Evaluation) -> String {
-    if names.len() > MAX_MATRIX_SIZE {
-        let mut cells: Vec<_> = evaluation
-            .cells()
-            .filter(|(class, predicted, _)| class != predicted)
-            .collect();
-        cells.sort_by_key(|(.., count)| std::cmp::Reverse(*count));
-        let rows = cells.into_iter().take(MAX_MATRIX_SIZE);
-        let rows: Vec<_> = rows
-            .map(|(class, predicted, count)| {
-                vec![
-                    names[class].clone(),
-                    names[predicted].clone(),
-                    count.to_string(),
-                ]
-            })
-            .collect();
-        return format!(
-            "most frequent confusions:\n{}",
-            table(&["CLASS", "PREDICTED", "ROWS"], &rows)
-        );
-    }
-    let mut rows: Vec<_> = names
-        .iter()
-        .map(|name| [vec![name.clone()], vec![".".to_owned(); names.len()]].concat())
-        .collect();
-    for (class, predicted, count) in evaluation.cells() {
-        rows[class][1 + predicted] = count.to_string();
-    }
-    let header: Vec<&str> = [""]
-        .into_iter()
-        .chain(names.iter().map(String::as_str))
-        .collect();
-    format!(
-        "confusion matrix (rows: true class, columns: prediction):\n{}",
-        table(&header, &rows)
-    )
-}
-
-pub(super) fn json(card: &ModelCard, evaluation: &Evaluation) -> Value {
-    let names = &card.classes;
-    let mut report = json!({ "step": card.step, "samples": evaluation.num_samples, "loss": evaluation.loss(), "accuracy": evaluation.accuracy() });
-    if card.vocabulary.is_some() {
-        report["perplexity"] = evaluation.loss().exp().into();
-        return report;
-    }
-    let class = |(name, metrics): (&String, ClassMetrics)| {
-        json!({
-            "class": name, "rows": metrics.num_rows,
-            "precision": metrics.precision, "recall": metrics.recall, "f1": metrics.f1,
-        })
-    };
-    let mistake_json = |mistake: &Misclassification| {
-        json!({
-            "row": mistake.row, "class": names[mistake.class], "predicted": names[mistake.predicted],
-            "probability": mistake.probability, "loss": mistake.loss,
-        })
-    };
-    report["left_out"] = evaluation.num_incomplete.into();
-    report["dropped_by_job"] = evaluation.num_dropped_by_job.into();
-    report["classes"] = names
-        .iter()
-        .zip(evaluation.classes(names.len()))
-        .map(class)
-        .collect();
-    report["worst"] = evaluation.worst.iter().map(mistake_json).collect();
-    for (class, predicted, count) in evaluation.cells() {
-        report["confusion"][&names[class]][&names[predicted]] = count.into();
-    }
-    report
 }

@@ -1,0 +1,143 @@
+//! The tables of an evaluation report, which the terminal and the HTML page share.
+
+use muster_inference::Objective;
+use muster_inference::evaluate::{ClassMetrics, Misclassification, Outlier};
+
+use super::report::{Report, format_metric, number, percent};
+
+/// The maximum number of classes for which the full confusion matrix is shown. With more classes,
+/// only the `MAX_MATRIX_SIZE` most frequent confusions are listed.
+pub(super) const MAX_MATRIX_SIZE: usize = 20;
+
+/// A table of unescaped text.
+#[derive(Default)]
+pub(super) struct Table {
+    /// The title in lower case, or empty if the header says enough.
+    pub(super) title: String,
+    pub(super) header: Vec<String>,
+    pub(super) rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    fn new(title: &str, header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Self {
+        Self {
+            title: title.to_owned(),
+            header: header.iter().map(|name| (*name).to_owned()).collect(),
+            rows: rows.collect(),
+        }
+    }
+}
+
+pub(super) fn classes(report: &Report<'_>) -> Table {
+    let names = &report.model.card().classes;
+    let row = |(name, metrics): (&String, ClassMetrics)| {
+        let percentages = [metrics.precision, metrics.recall, metrics.f1]
+            .map(|fraction| fraction.map_or("-".to_owned(), percent));
+        let cells = [name.clone(), metrics.num_rows.to_string()];
+        cells.into_iter().chain(percentages).collect()
+    };
+    let rows = names.iter().zip(report.evaluation.classes(names.len()));
+    let header = ["CLASS", "ROWS", "PRECISION", "RECALL", "F1"];
+    Table::new("", &header, rows.map(row))
+}
+
+pub(super) fn confusion(report: &Report<'_>) -> Table {
+    let (names, evaluation) = (&report.model.card().classes, &report.evaluation);
+    if names.len() > MAX_MATRIX_SIZE {
+        let mut cells: Vec<_> = evaluation
+            .cells()
+            .filter(|(class, predicted, _)| class != predicted)
+            .collect();
+        cells.sort_by_key(|(.., count)| std::cmp::Reverse(*count));
+        let rows = cells.into_iter().take(MAX_MATRIX_SIZE);
+        let rows = rows.map(|(class, predicted, count)| {
+            let [class, predicted] = [class, predicted].map(|class| names[class].clone());
+            vec![class, predicted, count.to_string()]
+        });
+        let header = ["CLASS", "PREDICTED", "ROWS"];
+        return Table::new("most frequent confusions", &header, rows);
+    }
+    let mut rows: Vec<_> = names
+        .iter()
+        .map(|name| [vec![name.clone()], vec![".".to_owned(); names.len()]].concat())
+        .collect();
+    for (class, predicted, count) in evaluation.cells() {
+        rows[class][1 + predicted] = count.to_string();
+    }
+    Table {
+        title: "confusion matrix (rows: true class, columns: prediction)".to_owned(),
+        header: [&[String::new()], &names[..]].concat(),
+        rows,
+    }
+}
+
+pub(super) fn targets(report: &Report<'_>) -> Table {
+    let names = report.model.card().targets.iter();
+    let rows = names
+        .zip(report.evaluation.targets())
+        .map(|(name, target)| {
+            vec![
+                name.clone(),
+                number(target.rmse),
+                number(target.mae),
+                format_metric("r2", target.r2.as_ref()),
+                number(target.deviation),
+            ]
+        });
+    Table::new("", &["TARGET", "RMSE", "MAE", "R²", "BASELINE RMSE"], rows)
+}
+
+/// Returns the table of the worst rows, unless there are none.
+pub(super) fn worst(report: &Report<'_>) -> Option<Table> {
+    let (card, evaluation) = (report.model.card(), &report.evaluation);
+    let start = |row: u64| {
+        let file = (!report.files.is_empty()).then(|| report.files.get(&row).cloned());
+        let file = file.map(Option::unwrap_or_default);
+        [row.to_string()].into_iter().chain(file)
+    };
+    let mistake_row = |mistake: &Misclassification| {
+        let cells = [
+            card.classes[mistake.class].clone(),
+            card.classes[mistake.predicted].clone(),
+            percent(mistake.probability.into()),
+            format!("{:.4}", mistake.loss),
+        ];
+        start(mistake.row).chain(cells).collect()
+    };
+    // With several targets, a row shows the one with the largest error in standard deviations.
+    let has_several_targets = card.targets.len() > 1;
+    let error_row = |outlier: &Outlier| {
+        let name = has_several_targets.then(|| card.targets[outlier.worst_target].clone());
+        let [actual, predicted] =
+            [&outlier.actual, &outlier.predicted].map(|all| f64::from(all[outlier.worst_target]));
+        let cells = [actual, predicted, predicted - actual].map(number);
+        start(outlier.row).chain(name).chain(cells).collect()
+    };
+    let score_row = |outlier: &Outlier| {
+        let scores = outlier.predicted.iter();
+        let scores = scores.map(|score| number((*score).into()));
+        start(outlier.row).chain(scores).collect()
+    };
+    let mut header = vec!["ROW"];
+    header.extend((!report.files.is_empty()).then_some("FILE"));
+    let outliers = evaluation.outliers.iter();
+    let table = match report.model.objective() {
+        Objective::Classification => {
+            header.extend(["CLASS", "PREDICTED", "PROBABILITY", "LOSS"]);
+            let rows = evaluation.worst.iter().map(mistake_row);
+            Table::new("worst errors", &header, rows)
+        }
+        Objective::Regression => {
+            header.extend(has_several_targets.then_some("TARGET"));
+            header.extend(["ACTUAL", "PREDICTED", "ERROR"]);
+            Table::new("largest errors", &header, outliers.map(error_row))
+        }
+        Objective::Unsupervised => {
+            let mut table = Table::new("highest scores", &header, outliers.map(score_row));
+            let names = report.score_names().into_iter();
+            table.header.extend(names.map(str::to_uppercase));
+            table
+        }
+    };
+    Some(table).filter(|table| !table.rows.is_empty())
+}

@@ -1,0 +1,144 @@
+//! Sums over a set of samples, from which the metrics of every objective are derived.
+
+use std::collections::BTreeMap;
+
+use muster_data::Objective;
+use muster_trainer::Metrics;
+use serde::{Deserialize, Serialize};
+
+use crate::predictions::Prediction;
+
+/// Sums over a set of samples, in f64.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Totals {
+    pub(crate) num_samples: u64,
+    /// See [`Metrics::sums`].
+    sums: BTreeMap<String, f64>,
+    targets: Vec<TargetSums>,
+}
+
+/// The metrics of one regression target, in the units of the data.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct TargetMetrics {
+    /// The root mean squared error.
+    pub rmse: f64,
+    /// The mean absolute error.
+    pub mae: f64,
+    /// The coefficient of determination, or `None` if the target is constant.
+    pub r2: Option<f64>,
+    /// The mean of the true values.
+    pub mean: f64,
+    /// The standard deviation of the true values, which is the RMSE of always predicting the mean.
+    pub deviation: f64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct TargetSums {
+    count: f64,
+    mean: f64,
+    /// The sum of the squared differences from `mean`.
+    variation: f64,
+    squared_error: f64,
+    absolute_error: f64,
+}
+
+impl Totals {
+    pub(crate) fn add_sample(&mut self, prediction: Prediction<'_>, label: &[u32]) {
+        self.num_samples += 1;
+        match prediction.model.objective() {
+            Objective::Classification => {
+                let class = label[0] as usize;
+                self.add_sum("loss", -f64::from(prediction.log_probabilities[class]));
+                self.add_sum("accuracy", f64::from(prediction.class() == class));
+            }
+            Objective::Regression => {
+                self.targets.resize(label.len(), TargetSums::default());
+                let pairs = prediction.values().iter().zip(label);
+                for (sums, (predicted, actual)) in self.targets.iter_mut().zip(pairs) {
+                    sums.add(TargetSums::of(*predicted, f32::from_bits(*actual)));
+                }
+            }
+            Objective::Unsupervised => {
+                for (name, score) in prediction.scores() {
+                    self.add_sum(name, score.into());
+                }
+            }
+        }
+    }
+
+    pub(crate) fn add_sum(&mut self, name: &str, value: f64) {
+        match self.sums.get_mut(name) {
+            Some(sum) => *sum += value,
+            None => drop(self.sums.insert(name.to_owned(), 0.0 + value)),
+        }
+    }
+
+    /// Replaces the named sums with those that the model computed for the same samples.
+    pub(crate) fn use_metrics(&mut self, metrics: Metrics) {
+        (self.num_samples, self.sums) = (metrics.num_samples, metrics.sums);
+    }
+
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.num_samples += other.num_samples;
+        for (name, sum) in &other.sums {
+            self.add_sum(name, *sum);
+        }
+        let num_targets = self.targets.len().max(other.targets.len());
+        self.targets.resize(num_targets, TargetSums::default());
+        for (sums, other) in self.targets.iter_mut().zip(&other.targets) {
+            sums.add(*other);
+        }
+    }
+
+    /// Returns the metrics by name. Regression metrics are averaged over the targets, and R² is
+    /// omitted if a target is constant.
+    pub(crate) fn metrics(&self) -> BTreeMap<String, f64> {
+        let (num_samples, sums) = (self.num_samples, self.sums.clone());
+        let (mut metrics, targets) = (Metrics { num_samples, sums }.summary(), self.targets());
+        if !targets.is_empty() && !metrics.contains_key("rmse") {
+            let mut insert_mean = |name: &str, value: fn(&TargetMetrics) -> Option<f64>| {
+                let sum = targets.iter().map(value).sum::<Option<f64>>();
+                metrics.extend(sum.map(|sum| (name.to_owned(), sum / targets.len() as f64)));
+            };
+            insert_mean("rmse", |target| Some(target.rmse));
+            insert_mean("mae", |target| Some(target.mae));
+            insert_mean("r2", |target| target.r2);
+        }
+        metrics
+    }
+
+    pub(crate) fn targets(&self) -> Vec<TargetMetrics> {
+        let metrics = |sums: &TargetSums| TargetMetrics {
+            rmse: (sums.squared_error / sums.count).sqrt(),
+            mae: sums.absolute_error / sums.count,
+            r2: (sums.variation > 0.0).then(|| 1.0 - sums.squared_error / sums.variation),
+            mean: sums.mean,
+            deviation: (sums.variation / sums.count).sqrt(),
+        };
+        self.targets.iter().map(metrics).collect()
+    }
+}
+
+impl TargetSums {
+    fn of(predicted: f32, actual: f32) -> Self {
+        let error = f64::from(predicted) - f64::from(actual);
+        Self {
+            count: 1.0,
+            mean: actual.into(),
+            variation: 0.0,
+            squared_error: error * error,
+            absolute_error: error.abs(),
+        }
+    }
+
+    /// Merges means and variances without cancellation (Chan, Golub and LeVeque, 1979).
+    fn add(&mut self, other: Self) {
+        let share = other.count / (self.count + other.count);
+        let difference = other.mean - self.mean;
+        self.variation += other.variation + difference * difference * self.count * share;
+        self.mean += difference * share;
+        self.count += other.count;
+        self.squared_error += other.squared_error;
+        self.absolute_error += other.absolute_error;
+    }
+}
