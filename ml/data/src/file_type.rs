@@ -42,7 +42,7 @@ const BINARY_FORMATS: [(&[u8], &str, &str); 20] = [
 
 pub(crate) const TABLE_HINT: &str =
     "save the table as CSV, e.g. with pandas: frame.to_csv(\"data.csv\", index=False)";
-const IMAGE_HINT: &str = "convert the images to a table with one row of pixel values per image";
+const IMAGE_HINT: &str = "specify a folder of PNG or JPEG images, with one subfolder per class";
 
 /// Formats a message with the file type and a hint for the user.
 pub(crate) fn format_message(file_type: &str, hint: &str) -> String {

@@ -8,6 +8,7 @@
 //! Code shared by several formats is in the crate's top-level modules.
 
 pub mod csv;
+pub mod images;
 pub mod text;
 pub mod tokens;
 
@@ -28,7 +29,12 @@ use crate::head::FileHead;
 
 /// All formats that a job file can specify. The first is the default. If `muster data` is given
 /// only a file, it uses the first format that matches; the last one matches any file.
-pub static FORMATS: [&Format; 3] = [&csv::FORMAT, &text::FORMAT, &tokens::FORMAT];
+pub static FORMATS: [&Format; 4] = [
+    &csv::FORMAT,
+    &images::FORMAT,
+    &text::FORMAT,
+    &tokens::FORMAT,
+];
 
 /// A data file format. Formats are compared by name.
 pub struct Format {
@@ -75,6 +81,12 @@ impl Format {
         self.has_tokens
     }
 
+    /// Whether the data is a folder of images rather than a single file.
+    #[must_use]
+    pub fn is_images(&self) -> bool {
+        *self == images::FORMAT
+    }
+
     /// Returns the key that sets the number of classes, which for tokens is the vocabulary size.
     pub(crate) fn num_classes_key(&self) -> &'static str {
         if self.has_tokens {
@@ -119,6 +131,12 @@ pub struct DataHints {
     /// The version of the heuristics for inspecting a table.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parser_version: Option<ParserVersion>,
+    /// The shape that images are converted to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_shape: Option<[usize; 3]>,
+    /// The objective, if the job sets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub objective: Option<crate::Objective>,
     /// The integer type of token ids.
     pub token_type: Option<TokenType>,
     /// The number of values in one sample.
@@ -138,6 +156,8 @@ impl DataHints {
             missing: None,
             standardize: false,
             parser_version: None,
+            image_shape: None,
+            objective: None,
             token_type: None,
             num_features: None,
             num_classes: None,

@@ -12,7 +12,7 @@ pub(crate) struct FileHead<'a> {
     pub(crate) path: &'a Path,
     /// The name of the compression type.
     pub(crate) compression: Option<&'static str>,
-    /// The first decompressed bytes. Never empty.
+    /// The first decompressed bytes. Empty only for a folder of images.
     pub(crate) bytes: &'a [u8],
 }
 

@@ -12,7 +12,7 @@ use crate::cache::Cache;
 use crate::decompress::digest_file;
 use crate::encoding::detect_encoding;
 use crate::error::DataError;
-use crate::formats::{DataHints, FORMATS, Format};
+use crate::formats::{DataHints, FORMATS, Format, images};
 use crate::head::{FileHead, read_head};
 
 pub use crate::findings::{Column, Inspection, Role};
@@ -30,6 +30,9 @@ const CACHE_VERSION: &str = "muster 9: data file inspection";
 /// # Errors
 /// Returns an error if the file cannot be read.
 pub fn format_of(path: &Path) -> Result<&'static Format, DataError> {
+    if path.is_dir() {
+        return Ok(&images::FORMAT);
+    }
     let encoding = match detect_encoding(path) {
         Ok(encoding) => Some(encoding),
         Err(DataError::Unsuitable { .. }) => None,
@@ -46,6 +49,10 @@ pub fn format_of(path: &Path) -> Result<&'static Format, DataError> {
 /// # Errors
 /// Returns an error with the location if the file is invalid or ambiguous.
 pub fn inspect_file(path: &Path, digest: &str, hints: &DataHints) -> Result<Inspection, DataError> {
+    // The digest of a folder does not cover empty subfolders and skipped files.
+    if hints.format.is_images() {
+        return find(path, hints);
+    }
     let cache = Cache::for_user();
     let mut hasher = blake3::Hasher::new_derive_key(CACHE_VERSION);
     let hints_json = serde_json::to_vec(hints).expect("strings and finite numbers serialize");
@@ -86,7 +93,10 @@ pub fn inspect_file(path: &Path, digest: &str, hints: &DataHints) -> Result<Insp
 /// # Errors
 /// See [`inspect_file`].
 pub fn find(path: &Path, hints: &DataHints) -> Result<Inspection, DataError> {
-    let (bytes, compression) = read_head(path)?;
+    let (bytes, compression) = match hints.format.is_images() {
+        true => (Vec::new(), None),
+        false => read_head(path)?,
+    };
     (hints.format.inspect)(
         &FileHead {
             path,

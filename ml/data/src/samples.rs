@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! table    row 0: features, label | row 1 | ...           f32 each; a class is bit-cast
+//! images   image 0: pixels, class | image 1 | ...           1 byte per value; a class is a u32
 //! tokens   token 0 | token 1 | ...                         1, 2 or 4 bytes each
 //! trailer  metadata as JSON | metadata length | MAGIC
 //! ```
@@ -18,6 +19,7 @@ use crate::decompress::FileStamp;
 use crate::digest_file;
 use crate::error::{DataError, MapWriteError};
 use crate::formats::csv::Preprocessing;
+use crate::formats::images;
 use crate::holdout::Holdout;
 use crate::objective::Objective;
 use crate::spec::DataSpec;
@@ -34,6 +36,7 @@ pub struct Samples {
     num_features: usize,
     label_len: usize,
     is_tokens: bool,
+    is_images: bool,
     split: Split,
 }
 
@@ -102,6 +105,7 @@ impl Samples {
             num_features,
             label_len: spec.label_len(),
             is_tokens: spec.format.is_tokens(),
+            is_images: spec.format.is_images(),
             split,
         })
     }
@@ -152,6 +156,11 @@ impl Samples {
     /// Panics if the row is out of range or the samples are tokens.
     pub fn read_row(&self, row: u64, features: &mut Vec<f32>, labels: &mut Vec<u32>) {
         assert!(!self.is_tokens, "only tables have rows");
+        if self.is_images {
+            let stride = images::sample_bytes(self.num_features, self.label_len);
+            let sample = &self.entry.bytes()[self.value_range(row, stride)];
+            return images::read_sample(sample, self.num_features, features, labels);
+        }
         let range = self.value_range(row, self.num_features + self.label_len);
         let (values, label) = self.values::<f32>()[range].split_at(self.num_features);
         features.extend_from_slice(values);
@@ -311,6 +320,8 @@ fn read_metadata(entry: &Entry, spec: &DataSpec) -> Option<Metadata> {
     let metadata: Metadata = serde_json::from_slice(&rest[start..]).ok()?;
     let width = if spec.format.is_tokens() {
         metadata.token_bytes
+    } else if spec.format.is_images() {
+        images::sample_bytes(num_features(&spec.shape), spec.label_len())
     } else {
         num_features(&spec.shape)
             .saturating_add(spec.label_len())

@@ -26,7 +26,7 @@ pub struct DataSpec {
     /// The number of classes; labels are in `0..num_classes`. For tokens, the vocabulary size. For
     /// regression, the number of targets, and 0 without labels.
     pub num_classes: u32,
-    /// The divisor applied to features. Always 1 for tokens.
+    /// The divisor applied to features. Always 1 for tokens and image folders.
     pub scale: f64,
     /// The fraction of samples used for validation, in `[0, 1)`. If it is 0, the training set also
     /// serves as the validation set.
@@ -56,7 +56,7 @@ impl DataSpec {
                 Objective::Regression => table.optional("data.num_targets")?.unwrap_or(1),
                 Objective::Unsupervised => 0,
             },
-            scale: if format.is_tokens() {
+            scale: if format.is_tokens() || format.is_images() {
                 1.0
             } else {
                 table.value("data.scale")?

@@ -12,6 +12,7 @@ use muster_inference::ModelCard;
 use muster_models::{FAMILIES, InputKind};
 
 use crate::error::Error;
+use crate::images;
 
 /// The result of inspecting a job's data file.
 #[derive(Debug)]
@@ -38,7 +39,7 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
             Some(Value::Integers(channels)) => 1 << channels.len().min(12),
             _ => 4,
         };
-        let shape = if input_kind(draft) == InputKind::Images {
+        let shape = if input_kind(draft) == InputKind::Images || hints.format.is_images() {
             &format!("[1, {side}, {side}]")
         } else {
             "[1]"
@@ -59,8 +60,13 @@ fn input_kind(draft: &JobDraft) -> InputKind {
     family.map_or(InputKind::Rows, |family| family.takes())
 }
 
-/// Detects the data format for a language model whose job specifies none.
+/// Detects the data format for a language model or a folder, if the job specifies none.
 pub(crate) fn format(draft: &JobDraft, base_dir: &Path) -> Option<Override> {
+    if draft.value("data.format").is_none() && images::is_folder(draft, base_dir) {
+        let is_tokens = input_kind(draft) == InputKind::Tokens;
+        let name = if is_tokens { "text" } else { "images" };
+        return Some(Override::inferred("data.format", name));
+    }
     let should_detect =
         input_kind(draft) == InputKind::Tokens && draft.value("data.format").is_none();
     let source = base_dir.join(draft.text("data.source").filter(|_| should_detect)?);
@@ -81,6 +87,7 @@ pub(crate) fn inspect(
         let reason = muster_cluster::error_chain(&error);
         Error(format!("{location}: {reason}"))
     };
+    images::check_source(source, hints).map_err(file_error)?;
     let digest = muster_data::digest_file(source).map_err(file_error)?;
     // An error in the data is reported with a line of the data file, not of the job file.
     let mut inspection = inspect_file(source, &digest, hints)?;
@@ -89,6 +96,7 @@ pub(crate) fn inspect(
         classes,
         ..
     }) = saved
+        && !hints.format.is_images()
     {
         inputs.align_with_model(classes, source, &mut inspection)?;
     }
@@ -121,7 +129,9 @@ fn overrides(
 ) -> Result<Vec<Override>, Error> {
     let mut overrides = Vec::new();
     if !hints.format.is_tokens() {
-        if hints.num_features.is_none() {
+        if hints.format.is_images() {
+            overrides.extend(images::shape(draft, inspection)?);
+        } else if hints.num_features.is_none() {
             let shape = format!("{:?}", shape(draft, inspection.num_features, saved)?);
             overrides.push(Override::inferred("data.shape", &shape));
         }

@@ -30,6 +30,7 @@ mod data;
 mod discover;
 mod error;
 mod file;
+mod images;
 mod kind;
 mod prepared;
 mod saved_model;

@@ -111,6 +111,7 @@ pub(crate) fn inherit(
     if has_label(draft, base_dir, &card) {
         keys.push("data.label".to_owned());
     }
+    crate::images::adjust_inherited_keys(draft, base_dir, &card, &mut keys);
     let unset = keys.iter().filter(|key| draft.value(key).is_none());
     overrides
         .extend(unset.filter_map(|key| Some(Override::inherited(key, card.settings.get(key)?))));

@@ -27,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_cluster::{ShardId, Step};
+use muster_data::formats::images::Augmentation;
 
 pub use self::costs::SectionProfile;
 pub use self::error::{Error, ExtremeInput};
@@ -56,6 +57,7 @@ pub const SAMPLES_PER_EVAL_CHUNK: u64 = 64;
 pub struct Trainer {
     learner: Box<dyn Learner>,
     dataset: Dataset,
+    augmentation: Option<Augmentation>,
     layout: Layout,
     segment_layout: SegmentLayout,
     /// The parameters, as one flat buffer or as slices of it.
@@ -226,6 +228,8 @@ impl Trainer {
             flat_params,
             learner,
             dataset,
+            augmentation: Augmentation::from_table(&recipe.table)
+                .map_err(|error| Error::Incompatible(error.to_string()))?,
             total_steps,
             segment_layout: SegmentLayout::new(layout.len()),
             layout,

@@ -22,7 +22,7 @@ use crate::render::show;
 Examples: muster data iris.csv
           muster data titanic.csv --set data.label=Survived --set data.missing=mean")]
 pub(crate) struct Data {
-    /// A table, text or token file; may be compressed with gzip, zstd, bzip2 or zip
+    /// A folder of images, or a table, text or token file that may be compressed with gzip, zstd, bzip2 or zip
     file: PathBuf,
     /// The file's format [default: detected from the file]
     #[arg(long, value_name = "FORMAT", value_parser = PossibleValuesParser::new(FORMATS.map(|format| format.name)))]
@@ -51,6 +51,9 @@ impl Data {
         // --set can override the format.
         let format = hints.format;
         let report = inspection::find(&self.file, &hints)?;
+        if format.is_images() {
+            muster_data::formats::images::check_pixels(&self.file, &hints)?;
+        }
         let section = section(&self.file, format, &self.set, &report);
         if self.json {
             print_lines([to_json(&report, format, &section).to_string()]);
@@ -67,7 +70,10 @@ impl Data {
 
 /// Returns a minimal `[data]` section for this file.
 fn section(file: &Path, format: &Format, set: &[String], report: &Inspection) -> String {
-    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    let name = file
+        .file_name()
+        .unwrap_or(file.as_os_str())
+        .to_string_lossy();
     let text = |text: &str| serde_json::Value::from(text).to_string();
     let overrides = set
         .iter()
@@ -90,7 +96,7 @@ fn section(file: &Path, format: &Format, set: &[String], report: &Inspection) ->
     if needs_vocabulary && !is_overridden("vocabulary") {
         lines.push(format!("vocabulary = {}", report.num_classes));
     }
-    if !format.is_tokens() && !is_overridden("parser_version") {
+    if !format.is_tokens() && !format.is_images() && !is_overridden("parser_version") {
         lines.push(format!("parser_version = {}", ParserVersion::LATEST as u8));
     }
     if let (Some(label), false) = (label_value(report), is_overridden("label")) {
@@ -136,13 +142,13 @@ fn warnings(report: &Inspection) -> impl Iterator<Item = String> {
 }
 
 fn to_text(file: &Path, report: &Inspection, section: &str) -> String {
+    const MAX_ROWS: usize = 60;
     let mut parts = vec![format!(
         "{}: {}",
         file.display().to_string().escape_debug(),
         report.summary
     )];
     if !report.columns.is_empty() {
-        const MAX_ROWS: usize = 60;
         let rows = report.columns.iter().take(MAX_ROWS).map(|column| {
             let missing = if column.missing == 0 {
                 String::new()
@@ -168,11 +174,18 @@ fn to_text(file: &Path, report: &Inspection, section: &str) -> String {
             ));
         }
         parts.push(table);
+    }
+    if !report.classes.is_empty() {
+        let unit = if report.columns.is_empty() {
+            "IMAGES"
+        } else {
+            "ROWS"
+        };
         let rows = report.classes.iter().take(MAX_ROWS);
         let rows: Vec<Vec<String>> = rows
             .map(|(name, rows)| vec![name.escape_debug().to_string(), rows.to_string()])
             .collect();
-        let mut table = show::table(&["CLASS", "ROWS"], &rows).trim_end().to_owned();
+        let mut table = show::table(&["CLASS", unit], &rows).trim_end().to_owned();
         if report.classes.len() > MAX_ROWS {
             table.push_str(&format!(
                 "\n... and {} more classes",

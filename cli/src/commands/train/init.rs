@@ -1,6 +1,7 @@
 //! `muster init`: generates a job file for a data file, and validates it before writing it.
 
 mod draft;
+mod images;
 
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
@@ -22,7 +23,7 @@ use crate::render::output::{eprint_line, escape_control_chars, print_lines};
     after_help = "Example: muster init iris.csv; muster train iris.toml; muster predict iris new.csv"
 )]
 pub(crate) struct Init {
-    /// A table, text or token file
+    /// A table, text or token file, or a folder of images
     data: PathBuf,
     /// The job file to write, which also names the job [default: the data file's name with .toml,
     /// in the current directory]
@@ -38,7 +39,12 @@ pub(crate) struct Init {
 
 impl Init {
     pub(crate) fn run(self) -> Outcome {
-        let name = derive_job_name(self.output.as_ref().unwrap_or(&self.data));
+        // A path such as `.` does not end in the folder's name.
+        let named_data = match self.data.file_name() {
+            Some(_) => self.data.clone(),
+            None => self.data.canonicalize().unwrap_or_default(),
+        };
+        let name = derive_job_name(self.output.as_ref().unwrap_or(&named_data));
         let file = self
             .output
             .clone()
@@ -59,6 +65,11 @@ impl Init {
                 options.for_tokens(format)?,
                 Vec::new(),
                 format!("sample {name}"),
+            ),
+            format if format.is_images() => (
+                options.for_images()?,
+                Vec::new(),
+                format!("predict {name} IMAGE_OR_FOLDER"),
             ),
             format => {
                 let (text, warnings) = options.for_table(format)?;

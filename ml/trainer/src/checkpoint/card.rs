@@ -6,6 +6,7 @@ use std::path::Path;
 
 use muster_cluster::job::{Affects, Table};
 use muster_data::formats::csv::{InferenceRows, MissingValues, Preprocessing};
+use muster_data::formats::images::{ImagePreprocessing, ImageReader};
 use muster_data::{DataError, Objective, SampleReader};
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +35,9 @@ pub struct ModelCard {
     pub vocabulary: Option<u32>,
     /// The preprocessing that converts table rows to samples.
     pub inputs: Option<Preprocessing>,
+    /// The preprocessing that converts image files to samples.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub images: Option<ImagePreprocessing>,
     /// Parameter shapes by name, in Muster's conventions.
     pub parameters: BTreeMap<String, Vec<usize>>,
     /// Whether the file's tensors use PyTorch's names and shapes instead.
@@ -82,6 +86,7 @@ impl ModelCard {
                 missing: inputs.missing.or(fill),
                 ..inputs
             }),
+            images: ImagePreprocessing::from_parse_settings(&data.parse_settings),
             parameters: layout
                 .entries()
                 .iter()
@@ -113,6 +118,13 @@ impl ModelCard {
         &'a self,
         path: &'a Path,
     ) -> Result<Option<Box<dyn SampleReader + 'a>>, DataError> {
+        if let Some(images) = self.images {
+            return Ok(Some(Box::new(ImageReader::open(
+                path,
+                images,
+                &self.classes,
+            )?)));
+        }
         let Some(inputs) = &self.inputs else {
             return Ok(None);
         };
@@ -140,7 +152,10 @@ impl ModelCard {
             ));
         }
         let card: Self = serde_json::from_value(json).map_err(|error| corrupt(&error))?;
-        match card.inputs.as_ref().is_none_or(Preprocessing::is_valid) {
+        let fits = |images: ImagePreprocessing| images.is_valid() && card.shape == images.shape;
+        match card.inputs.as_ref().is_none_or(Preprocessing::is_valid)
+            && card.images.is_none_or(fits)
+        {
             true => Ok(card),
             false => Err(corrupt(&"its inputs are inconsistent")),
         }

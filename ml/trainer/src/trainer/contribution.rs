@@ -4,8 +4,10 @@
 use std::time::Instant;
 
 use muster_cluster::ShardId;
+use muster_data::formats::images::Augmentation;
 
 use super::{Error, Trainer};
+use crate::learner::Inputs;
 use crate::rng::ShardRng;
 use crate::sequential::{self, PartHook, Shard};
 use crate::vector::start_pass;
@@ -80,7 +82,8 @@ impl Trainer {
         })
     }
 
-    /// Reads a shard of the next step. Returns its sample ids, batch and random number generator.
+    /// Reads a shard of the next step. Returns its sample ids, its batch after data augmentation,
+    /// and its random number generator.
     pub(super) fn read_shard(
         &mut self,
         shard: ShardId,
@@ -93,9 +96,17 @@ impl Trainer {
         }
         let start = Instant::now();
         let ids = self.order.ids(self.step.0, shard);
-        let batch = self.dataset.batch(&ids);
-        self.read_time += start.elapsed();
+        let mut batch = self.dataset.batch(&ids);
         let rng = ShardRng::new(self.seed, self.step.0, shard.0);
+        if let Some(augmentation) = self.augmentation
+            && let Inputs::Features(images) = &mut batch.inputs
+            && let Ok(shape) = batch.shape[..].try_into()
+        {
+            let mut draws = vec![0.0; ids.len() * Augmentation::DRAWS_PER_IMAGE];
+            rng.stream("data.augmentation").uniform(&mut draws);
+            augmentation.apply(shape, images, &draws);
+        }
+        self.read_time += start.elapsed();
         Ok((ids, batch, rng))
     }
 }

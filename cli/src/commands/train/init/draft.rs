@@ -46,7 +46,7 @@ fn quoted(text: &str) -> String {
         .replace('\x7f', "\\u007f")
 }
 
-fn with_comment(reason: &str, lines: &str) -> String {
+pub(super) fn with_comment(reason: &str, lines: &str) -> String {
     format!("# {}\n{lines}\n", escape_control_chars(reason))
 }
 
@@ -178,7 +178,7 @@ impl DraftOptions<'_> {
         Ok((self.render(&report, &model, &data), warnings))
     }
 
-    fn render(&self, report: &Inspection, model: &str, data: &str) -> String {
+    pub(super) fn render(&self, report: &Inspection, model: &str, data: &str) -> String {
         let header = with_comment(
             "`muster job-reference` explains every key.",
             &format!("name = {:?}", self.name),

@@ -1,0 +1,87 @@
+//! The `images` format: a folder of PNG and JPEG files, with one subfolder per class.
+//!
+//! `listing` finds the images in a fixed order, and `classes` derives their labels. `inspect` reads
+//! their headers and chooses the [`ImagePreprocessing`], which applies `decode`, `orientation` and
+//! `resize`. `write` caches the resulting pixels, and [`Augmentation`] varies them during training.
+//! [`ImageReader`] applies the same preprocessing to new images at inference time. `parallel` runs
+//! work on many files.
+
+mod augmentation;
+mod classes;
+mod decode;
+mod inspect;
+mod listing;
+mod orientation;
+mod parallel;
+mod preprocessing;
+mod reader;
+mod resize;
+mod write;
+
+use muster_cluster::job::draft::Value;
+use muster_cluster::job::{Affects, JobDraft, Key, Kind};
+
+use super::{DataHints, Format, KeyError};
+
+pub use self::augmentation::Augmentation;
+pub use self::inspect::check_pixels;
+pub use self::preprocessing::ImagePreprocessing;
+pub use self::reader::ImageReader;
+
+pub(crate) use self::listing::Listing;
+pub(crate) use self::write::{read_sample, sample_bytes};
+
+/// The registry entry for this format.
+pub static FORMAT: Format = Format {
+    name: "images",
+    about: "a folder of PNG and JPEG files, with one subfolder per class",
+    keys: &KEYS,
+    has_tokens: false,
+    // A folder is recognized before any file is read.
+    could_match: |_, _| false,
+    hints: parse_hints,
+    inspect: |head, hints| inspect::inspect(head.path, hints),
+    write: write::write,
+};
+
+const KEYS: [Key; 4] = [
+    Key::integers("shape", 3, 1 << 24, "[3, 32, 32]").about(
+        "The size that images are resized and cropped to, as [channels, height, width] with 1 or \
+         3 channels; default: their own size, reduced to about 64x64.",
+    ),
+    Key::integer("num_classes", 2, classes::MAX_CLASSES as u64, "10")
+        .optional()
+        .about("The number of classes; default: the number of subfolders."),
+    Key::of("flip", Kind::Flag, "false")
+        .default_to_example()
+        .affects(Affects::Steps)
+        .about("If true, flips each training image horizontally with probability 0.5."),
+    Key::integer("crop", 0, preprocessing::MAX_SIDE as u64, "0")
+        .default_to_example()
+        .affects(Affects::Steps)
+        .about("Pads each training image by this many pixels, and crops it at a random position."),
+];
+
+fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
+    hints.objective = draft
+        .text("data.objective")
+        .and_then(crate::Objective::named);
+    let Some(Value::Integers(sizes)) = draft.value("data.shape") else {
+        return Vec::new();
+    };
+    let shape = sizes.iter().map(|size| usize::try_from(*size).unwrap_or(0));
+    let shape = <[usize; 3]>::try_from(shape.collect::<Vec<_>>()).ok();
+    hints.image_shape = shape.filter(|shape| ImagePreprocessing::new(*shape).is_valid());
+    if hints.image_shape.is_some() {
+        return Vec::new();
+    }
+    let message = format!(
+        "data.shape is {sizes:?}; expected [channels, height, width] with 1 or 3 channels and \
+         sides of at most {}, e.g. shape = [3, 32, 32]",
+        preprocessing::MAX_SIDE
+    );
+    vec![("shape", message)]
+}
+
+#[cfg(test)]
+mod tests;

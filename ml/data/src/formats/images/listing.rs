@@ -1,0 +1,217 @@
+//! Lists the images in a folder, in an order that depends only on their relative paths.
+
+use std::collections::HashSet;
+use std::fmt::Write as _;
+use std::fs::{self, File, Metadata};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use super::decode::FileType;
+use super::parallel;
+use crate::decompress::read_up_to;
+use crate::error::{DataError, quoted_list};
+use crate::humanize::format_count;
+
+/// The lowercase names that file managers and archivers create, apart from hidden ones.
+const SYSTEM_NAMES: [&str; 7] = [
+    "__macosx",
+    "thumbs.db",
+    "ehthumbs.db",
+    "desktop.ini",
+    "@eadir",
+    "lost+found",
+    "icon\r",
+];
+
+/// The contents of an image folder. All paths are sorted, and relative to the root.
+#[derive(Debug, Default)]
+pub(crate) struct Listing {
+    pub(super) root: PathBuf,
+    /// The direct subfolders, including empty ones.
+    pub(super) folders: Vec<PathBuf>,
+    /// The images at any depth.
+    pub(super) images: Vec<PathBuf>,
+    /// Other files, broken links, and links to folders that are already listed.
+    skipped: Vec<PathBuf>,
+}
+
+/// The device and inode of a folder.
+type FolderId = (u64, u64);
+
+fn folder_id(metadata: &Metadata) -> FolderId {
+    (metadata.dev(), metadata.ino())
+}
+
+impl Listing {
+    /// Lists the folder `root`, following symbolic links.
+    pub(crate) fn read(root: &Path) -> Result<Self, DataError> {
+        let io_error = |error| DataError::io(root, error);
+        let real_root = root.canonicalize().map_err(io_error)?;
+        if !real_root.is_dir() {
+            let problem = "this is not a folder; format \"images\" expects a folder with one \
+                           subfolder per class";
+            return Err(DataError::unsuitable(root, problem));
+        }
+        let ancestors = real_root
+            .ancestors()
+            .filter_map(|path| path.metadata().ok());
+        let ancestors: HashSet<FolderId> = ancestors.map(|found| folder_id(&found)).collect();
+        let mut listing = Self {
+            root: root.to_owned(),
+            ..Self::default()
+        };
+        for entry in listing.entries(Path::new(""))? {
+            // Each subfolder starts afresh, so that one class may be a link to another.
+            listing.add_tree(entry, ancestors.clone())?;
+        }
+        Ok(listing)
+    }
+
+    /// Lists a folder, or a single image as the only entry of its folder.
+    pub(super) fn of_images(path: &Path) -> Result<Self, DataError> {
+        let metadata = fs::metadata(path).map_err(|error| DataError::io(path, error))?;
+        match (path.parent(), path.file_name()) {
+            _ if metadata.is_dir() => Self::read(path),
+            (Some(root), Some(name)) if metadata.is_file() && is_image(path)? => Ok(Self {
+                root: root.to_owned(),
+                images: vec![name.into()],
+                ..Self::default()
+            }),
+            _ => Err(DataError::unsuitable(
+                path,
+                "the model was trained on images; specify a PNG or JPEG file, or a folder of them",
+            )),
+        }
+    }
+
+    /// Adds an entry of the root and everything below it. Enters no folder twice, and no folder in
+    /// `visited`, so links cannot cause a loop.
+    fn add_tree(&mut self, top: PathBuf, mut visited: HashSet<FolderId>) -> Result<(), DataError> {
+        let mut stack = vec![top];
+        while let Some(name) = stack.pop() {
+            let path = self.root.join(&name);
+            match fs::metadata(&path) {
+                Ok(found) if found.is_dir() && visited.insert(folder_id(&found)) => {
+                    stack.extend(self.entries(&name)?.into_iter().rev());
+                    if top_folder(&name).is_none() {
+                        self.folders.push(name);
+                    }
+                }
+                Ok(found) if found.is_file() && is_image(&path)? => self.images.push(name),
+                Err(error) if !path.is_symlink() => return Err(DataError::io(&path, error)),
+                _ => self.skipped.push(name),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the sorted entries of a subfolder, without hidden and system files.
+    fn entries(&self, folder: &Path) -> Result<Vec<PathBuf>, DataError> {
+        let path = self.root.join(folder);
+        let io_error = |error| DataError::io(&path, error);
+        let mut entries = Vec::new();
+        for entry in fs::read_dir(&path).map_err(io_error)? {
+            let name = entry.map_err(io_error)?.file_name();
+            let lowercase = name.to_string_lossy().to_ascii_lowercase();
+            if !lowercase.starts_with('.') && !SYSTEM_NAMES.contains(&lowercase.as_str()) {
+                entries.push(folder.join(name));
+            }
+        }
+        entries.sort_unstable();
+        Ok(entries)
+    }
+
+    /// Returns the BLAKE3 digest of the images' relative paths and contents, in hex.
+    pub(crate) fn digest(&self) -> Result<String, DataError> {
+        let mut hasher = blake3::Hasher::new_derive_key("muster 1: image folder");
+        for names in self.images.chunks(parallel::MAX_BATCH) {
+            let digests = parallel::map(names, |name| {
+                let path = self.root.join(name);
+                let mut hasher = blake3::Hasher::new();
+                let read = File::open(&path).and_then(|file| hasher.update_reader(file));
+                read.map(|hasher| hasher.finalize())
+                    .map_err(|error| DataError::io(&path, error))
+            });
+            for (name, digest) in names.iter().zip(digests) {
+                // A path cannot contain a zero byte.
+                hasher.update(name.as_os_str().as_bytes()).update(&[0]);
+                hasher.update(digest?.as_bytes());
+            }
+        }
+        Ok(hasher.finalize().to_hex().to_string())
+    }
+
+    /// Returns the full path of each image.
+    pub(crate) fn paths(&self) -> impl Iterator<Item = PathBuf> {
+        self.images.iter().map(|name| self.root.join(name))
+    }
+
+    /// Returns an error if there are no images.
+    pub(super) fn expect_images(&self) -> Result<(), DataError> {
+        if !self.images.is_empty() {
+            return Ok(());
+        }
+        let problem = match self.skipped.is_empty() {
+            true => "the folder has no images; add PNG or JPEG files to it".to_owned(),
+            false => format!(
+                "the folder has no PNG or JPEG images, only {}; convert other images to PNG, or \
+                 specify a data file in the folder",
+                quoted_names(&self.skipped)
+            ),
+        };
+        Err(DataError::unsuitable(&self.root, problem))
+    }
+
+    /// Returns a warning about the entries that are not images.
+    pub(super) fn skipped_warning(&self) -> Option<String> {
+        (!self.skipped.is_empty()).then(|| {
+            format!(
+                "skipped {} with no PNG or JPEG image: {}",
+                format_count(self.skipped.len() as u64, "file"),
+                quoted_names(&self.skipped)
+            )
+        })
+    }
+}
+
+/// Whether a file is named like an image, or starts like one. A file that only has the name is
+/// listed, so that a failed download is reported instead of skipped.
+fn is_image(path: &Path) -> Result<bool, DataError> {
+    let extension = path.extension().unwrap_or_default();
+    if ["png", "jpg", "jpeg"]
+        .iter()
+        .any(|known| extension.eq_ignore_ascii_case(known))
+    {
+        return Ok(true);
+    }
+    let mut head = [0; 4];
+    let read = File::open(path).and_then(|mut file| read_up_to(&mut file, &mut head));
+    let length = read.map_err(|error| DataError::io(path, error))?;
+    Ok(FileType::detect(&head[..length]).is_some())
+}
+
+/// Returns the direct subfolder of the root that contains `name`.
+pub(super) fn top_folder(name: &Path) -> Option<&Path> {
+    let mut parts = name.iter();
+    let first = parts.next()?;
+    parts.next().map(|_| Path::new(first))
+}
+
+/// Converts a path to text. Bytes that are not UTF-8 become `\xNN`, so that names stay distinct.
+pub(super) fn display_name(name: &Path) -> String {
+    let mut text = String::new();
+    for chunk in name.as_os_str().as_bytes().utf8_chunks() {
+        text.push_str(chunk.valid());
+        for byte in chunk.invalid() {
+            let _ = write!(text, "\\x{byte:02x}");
+        }
+    }
+    text
+}
+
+/// Formats the first few paths for a message.
+pub(super) fn quoted_names(names: &[impl AsRef<Path>]) -> String {
+    let names = names.iter().map(|name| display_name(name.as_ref()));
+    quoted_list(&names.collect::<Vec<_>>())
+}

@@ -1,0 +1,71 @@
+//! Completes and checks the settings of a job whose data is a folder of images.
+
+use std::path::Path;
+
+use muster_cluster::job::draft::{Value, resolve_path};
+use muster_cluster::job::{JobDraft, Override};
+use muster_data::formats::images::ImagePreprocessing;
+use muster_data::inspection::Inspection;
+use muster_data::{DataError, DataHints};
+use muster_inference::ModelCard;
+
+use crate::error::Error;
+
+/// Whether `data.source` is a folder.
+pub(crate) fn is_folder(draft: &JobDraft, base_dir: &Path) -> bool {
+    let source = draft
+        .text("data.source")
+        .filter(|source| !source.is_empty());
+    source.is_some_and(|source| resolve_path(base_dir, source).is_dir())
+}
+
+/// Rejects a folder for a format that reads one file, before the folder is hashed.
+pub(crate) fn check_source(source: &Path, hints: &DataHints) -> Result<(), DataError> {
+    if hints.format.is_images() || !source.is_dir() {
+        return Ok(());
+    }
+    let mut problem = "this is a folder; specify a file in it".to_owned();
+    if !hints.format.is_tokens() {
+        problem += ", or set data.format = \"images\"";
+    }
+    let path = source.to_owned();
+    Err(DataError::Unsuitable { path, problem })
+}
+
+/// Returns the detected `data.shape` if the job has none, and checks `data.crop` against it.
+pub(crate) fn shape(draft: &JobDraft, inspection: &Inspection) -> Result<Option<Override>, Error> {
+    let shape @ [_, height, width] =
+        ImagePreprocessing::from_parse_settings(&inspection.parse_settings)
+            .expect("inspection chooses a valid shape")
+            .shape;
+    let side = height.min(width);
+    if let Some(Value::Integer(crop)) = draft.value("data.crop")
+        && *crop >= side as i64
+    {
+        return Err(Error(format!(
+            "{}: data.crop = {crop} can shift an image of {width}x{height} pixels out of view; it \
+             is the padding, not the size of the crop: try crop = {}",
+            draft.location("data.crop"),
+            side / 8
+        )));
+    }
+    let is_unset = draft.value("data.shape").is_none();
+    Ok(is_unset.then(|| Override::inferred("data.shape", &format!("{shape:?}"))))
+}
+
+/// Adjusts the keys that a fine-tuning job inherits, if the job or the saved model reads images.
+/// New images are converted to the model's shape. Preprocessing of another format does not apply.
+pub(crate) fn adjust_inherited_keys(
+    draft: &JobDraft,
+    base_dir: &Path,
+    card: &ModelCard,
+    keys: &mut Vec<String>,
+) {
+    let is_folder = is_folder(draft, base_dir);
+    if is_folder != card.images.is_some() {
+        keys.retain(|key| !key.starts_with("data.") || key == "data.holdout");
+    }
+    if is_folder && matches!(card.shape[..], [1 | 3, _, _]) {
+        keys.push("data.shape".to_owned());
+    }
+}
