@@ -52,7 +52,10 @@ impl Data {
         let format = hints.format;
         let report = inspection::find(&self.file, &hints)?;
         if format.is_images() {
-            muster_data::formats::images::check_pixels(&self.file, &hints)?;
+            muster_data::formats::images::check_pixels(
+                &self.file,
+                hints.objective.unwrap_or_default(),
+            )?;
         }
         let section = section(&self.file, format, &self.set, &report);
         if self.json {

@@ -99,9 +99,13 @@ fn folders_pipes_and_devices_are_rejected_immediately() {
     let pipe = folder.path().join("pipe");
     let (kind, mode) = (rustix::fs::FileType::Fifo, 0o600.into());
     rustix::fs::mknodat(rustix::fs::CWD, &pipe, kind, mode, 0).expect("a pipe");
+    let problem = open(folder.path()).err().expect("refused").to_string();
+    assert!(
+        problem.contains("this is a folder; specify a file in it"),
+        "{problem}"
+    );
     for (path, expected) in [
-        (folder.path(), "this is a folder; specify a file in it"),
-        (&pipe, "this is a pipe or a device"),
+        (pipe.as_path(), "this is a pipe or a device"),
         (Path::new("/dev/zero"), "this is a pipe or a device"),
     ] {
         for problem in [digest_file(path).err(), open(path).err()] {

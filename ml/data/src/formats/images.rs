@@ -40,7 +40,10 @@ pub static FORMAT: Format = Format {
     // A folder is recognized before any file is read.
     could_match: |_, _| false,
     hints: parse_hints,
-    inspect: |head, hints| inspect::inspect(head.path, hints),
+    inspect: |head, hints| {
+        let objective = hints.objective.unwrap_or_default();
+        inspect::inspect(head.path, objective, hints.image_shape, hints.num_classes)
+    },
     write: write::write,
 };
 

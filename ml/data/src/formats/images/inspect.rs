@@ -9,7 +9,6 @@ use super::parallel;
 use super::preprocessing::ImagePreprocessing;
 use crate::error::DataError;
 use crate::findings::Inspection;
-use crate::formats::DataHints;
 use crate::humanize::{format_count, format_integer};
 use crate::objective::Objective;
 
@@ -20,14 +19,20 @@ const DEFAULT_MAX_SIDE: usize = 64;
 /// The number of images of each `[height, width]`.
 type SizeCounts = BTreeMap<[usize; 2], u64>;
 
-pub(super) fn inspect(root: &Path, hints: &DataHints) -> Result<Inspection, DataError> {
+/// Inspects a folder. `shape` and `expected_classes` are the job's own values, if it sets them.
+pub(super) fn inspect(
+    root: &Path,
+    objective: Objective,
+    shape: Option<[usize; 3]>,
+    expected_classes: Option<u32>,
+) -> Result<Inspection, DataError> {
     let Selection {
         listing,
         classes,
         warnings,
-    } = Selection::read(root, objective(hints))?;
+    } = Selection::read(root, objective)?;
     let num_classes = classes.len() as u32;
-    if let Some(expected) = hints.num_classes
+    if let Some(expected) = expected_classes
         && ![0, expected].contains(&num_classes)
     {
         let problem = format!(
@@ -44,7 +49,7 @@ pub(super) fn inspect(root: &Path, hints: &DataHints) -> Result<Inspection, Data
     })?;
     let [height, width] = default_size(&sizes);
     let default_shape = [if is_gray { 1 } else { 3 }, height, width];
-    let preprocessing = ImagePreprocessing::new(hints.image_shape.unwrap_or(default_shape));
+    let preprocessing = ImagePreprocessing::new(shape.unwrap_or(default_shape));
     let count = listing.images.len() as u64;
     Ok(Inspection {
         parse_settings: serde_json::to_string(&preprocessing).expect("integers serialize"),
@@ -58,16 +63,12 @@ pub(super) fn inspect(root: &Path, hints: &DataHints) -> Result<Inspection, Data
     })
 }
 
-fn objective(hints: &DataHints) -> Objective {
-    hints.objective.unwrap_or_default()
-}
-
 /// Decodes every image that a job would use. Inspection reads only their headers.
 ///
 /// # Errors
 /// Returns an error that names the damaged images.
-pub fn check_pixels(root: &Path, hints: &DataHints) -> Result<(), DataError> {
-    let images = Selection::read(root, objective(hints))?.listing.images;
+pub fn check_pixels(root: &Path, objective: Objective) -> Result<(), DataError> {
+    let images = Selection::read(root, objective)?.listing.images;
     let check = |path: &Path| decode(path, 0).map(drop);
     parallel::for_each(root, &images, 0, check, |_, ()| Ok(()))
 }

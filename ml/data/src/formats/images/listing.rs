@@ -3,13 +3,13 @@
 use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::fs::{self, File, Metadata};
+use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::decode::FileType;
 use super::parallel;
-use crate::decompress::read_up_to;
 use crate::error::{DataError, quoted_list};
 use crate::humanize::format_count;
 
@@ -185,10 +185,10 @@ fn is_image(path: &Path) -> Result<bool, DataError> {
     {
         return Ok(true);
     }
-    let mut head = [0; 4];
-    let read = File::open(path).and_then(|mut file| read_up_to(&mut file, &mut head));
-    let length = read.map_err(|error| DataError::io(path, error))?;
-    Ok(FileType::detect(&head[..length]).is_some())
+    let mut head = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(4).read_to_end(&mut head));
+    read.map_err(|error| DataError::io(path, error))?;
+    Ok(FileType::detect(&head).is_some())
 }
 
 /// Returns the direct subfolder of the root that contains `name`.
