@@ -21,6 +21,7 @@ mod gpu_assignment; // GPUs for programs, and GPU faults
 mod group; // the coordinators' Raft group
 mod group_partitions;
 mod hooks;
+mod image_folders;
 mod kills;
 mod ledger; // `muster ledger --verify`
 mod linearizable;
