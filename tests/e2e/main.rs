@@ -14,6 +14,7 @@ mod determinism;
 mod devices;
 mod elastic;
 mod failure_detection;
+mod families;
 mod files; // data file formats and encodings
 mod fresh; // `--fresh`: restarting a job from scratch
 mod goodput;
