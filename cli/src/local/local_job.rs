@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use muster_cluster::plan::Timeouts;
-use muster_data::DataSpec;
+use muster_data::{DataSpec, Objective};
 use muster_program::node::Node;
 
 use super::gpu_pool::GpusByTask;
@@ -233,7 +233,8 @@ impl LocalJob<'_> {
             false if self.request.job.is_program() => OutputFormat::Lines,
             false => OutputFormat::for_stderr(),
         };
-        let data = DataSpec::from_table(self.request.job.spec.table());
+        let data = DataSpec::from_table(self.request.job.spec.table()).ok();
+        let data = data.filter(|data| data.objective == Objective::Classification);
         let formatter = match self.request.job.spec.restarts {
             Some(_) => EventFormatter::for_program(),
             None => EventFormatter::with_classes(data.map_or(0, |data| data.num_classes)),

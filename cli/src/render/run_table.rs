@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_inference::Score;
 use serde::Serialize;
 
 use crate::render::output::escape_control_chars;
@@ -39,12 +40,13 @@ impl RunSummary {
         value.copied().filter(|value| value.is_finite())
     }
 
-    /// Orders completed runs first, and then by quality, best first.
-    pub(crate) fn compare_quality(&self, other: &Self, by_accuracy: bool) -> Ordering {
+    /// Orders completed runs first, and then by `metric` and by loss, best first.
+    pub(crate) fn compare_quality(&self, other: &Self, metric: &str) -> Ordering {
         let key = |run: &Self| {
             (
                 run.state == "completed",
-                run.metric("accuracy").filter(|_| by_accuracy),
+                run.metric(metric)
+                    .map(|value| Score::quality(metric, value)),
                 run.metric("loss").map(|loss| -loss),
             )
         };
@@ -104,6 +106,10 @@ pub(crate) fn table(runs: &[RunSummary]) -> String {
     });
     let hidden_keys = keys.split_off(keys.len().min(MAX_COLUMNS));
     let is_mixed = runs.iter().any(|run| run.location != runs[0].location);
+    let regression_metrics: Vec<_> = [("rmse", "RMSE"), ("mae", "MAE"), ("r2", "R2")]
+        .into_iter()
+        .filter(|(name, _)| runs.iter().any(|run| run.metric(name).is_some()))
+        .collect();
     let row = |run: &RunSummary| {
         let fixed_cells = [
             if is_mixed {
@@ -124,11 +130,20 @@ pub(crate) fn table(runs: &[RunSummary]) -> String {
         ];
         fixed_cells
             .into_iter()
+            .chain(
+                regression_metrics
+                    .iter()
+                    .map(|(name, _)| run.metric(name).map(plot::number).unwrap_or_default()),
+            )
             .chain(keys.iter().map(|key| cell(&run.settings, key)))
             .collect()
     };
     let header = [
         &["JOB", "STATE", "STEPS", "BEST", "LOSS", "ACCURACY"],
+        &regression_metrics
+            .iter()
+            .map(|(_, title)| *title)
+            .collect::<Vec<_>>()[..],
         &keys[..],
     ]
     .concat();

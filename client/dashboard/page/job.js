@@ -24,7 +24,7 @@ class Job {
     // By name: the curves of other jobs, to compare with.
     this.others = new Map();
     this.top = el("div");
-    this.charts = new Charts(["loss", "accuracy", "samples/s", "ranks"], () => ({
+    this.charts = new Charts(["loss", "accuracy", "rmse", "mae", "r2", "samples/s", "ranks"], () => ({
       marks: () => this.marks.filter((mark) => mark.kind === "lost").map((mark) => mark.step),
       detail: (from, to) => this.detail(from, to),
     }));

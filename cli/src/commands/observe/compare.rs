@@ -116,6 +116,9 @@ fn results(jobs: &[Steps]) -> Vec<Vec<String>> {
             f64::max as fn(f64, f64) -> f64,
         ),
         ("held_out_loss", "lowest", f64::min),
+        ("held_out_mae", "lowest", f64::min),
+        ("held_out_r2", "highest", f64::max),
+        ("held_out_rmse", "lowest", f64::min),
     ] {
         if jobs.iter().any(|job| values(job, name).count() > 1) {
             rows.push(row(&format!("{name}, {label}"), &|job| {

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use muster_inference::Score;
 use muster_proto::v1;
 
 use crate::failure::{Failure, Outcome};
@@ -22,7 +23,7 @@ pub(crate) struct Runs {
     /// List only runs whose names start with this prefix
     prefix: Option<String>,
     /// Sort by this metric, best first [default: newest first]
-    #[arg(long, value_name = "METRIC", value_parser = ["accuracy", "loss"])]
+    #[arg(long, value_name = "METRIC", value_parser = Score::METRICS)]
     sort: Option<String>,
     /// Print one JSON object per line, with all settings
     #[arg(long)]
@@ -57,7 +58,7 @@ impl Runs {
         runs.sort_by_key(|(time_ms, _)| std::cmp::Reverse(*time_ms));
         let mut runs: Vec<RunSummary> = runs.into_iter().map(|(_, run)| run).collect();
         if let Some(metric) = &self.sort {
-            runs.sort_by(|a, b| a.compare_quality(b, metric == "accuracy"));
+            runs.sort_by(|a, b| a.compare_quality(b, metric));
         }
         if runs.is_empty() {
             eprint_line("no matching runs; start one with `muster train JOB.toml`");

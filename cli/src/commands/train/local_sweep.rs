@@ -163,10 +163,12 @@ impl Train {
             (summary.job, summary.location) = (job.request.job.spec.name.to_string(), "local");
             summary.settings = job.values.iter().cloned().collect();
         }
-        let by_accuracy = jobs
+        let mut metrics = jobs
             .iter()
-            .all(|job| job.request.job.spec.table().get("train.best") == Some("accuracy"));
-        summaries.sort_by(|a, b| a.compare_quality(b, by_accuracy));
+            .map(|job| job.request.job.spec.table().get("train.best"));
+        let first = metrics.next().flatten();
+        let shared_metric = first.filter(|_| metrics.all(|metric| metric == first));
+        summaries.sort_by(|a, b| a.compare_quality(b, shared_metric.unwrap_or("loss")));
         runs::print(&summaries, self.local.is_json());
         if summaries
             .iter()

@@ -1,5 +1,6 @@
 //! Detects a completed run whose model learned nothing, and suggests the likely cause. The check
-//! compares the loss with the chance-level loss of a uniform prediction.
+//! compares the loss with the chance-level loss of a uniform prediction, and a regression model
+//! with predicting the mean.
 
 use std::collections::BTreeMap;
 
@@ -21,9 +22,14 @@ const MIN_GRAD_NORM: f64 = 1e-6;
 /// The weight of the newest step in the smoothed loss.
 const SMOOTHING: f64 = 0.1;
 
+const GENERAL_ADVICE: &str = "try another optimizer.learning_rate and more steps, and check that \
+    the features are informative about the label";
+
 /// Statistics of a run's training loss, used to diagnose a failure to learn.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LearningCheck {
+    /// Whether the metrics are those of a built-in model, so that their meaning is known.
+    is_built_in: bool,
     /// The chance-level loss of a uniform prediction, or `None` if the number of classes is
     /// unknown.
     chance_loss: Option<f64>,
@@ -40,9 +46,10 @@ pub(super) struct LearningCheck {
 }
 
 impl LearningCheck {
-    /// Creates a check for a model with this many classes, or 0 if unknown.
+    /// Creates a check for a built-in model with this many classes, or 0 if it has none.
     pub(super) fn with_classes(num_classes: u32) -> Self {
         Self {
+            is_built_in: true,
             chance_loss: (num_classes > 1).then(|| f64::from(num_classes).ln()),
             ..Self::default()
         }
@@ -83,6 +90,14 @@ impl LearningCheck {
 
     /// Diagnoses a model with these validation metrics, or returns `None` if it has learned.
     pub(super) fn diagnose(&self, metrics: &BTreeMap<String, f64>) -> Option<String> {
+        if let Some(r2) = metrics
+            .get("r2")
+            .filter(|r2| self.is_built_in && **r2 <= 0.0)
+        {
+            return Some(format!(
+                "the model predicts no better than the mean: r2 {r2:.2}; {GENERAL_ADVICE}"
+            ));
+        }
         let (chance_loss, loss) = (self.chance_loss?, *metrics.get("loss")?);
         if loss < CHANCE_LEVEL_RATIO * chance_loss || self.has_learned(loss, chance_loss) {
             return None;
@@ -134,9 +149,7 @@ impl LearningCheck {
         if self.loss.is_some() && self.grad_norm < MIN_GRAD_NORM {
             return format!("its gradients are 0: {too_high}");
         }
-        "try another optimizer.learning_rate and more steps, and check that the features \
-         are informative about the label"
-            .to_owned()
+        GENERAL_ADVICE.to_owned()
     }
 }
 
@@ -166,6 +179,18 @@ mod tests {
         assert_eq!(diagnose_run(&[(2.3, 1.0), (0.5, 1.0)], 0.6), None);
         let unknown = LearningCheck::with_classes(0);
         assert_eq!(unknown.diagnose(&[("loss".to_owned(), 9.0)].into()), None);
+    }
+
+    #[test]
+    fn regression_model_is_compared_with_the_mean() {
+        let diagnose =
+            |r2| LearningCheck::with_classes(0).diagnose(&[("r2".to_owned(), r2)].into());
+        assert_eq!(diagnose(0.1), None);
+        assert!(
+            diagnose(-0.2)
+                .unwrap()
+                .contains("no better than the mean: r2 -0.20")
+        );
     }
 
     #[test]
