@@ -20,8 +20,8 @@ pub struct TestCase {
     pub shape: &'static [usize],
     /// The objective.
     pub objective: Objective,
-    /// Whether the model's update is the gradient of its `loss` and `penalty` metrics.
-    pub is_gradient_of_loss: bool,
+    /// See [`Self::with_own_gradient_test`].
+    pub has_own_gradient_test: bool,
 }
 
 impl TestCase {
@@ -38,14 +38,15 @@ impl TestCase {
             settings,
             shape,
             objective,
-            is_gradient_of_loss: true,
+            has_own_gradient_test: false,
         }
     }
 
-    /// Marks the model as trained by another rule, which the family must test itself.
+    /// Exempts the case from the comparison with f32 finite differences of its `loss` and `penalty`
+    /// metrics. The family must then test its update in another way.
     #[must_use]
-    pub const fn with_learning_rule(mut self) -> Self {
-        self.is_gradient_of_loss = false;
+    pub const fn with_own_gradient_test(mut self) -> Self {
+        self.has_own_gradient_test = true;
         self
     }
 

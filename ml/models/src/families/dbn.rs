@@ -85,7 +85,7 @@ impl family::Family for Family {
                     &[5],
                     Objective::Classification,
                 )
-                .with_learning_rule(),
+                .with_own_gradient_test(),
                 TestCase::new(
                     "dbn fine-tuning",
                     FINE_TUNING,
@@ -98,7 +98,7 @@ impl family::Family for Family {
                     &[5],
                     Objective::Unsupervised,
                 )
-                .with_learning_rule(),
+                .with_own_gradient_test(),
             ]
         }
     }

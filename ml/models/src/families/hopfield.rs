@@ -92,7 +92,7 @@ impl family::Family for Family {
                     &[5],
                     Objective::Unsupervised,
                 )
-                .with_learning_rule(),
+                .with_own_gradient_test(),
             ]
         }
     }

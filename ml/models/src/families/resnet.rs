@@ -46,13 +46,15 @@ impl family::Family for Family {
     }
 
     fn test_cases(&self) -> &'static [TestCase] {
+        // Batch norm over three samples is too sensitive for finite differences in f32.
         const {
             &[TestCase::new(
                 "resnet forward and backward pass",
                 &["width=8"],
                 &[3, 8, 8],
                 Objective::Classification,
-            )]
+            )
+            .with_own_gradient_test()]
         }
     }
 

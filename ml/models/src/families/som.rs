@@ -76,7 +76,12 @@ impl family::Family for Family {
 
     fn test_cases(&self) -> &'static [TestCase] {
         const SETTINGS: &[&str] = &["rows=2", "columns=3"];
-        const { &[TestCase::new("som", SETTINGS, &[4], Objective::Unsupervised).with_learning_rule()] }
+        const {
+            &[
+                TestCase::new("som", SETTINGS, &[4], Objective::Unsupervised)
+                    .with_own_gradient_test(),
+            ]
+        }
     }
 
     fn outputs(&self, _: &Table, _: &SampleShape) -> Result<Vec<Output>, TableError> {

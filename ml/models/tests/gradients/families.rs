@@ -57,7 +57,7 @@ fn unsupervised(
 
 #[test]
 fn every_family_agrees_with_finite_differences() {
-    for mut built in all_cases().filter(|built| built.case.is_gradient_of_loss) {
+    for mut built in all_cases().filter(|built| !built.case.has_own_gradient_test) {
         let (layout, mut values) = (built.learner.layout(), built.learner.init(1));
         // Use statistics other than the neutral ones, which would hide a missing factor.
         for entry in layout
