@@ -50,7 +50,7 @@ fn jpeg_pixels_are_close_to_those_of_pillow_and_never_change() {
         hasher.update(&pixels);
     }
     // Jobs on JPEG files would lose their results if this changed with the CPU or the decoder.
-    assert_eq!(&hasher.finalize().to_hex()[..16], "HASH");
+    assert_eq!(&hasher.finalize().to_hex()[..16], "90d40e751c368913");
 }
 
 #[test]
