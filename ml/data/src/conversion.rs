@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::formats::csv::Preprocessing;
 use crate::objective::Objective;
+use crate::series::Series;
 use crate::table::TableStats;
 
 /// The job settings that a format needs to convert a file. See [`crate::DataSpec`] for the fields.
@@ -37,4 +38,17 @@ pub(crate) struct Metadata {
     /// The classes that appear in no training row.
     #[serde(rename = "absent")]
     pub(crate) absent_classes: Vec<u32>,
+    /// The windows that the rows are read in, if they form a time series.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) series: Option<Series>,
+}
+
+impl Metadata {
+    /// Returns the number of features in a stored row, given the number in a sample.
+    pub(crate) fn row_features(&self, num_features: usize) -> usize {
+        num_features
+            / self
+                .series
+                .map_or(1, |series| series.window.max(1) as usize)
+    }
 }

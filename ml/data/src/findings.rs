@@ -5,6 +5,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::error::DataError;
+use crate::objective::Objective;
+use crate::series::Series;
 
 /// The results of inspecting a data file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -15,8 +17,17 @@ pub struct Inspection {
     pub parse_settings: String,
     /// The number of values in one sample of a table.
     pub num_features: usize,
-    /// The number of classes, or for tokens the largest id plus one.
+    /// The number of classes or regression targets, or for tokens the largest id plus one.
     pub num_classes: u32,
+    /// The objective, among those that the hints allow.
+    pub objective: Objective,
+    /// Whether regression was chosen although the rules for classification accept the table.
+    pub replaces_classification: bool,
+    /// The 0-based indices of the class column or the target columns. For unsupervised learning, the
+    /// label column that is left out, if there is one.
+    pub labels: Vec<usize>,
+    /// The windows, if a table is read as a time series.
+    pub series: Option<Series>,
     /// A one-line summary of the file, without its name.
     pub summary: String,
     /// One-line warnings about settings that the user may want to change.
@@ -68,7 +79,7 @@ pub enum Role {
     Number,
     /// A categorical feature, one-hot encoded.
     Text,
-    /// The class of each row.
+    /// The class of each row, or a regression target.
     Label,
     /// A column that training ignores.
     Unused,

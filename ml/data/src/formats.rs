@@ -26,6 +26,7 @@ use crate::conversion::{Conversion, Metadata};
 use crate::error::{DataError, MapWriteError};
 use crate::findings::Inspection;
 use crate::head::FileHead;
+use crate::objective::Objective;
 
 /// All formats that a job file can specify. The first is the default. If `muster data` is given
 /// only a file, it uses the first format that matches; the last one matches any file.
@@ -120,6 +121,25 @@ pub struct DataHints {
     /// The format to read the file as.
     #[serde(skip)]
     pub format: &'static Format,
+    /// The objectives that the inspection chooses from. Empty means classification.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub objectives: Vec<Objective>,
+    /// Whether any label that looks like a quantity selects regression. Otherwise a table that
+    /// earlier releases classified is still classified, unless its label's values rarely repeat.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub prefers_regression: bool,
+    /// The regression targets, by name or number. Empty means the label column.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub targets: Vec<String>,
+    /// The number of rows in a window over a time series, or 0 if the rows are independent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub window: Option<u32>,
+    /// The number of rows that a forecast looks ahead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub horizon: Option<u32>,
+    /// Whether a table that looks like a time series is read as one, if `window` is unset.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub detects_series: bool,
     /// The label column.
     pub label: Option<Label>,
     /// The feature columns, by name or number. Empty means all except the label.
@@ -134,9 +154,6 @@ pub struct DataHints {
     /// The shape that images are converted to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_shape: Option<[usize; 3]>,
-    /// The objective, if the job sets it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub objective: Option<crate::Objective>,
     /// The integer type of token ids.
     pub token_type: Option<TokenType>,
     /// The number of values in one sample.
@@ -151,13 +168,18 @@ impl DataHints {
     pub fn for_format(format: &'static Format) -> Self {
         Self {
             format,
+            objectives: Vec::new(),
+            prefers_regression: false,
+            targets: Vec::new(),
+            window: None,
+            horizon: None,
+            detects_series: false,
             label: None,
             columns: Vec::new(),
             missing: None,
             standardize: false,
             parser_version: None,
             image_shape: None,
-            objective: None,
             token_type: None,
             num_features: None,
             num_classes: None,

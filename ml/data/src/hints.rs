@@ -7,6 +7,7 @@ use muster_cluster::job::draft::Value;
 use muster_cluster::job::{Affects, Error, JobDraft, Key, Resolved, Schema, Section, Table};
 
 use crate::formats::{DataHints, FORMATS, Format, KeyError};
+use crate::objective::Objective;
 
 /// Parses the hints of a job file.
 ///
@@ -116,6 +117,8 @@ fn parse_hints(draft: &JobDraft, format: &'static Format) -> (DataHints, Vec<Key
     if let Some(Value::Integer(number)) = draft.value(format.num_classes_key()) {
         hints.num_classes = u32::try_from(*number).ok();
     }
+    let objective = draft.text("data.objective").and_then(Objective::named);
+    hints.objectives.extend(objective);
     let key_errors = (format.hints)(draft, &mut hints);
     (hints, key_errors)
 }

@@ -10,7 +10,9 @@ const HOLDOUT_KEY: u64 = 0x6d75_7374_6572_0001;
 /// The assignment of rows to the validation set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Holdout {
+    /// The order in which rows are held out, or `None` for the last rows.
     permutation: Option<Permutation>,
+    num_rows: u64,
     num_held_out: u64,
 }
 
@@ -18,7 +20,17 @@ impl Holdout {
     pub(crate) fn new(num_rows: u64, holdout: f64) -> Self {
         Self {
             permutation: (num_rows > 0).then(|| Permutation::new(HOLDOUT_KEY, num_rows)),
+            num_rows,
             num_held_out: (num_rows as f64 * holdout).round() as u64,
+        }
+    }
+
+    /// Holds out the last rows, as a time series requires.
+    pub(crate) fn last(num_rows: u64, num_held_out: u64) -> Self {
+        Self {
+            permutation: None,
+            num_rows,
+            num_held_out,
         }
     }
 
@@ -27,7 +39,9 @@ impl Holdout {
     }
 
     pub(crate) fn is_held_out(&self, row: u64) -> bool {
-        self.permutation
-            .is_some_and(|permutation| permutation.get(row) < self.num_held_out)
+        match self.permutation {
+            Some(permutation) => permutation.get(row) < self.num_held_out,
+            None => row + self.num_held_out >= self.num_rows,
+        }
     }
 }

@@ -23,7 +23,7 @@ pub type Found = Inspection;
 
 /// A version string that is hashed into cache entry names. Change it whenever the inspection
 /// results change, so that results from an older build are not reused.
-const CACHE_VERSION: &str = "muster 9: data file inspection";
+const CACHE_VERSION: &str = "muster 10: data file inspection";
 
 /// Detects the format of a file for which the user specified none.
 ///
@@ -49,6 +49,14 @@ pub fn format_of(path: &Path) -> Result<&'static Format, DataError> {
 /// # Errors
 /// Returns an error with the location if the file is invalid or ambiguous.
 pub fn inspect_file(path: &Path, digest: &str, hints: &DataHints) -> Result<Inspection, DataError> {
+    find_cached(path, digest, hints)?.into_usable(path)
+}
+
+/// Like [`find`], but caches the results for a file whose BLAKE3 digest is `digest`.
+///
+/// # Errors
+/// See [`inspect_file`].
+pub fn find_cached(path: &Path, digest: &str, hints: &DataHints) -> Result<Inspection, DataError> {
     // The digest of a folder does not cover empty subfolders and skipped files.
     if hints.format.is_images() {
         return find(path, hints);
@@ -68,7 +76,7 @@ pub fn inspect_file(path: &Path, digest: &str, hints: &DataHints) -> Result<Insp
     };
     let parse = |bytes: &[u8]| serde_json::from_slice::<Inspection>(bytes).ok();
     let entry = cache.get(&name, cache_error, |mut file| {
-        let inspection = find(path, hints)?.into_usable(path)?;
+        let inspection = find(path, hints)?;
         if digest_file(path)? != digest {
             return Err(DataError::unsuitable(
                 path,
@@ -82,7 +90,7 @@ pub fn inspect_file(path: &Path, digest: &str, hints: &DataHints) -> Result<Insp
         Some(inspection) => Ok(inspection),
         None => {
             cache.remove(&name);
-            find(path, hints)?.into_usable(path)
+            find(path, hints)
         }
     }
 }

@@ -7,7 +7,7 @@
 //! 3. [`inspection`]: inspects a file once before a job starts. `head` reads the file's first
 //!    bytes, and `findings` defines the results.
 //! 4. [`samples`]: the samples that ranks read from the [`cache`], with their `holdout` (validation
-//!    set).
+//!    set). [`Series`]: windows over a time series.
 //! 5. [`permutation`]: the sample order, generated with [`philox`].
 //! 6. Code shared by formats: `conversion` (input and result of writing samples), [`table`]
 //!    (statistics over converted rows), `settings` (serialized parse settings), `encoding` (text
@@ -44,6 +44,7 @@ pub mod permutation;
 pub mod philox;
 mod reader;
 pub mod samples;
+mod series;
 mod settings;
 pub mod spec;
 pub mod table;
@@ -58,6 +59,7 @@ pub use formats::{DataHints, FORMATS, Format};
 pub use objective::{MAX_TARGETS, Objective};
 pub use reader::{Input, SampleReader};
 pub use samples::{Samples, check_file};
+pub use series::{MAX_WINDOW, Series};
 pub use spec::DataSpec;
 
 /// The former path of [`inspection`].

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! table    row 0: features, label | row 1 | ...           f32 each; a class is bit-cast
+//! series   as a table; windows are assembled when they are read
 //! images   image 0: pixels, class | image 1 | ...           1 byte per value; a class is a u32
 //! tokens   token 0 | token 1 | ...                         1, 2 or 4 bytes each
 //! trailer  metadata as JSON | metadata length | MAGIC
@@ -52,7 +53,7 @@ impl Samples {
     /// the user's cache.
     ///
     /// Out of `n` rows, `round(holdout * n)` form the validation set. Which rows are chosen depends
-    /// only on `n`.
+    /// only on `n`. In a time series, they are the last windows.
     ///
     /// # Errors
     /// Returns an error that names the file, and the location of any invalid row or token.
@@ -95,10 +96,14 @@ impl Samples {
         let num_rows = if spec.format.is_tokens() {
             // Every token in a window needs the next token as its target.
             metadata.count.saturating_sub(1) / num_features.max(1) as u64
+        } else if let Some(series) = metadata.series {
+            series.num_samples(metadata.count)
         } else {
             metadata.count
         };
-        let split = Split::open(cache, num_rows, spec.holdout).map_err(cache_error)?;
+        let is_chronological = metadata.series.is_some();
+        let split =
+            Split::open(cache, num_rows, spec.holdout, is_chronological).map_err(cache_error)?;
         Ok(Self {
             entry: Arc::new(entry),
             metadata: Arc::new(metadata),
@@ -161,9 +166,17 @@ impl Samples {
             let sample = &self.entry.bytes()[self.value_range(row, stride)];
             return images::read_sample(sample, self.num_features, features, labels);
         }
-        let range = self.value_range(row, self.num_features + self.label_len);
-        let (values, label) = self.values::<f32>()[range].split_at(self.num_features);
-        features.extend_from_slice(values);
+        let row_features = self.metadata.row_features(self.num_features);
+        let (values, stride) = (self.values::<f32>(), row_features + self.label_len);
+        let stored = |row: u64| values[self.value_range(row, stride)].split_at(row_features);
+        let (window, label_row) = match self.metadata.series {
+            Some(series) => (u64::from(series.window), series.label_row(row)),
+            None => (1, row),
+        };
+        for row in row..row + window {
+            features.extend_from_slice(stored(row).0);
+        }
+        let label = stored(label_row).1;
         labels.extend(label.iter().map(|word| word.to_bits()));
     }
 
@@ -185,7 +198,7 @@ impl Samples {
         let width = if self.is_tokens {
             self.metadata.token_bytes
         } else {
-            (self.num_features + self.label_len) * 4
+            (self.metadata.row_features(self.num_features) + self.label_len) * 4
         };
         let bytes = usize::try_from(self.metadata.count)
             .unwrap_or(usize::MAX)
@@ -323,7 +336,8 @@ fn read_metadata(entry: &Entry, spec: &DataSpec) -> Option<Metadata> {
     } else if spec.format.is_images() {
         images::sample_bytes(num_features(&spec.shape), spec.label_len())
     } else {
-        num_features(&spec.shape)
+        metadata
+            .row_features(num_features(&spec.shape))
             .saturating_add(spec.label_len())
             .saturating_mul(4)
     };
@@ -342,10 +356,19 @@ struct Split {
 }
 
 impl Split {
-    fn open(cache: &Cache, num_rows: u64, holdout: f64) -> io::Result<Self> {
+    fn open(
+        cache: &Cache,
+        num_rows: u64,
+        holdout: f64,
+        is_chronological: bool,
+    ) -> io::Result<Self> {
         let validates_on_training = holdout == 0.0;
-        let holdout = Holdout::new(num_rows, holdout);
-        let name = format!("rows-{num_rows}-{}", holdout.num_held_out());
+        let mut holdout = Holdout::new(num_rows, holdout);
+        let mut name = format!("rows-{num_rows}-{}", holdout.num_held_out());
+        if is_chronological {
+            holdout = Holdout::last(num_rows, holdout.num_held_out());
+            name += "-last";
+        }
         let write = |file: &File| {
             let mut out = io::BufWriter::with_capacity(1 << 20, file);
             for is_held_out in [false, true] {

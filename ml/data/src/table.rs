@@ -55,17 +55,24 @@ pub(crate) fn preprocess_feature(feature: f32, mean: f64, deviation: Option<f64>
 /// A file of converted rows, which is read and updated in chunks.
 pub(crate) struct RowFile<'a> {
     file: &'a File,
-    /// The number of values in a row: its features and its class.
+    /// The number of values in a row: its features and its label.
     stride: usize,
+    num_features: usize,
     num_rows: u64,
 }
 
 impl<'a> RowFile<'a> {
     /// Wraps `file`, which contains `num_rows` rows.
-    pub(crate) fn new(file: &'a File, num_features: usize, num_rows: u64) -> Self {
+    pub(crate) fn new(
+        file: &'a File,
+        num_features: usize,
+        label_len: usize,
+        num_rows: u64,
+    ) -> Self {
         Self {
             file,
-            stride: num_features + 1,
+            stride: num_features + label_len,
+            num_features,
             num_rows,
         }
     }
@@ -77,14 +84,33 @@ impl<'a> RowFile<'a> {
         num_classes: u32,
     ) -> io::Result<Vec<u32>> {
         let mut is_present = vec![false; num_classes as usize];
-        self.for_each_row(false, |row, _, class| {
-            if let Some(is_present) = is_present.get_mut(class as usize) {
+        self.for_each_row(false, |row, _, label| {
+            if let Some(is_present) = is_present.get_mut(label[0].to_bits() as usize) {
                 *is_present |= !holdout.is_held_out(row);
             }
         })?;
         let classes = (0..num_classes).zip(is_present);
         let absent = classes.filter(|(_, is_present)| !is_present);
         Ok(absent.map(|(class, _)| class).collect())
+    }
+
+    /// Returns the position and value of a regression target that is the same in all training rows
+    /// from `first_row` on.
+    pub(crate) fn constant_target(
+        &self,
+        holdout: &Holdout,
+        first_row: u64,
+    ) -> io::Result<Option<(usize, f32)>> {
+        let mut ranges = vec![(f32::INFINITY, f32::NEG_INFINITY); self.stride - self.num_features];
+        self.for_each_row(false, |row, _, targets| {
+            if row >= first_row && !holdout.is_held_out(row) {
+                for ((min, max), target) in ranges.iter_mut().zip(targets) {
+                    (*min, *max) = (min.min(*target), max.max(*target));
+                }
+            }
+        })?;
+        let position = ranges.iter().position(|(min, max)| min == max);
+        Ok(position.map(|position| (position, ranges[position].0)))
     }
 
     /// Computes the means of the training rows, and their standard deviations if `standardize` is
@@ -94,7 +120,7 @@ impl<'a> RowFile<'a> {
         holdout: &Holdout,
         standardize: bool,
     ) -> io::Result<Statistics> {
-        let num_features = self.stride.saturating_sub(1);
+        let num_features = self.num_features;
         let (mut sums, mut counts) = (vec![0.0; num_features], vec![0_u64; num_features]);
         self.for_each_row(false, |row, features, _| {
             if !holdout.is_held_out(row) {
@@ -144,12 +170,12 @@ impl<'a> RowFile<'a> {
         })
     }
 
-    /// Calls `visit` with the index, features and class of each row. Writes the features back if
+    /// Calls `visit` with the index, features and label of each row. Writes the features back if
     /// `write_back` is set.
     fn for_each_row(
         &self,
         write_back: bool,
-        mut visit: impl FnMut(u64, &mut [f32], u32),
+        mut visit: impl FnMut(u64, &mut [f32], &[f32]),
     ) -> io::Result<()> {
         let row_bytes = self.stride * size_of::<f32>();
         let rows_per_chunk = ((1 << 20) / row_bytes.max(1)).max(1);
@@ -164,9 +190,8 @@ impl<'a> RowFile<'a> {
             self.file
                 .read_exact_at(bytemuck::cast_slice_mut(chunk), offset)?;
             for (values, row_index) in chunk.chunks_exact_mut(self.stride).zip(row..) {
-                if let Some((class, features)) = values.split_last_mut() {
-                    visit(row_index, features, class.to_bits());
-                }
+                let (features, label) = values.split_at_mut(self.num_features);
+                visit(row_index, features, label);
             }
             if write_back {
                 self.file

@@ -12,12 +12,14 @@ use crate::file::JobFile;
 use crate::kind::Kind;
 use crate::prepared::PreparedJob;
 use crate::saved_model::{self, ModelLocation};
-use crate::{data, validate};
+use crate::{data, defaults, objective, validate};
 
 /// A job whose keys are valid. Its data file, which may be large, has not been inspected yet.
 #[derive(Debug)]
 pub struct CheckedJob {
     file: JobFile,
+    /// The keys that the user set or that were inherited, before any default was added.
+    chosen: JobDraft,
     /// The job specification, with placeholders for the values that depend on the data.
     provisional: JobSpec,
     /// The job's settings for reading its data file; `None` if the job runs a user's program.
@@ -38,11 +40,15 @@ impl JobFile {
         locate: impl FnOnce(&str, &Path) -> Result<ModelLocation, String>,
     ) -> Result<CheckedJob, Error> {
         let (mut saved_card, mut hints) = (None, None);
+        let mut chosen = self.draft.clone();
         if self.kind == Kind::Model {
             let mut inherited = Vec::new();
             saved_card = saved_model::inherit(&self.draft, &self.base_dir, locate, &mut inherited)?;
             self.merge(&inherited)?;
             self.merge(data::format(&self.draft, &self.base_dir).as_slice())?;
+            chosen.clone_from(&self.draft);
+            self.merge(objective::from_keys(&self.draft).as_slice())?;
+            self.merge(&defaults::for_family(&self.draft))?;
             hints = Some(muster_data::spec::hints(&self.draft)?);
         }
         let mut draft = self.draft.clone();
@@ -52,6 +58,7 @@ impl JobFile {
         Ok(CheckedJob {
             provisional: self.kind.resolve(&draft, &self.base_dir, "")?,
             file: self,
+            chosen,
             hints,
             saved_card,
         })
@@ -102,7 +109,20 @@ impl CheckedJob {
         let (draft, spec, notices) = (&job.file.draft, &job.spec, &mut job.notices);
         notices.extend(validate::validate(spec)?);
         notices.extend(muster_models::fine_tuning::notices(spec).map_err(Error::with_causes)?);
-        notices.extend(describe_defaults(draft, spec));
+        // The summary of the data file already reports what these keys contain.
+        let is_detected = |key: &str| {
+            [
+                "data.shape",
+                "data.num_classes",
+                "data.num_targets",
+                "data.reading",
+            ]
+            .contains(&key)
+                && draft.value(key).is_some()
+        };
+        notices.extend(defaults::describe(spec, |key| {
+            self.chosen.value(key).is_none() && !is_detected(key)
+        }));
         let is_unset = |key| draft.value(key).is_none();
         if draft.text("model.family") == Some("gpt")
             && is_unset("model.layers")
@@ -116,40 +136,4 @@ impl CheckedJob {
         }
         Ok(job)
     }
-}
-
-/// Lists the defaults in effect, one line per section, if the job leaves a main hyperparameter
-/// unset.
-fn describe_defaults(draft: &JobDraft, spec: &JobSpec) -> Option<String> {
-    const MAIN_KEYS: [&str; 5] = [
-        "train.global_batch_size",
-        "train.logical_shards",
-        "train.epochs",
-        "optimizer.kind",
-        "optimizer.learning_rate",
-    ];
-    let settings = spec.table().settings();
-    let is_default = |key: &str| draft.value(key).is_none() && settings.get(key).is_some();
-    let line = |section: &str| {
-        let defaults = settings
-            .iter()
-            .filter(|(key, _)| is_default(key) && *key != "data.digest");
-        let defaults = defaults.filter_map(|(key, entry)| {
-            Some(format!(
-                "{} = {}",
-                key.strip_prefix(section)?.strip_prefix('.')?,
-                entry.text
-            ))
-        });
-        let defaults = defaults.collect::<Vec<_>>().join(", ");
-        (!defaults.is_empty()).then(|| format!("\n  {section:<10} {defaults}"))
-    };
-    let lines: String = ["model", "data", "train", "optimizer", "schedule"]
-        .into_iter()
-        .filter_map(line)
-        .collect();
-    MAIN_KEYS
-        .into_iter()
-        .any(is_default)
-        .then(|| format!("using these defaults:{lines}"))
 }

@@ -5,14 +5,16 @@ use std::path::Path;
 
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Override};
-use muster_data::DataHints;
 use muster_data::inspection::{Inspection, format_of, inspect_file};
 use muster_data::spec::has_hints;
+use muster_data::{DataHints, Objective};
 use muster_inference::ModelCard;
-use muster_models::{FAMILIES, InputKind};
+use muster_models::{Family, InputKind};
 
 use crate::error::Error;
 use crate::images;
+use crate::objective;
+use crate::shape::image_shape;
 
 /// The result of inspecting a job's data file.
 #[derive(Debug)]
@@ -46,7 +48,11 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
         };
         placeholders.push(Override::inferred("data.shape", shape));
     }
-    if hints.num_classes.is_none() {
+    let objective = objective::placeholder(draft);
+    if draft.value("data.objective").is_none() {
+        placeholders.push(objective::setting(objective));
+    }
+    if objective == Objective::Classification && hints.num_classes.is_none() {
         placeholders.push(Override::inferred("data.num_classes", "2"));
     }
     placeholders
@@ -54,10 +60,7 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
 
 /// Returns the kind of input that the job's model takes. An unknown family is reported elsewhere.
 fn input_kind(draft: &JobDraft) -> InputKind {
-    let family = FAMILIES
-        .iter()
-        .find(|family| Some(family.name()) == draft.text("model.family"));
-    family.map_or(InputKind::Rows, |family| family.takes())
+    objective::family(draft).map_or(InputKind::Rows, Family::takes)
 }
 
 /// Detects the data format for a language model or a folder, if the job specifies none.
@@ -90,7 +93,20 @@ pub(crate) fn inspect(
     images::check_source(source, hints).map_err(file_error)?;
     let digest = muster_data::digest_file(source).map_err(file_error)?;
     // An error in the data is reported with a line of the data file, not of the job file.
-    let mut inspection = inspect_file(source, &digest, hints)?;
+    let detects_series =
+        saved.is_none() && objective::family(draft).is_some_and(Family::is_recurrent);
+    let with_detection = |hints| DataHints {
+        detects_series,
+        ..hints
+    };
+    let inferred = objective::infer(source, &digest, draft, &with_detection(hints.clone()))?;
+    let mut draft = draft.clone();
+    draft.merge(muster_models::schema(), &inferred.overrides)?;
+    let hints = &with_detection(muster_data::spec::hints(&draft)?);
+    let mut inspection = match inferred.inspection {
+        Some(inspection) => inspection.into_usable(source)?,
+        None => inspect_file(source, &digest, hints)?,
+    };
     if let Some(ModelCard {
         inputs: Some(inputs),
         classes,
@@ -114,9 +130,29 @@ pub(crate) fn inspect(
             .iter()
             .map(|warning| format!("warning: {warning}")),
     );
+    notices.extend(inferred.notices);
+    let mut settings = inferred.overrides;
+    if let (Some(series), None) = (inspection.series, hints.window) {
+        settings.push(Override::inferred(
+            "data.window",
+            &series.window.to_string(),
+        ));
+        notices.push(format!(
+            "reading the table as a time series with data.window = {}; set another length, or 0 \
+             if the rows are independent",
+            series.window
+        ));
+    }
+    settings.extend(overrides(
+        &draft,
+        hints,
+        &inspection,
+        inferred.image_shape,
+        saved,
+    )?);
     Ok(DataInfo {
         digest,
-        overrides: overrides(draft, hints, &inspection, saved)?,
+        overrides: settings,
         notices,
     })
 }
@@ -125,6 +161,7 @@ fn overrides(
     draft: &JobDraft,
     hints: &DataHints,
     inspection: &Inspection,
+    image_shape: Option<[usize; 3]>,
     saved: Option<&ModelCard>,
 ) -> Result<Vec<Override>, Error> {
     let mut overrides = Vec::new();
@@ -132,13 +169,17 @@ fn overrides(
         if hints.format.is_images() {
             overrides.extend(images::shape(draft, inspection)?);
         } else if hints.num_features.is_none() {
-            let shape = format!("{:?}", shape(draft, inspection.num_features, saved)?);
-            overrides.push(Override::inferred("data.shape", &shape));
+            let shape = match (inspection.series, image_shape) {
+                (Some(series), _) => {
+                    let window = series.window as usize;
+                    vec![window, inspection.num_features / window]
+                }
+                (None, Some(shape)) => shape.to_vec(),
+                (None, None) => shape(draft, inspection.num_features, saved)?,
+            };
+            overrides.push(Override::inferred("data.shape", &format!("{shape:?}")));
         }
-        if hints.num_classes.is_none() {
-            let number = inspection.num_classes.to_string();
-            overrides.push(Override::inferred("data.num_classes", &number));
-        }
+        overrides.extend(num_outputs(draft, hints, inspection.num_classes)?);
     }
     // `data.reading` records how the file is parsed. If the job has hints (keys that guide the
     // inspection) or already has this key, set the key even if its value is empty. A resubmitted
@@ -153,6 +194,27 @@ fn overrides(
     Ok(overrides)
 }
 
+/// Returns the number of classes or targets for a job that does not specify it.
+fn num_outputs(draft: &JobDraft, hints: &DataHints, count: u32) -> Result<Option<Override>, Error> {
+    let key = match hints.objectives.first().copied().unwrap_or_default() {
+        Objective::Classification => "data.num_classes",
+        Objective::Regression => "data.num_targets",
+        Objective::Unsupervised => return Ok(None),
+    };
+    match draft.value(key) {
+        None => Ok(Some(Override::inferred(key, &count.to_string()))),
+        Some(value) if key == "data.num_targets" && *value != Value::Integer(count.into()) => {
+            Err(Error(format!(
+                "{}: data.num_targets is {}, but the job selects {count}; list the target columns \
+                 in data.targets, and remove data.num_targets",
+                draft.location(key),
+                value.describe()
+            )))
+        }
+        Some(_) => Ok(None),
+    }
+}
+
 /// Infers the sample shape for a job that does not specify it.
 fn shape(
     draft: &JobDraft,
@@ -162,7 +224,7 @@ fn shape(
     let matches_model = |card: &&ModelCard| {
         card.inputs
             .as_ref()
-            .is_some_and(|inputs| inputs.num_features() == num_features)
+            .is_some_and(|inputs| inputs.series.is_none() && inputs.num_features() == num_features)
     };
     match (saved.filter(matches_model), input_kind(draft)) {
         (Some(card), _) => Ok(card.shape.clone()),
@@ -177,19 +239,4 @@ fn shape(
         }),
         (None, _) => Ok(vec![num_features]),
     }
-}
-
-/// Returns the shape of a square one- or three-channel image with `num_features` values, if any.
-#[must_use]
-pub fn image_shape(num_features: usize) -> Option<[usize; 3]> {
-    let shapes = [1, 3].map(|channels| {
-        [
-            channels,
-            (num_features / channels).isqrt(),
-            (num_features / channels).isqrt(),
-        ]
-    });
-    shapes
-        .into_iter()
-        .find(|shape| shape.iter().product::<usize>() == num_features)
 }

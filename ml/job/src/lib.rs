@@ -27,21 +27,24 @@
 
 mod checked;
 mod data;
+mod defaults;
 mod discover;
 mod error;
 mod file;
 mod images;
 mod kind;
+mod objective;
 mod prepared;
 mod saved_model;
+mod shape;
 mod validate;
 
 pub use checked::CheckedJob;
-pub use data::image_shape;
 pub use discover::checkpoint_settings;
 pub use error::Error;
 pub use file::{JobFile, read_text};
 pub use kind::resolver;
 pub use prepared::PreparedJob;
 pub use saved_model::{ModelLocation, model_at_path};
+pub use shape::{image_shape, pixel_layout};
 pub use validate::{check_checkpoint_folder, costs};

@@ -3,12 +3,15 @@
 
 use std::path::{Path, PathBuf};
 
+use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Override};
+use muster_data::Objective;
 use muster_data::formats::csv::InferenceRows;
 use muster_inference::{ModelCard, ParameterChoice, SavedModel};
 use muster_models::FAMILIES;
 
 use crate::error::Error;
+use crate::objective;
 
 /// The location of a saved model's files.
 #[derive(Debug)]
@@ -108,14 +111,45 @@ pub(crate) fn inherit(
     let mut keys: Vec<String> = model_keys
         .chain(INHERITED_DATA_KEYS.map(|name| format!("data.{name}")))
         .collect();
-    if has_label(draft, base_dir, &card) {
+    let saved_objective =
+        Objective::from_table(&card.table()).map_err(|error| invalid(error.to_string()))?;
+    let keeps_objective = keeps_objective(draft, saved_objective);
+    if keeps_objective {
+        // The cards of earlier releases do not record their objective.
+        if draft.value("data.objective").is_none() {
+            overrides.push(Override::inherited(
+                "data.objective",
+                saved_objective.name(),
+            ));
+        }
+        if draft.value("data.window") != Some(&Value::Integer(0)) {
+            keys.extend(["data.window", "data.horizon"].map(str::to_owned));
+        }
+    }
+    let selects_label = draft
+        .value("data.label")
+        .or(draft.value("data.targets"))
+        .is_some();
+    // A label that unsupervised learning left out is still the label.
+    if !selects_label && has_label(draft, base_dir, &card) {
         keys.push("data.label".to_owned());
+        keys.extend(keeps_objective.then(|| "data.targets".to_owned()));
     }
     crate::images::adjust_inherited_keys(draft, base_dir, &card, &mut keys);
     let unset = keys.iter().filter(|key| draft.value(key).is_none());
     overrides
         .extend(unset.filter_map(|key| Some(Override::inherited(key, card.settings.get(key)?))));
     Ok(Some(card))
+}
+
+/// Whether the job's own keys are compatible with the saved model's objective.
+fn keeps_objective(draft: &JobDraft, saved: Objective) -> bool {
+    // A pretrained model is fine-tuned on the labels that the job names, if its family can use them.
+    let candidates = objective::candidates(draft);
+    let adds_labels = saved == Objective::Unsupervised
+        && candidates.len() > 1
+        && draft.value("data.label").is_some();
+    candidates.contains(&saved) && !adds_labels
 }
 
 /// Whether the job's table has the saved model's columns, including its label column.
@@ -125,5 +159,5 @@ fn has_label(draft: &JobDraft, base_dir: &Path, card: &ModelCard) -> bool {
         .inputs
         .as_ref()
         .and_then(|inputs| InferenceRows::open(&source, inputs, &[]).ok());
-    rows.is_some_and(|rows| rows.expect_labels().is_ok())
+    rows.is_some_and(|rows| rows.has_label_columns())
 }

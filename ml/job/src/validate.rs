@@ -7,6 +7,8 @@ use muster_cluster::Device;
 use muster_cluster::job::JobSpec;
 use muster_cluster::job::spec::Partition;
 use muster_cluster::partition::{Model, Timings};
+use muster_models::SampleShape;
+use muster_models::families::family_of;
 use muster_trainer::checkpoint;
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{Dataset, Trainer};
@@ -21,8 +23,17 @@ pub(crate) fn validate(spec: &JobSpec) -> Result<Vec<String>, Error> {
     if let Some(problem) = length_error(&recipe, &dataset) {
         return Err(Error(problem));
     }
-    let warnings = warnings(&recipe, &dataset);
+    let (mut warnings, num_samples) = (warnings(&recipe, &dataset), dataset.train_len());
     let trainer = unallocated_trainer(&recipe, dataset)?;
+    let (table, samples) = (&recipe.table, SampleShape::from_recipe(&recipe));
+    let of_family = family_of(table)
+        .and_then(|family| family.warnings(table, &samples, num_samples, trainer.total_steps()))
+        .map_err(Error::with_causes)?;
+    warnings.extend(
+        of_family
+            .iter()
+            .map(|warning| format!("warning: {warning}")),
+    );
     if spec.workers.partition.is_partitioned() {
         let model = trainer.sizes().map_err(Error::with_causes)?;
         check_stages(spec.workers.partition, &model)?;

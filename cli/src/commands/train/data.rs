@@ -7,9 +7,10 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 use muster_cluster::job::key::Default as KeyDefault;
 use muster_cluster::job::{JobDraft, Override};
-use muster_data::formats::csv::ParserVersion;
-use muster_data::inspection::{self, Inspection, Role};
-use muster_data::{FORMATS, Format};
+use muster_data::formats::csv::{self, ParserVersion};
+use muster_data::inspection::{self, Inspection};
+use muster_data::{DataError, DataHints, FORMATS, Format, Objective};
+use muster_models::{FAMILIES, InputKind};
 use serde_json::json;
 
 use crate::failure::Outcome;
@@ -39,7 +40,7 @@ impl Data {
     pub(crate) fn run(self) -> Outcome {
         let format = match &self.format {
             Some(name) => name.as_str(),
-            None => inspection::format_of(&self.file)?.name,
+            None => detect_format(&self.file, None)?.name,
         };
         let mut set = vec![Override::inferred("data.format", format)];
         for text in &self.set {
@@ -47,15 +48,12 @@ impl Data {
         }
         let draft = JobDraft::parse(muster_models::schema(), "", "--set", "data", &set)?;
         let mut hints = muster_data::spec::hints(&draft)?;
-        hints.parser_version.get_or_insert(ParserVersion::LATEST);
+        configure_detection(&mut hints, draft.text("model.family"));
         // --set can override the format.
         let format = hints.format;
         let report = inspection::find(&self.file, &hints)?;
         if format.is_images() {
-            muster_data::formats::images::check_pixels(
-                &self.file,
-                hints.objective.unwrap_or_default(),
-            )?;
+            muster_data::formats::images::check_pixels(&self.file, report.objective)?;
         }
         let section = section(&self.file, format, &self.set, &report);
         if self.json {
@@ -68,6 +66,43 @@ impl Data {
         } else {
             ExitCode::SUCCESS
         })
+    }
+}
+
+/// Detects the format of a file. A single column of numbers is a table, except for a language model.
+pub(crate) fn detect_format(
+    file: &Path,
+    family: Option<&str>,
+) -> Result<&'static Format, DataError> {
+    let format = inspection::format_of(file)?;
+    let wants_tokens = (FAMILIES.iter())
+        .any(|other| Some(other.name()) == family && other.takes() == InputKind::Tokens);
+    let is_series = format.is_tokens() && !wants_tokens && csv::is_single_column(file);
+    Ok(if is_series { &csv::FORMAT } else { format })
+}
+
+/// Lets the inspection detect everything that the hints of a new job leave open.
+pub(crate) fn configure_detection(hints: &mut DataHints, family: Option<&str>) {
+    let family = FAMILIES.iter().find(|other| Some(other.name()) == family);
+    if hints.objectives.is_empty() {
+        let supervised = &[Objective::Classification, Objective::Regression][..];
+        hints.objectives = family
+            .map_or(supervised, |family| family.objectives())
+            .to_vec();
+    }
+    hints.parser_version.get_or_insert(ParserVersion::LATEST);
+    hints.prefers_regression = true;
+    hints.detects_series = family.is_none_or(|family| family.is_recurrent());
+}
+
+/// Formats a value from the command line as TOML.
+pub(crate) fn toml_value(value: &str) -> String {
+    let is_toml = value.starts_with(['"', '['])
+        || value.parse::<f64>().is_ok()
+        || ["true", "false"].contains(&value);
+    match is_toml {
+        true => value.to_owned(),
+        false => json!(value).to_string(),
     }
 }
 
@@ -102,28 +137,30 @@ fn section(file: &Path, format: &Format, set: &[String], report: &Inspection) ->
     if !format.is_tokens() && !format.is_images() && !is_overridden("parser_version") {
         lines.push(format!("parser_version = {}", ParserVersion::LATEST as u8));
     }
-    if let (Some(label), false) = (label_value(report), is_overridden("label")) {
+    if report.objective != Objective::Classification && !is_overridden("objective") {
+        lines.push(format!("objective = {}", text(report.objective.name())));
+    }
+    if let (Some(label), false) = (
+        label_value(report),
+        is_overridden("label") || is_overridden("targets"),
+    ) {
         lines.push(format!("label = {label}"));
     }
+    if let (Some(series), false) = (report.series, is_overridden("window")) {
+        lines.push(format!("window = {}", series.window));
+    }
     for (key, value) in overrides {
-        let is_toml = value.starts_with(['"', '['])
-            || value.parse::<f64>().is_ok()
-            || ["true", "false"].contains(&value);
-        let value = if is_toml {
-            value.to_owned()
-        } else {
-            text(value)
-        };
-        lines.push(format!("{key} = {value}"));
+        lines.push(format!("{key} = {}", toml_value(value)));
     }
     lines.join("\n")
 }
 
 /// Returns the label column as a TOML value for `data.label`.
 pub(crate) fn label_value(report: &Inspection) -> Option<String> {
-    let (number, label) = (1..)
-        .zip(&report.columns)
-        .find(|(_, column)| column.role == Role::Label)?;
+    let [index] = report.labels[..] else {
+        return None;
+    };
+    let (number, label) = (index + 1, report.columns.get(index)?);
     // A job file treats numbers, `first` and `last` as positions, not as names.
     let name = label.name.as_str();
     let is_position = name.parse::<f64>().is_ok() || ["first", "last"].contains(&name);
@@ -220,7 +257,10 @@ fn to_json(report: &Inspection, format: &Format, section: &str) -> serde_json::V
         "number": report.count,
         "dropped": report.num_dropped,
         "num_features": report.num_features,
-        "num_classes": report.num_classes,
+        "objective": report.objective,
+        "num_classes": if report.objective == Objective::Regression { 0 } else { report.num_classes },
+        "num_targets": if report.objective == Objective::Regression { report.num_classes } else { 0 },
+        "series": report.series,
         "columns": report.columns,
         "classes": report.classes.iter().map(|(name, rows)| json!({"name": name, "rows": rows})).collect::<Vec<_>>(),
         "warnings": warnings(report).collect::<Vec<_>>(),

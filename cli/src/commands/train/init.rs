@@ -2,6 +2,7 @@
 
 mod draft;
 mod images;
+mod training;
 
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
@@ -10,9 +11,10 @@ use std::process::ExitCode;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use muster_data::inspection::format_of;
+use muster_data::{MAX_TARGETS, MAX_WINDOW, Objective};
 use muster_models::FAMILIES;
 
+use super::data::detect_format;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::{JobArguments, prepare_text};
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
@@ -29,10 +31,22 @@ pub(crate) struct Init {
     /// in the current directory]
     #[arg(long, short, value_name = "JOB.toml")]
     output: Option<PathBuf>,
-    /// The label column, by name or number [default: guessed from the file]
+    /// The column to predict, by name or number; repeat for several regression targets [default:
+    /// guessed from the file]
     #[arg(long, value_name = "COLUMN")]
-    label: Option<String>,
-    /// The model family [default: mlp; cnn for images, gpt for text]
+    label: Vec<String>,
+    /// What the model learns [default: detected from the family and the label column]
+    #[arg(long, value_parser = PossibleValuesParser::new(Objective::ALL.map(Objective::name)))]
+    objective: Option<String>,
+    /// Read the table as a time series, with this many past rows per forecast; 0 reads independent
+    /// rows [default: detected]
+    #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_WINDOW)))]
+    window: Option<u32>,
+    /// The number of rows ahead to forecast in a time series [default: 1]
+    #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_WINDOW)))]
+    horizon: Option<u32>,
+    /// The model family [default: mlp; cnn for images, gpt for text, gru for a time series,
+    /// autoencoder if unsupervised]
     #[arg(long, value_parser = PossibleValuesParser::new(FAMILIES.iter().map(|family| family.name())))]
     family: Option<String>,
 }
@@ -57,10 +71,13 @@ impl Init {
             name: &name,
             data: &self.data,
             source: &source.to_string_lossy(),
-            label: self.label.as_deref(),
+            labels: &self.label,
+            objective: self.objective()?,
+            window: self.window,
+            horizon: self.horizon,
             family: self.family.as_deref(),
         };
-        let (text, warnings, usage) = match format_of(&self.data)? {
+        let (text, warnings, usage) = match detect_format(&self.data, self.family.as_deref())? {
             format if format.is_tokens() => (
                 options.for_tokens(format)?,
                 Vec::new(),
@@ -108,6 +125,49 @@ impl Init {
              {display_path}\n  muster {usage}"
         )]);
         Ok(ExitCode::SUCCESS)
+    }
+
+    /// Returns the objective that the flags select, and checks that they are compatible.
+    fn objective(&self) -> Result<Option<Objective>, Failure> {
+        let conflict = |text: String| Err(Failure::bad_input(text));
+        if self.label.len() > MAX_TARGETS as usize {
+            return conflict(format!(
+                "--label is given {} times; at most {MAX_TARGETS} targets are supported",
+                self.label.len()
+            ));
+        }
+        if self.window == Some(0) && self.horizon.is_some() {
+            return conflict(
+                "--horizon needs a time series, but --window is 0; remove one of them".to_owned(),
+            );
+        }
+        let regression_flags = [
+            ("a repeated --label", self.label.len() > 1),
+            ("--window", self.window.is_some_and(|window| window > 0)),
+            ("--horizon", self.horizon.is_some()),
+        ];
+        let flag = regression_flags.into_iter().find(|(_, is_set)| *is_set);
+        let objective = match (self.objective.as_deref().and_then(Objective::named), flag) {
+            (None | Some(Objective::Regression), Some(_)) => Objective::Regression,
+            (Some(objective), Some((flag, _))) => {
+                return conflict(format!(
+                    "{flag} applies only to regression, but --objective is {objective}; remove one of them"
+                ));
+            }
+            (Some(objective), None) => objective,
+            (None, None) => return Ok(None),
+        };
+        let suitable = FAMILIES
+            .iter()
+            .filter(|family| family.objectives().contains(&objective));
+        let suitable: Vec<&str> = suitable.map(|family| family.name()).collect();
+        match self.family.as_deref() {
+            Some(family) if !suitable.contains(&family) => conflict(format!(
+                "the family {family} does not support the objective {objective}; set --family to one of {}",
+                suitable.join(", ")
+            )),
+            _ => Ok(Some(objective)),
+        }
     }
 }
 

@@ -1,9 +1,10 @@
-//! The `csv` format: a text table with one sample per row, consisting of features and a class.
+//! The `csv` format: a text table with one sample per row, consisting of features and a label.
 //!
 //! `inspect` detects the table's dialect and column types, and records them as parse settings
-//! (`settings`). `write` converts rows to samples using only those settings. Both split rows with
+//! (`settings`). `write` converts `rows` to samples using only those settings. Both split rows with
 //! `records`, and parse fields with `cell`, `decimals` and `names`. A trained model stores its
-//! `preprocessing`, which `inference_rows` applies to new tables at inference time.
+//! `preprocessing`, which `inference_rows` applies to new tables at inference time. `time` checks
+//! the order of a time series.
 //!
 //! A *hint* is an optional job key that guides the inspection, such as `data.label`.
 
@@ -15,16 +16,22 @@ mod names;
 mod options;
 mod preprocessing;
 mod records;
+mod rows;
 mod settings;
+mod time;
 mod write;
 
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Key, Kind};
 
-use self::options::Options;
+use self::options::{Options, RegressionRule};
 use super::{DataHints, Format, KeyError, hint};
+use crate::objective::{MAX_TARGETS, Objective};
+use crate::series::MAX_WINDOW;
 
+pub use self::inference_rows::windows::open_samples;
 pub use self::inference_rows::{InferenceRows, Row};
+pub use self::inspect::is_single_column;
 pub use self::options::{Label, MissingValues, ParserVersion};
 pub use self::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, Preprocessing};
 pub use self::write::count_dropped_rows;
@@ -41,7 +48,7 @@ pub static FORMAT: Format = Format {
     write: write::write,
 };
 
-const KEYS: [Key; 8] = [
+const KEYS: [Key; 11] = [
     Key::integers("shape", 3, 1 << 24, "[1, 8, 8]").about(
         "The shape of one sample, [channels, height, width] or [features]; default: the \
          file's feature count, arranged as a square for images.",
@@ -50,9 +57,21 @@ const KEYS: [Key; 8] = [
         .optional()
         .about("The number of classes; default: the number found in the file."),
     hint(Key::of("label", Kind::TextOrNumber, "\"species\"")).about(
-        "The label column: a name, a 1-based number, \"first\" or \"last\"; default: \
-         guessed from the file.",
+        "The column to predict, which unsupervised learning leaves out: a name, a 1-based number, \
+         \"first\" or \"last\"; default: guessed from the file.",
     ),
+    hint(Key::of(
+        "targets",
+        Kind::TextList,
+        "[\"weight\", \"pulse\"]",
+    ))
+    .about("Regression only: several columns to predict, by name or number, instead of label."),
+    hint(Key::integer("window", 0, MAX_WINDOW as u64, "24")).about(
+        "Reads the table as a time series, with this many consecutive rows in a sample; 0 reads \
+         independent rows; default: detected for recurrent families, otherwise 0.",
+    ),
+    hint(Key::integer("horizon", 1, MAX_WINDOW as u64, "1"))
+        .about("The number of rows ahead that a time series is forecast; default: 1."),
     hint(Key::of(
         "columns",
         Kind::TextList,
@@ -84,6 +103,16 @@ const KEYS: [Key; 8] = [
 
 fn table_options(hints: &DataHints) -> Options<'_> {
     Options {
+        objectives: &hints.objectives,
+        regression_rule: match (hints.prefers_regression, hints.parser_version) {
+            (true, _) => RegressionRule::Quantities,
+            (false, None) => RegressionRule::RareValues,
+            (false, Some(_)) => RegressionRule::Rejected,
+        },
+        targets: &hints.targets,
+        window: hints.window,
+        horizon: hints.horizon,
+        detects_series: hints.detects_series,
         label: hints.label.as_ref(),
         columns: &hints.columns,
         missing: hints.missing,
@@ -136,6 +165,50 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
         Some(Value::Integer(2)) => Some(ParserVersion::V2),
         _ => None,
     };
+    key_errors.extend(parse_regression_hints(draft, hints));
+    key_errors
+}
+
+/// Reads the hints that apply only to regression.
+fn parse_regression_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
+    let mut key_errors = Vec::new();
+    let integer = |key| match draft.value(key) {
+        Some(Value::Integer(number)) => u32::try_from(*number).ok(),
+        _ => None,
+    };
+    (hints.window, hints.horizon) = (integer("data.window"), integer("data.horizon"));
+    if let Some(Value::TextList(targets)) = draft.value("data.targets") {
+        hints.targets.clone_from(targets);
+        if !(1..=MAX_TARGETS as usize).contains(&targets.len()) {
+            let count = targets.len();
+            let message = format!("data.targets has {count} columns; list 1 to {MAX_TARGETS}");
+            key_errors.push(("targets", message));
+        }
+        if hints.label.is_some() {
+            let message = "both data.label and data.targets are set; remove one of them";
+            key_errors.push(("targets", message.to_owned()));
+        }
+    }
+    if hints.window == Some(0) && hints.horizon.is_some() {
+        let message = "data.horizon needs a time series, but data.window is 0; remove one of them";
+        key_errors.push(("horizon", message.to_owned()));
+    }
+    if let [objective] = hints.objectives[..]
+        && objective != Objective::Regression
+    {
+        let keys = [
+            ("targets", !hints.targets.is_empty()),
+            ("window", hints.window.is_some_and(|window| window > 0)),
+            ("horizon", hints.horizon.is_some()),
+        ];
+        for (key, _) in keys.into_iter().filter(|(_, is_set)| *is_set) {
+            let message = format!(
+                "data.{key} applies only to regression, but the objective is \"{objective}\"; \
+                 remove it, or use objective = \"regression\" with a family such as \"mlp\" or \"gru\""
+            );
+            key_errors.push((key, message));
+        }
+    }
     key_errors
 }
 

@@ -41,7 +41,7 @@ pub static FORMAT: Format = Format {
     could_match: |_, _| false,
     hints: parse_hints,
     inspect: |head, hints| {
-        let objective = hints.objective.unwrap_or_default();
+        let objective = hints.objectives.first().copied().unwrap_or_default();
         inspect::inspect(head.path, objective, hints.image_shape, hints.num_classes)
     },
     write: write::write,
@@ -66,9 +66,6 @@ const KEYS: [Key; 4] = [
 ];
 
 fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
-    hints.objective = draft
-        .text("data.objective")
-        .and_then(crate::Objective::named);
     let Some(Value::Integers(sizes)) = draft.value("data.shape") else {
         return Vec::new();
     };

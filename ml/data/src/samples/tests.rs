@@ -305,7 +305,7 @@ fn empty_file_has_no_samples() {
 #[test]
 fn validation_split_is_unbiased_for_periodic_rows() {
     let folder = tempfile::tempdir().expect("a folder");
-    let split = Split::open(&Cache::new(folder.path()), 10_000, 0.2).expect("a cache");
+    let split = Split::open(&Cache::new(folder.path()), 10_000, 0.2, false).expect("a cache");
     let (train, validation) = split.parts();
     assert_eq!((validation.len(), train.len()), (2000, 8000));
     for class in 0..10 {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use muster_cluster::job::{Affects, Table};
-use muster_data::formats::csv::{InferenceRows, MissingValues, Preprocessing};
+use muster_data::formats::csv::{self, MissingValues, Preprocessing};
 use muster_data::formats::images::{ImagePreprocessing, ImageReader};
 use muster_data::{DataError, Objective, SampleReader};
 use serde::{Deserialize, Serialize};
@@ -128,8 +128,7 @@ impl ModelCard {
         let Some(inputs) = &self.inputs else {
             return Ok(None);
         };
-        let rows = InferenceRows::open(path, inputs, &self.classes)?;
-        Ok(Some(Box::new(rows)))
+        csv::open_samples(path, inputs, &self.classes).map(Some)
     }
 
     pub(super) fn to_json(&self) -> String {

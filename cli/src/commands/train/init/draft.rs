@@ -4,30 +4,14 @@ use std::path::Path;
 
 use muster_data::formats::csv::{Label, MissingValues, ParserVersion};
 use muster_data::inspection::{self, Inspection, Role};
-use muster_data::{DataHints, Format, quoted_list};
-use muster_job::image_shape;
+use muster_data::{DataHints, Format, Objective, quoted_list};
+use muster_job::pixel_layout;
+use muster_models::FAMILIES;
 
+use super::training::Training;
+use crate::commands::train::data::{configure_detection, label_value};
 use crate::failure::Failure;
 use crate::render::output::escape_control_chars;
-
-/// The default settings that do not depend on the data, as job file text.
-const TRAINING_DEFAULTS: &str = r#"# The fraction of the samples reserved for validation.
-holdout = 0.2
-
-[train]
-# Each step's batch is split into logical shards. Their number is the maximum number of ranks.
-global_batch_size = 32
-logical_shards = 4
-# Validation runs once per epoch, and the best parameters are kept.
-# Early stopping: training ends after `patience` evaluations in a row without improvement.
-epochs = 200
-best = "loss"
-patience = 10
-
-[optimizer]
-kind = "adamw"
-learning_rate = 0.001
-"#;
 
 /// The options from the command line.
 pub(super) struct DraftOptions<'a> {
@@ -35,7 +19,10 @@ pub(super) struct DraftOptions<'a> {
     pub(super) data: &'a Path,
     /// The path of the data file, as it is written in the job file.
     pub(super) source: &'a str,
-    pub(super) label: Option<&'a str>,
+    pub(super) labels: &'a [String],
+    pub(super) objective: Option<Objective>,
+    pub(super) window: Option<u32>,
+    pub(super) horizon: Option<u32>,
     pub(super) family: Option<&'a str>,
 }
 
@@ -52,6 +39,17 @@ pub(super) fn with_comment(reason: &str, lines: &str) -> String {
 
 impl DraftOptions<'_> {
     pub(super) fn for_tokens(&self, format: &'static Format) -> Result<String, Failure> {
+        if let Some(objective) = self
+            .objective
+            .filter(|objective| *objective != Objective::Classification)
+        {
+            return Err(Failure::bad_input(format!(
+                "{}: the objective {objective} needs a table, but this file is read as {}; check \
+                 it with `muster data --format csv`",
+                escape_control_chars(&self.data.to_string_lossy()),
+                format.name
+            )));
+        }
         let report = inspection::find(self.data, &DataHints::for_format(format))?;
         let (family, context) = (
             self.family.unwrap_or("gpt"),
@@ -76,17 +74,24 @@ impl DraftOptions<'_> {
         &self,
         format: &'static Format,
     ) -> Result<(String, Vec<String>), Failure> {
-        let label = self.label.map(|name| match name {
-            "first" => Label::First,
-            "last" => Label::Last,
-            name => Label::Name(name.to_owned()),
-        });
+        let (label, targets) = match self.labels {
+            [name] => (Some(name.as_str()), Vec::new()),
+            names => (None, names.to_vec()),
+        };
         let mut hints = DataHints {
-            label,
+            label: label.map(|name| match name {
+                "first" => Label::First,
+                "last" => Label::Last,
+                name => Label::Name(name.to_owned()),
+            }),
+            targets,
+            objectives: Vec::from_iter(self.objective),
+            window: self.window,
+            horizon: self.horizon,
             missing: Some(MissingValues::Mean),
-            parser_version: Some(ParserVersion::LATEST),
             ..DataHints::for_format(format)
         };
+        configure_detection(&mut hints, self.family);
         let inspect = |hints: &DataHints| {
             inspection::find(self.data, hints).map_err(|error| {
                 let concerns_label = error.concerns_label();
@@ -104,14 +109,17 @@ impl DraftOptions<'_> {
         let mut data = with_comment(
             "The version of the rules for reading the table.",
             &format!("parser_version = {}", ParserVersion::LATEST as u8),
-        ) + &label_setting(&report);
-        // Keep the label when the table is inspected again with fewer columns.
-        let label_index = report
+        ) + &objective_settings(&report, self.window);
+        // Keep the objective and the label when the table is inspected again with other settings.
+        hints.objectives = vec![report.objective];
+        if let [index] = report.labels[..] {
+            hints.label = Some(Label::Number(index + 1));
+        }
+        if report
             .columns
             .iter()
-            .position(|column| column.role == Role::Label);
-        hints.label = label_index.map(|index| Label::Number(index + 1));
-        if label_index.is_some_and(|index| report.columns[index].missing > 0) {
+            .any(|column| column.role == Role::Label && column.missing > 0)
+        {
             hints.missing = Some(MissingValues::Drop);
             report = inspect(&hints)?;
         }
@@ -147,9 +155,7 @@ impl DraftOptions<'_> {
             report = inspect(&hints)?;
         }
         let report = report.into_usable(self.data)?;
-        let image = image_shape(report.num_features)
-            .filter(|[.., side]| *side >= 8)
-            .zip(report.max_pixel_value);
+        let image = pixel_layout(&report);
         data += &match image {
             Some((shape, brightest)) => with_comment(
                 &format!(
@@ -166,6 +172,14 @@ impl DraftOptions<'_> {
         data += &missing_value_setting(&report, image.is_some());
         let model = match (self.family, image) {
             (Some(family), _) => format!("family = {family:?}\n"),
+            (None, _) if report.objective == Objective::Unsupervised => with_comment(
+                "An autoencoder, which learns a compact code and scores anomalies.",
+                "family = \"autoencoder\"",
+            ),
+            (None, _) if report.series.is_some() => with_comment(
+                "A recurrent network, which reads the rows of a window in order.",
+                "family = \"gru\"",
+            ),
             (None, Some(_)) => with_comment(
                 "A convolutional network for images.",
                 "family = \"cnn\"\nchannels = [16, 32]\nhidden = 64",
@@ -187,22 +201,63 @@ impl DraftOptions<'_> {
             &format!("{}.", report.summary),
             &format!("source = {}", quoted(self.source)),
         );
-        format!("{header}\n[model]\n{model}\n[data]\n{source}{data}{TRAINING_DEFAULTS}")
+        let family = FAMILIES.iter().find(|family| {
+            let setting = format!("family = {:?}", family.name());
+            model.lines().any(|line| line == setting)
+        });
+        let training = Training::new(family.map_or(&[], |family| family.job_defaults()));
+        format!(
+            "{header}\n[model]\n{model}{}\n[data]\n{source}{data}{}{}",
+            training.lines("model"),
+            training.lines("data"),
+            training.sections()
+        )
     }
 }
 
-fn label_setting(report: &Inspection) -> String {
-    let label = crate::commands::train::data::label_value(report).map(|label| {
+/// Returns the lines for the objective, the label and the windows. `window` is the flag's value.
+fn objective_settings(report: &Inspection, window: Option<u32>) -> String {
+    let (purpose, role) = match report.objective {
+        Objective::Classification => ("predicts a class", "which the model learns to predict"),
+        Objective::Regression => ("predicts numbers", "which the model learns to predict"),
+        Objective::Unsupervised => ("learns without labels", "which is left out of the features"),
+    };
+    let mut text = with_comment(
+        &format!("The model {purpose}."),
+        &format!("objective = {:?}", report.objective.name()),
+    );
+    if let Some(label) = label_value(report) {
         let guess = report.label_guess.as_ref();
         let guess = guess
             .map(|guess| format!(" Muster {guess}."))
             .unwrap_or_default();
-        with_comment(
-            &format!("The label column, which the model learns to predict.{guess}"),
+        text += &with_comment(
+            &format!("The label column, {role}.{guess}"),
             &format!("label = {label}"),
-        )
-    });
-    label.unwrap_or_default()
+        );
+    } else if !report.labels.is_empty() {
+        let names = report
+            .labels
+            .iter()
+            .map(|index| quoted(&report.columns[*index].name));
+        text += &with_comment(
+            &format!("The target columns, {role}."),
+            &format!("targets = [{}]", names.collect::<Vec<_>>().join(", ")),
+        );
+    }
+    match report.series {
+        Some(series) => {
+            text + &with_comment(
+                "A time series: `window` consecutive rows predict the row that is `horizon` rows \
+             later. The end of the series is the validation set.",
+                &format!("window = {}\nhorizon = {}", series.window, series.horizon),
+            )
+        }
+        None if window.is_some() => {
+            text + &with_comment("The rows are independent, not a time series.", "window = 0")
+        }
+        None => text,
+    }
 }
 
 fn missing_value_setting(report: &Inspection, is_image: bool) -> String {

@@ -12,18 +12,25 @@ const MIN_CNN_SIDE: usize = 4;
 
 impl DraftOptions<'_> {
     pub(super) fn for_images(&self) -> Result<String, Failure> {
-        if self.label.is_some() {
+        if !self.labels.is_empty() {
             return Err(Failure::bad_input(
                 "--label selects a table column, but the classes of images are their subfolders; \
                  remove --label",
+            ));
+        }
+        if self.objective == Some(Objective::Regression) {
+            return Err(Failure::bad_input(
+                "regression and time series need a table, but this is a folder of images; remove \
+                 --objective, --window and --horizon",
             ));
         }
         let family = FAMILIES
             .iter()
             .find(|family| Some(family.name()) == self.family);
         let objective = family.map_or(Objective::Classification, |family| family.objectives()[0]);
+        let objective = self.objective.unwrap_or(objective);
         let hints = DataHints {
-            objective: Some(objective),
+            objectives: vec![objective],
             ..DataHints::for_format(&images::FORMAT)
         };
         let report = inspection::find(self.data, &hints)?;
@@ -33,6 +40,10 @@ impl DraftOptions<'_> {
                 .shape;
         let model = match self.family {
             Some(family) => format!("family = {family:?}\n"),
+            None if objective == Objective::Unsupervised => with_comment(
+                "An autoencoder, which learns a compact code and scores anomalies.",
+                "family = \"autoencoder\"",
+            ),
             None if height.min(width) < MIN_CNN_SIDE => with_comment(
                 "A multilayer perceptron, because the images are too small for convolutions.",
                 "family = \"mlp\"",

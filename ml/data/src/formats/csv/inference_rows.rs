@@ -3,6 +3,7 @@
 
 mod positions;
 mod reader;
+pub(super) mod windows;
 
 use std::fmt;
 use std::path::Path;
@@ -12,11 +13,13 @@ use super::cell::{Cell, may_be_thousands, parse_cell, parse_number};
 use super::decimals::DecimalSeparators;
 use super::names::NameIndex;
 use super::options::MissingValues;
-use super::preprocessing::Preprocessing;
+use super::preprocessing::{Field, Preprocessing};
 use super::records::{Record, Records};
 use super::settings::Separator;
+use super::time::BLANK_LINE_PROBLEM;
 use crate::error::{DataError, quoted, quoted_list};
 use crate::humanize::format_count;
+use crate::objective::Objective;
 use crate::table::preprocess_feature;
 
 /// A reader that converts table rows to model inputs.
@@ -48,7 +51,8 @@ pub enum Row {
     /// The row's features were appended.
     Read,
     /// The row has no features, because it is empty or because the model drops rows with missing
-    /// values. Training skipped such rows too.
+    /// values. Training skipped such rows too. In a time series, the rows before the first complete
+    /// window have no features either.
     Dropped,
 }
 
@@ -109,20 +113,32 @@ impl<'a> InferenceRows<'a> {
         })
     }
 
-    /// Checks that the table has the label column.
+    /// Whether the table has the label column or all target columns of the training data.
+    #[must_use]
+    pub fn has_label_columns(&self) -> bool {
+        self.positions.labels.is_some()
+    }
+
+    /// Checks that the table has the columns that the model predicts.
     ///
     /// # Errors
-    /// Returns an error that names the missing column.
+    /// Returns an error that names the missing columns.
     pub fn expect_labels(&self) -> Result<(), DataError> {
+        if self.has_label_columns() || self.preprocessing.objective == Objective::Unsupervised {
+            return Ok(());
+        }
+        let names: Vec<String> =
+            (self.preprocessing.label_fields().map(Field::display_name)).collect();
+        let (subject, columns) = match names.len() {
+            1 => ("the label", "that column"),
+            _ => ("some of the targets", "those columns"),
+        };
         let problem = format!(
-            "the table is missing the label needed for evaluation, {}; add that column, or \
-             use muster predict",
-            self.preprocessing.label.display_name()
+            "the table is missing {subject} needed for evaluation, {}; add {columns}, or use \
+             muster predict",
+            names.join(", ")
         );
-        self.positions
-            .label
-            .map(drop)
-            .ok_or_else(|| DataError::unsuitable(self.path, problem))
+        Err(DataError::unsuitable(self.path, problem))
     }
 
     /// Appends the features of the next row. Returns `None` after the last row.
@@ -133,15 +149,21 @@ impl<'a> InferenceRows<'a> {
     pub fn read(&mut self, features: &mut Vec<f32>) -> Result<Option<Row>, DataError> {
         // In a single-column table, an empty line is a missing value.
         let is_single_column = self.positions.width == 1;
-        let mut num_blank = 0;
+        let is_series = self.preprocessing.series.is_some();
+        let (mut num_blank, first_line) = (0, self.records.next_line());
         loop {
             if !self.records.read_next(&mut self.record)? {
                 return Ok(None);
             }
-            if !self.record.is_blank_line() || is_single_column && self.record.len() == 1 {
+            if !self.record.is_blank_line()
+                || is_single_column && !is_series && self.record.len() == 1
+            {
                 break;
             }
             num_blank += 1;
+        }
+        if is_single_column && is_series && num_blank > 0 {
+            return Err(DataError::row(self.path, first_line, BLANK_LINE_PROBLEM));
         }
         self.num_blank += num_blank;
         if self.record.is_empty() && self.record.len() > 1 {
@@ -191,16 +213,52 @@ impl<'a> InferenceRows<'a> {
     /// Returns an error if the model does not have that class.
     pub fn label(&self) -> Result<Option<u32>, DataError> {
         // An empty row may have fewer fields than the table.
-        let position = self
-            .positions
-            .label
-            .filter(|position| *position < self.record.len());
+        let has_classes = self.preprocessing.objective == Objective::Classification;
+        let position = self.positions.labels.iter().flatten().next().copied();
+        let position = position.filter(|position| has_classes && *position < self.record.len());
         let index = position.map_or(Ok(None), |position| {
             index_of(&self.classes, self.record.field(position))
         });
         index.map_err(|problem| {
             DataError::row(self.path, self.record.line, format!("the class {problem}"))
         })
+    }
+
+    /// Returns the bit patterns of the targets of the last row read, unless any is missing.
+    fn targets(&self) -> Result<Option<Vec<u32>>, DataError> {
+        let Some(positions) = &self.positions.labels else {
+            return Ok(None);
+        };
+        let mut words = Vec::new();
+        for (target, position) in self.preprocessing.targets.iter().zip(positions) {
+            let text = (*position < self.record.len()).then(|| self.record.field(*position));
+            let text = text.unwrap_or_default();
+            let value = match parse_cell(text, false) {
+                Cell::Missing => return Ok(None),
+                Cell::Number(value) => Some(value),
+                Cell::Text(_) => parse_number(text, self.is_decimal_comma(text)),
+            };
+            let value = value
+                .map(|value| value as f32)
+                .filter(|value| value.is_finite());
+            let value = value.ok_or_else(|| {
+                let problem = format!(
+                    "the target {} is {}, expected a finite number; fix the value",
+                    target.display_name(),
+                    quoted(text)
+                );
+                DataError::row(self.path, self.record.line, problem)
+            })?;
+            words.push(value.to_bits());
+        }
+        Ok(Some(words))
+    }
+
+    /// Whether a comma in a number is a decimal comma rather than a thousands separator.
+    fn is_decimal_comma(&self, text: &str) -> bool {
+        self.separator == Separator::Semicolon
+            || self.decimal_separators.has_unambiguous_comma
+            || !may_be_thousands(text)
     }
 
     fn convert(&mut self, features: &mut Vec<f32>) -> Result<Row, String> {
@@ -227,9 +285,7 @@ impl<'a> InferenceRows<'a> {
                     Cell::Number(value) => Some(value),
                     Cell::Missing => None,
                     Cell::Text(_) => {
-                        let is_decimal_comma = self.separator == Separator::Semicolon
-                            || self.decimal_separators.has_unambiguous_comma
-                            || !may_be_thousands(text);
+                        let is_decimal_comma = self.is_decimal_comma(text);
                         Some(parse_number(text, is_decimal_comma).ok_or_else(not_a_number)?)
                     }
                 };

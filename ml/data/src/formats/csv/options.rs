@@ -2,9 +2,17 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::objective::Objective;
+
 /// The optional settings that apply to a table. See [`crate::DataHints`] for the fields.
 #[derive(Default)]
 pub(super) struct Options<'a> {
+    pub(super) objectives: &'a [Objective],
+    pub(super) regression_rule: RegressionRule,
+    pub(super) targets: &'a [String],
+    pub(super) window: Option<u32>,
+    pub(super) horizon: Option<u32>,
+    pub(super) detects_series: bool,
     pub(super) label: Option<&'a Label>,
     pub(super) columns: &'a [String],
     pub(super) missing: Option<MissingValues>,
@@ -12,6 +20,47 @@ pub(super) struct Options<'a> {
     pub(super) version: ParserVersion,
     pub(super) num_features: Option<usize>,
     pub(super) num_classes: Option<u32>,
+}
+
+impl Options<'_> {
+    /// Whether the job asks for a time series.
+    pub(super) fn requires_series(&self) -> bool {
+        self.window
+            .map_or(self.horizon.is_some(), |window| window > 0)
+    }
+
+    /// Whether the table may be read as a time series. A job that sets the shape of its samples has
+    /// one sample per row, unless it asks for a series.
+    pub(super) fn allows_series(&self) -> bool {
+        self.requires_series()
+            || self.detects_series && self.window.is_none() && self.num_features.is_none()
+    }
+
+    /// Whether the job's settings are compatible with an objective.
+    pub(super) fn allows(&self, objective: Objective) -> bool {
+        match self.objectives {
+            [only] => objective == *only,
+            _ if !self.targets.is_empty() || self.requires_series() => {
+                objective == Objective::Regression
+            }
+            several if several.is_empty() || self.num_classes.is_some() => {
+                objective == Objective::Classification
+            }
+            several => several.contains(&objective),
+        }
+    }
+}
+
+/// The numeric labels that select regression, if a job allows classification too.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum RegressionRule {
+    /// Only labels that the parser version rejects as classes.
+    #[default]
+    Rejected,
+    /// Also quantities whose values rarely repeat.
+    RareValues,
+    /// All quantities.
+    Quantities,
 }
 
 /// The version of the heuristics that detect a table's parse settings. A job inspects its file

@@ -12,6 +12,8 @@ use super::options::MissingValues;
 use super::settings::{MAX_SETTINGS_BYTES, ParseSettings};
 use crate::error::{DataError, quoted, quoted_list};
 use crate::findings::{Inspection, Role};
+use crate::objective::Objective;
+use crate::series::Series;
 
 /// The maximum feature count for which preprocessing is stored, because a model file's header has
 /// limited size.
@@ -22,8 +24,20 @@ pub const MAX_PREPROCESSED_FEATURES: usize = 1 << 18;
 pub struct Preprocessing {
     /// The feature columns, in feature order.
     pub columns: Vec<Field>,
-    /// The label column.
-    pub label: Field,
+    /// The objective of the model.
+    #[serde(default, skip_serializing_if = "is_classification")]
+    pub objective: Objective,
+    /// The class column, or the label column that unsupervised learning left out.
+    pub label: Option<Field>,
+    /// The regression targets, in output order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub targets: Vec<Field>,
+    /// The windows, if the rows form a time series.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub series: Option<Series>,
+    /// The time column of a series.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<Field>,
     /// The number of columns in the table, including unused ones.
     pub width: usize,
     /// The divisor applied to numbers.
@@ -35,6 +49,10 @@ pub struct Preprocessing {
     /// The standard deviation of each feature. Empty if features are not standardized, in which
     /// case the mean is not subtracted either.
     pub deviations: Vec<f64>,
+}
+
+fn is_classification(objective: &Objective) -> bool {
+    *objective == Objective::Classification
 }
 
 /// A column of the table that a model was trained on.
@@ -78,6 +96,11 @@ impl Preprocessing {
             .sum()
     }
 
+    /// Returns the label column or the target columns.
+    pub(super) fn label_fields(&self) -> impl Iterator<Item = &Field> {
+        self.label.iter().chain(&self.targets)
+    }
+
     /// Returns the scaled offset of each feature.
     pub(super) fn offsets(&self) -> impl Iterator<Item = f64> {
         self.columns.iter().flat_map(|column| {
@@ -95,13 +118,29 @@ impl Preprocessing {
     /// Whether the struct's fields are consistent. It is loaded from a file, so it must be checked.
     #[must_use]
     pub fn is_valid(&self) -> bool {
+        let is_feature = |label: &Field| {
+            self.columns
+                .iter()
+                .any(|column| column.index == label.index)
+        };
+        let mut fields = self
+            .columns
+            .iter()
+            .chain(self.label_fields())
+            .chain(&self.time);
+        let has_labels = match self.objective {
+            Objective::Classification => self.label.is_some() && self.targets.is_empty(),
+            Objective::Regression => self.label.is_none() && !self.targets.is_empty(),
+            Objective::Unsupervised => self.targets.is_empty(),
+        };
         [0, self.num_features()].contains(&self.means.len())
             && [0, self.means.len()].contains(&self.deviations.len())
-            && self.label.index < self.width
+            && has_labels
+            && fields.all(|field| field.index < self.width)
+            && self.series.is_none_or(Series::is_valid)
             && self
-                .columns
-                .iter()
-                .all(|column| column.index < self.width && column.index != self.label.index)
+                .label_fields()
+                .all(|label| is_feature(label) == self.series.is_some())
     }
 
     /// Whether every column has a unique name.
@@ -129,7 +168,11 @@ impl Preprocessing {
             crate::settings::deserialize(&inspection.parse_settings).map_err(to_error)?;
         let columns = inspection.columns.iter().enumerate();
         let features: Vec<_> = columns
-            .filter(|(_, column)| matches!(column.role, Role::Number | Role::Text))
+            .filter(|(_, column)| match column.role {
+                Role::Number | Role::Text => true,
+                Role::Label => settings.series.is_some(),
+                Role::Unused => false,
+            })
             .collect();
         if features.len() != self.columns.len() {
             // Images may have a different size. The model checks whether it supports that size.
@@ -202,8 +245,9 @@ impl Preprocessing {
                 );
             }
         }
-        (inspection.parse_settings, inspection.num_features) =
-            (crate::settings::serialize(&settings), self.num_features());
+        let window = settings.series.map_or(1, |series| series.window as usize);
+        inspection.parse_settings = crate::settings::serialize(&settings);
+        inspection.num_features = self.num_features() * window;
         Ok(())
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::options::MissingValues;
+use crate::series::Series;
 
 /// The maximum length of `data.reading` in bytes. This is half of the 1 MiB limit on a job file,
 /// because escaping can double the length.
@@ -34,9 +35,19 @@ pub(super) struct ParseSettings {
     /// The number of fields in a row, if some are unused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) width: Option<usize>,
-    /// The 0-based index of the label field, unless it is the last one.
+    /// The 0-based index of the label field, unless it is the last one. For unsupervised learning,
+    /// the label field that is left out, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) label: Option<usize>,
+    /// The 0-based indices of the regression targets, in output order. Empty means the last fields.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) targets: Vec<usize>,
+    /// The windows, if the rows form a time series. The targets are then features too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) series: Option<Series>,
+    /// The 0-based index of the time field of a series.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) time: Option<usize>,
     /// The feature fields as inclusive ranges of 0-based indices. Empty means all except the label.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) features: Vec<(usize, usize)>,

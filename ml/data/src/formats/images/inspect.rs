@@ -52,6 +52,7 @@ pub(super) fn inspect(
     let preprocessing = ImagePreprocessing::new(shape.unwrap_or(default_shape));
     let count = listing.images.len() as u64;
     Ok(Inspection {
+        objective,
         parse_settings: serde_json::to_string(&preprocessing).expect("integers serialize"),
         num_features: preprocessing.num_features(),
         num_classes,

@@ -50,7 +50,7 @@ fn folder_of(names: &[&str]) -> TempDir {
 
 fn inspect(root: &Path, objective: Objective) -> Result<Inspection, DataError> {
     let hints = DataHints {
-        objective: Some(objective),
+        objectives: vec![objective],
         ..DataHints::for_format(&FORMAT)
     };
     find(root, &hints)

@@ -12,9 +12,10 @@ use crate::formats::csv::inspect::unsupported;
 use crate::formats::csv::names::NameIndex;
 use crate::formats::csv::preprocessing::{Field, Preprocessing};
 use crate::formats::csv::records::{Record, Records};
+use crate::formats::csv::rows::open_records;
 use crate::formats::csv::settings::{ParseSettings, Separator};
-use crate::formats::csv::write::open_records;
 use crate::humanize::format_count;
+use crate::objective::Objective;
 
 /// The number of leading rows searched for a header.
 const MAX_HEADER_SEARCH_ROWS: usize = 20;
@@ -36,7 +37,12 @@ pub(super) struct OpenTable {
 pub(super) struct Positions {
     /// The field index of each model column.
     pub(super) columns: Vec<usize>,
-    pub(super) label: Option<usize>,
+    /// The field index of the label or of each target. `None` if any of them is absent.
+    pub(super) labels: Option<Vec<usize>>,
+    /// The field index of a series' time column.
+    pub(super) time: Option<usize>,
+    /// The column names, if the table has a header.
+    pub(super) names: Option<Vec<String>>,
     pub(super) width: usize,
 }
 
@@ -112,7 +118,7 @@ pub(super) fn open_table(
         Err(_) if model.columns.len() == 1 => (Separator::Semicolon, 0, 1, None),
         Err(error) => return Err(error),
     };
-    let positions = match_by_position(width, model)
+    let mut positions = match_by_position(width, model)
         .map_err(|problem| to_error(name_problem.clone().unwrap_or(problem)))?;
     // Dialect detection does not know the model, and can mistake a data row for a title or a
     // header.
@@ -125,6 +131,7 @@ pub(super) fn open_table(
     if let Some(problem) = name_problem.filter(|_| names.is_some()) {
         return Err(to_error(problem));
     }
+    positions.names.clone_from(&names);
     let notice = names.map(|names| {
         format!(
             "the model has no unique column names, so {} are matched by position, in this order",
@@ -188,7 +195,9 @@ fn count_known_names(
         return None;
     }
     let features = model.columns.iter().map(|column| &column.categories[..]);
-    let label = positions.label.as_ref().map(|position| (classes, position));
+    let has_labels = model.objective != Objective::Unsupervised;
+    let labels = positions.labels.iter().flatten().filter(|_| has_labels);
+    let label = labels.map(|position| (classes, position));
     let count = |(names, position): (&[String], &usize)| {
         let text = record.field(*position);
         let is_known = NameIndex::new(names).find(text).is_some();
@@ -275,38 +284,63 @@ fn match_by_name(names: &[String], model: &Preprocessing) -> Result<Positions, S
             quoted_list(names)
         ));
     }
+    let first_match = |field: &Field| candidates(field).first().copied();
     Ok(Positions {
         columns,
-        label: candidates(&model.label).first().copied(),
+        labels: model.label_fields().map(first_match).collect(),
+        time: model.time.as_ref().and_then(first_match),
+        names: Some(names.to_vec()),
         width: names.len(),
     })
 }
 
+/// Matches a table that has all columns of the training data, all but the labels, or only the
+/// features.
 fn match_by_position(width: usize, model: &Preprocessing) -> Result<Positions, String> {
-    let (positions, label) = (
-        model.columns.iter().map(|column| column.index),
-        model.label.index,
-    );
-    let columns = if width == model.width {
-        positions.collect()
-    } else if width + 1 == model.width {
-        positions
-            .map(|position| position - usize::from(position > label))
-            .collect()
-    } else if width == model.columns.len() {
-        (0..width).collect()
-    } else {
+    // The targets of a series are features, so they cannot be omitted.
+    let labels = model.label_fields().filter(|_| model.series.is_none());
+    let labels: Vec<usize> = labels.map(|label| label.index).collect();
+    let unlabelled_width = model.width.saturating_sub(labels.len());
+    if ![model.width, unlabelled_width, model.columns.len()].contains(&width) {
+        let alternative = match labels.len() {
+            0 if model.columns.len() == model.width => String::new(),
+            0 => format!(
+                ", or only its {}",
+                format_count(model.columns.len() as u64, "feature column")
+            ),
+            _ => format!(", or {unlabelled_width} without the label"),
+        };
         return Err(format!(
-            "rows have {}; expected {} as in the training data, or {} without the label: \
-             provide the same columns",
+            "rows have {}; expected {} as in the training data{alternative}: provide the same \
+             columns",
             format_count(width as u64, "field"),
-            model.width,
-            model.width - 1
+            model.width
         ));
+    }
+    let position = |field: &Field| {
+        if width == model.width {
+            Some(field.index)
+        } else if width == unlabelled_width {
+            let num_before = labels.iter().filter(|label| **label < field.index).count();
+            field
+                .index
+                .checked_sub(num_before)
+                .filter(|_| !labels.contains(&field.index))
+        } else {
+            (model
+                .columns
+                .binary_search_by_key(&field.index, |column| column.index))
+            .ok()
+        }
     };
+    let columns: Option<Vec<usize>> = model.columns.iter().map(position).collect();
     Ok(Positions {
-        columns,
-        label: (width == model.width).then_some(label),
+        columns: columns
+            .filter(|columns| columns.iter().all(|position| *position < width))
+            .ok_or("the model's list of columns is corrupt; copy or export the model again")?,
+        labels: model.label_fields().map(position).collect(),
+        time: model.time.as_ref().and_then(position),
+        names: None,
         width,
     })
 }

@@ -1,7 +1,9 @@
 //! Implements [`SampleReader`] for tables.
 
 use super::{InferenceRows, Row};
-use crate::error::{DataError, quoted};
+use crate::error::DataError;
+use crate::formats::csv::inspect::label::find_column;
+use crate::objective::Objective;
 use crate::reader::{Input, SampleReader};
 
 impl SampleReader for InferenceRows<'_> {
@@ -10,8 +12,12 @@ impl SampleReader for InferenceRows<'_> {
     }
 
     fn read_label(&self, labels: &mut Vec<u32>) -> Result<bool, DataError> {
-        let label = self.label()?;
-        labels.extend(label);
+        let label = match self.preprocessing.objective {
+            Objective::Classification => self.label()?.map(|class| vec![class]),
+            Objective::Regression => self.targets()?,
+            Objective::Unsupervised => Some(Vec::new()),
+        };
+        labels.extend(label.iter().flatten());
         Ok(label.is_some())
     }
 
@@ -24,12 +30,9 @@ impl SampleReader for InferenceRows<'_> {
     }
 
     fn find_column(&self, name: &str) -> Result<usize, DataError> {
-        let width = self.positions.width;
-        let index = name.parse::<usize>().ok().and_then(|n| n.checked_sub(1));
-        index.filter(|index| *index < width).ok_or_else(|| {
-            let problem = format!("there is no column {}; expected 1 to {width}", quoted(name));
-            DataError::unsuitable(self.path, problem)
-        })
+        let (names, width) = (self.positions.names.as_deref(), self.positions.width);
+        find_column(names, width, "the command", name)
+            .map_err(|problem| DataError::unsuitable(self.path, problem))
     }
 
     fn field(&self, column: usize) -> &str {

@@ -12,8 +12,8 @@ use crate::formats::csv::decimals::{DecimalSeparators, Occurrence};
 use crate::formats::csv::names::name_key;
 use crate::formats::csv::options::ParserVersion;
 use crate::formats::csv::records::Record;
+use crate::formats::csv::rows::open_records;
 use crate::formats::csv::settings::{ParseSettings, Separator};
-use crate::formats::csv::write;
 
 /// The maximum number of distinct strings in a feature. A column with more is assumed to hold
 /// identifiers, such as names, ticket numbers or addresses.
@@ -82,7 +82,7 @@ pub(super) fn profile(
     may_be_label: impl Fn(usize) -> bool,
     width_problem: impl Fn(usize) -> String,
 ) -> Result<Table, DataError> {
-    let mut records = write::open_records(path, settings)?;
+    let mut records = open_records(path, settings)?;
     let mut record = Record::default();
     let tracked: Vec<bool> = (0..dialect.width).map(may_be_label).collect();
     let empty_profile = ColumnProfile {

@@ -10,7 +10,7 @@ use super::header::{is_header, is_likely_header, is_number, is_text};
 use crate::decompress;
 use crate::encoding::{Lines, TextDecoder};
 use crate::error::{DataError, quoted};
-use crate::formats::csv::cell::normalize_nfc;
+use crate::formats::csv::cell::{Cell, normalize_nfc, parse_cell};
 use crate::formats::csv::preprocessing::MAX_PREPROCESSED_FEATURES;
 use crate::formats::csv::records::{Record, Records, text_error};
 use crate::formats::csv::settings::Separator;
@@ -50,6 +50,14 @@ impl Dialect {
         if let Some((names, first_line)) = self.likely_header.take() {
             (self.names, self.first_line) = (Some(names), first_line);
         }
+    }
+
+    /// Returns the only column with this name, ignoring ASCII case.
+    pub(super) fn find_name(&self, name: &str) -> Option<usize> {
+        let names = self.names.iter().flatten().enumerate();
+        let mut matches = names.filter(|(_, other)| other.eq_ignore_ascii_case(name));
+        let (index, _) = matches.next()?;
+        matches.next().is_none().then_some(index)
     }
 
     /// Returns a column's name for use in messages.
@@ -215,6 +223,42 @@ pub(in crate::formats::csv) fn detect(
     Ok(Dialect {
         likely_header: has_likely_header.then(|| (normalize(body[0]), rows[first + 1].0)),
         ..dialect(first, None, first)
+    })
+}
+
+/// Like [`detect`], but also accepts a single column of numbers.
+pub(in crate::formats::csv) fn detect_any_width(
+    path: &Path,
+    encoding: &'static Encoding,
+    max_columns: usize,
+) -> Result<Dialect, DataError> {
+    detect(path, encoding, max_columns).or_else(|error| single_column(path, encoding).ok_or(error))
+}
+
+/// Returns the dialect of a file that has one number per line, below an optional name.
+pub(super) fn single_column(path: &Path, encoding: &'static Encoding) -> Option<Dialect> {
+    let (text, is_entire_file) = read_prefix(path, encoding).ok()?;
+    // This separator does not split a name at its spaces, or a number at its decimal comma.
+    let split = split_by(path, &text, Separator::Semicolon, is_entire_file, 1).ok()?;
+    if split.width != 1 {
+        return None;
+    }
+    let name = &split.rows.first()?.1[0];
+    let has_name = is_text(name) && !is_number(name);
+    let rows = &split.rows[usize::from(has_name)..];
+    let is_value = |field: &str| is_number(field) || parse_cell(field, false) == Cell::Missing;
+    let num_values = rows
+        .iter()
+        .filter(|(_, fields)| is_value(&fields[0]))
+        .count();
+    (num_values * 10 > rows.len() * 9).then(|| Dialect {
+        separator: split.separator,
+        width: 1,
+        last_filled: 0,
+        first_line: rows[0].0,
+        names: has_name.then(|| vec![normalize_nfc(name).into_owned()]),
+        has_title: false,
+        likely_header: None,
     })
 }
 

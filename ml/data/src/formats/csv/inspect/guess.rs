@@ -17,7 +17,7 @@ const MAX_NUMERIC_CLASSES: usize = 20;
 /// personal names or dates.
 const MAX_CLASS_NAMES: usize = 50;
 /// The minimum number of columns in a table of images, which often has the label first.
-const MIN_IMAGE_COLUMNS: usize = 64;
+pub(super) const MIN_IMAGE_COLUMNS: usize = 64;
 
 /// The kind of values in a column, from most to least likely to be a label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +65,7 @@ impl ColumnKind {
         }
     }
 
-    fn holds_classes(self) -> bool {
+    pub(super) fn holds_classes(self) -> bool {
         self <= Self::OtherClasses
     }
 }
@@ -97,7 +97,7 @@ pub(super) fn choose(
     };
     let reject_quantity = |role: &str, index: usize| {
         reject(format!(
-            "{role} ({}) is a quantity with {}, and Muster predicts only classes",
+            "{role} ({}) is a quantity with {}, which needs data.objective = \"regression\"",
             dialect.column_name(index),
             describe(&table.columns[index])
         ))
@@ -185,7 +185,7 @@ pub(super) fn describe_guess(
         && ColumnKind::from_profile(&table.columns[last], table.num_rows) == ColumnKind::Quantity;
     let warning = match is_regression {
         true => format!(
-            "; the last column ({}) is a quantity, and Muster predicts only classes",
+            "; the last column ({}) is a quantity, which data.objective = \"regression\" would predict",
             dialect.column_name(last)
         ),
         false => String::new(),

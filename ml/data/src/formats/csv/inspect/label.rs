@@ -114,7 +114,7 @@ pub(super) fn should_guess_from_contents(options: &Options<'_>) -> bool {
 }
 
 /// Returns the index of the column that the user specified in the setting `key`.
-pub(super) fn find_column(
+pub(in crate::formats::csv) fn find_column(
     names: Option<&[String]>,
     width: usize,
     key: &str,
@@ -276,6 +276,7 @@ fn has_few_invalid_rows(column: &ColumnProfile, num_classes: u32, num_rows: u64)
 }
 
 /// The classes of a label.
+#[derive(Default)]
 pub(super) struct Classes {
     /// The class names in order. Empty if the classes are 0-based indices.
     pub(super) names: Vec<String>,
@@ -299,8 +300,8 @@ pub(super) fn extract_classes(
     if values.len() > MAX_CLASSES || (column.num_strings == 0 && !column.is_integer) || is_rejected
     {
         return Err(bad_label(format!(
-            "the label has {} rather than classes, and Muster does not predict quantities; bin \
-             its values into classes, or select the label column with data.label",
+            "the label has {} rather than classes; select the label column with data.label, or \
+             set data.objective = \"regression\" to predict a number",
             describe(column)
         )));
     }

@@ -1,12 +1,11 @@
 //! Detects tables that are unusable for training, and builds error messages that suggest a fix.
 
-use super::columns::{ColumnProfile, MAX_DISTINCT_STRINGS, Table};
+use super::columns::{ColumnProfile, MAX_CLASSES, MAX_DISTINCT_STRINGS, Table};
 use super::dialect::Dialect;
-use super::is_index;
 use crate::error::quoted;
 use crate::formats::csv::cell::parse_number;
 use crate::formats::csv::options::{MissingValues, Options};
-use crate::formats::csv::write::{missing_label_problem, missing_value_problem};
+use crate::formats::csv::rows::{missing_label_problem, missing_value_problem};
 use crate::humanize::{format_count, format_integer};
 
 pub(super) fn width_problem(dialect: &Dialect, options: &Options<'_>, actual: usize) -> String {
@@ -47,7 +46,7 @@ pub(super) fn feature_problem(
     dialect: &Dialect,
     table: &Table,
     index: usize,
-    label: usize,
+    labels: &[usize],
     options: &Options<'_>,
 ) -> Option<(u64, String)> {
     let column = &table.columns[index];
@@ -91,7 +90,7 @@ pub(super) fn feature_problem(
     if column.num_strings > 0 && num_distinct > MAX_DISTINCT_STRINGS {
         return Some((
             0,
-            too_many_values_problem(dialect, table, index, label, "more than 1,000"),
+            too_many_values_problem(dialect, table, index, labels, "more than 1,000"),
         ));
     }
     // A column of mostly unique strings holds identifiers.
@@ -99,7 +98,7 @@ pub(super) fn feature_problem(
         let count = format_integer(num_distinct as u64);
         return Some((
             0,
-            too_many_values_problem(dialect, table, index, label, &count),
+            too_many_values_problem(dialect, table, index, labels, &count),
         ));
     }
     if options.missing.is_none()
@@ -107,12 +106,22 @@ pub(super) fn feature_problem(
     {
         return Some((*line, missing_value_problem(index, text)));
     }
-    let label_column = &table.columns[label];
+    (labels.iter()).find_map(|label| copy_problem(&name, column, &table.columns[*label], table))
+}
+
+/// Reports a feature that determines a label column.
+fn copy_problem(
+    name: &str,
+    column: &ColumnProfile,
+    label_column: &ColumnProfile,
+    table: &Table,
+) -> Option<(u64, String)> {
     let is_duplicate = column.hash == label_column.hash && table.num_rows > 2;
     // With few rows, a one-to-one match with the label can be a coincidence. If both columns are
     // numeric, the feature may be a real measurement.
     let is_one_to_one = column.partition_hash == label_column.partition_hash
-        && num_distinct > 0
+        && !column.values.is_empty()
+        && !label_column.values.is_empty()
         && column.num_strings + label_column.num_strings > 0
         && table.num_rows > 20;
     (column.num_missing == 0 && (is_duplicate || is_one_to_one)).then(|| {
@@ -159,14 +168,17 @@ fn too_many_values_problem(
     dialect: &Dialect,
     table: &Table,
     index: usize,
-    label: usize,
+    labels: &[usize],
     count: &str,
 ) -> String {
     let is_usable = |other: &usize| {
         let column = &table.columns[*other];
         let is_feature =
             column.num_strings == 0 || column.num_numbers == 0 && column.values.len() <= 20;
-        *other != label && !column.is_empty() && is_feature && !is_index(dialect, table, *other)
+        !labels.contains(other)
+            && !column.is_empty()
+            && is_feature
+            && !is_index(dialect, table, *other)
     };
     let usable_columns = (0..dialect.width)
         .filter(is_usable)
@@ -207,4 +219,27 @@ pub(super) fn feature_count_problem(
          features{origin}; fix data.shape, or select the columns with data.columns",
         dialect.width
     )
+}
+
+/// Whether a column is a row index: the first column, containing row names or row numbers.
+pub(super) fn is_index(dialect: &Dialect, table: &Table, index: usize) -> bool {
+    let column = &table.columns[index];
+    let names = dialect.names.as_deref().unwrap_or_default();
+    // pandas writes its index without a name, and calls it "Unnamed: 0" when reading it back.
+    let is_unnamed = names
+        .get(index)
+        .is_some_and(|name| name.is_empty() || name == "Unnamed: 0");
+    let is_only_unnamed = !names.iter().skip(index + 1).any(String::is_empty);
+    let are_distinct = column.values.len() as u64 == table.num_rows.min(MAX_CLASSES as u64 + 1);
+    // The numbers need not be in order, as rows may have been shuffled.
+    let holds_numbers = column.num_numbers == table.num_rows && column.is_integer;
+    let is_id = names
+        .get(index)
+        .is_some_and(|name| name.eq_ignore_ascii_case("id"));
+    index == 0
+        && (table.num_rows > 2 && column.is_row_counter
+            || is_unnamed
+                && (column.num_strings == table.num_rows && are_distinct
+                    || is_only_unnamed && holds_numbers)
+            || is_id && table.num_rows > 20 && holds_numbers && are_distinct)
 }

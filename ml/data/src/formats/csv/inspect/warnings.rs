@@ -67,8 +67,8 @@ pub(super) fn label(
         && (column.has_mostly_unique_values() || is_quantity && classes.count > 20)
     {
         return Some(format!(
-            "the label, {name}, has {} in {}; if it is a quantity, bin its values, because Muster \
-             predicts only classes",
+            "the label, {name}, has {} in {}; if it is a quantity, set data.objective = \
+             \"regression\"",
             format_count(u64::from(classes.count), "distinct value"),
             format_count(table.num_rows, "row")
         ));
@@ -96,11 +96,30 @@ pub(super) fn label(
     })
 }
 
+/// Warns if unsupervised learning uses a last column that could be a label.
+pub(super) fn label_among_features(
+    dialect: &Dialect,
+    table: &Table,
+    features: &[usize],
+) -> Option<String> {
+    let kind_of = |index: usize| ColumnKind::from_profile(&table.columns[index], table.num_rows);
+    let (last, others) = features.split_last()?;
+    let stands_out = kind_of(*last).holds_classes()
+        && !others.is_empty()
+        && others.iter().all(|index| !kind_of(*index).holds_classes());
+    stands_out.then(|| {
+        format!(
+            "{} is a feature, but looks like a label; to leave it out, select it with data.label",
+            dialect.column_name(*last)
+        )
+    })
+}
+
 /// Warns about the classes and categories whose spelling is changed or ambiguous.
 pub(super) fn names(
     dialect: &Dialect,
     table: &Table,
-    label: usize,
+    label: Option<usize>,
     settings: &ParseSettings,
 ) -> Vec<String> {
     const MAX_WARNINGS: usize = 4;
@@ -126,9 +145,7 @@ pub(super) fn names(
              spelling"
         ))
     };
-    let columns = [label]
-        .into_iter()
-        .chain(settings.categories.keys().copied());
+    let columns = label.into_iter().chain(settings.categories.keys().copied());
     columns.filter_map(warning).take(MAX_WARNINGS).collect()
 }
 

@@ -8,6 +8,9 @@ fn default_is_empty_and_other_settings_round_trip() {
     assert_eq!(serialize(&ParseSettings::default()), "");
     assert_eq!(deserialize(""), Ok(ParseSettings::default()));
     let settings = ParseSettings {
+        targets: Vec::new(),
+        series: None,
+        time: None,
         encoding: Some("utf-16le".to_owned()),
         separator: Separator::Tab,
         decimal_comma: true,

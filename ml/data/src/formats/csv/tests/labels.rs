@@ -27,7 +27,7 @@ fn guess_is_reported_with_its_alternatives() {
     assert_eq!(
         guess(&insurance),
         "guessed that the label is \"sex\" (other candidates: \"children\"); the last column \
-         (\"charges\") is a quantity, and Muster predicts only classes"
+         (\"charges\") is a quantity, which data.objective = \"regression\" would predict"
     );
     let explicit = DataHints {
         label: Some(Label::First),
@@ -91,9 +91,9 @@ fn regression_table_is_rejected_with_the_candidates() {
     });
     assert_eq!(
         error_text(&houses, &latest_hints()),
-        "rows.csv: the last column (\"price\") is a quantity with 60 distinct decimals, and Muster \
-         predicts only classes; these columns hold classes: \"bedrooms\"; select the label column \
-         with data.label"
+        "rows.csv: the last column (\"price\") is a quantity with 60 distinct decimals, which needs \
+         data.objective = \"regression\"; these columns hold classes: \"bedrooms\"; select the \
+         label column with data.label"
     );
     let target = table("target,flag", |row| format!("{},{}", price(row), row % 2));
     let problem = error_text(&target, &latest_hints());

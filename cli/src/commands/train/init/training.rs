@@ -1,0 +1,78 @@
+//! The training settings of a starter job file: the general defaults, replaced by the family's own.
+
+use std::fmt::Write as _;
+
+use crate::commands::train::data::toml_value;
+
+/// The general defaults, as `(key, value, comment)`.
+const GENERAL: [(&str, &str, &str); 8] = [
+    (
+        "data.holdout",
+        "0.2",
+        "The fraction of the samples reserved for validation.",
+    ),
+    (
+        "train.global_batch_size",
+        "32",
+        "Each step's batch is split into logical shards. Their number is the maximum number of ranks.",
+    ),
+    ("train.logical_shards", "4", ""),
+    (
+        "train.epochs",
+        "200",
+        "Validation runs once per epoch, and the best parameters are kept.\n\
+         Early stopping: training ends after `patience` evaluations in a row without improvement.",
+    ),
+    ("train.best", "loss", ""),
+    ("train.patience", "10", ""),
+    ("optimizer.kind", "adamw", ""),
+    ("optimizer.learning_rate", "0.001", ""),
+];
+
+/// The settings that do not depend on the data, as `(key, value, comment)`.
+pub(super) struct Training(Vec<(&'static str, &'static str, &'static str)>);
+
+impl Training {
+    /// Combines the general defaults with a family's.
+    pub(super) fn new(family_defaults: &[(&'static str, &'static str)]) -> Self {
+        let mut settings = GENERAL.to_vec();
+        let is_stop = |key: &str| matches!(key, "train.epochs" | "train.steps");
+        if family_defaults.iter().any(|(key, _)| is_stop(key)) {
+            settings.retain(|(key, ..)| !is_stop(key) && *key != "train.patience");
+        }
+        for &(key, value) in family_defaults {
+            let comment = match is_stop(key) {
+                true => "The length of training. The parameters with the `best` metric are kept.",
+                false => "",
+            };
+            match settings.iter_mut().find(|(other, ..)| *other == key) {
+                Some(setting) => setting.1 = value,
+                None => settings.push((key, value, comment)),
+            }
+        }
+        Self(settings)
+    }
+
+    /// Returns the lines for one section, without its header.
+    pub(super) fn lines(&self, section: &str) -> String {
+        let mut text = String::new();
+        for (key, value, comment) in &self.0 {
+            if let Some((_, name)) = key.split_once('.').filter(|(other, _)| *other == section) {
+                for line in comment.lines() {
+                    let _ = writeln!(text, "# {line}");
+                }
+                let _ = writeln!(text, "{name} = {}", toml_value(value));
+            }
+        }
+        text
+    }
+
+    /// Returns the sections that follow `[data]`.
+    pub(super) fn sections(&self) -> String {
+        let sections = ["train", "optimizer", "schedule"].map(|name| match self.lines(name) {
+            lines if lines.is_empty() => lines,
+            lines => format!("\n[{name}]\n{lines}"),
+        });
+        sections.concat()
+    }
+}

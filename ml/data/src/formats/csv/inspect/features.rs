@@ -1,0 +1,285 @@
+//! Selects a table's feature columns.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::columns::{ColumnProfile, Table};
+use super::dialect::Dialect;
+use super::label::find_column;
+use super::problems::{feature_problem, is_index};
+use super::task::{Evidence, Task};
+use crate::error::DataError;
+use crate::formats::csv::options::{MissingValues, Options};
+use crate::objective::Objective;
+
+/// The feature columns of a table.
+pub(super) struct Selection {
+    /// The indices of the columns, in ascending order.
+    pub(super) columns: Vec<usize>,
+    /// Notes for the summary on the columns that are ignored.
+    pub(super) notes: Vec<String>,
+    /// A warning about columns that were left out as unusable.
+    pub(super) warning: Option<String>,
+}
+
+/// Returns the indices of the columns in `data.columns`.
+pub(super) fn listed(
+    path: &Path,
+    dialect: &Dialect,
+    options: &Options<'_>,
+) -> Result<Vec<usize>, DataError> {
+    let names = dialect.names.as_deref();
+    let find = |name: &String| find_column(names, dialect.width, "data.columns", name);
+    let columns: Result<_, _> = options.columns.iter().map(find).collect();
+    columns.map_err(|problem| DataError::unsuitable(path, problem))
+}
+
+/// Selects the `listed` columns, or else all usable ones. `time_columns` is set for a time series,
+/// whose targets are features too.
+pub(super) fn select(
+    evidence: &Evidence<'_>,
+    task: &Task,
+    listed: Vec<usize>,
+    time_columns: Option<&[usize]>,
+) -> Result<Selection, DataError> {
+    let &Evidence {
+        path,
+        dialect,
+        table,
+        options,
+        ..
+    } = evidence;
+    let is_series = time_columns.is_some();
+    let (mut columns, mut notes, mut warning) = (listed, Vec::new(), None);
+    if let Some(label) = task.labels.iter().find(|label| columns.contains(label))
+        && !is_series
+    {
+        let name = dialect.column_name(*label);
+        return Err(match options.targets {
+            [] => DataError::label(
+                path,
+                format!(
+                    "data.columns includes {name}, which is the label; remove it, or choose another \
+                 label with data.label"
+                ),
+            ),
+            _ => DataError::unsuitable(
+                path,
+                format!(
+                    "{name} is in both data.columns and data.targets; remove it from one of them"
+                ),
+            ),
+        });
+    }
+    let time_columns = time_columns.unwrap_or_default();
+    let ignoring = |index: &usize, reason: &str| {
+        format!("ignoring {} ({reason})", dialect.column_name(*index))
+    };
+    notes.extend(time_columns.iter().map(|index| ignoring(index, "time")));
+    if task.objective == Objective::Unsupervised {
+        notes.extend(task.labels.iter().map(|index| ignoring(index, "label")));
+    }
+    if columns.is_empty() {
+        let is_free = |index: &usize| !task.labels.contains(index) && !time_columns.contains(index);
+        columns = (0..dialect.width).filter(is_free).collect();
+        if is_series {
+            columns.retain(|index| {
+                let column = &table.columns[*index];
+                !column.is_empty()
+                    && !column.is_constant_text()
+                    && !is_index(dialect, table, *index)
+            });
+        } else {
+            remove_uninformative(dialect, table, options, &mut columns, &mut notes);
+        }
+        // Classification jobs must list their columns, as in earlier releases.
+        if task.objective != Objective::Classification
+            && options.num_features != Some(columns.len())
+        {
+            let labels = if is_series { &[] } else { task.predicted() };
+            warning = remove_unusable(dialect, table, labels, &mut columns);
+        }
+    }
+    if is_series {
+        columns.extend(&task.labels);
+    }
+    columns.sort_unstable();
+    columns.dedup();
+    if columns.is_empty() {
+        let advice = match task.objective {
+            Objective::Regression => {
+                ", or set data.window to forecast the label from its past values"
+            }
+            _ => "",
+        };
+        let problem = format!(
+            "no feature columns remain; expected at least one in addition to the label{advice}"
+        );
+        return Err(DataError::unsuitable(path, problem));
+    }
+    Ok(Selection {
+        columns,
+        notes,
+        warning,
+    })
+}
+
+/// Removes free text, identifiers and copies of the labels, and returns a warning that names them.
+fn remove_unusable(
+    dialect: &Dialect,
+    table: &Table,
+    labels: &[usize],
+    fields: &mut Vec<usize>,
+) -> Option<String> {
+    const MAX_LISTED: usize = 8;
+    let unsuitable = unsuitable(dialect, table, fields, labels);
+    let is_unusable = |index: &mut usize| {
+        unsuitable.binary_search(index).is_ok() || is_identifier(dialect, table, *index)
+    };
+    let removed: Vec<usize> = fields.extract_if(.., is_unusable).collect();
+    let names = removed.iter().take(MAX_LISTED);
+    let mut names: Vec<String> = names.map(|index| dialect.column_name(*index)).collect();
+    names.extend(removed.get(MAX_LISTED).map(|_| "...".to_owned()));
+    (!names.is_empty()).then(|| {
+        format!(
+            "left out {} as free text, identifiers or copies of the label; set data.columns to \
+             choose the features",
+            names.join(", ")
+        )
+    })
+}
+
+/// Whether a column is named like `CustomerID`, and its integers could all be distinct.
+fn is_identifier(dialect: &Dialect, table: &Table, index: usize) -> bool {
+    let column = &table.columns[index];
+    let name = dialect.names.as_ref().map_or("", |names| &names[index]);
+    let last_word = name.rsplit(['_', ' ', '-', '.']).next().unwrap_or_default();
+    let stem = name.strip_suffix("ID").or_else(|| name.strip_suffix("Id"));
+    let is_named = last_word.eq_ignore_ascii_case("id")
+        || stem.is_some_and(|stem| stem.ends_with(char::is_lowercase));
+    is_named
+        && column.num_strings == 0
+        && column.is_integer
+        && column.max - column.min + 1.0 >= table.num_rows as f64
+}
+
+/// Returns the feature columns that are unusable. A numeric column with only a few strings is not
+/// included, because those strings are typos for the user to fix.
+pub(super) fn unsuitable(
+    dialect: &Dialect,
+    table: &Table,
+    features: &[usize],
+    labels: &[usize],
+) -> Vec<usize> {
+    let fill_options = Options {
+        missing: Some(MissingValues::Mean),
+        ..Options::default()
+    };
+    let is_unsuitable = |index: &usize| {
+        let column = &table.columns[*index];
+        let is_mixed = column.num_numbers > 0 && column.num_strings > 1 + column.num_numbers / 20;
+        feature_problem(dialect, table, *index, labels, &fill_options)
+            .is_some_and(|(line, _)| line == 0 || is_mixed)
+    };
+    features.iter().copied().filter(is_unsuitable).collect()
+}
+
+/// Returns the maximum value if the features look like pixels: all values fit in a byte, and at
+/// least half of the features come close to the maximum.
+pub(super) fn max_pixel_value(table: &Table, features: &[usize]) -> Option<u8> {
+    let columns = || features.iter().map(|index| &table.columns[*index]);
+    let max = columns().map(|column| column.max).fold(0.0, f64::max);
+    let are_non_negative_integers = columns().all(|column| {
+        column.num_numbers == table.num_rows && column.is_integer && column.min >= 0.0
+    });
+    let have_similar_range =
+        2 * columns().filter(|column| column.max >= 0.9 * max).count() >= features.len();
+    (are_non_negative_integers && have_similar_range && (15.0..=255.0).contains(&max))
+        .then_some(max as u8)
+}
+
+/// Removes the empty and constant columns and the row index, and adds a note for each.
+fn remove_uninformative(
+    dialect: &Dialect,
+    table: &Table,
+    options: &Options<'_>,
+    fields: &mut Vec<usize>,
+    notes: &mut Vec<String>,
+) {
+    // Skip empty columns, such as the one created by a trailing separator on each row.
+    let empty: Vec<usize> = fields
+        .iter()
+        .copied()
+        .filter(|index| table.columns[*index].is_empty())
+        .collect();
+    if options.num_features != Some(fields.len()) && empty.len() < fields.len() {
+        fields.retain(|index| empty.binary_search(index).is_err());
+        let named_columns = empty.iter().filter(|index| {
+            dialect
+                .names
+                .as_ref()
+                .is_some_and(|names| !names[**index].is_empty())
+        });
+        notes.extend(
+            named_columns.map(|index| format!("ignoring {} (empty)", dialect.column_name(*index))),
+        );
+        let constant: Vec<usize> = fields
+            .iter()
+            .copied()
+            .filter(|index| {
+                table.columns[*index].is_constant_text() && table.columns[*index].num_missing == 0
+            })
+            .collect();
+        if constant.len() < fields.len() {
+            fields.retain(|index| constant.binary_search(index).is_err());
+            notes.extend(
+                constant
+                    .iter()
+                    .map(|index| format!("ignoring {} (constant)", dialect.column_name(*index))),
+            );
+        }
+    }
+    if let [first, _, ..] = fields[..]
+        && is_index(dialect, table, first)
+        && options.num_features != Some(fields.len())
+    {
+        fields.remove(0);
+        let kind = if table.columns[first].is_row_counter {
+            "numbers"
+        } else {
+            "names"
+        };
+        notes.push(format!(
+            "ignoring {} (row {kind})",
+            dialect.column_name(first)
+        ));
+    }
+}
+
+/// Returns the distinct strings of each categorical feature, keyed by column index.
+pub(super) fn categories_by_column(
+    table: &Table,
+    features: &[usize],
+) -> BTreeMap<usize, Vec<String>> {
+    let categorical = features
+        .iter()
+        .filter(|index| table.columns[**index].num_strings > 0);
+    let sorted_categories = |column: &ColumnProfile| {
+        column
+            .values_in_order()
+            .iter()
+            .map(|(text, _)| (*text).to_owned())
+            .collect()
+    };
+    categorical
+        .map(|index| (*index, sorted_categories(&table.columns[*index])))
+        .collect()
+}
+
+/// Compresses ascending indices into inclusive ranges.
+pub(super) fn to_ranges(fields: &[usize]) -> Vec<(usize, usize)> {
+    let groups = fields.chunk_by(|a, b| a + 1 == *b);
+    groups
+        .filter_map(|group| Some((*group.first()?, *group.last()?)))
+        .collect()
+}

@@ -1,0 +1,352 @@
+//! Converts the fields of each table row to features and a label, as the parse settings specify.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::cell::{Cell, parse_cell};
+use super::names::NameIndex;
+use super::options::MissingValues;
+use super::preprocessing::{Field, Preprocessing};
+use super::records::{Record, Records};
+use super::settings::{ParseSettings, Separator};
+use crate::conversion::Conversion;
+use crate::decompress;
+use crate::encoding::{self, Lines, TextDecoder};
+use crate::error::{DataError, quoted};
+use crate::objective::Objective;
+
+/// Opens a table and skips to its first row.
+pub(super) fn open_records(path: &Path, settings: &ParseSettings) -> Result<Records, DataError> {
+    let encoding = encoding::lookup(path, settings.encoding.as_deref().unwrap_or("utf-8"))?;
+    let text = TextDecoder::new(decompress::open(path)?.bytes, encoding);
+    let mut records = Records::new(path, Lines::new(text), settings.separator);
+    records.skip_to(settings.first_line)?;
+    Ok(records)
+}
+
+/// Converts rows to samples.
+pub(super) struct RowReader<'a> {
+    settings: &'a ParseSettings,
+    conversion: &'a Conversion<'a>,
+    /// The number of features in a row, which for a series is less than in a sample.
+    pub(super) num_features: usize,
+    pub(super) label_len: usize,
+    width: usize,
+    /// The fields of the class or the targets, or the label field that is left out.
+    labels: Vec<usize>,
+    /// The feature columns, without their names.
+    columns: Vec<Field>,
+    /// The categories of the categorical columns, by column index.
+    categories: BTreeMap<usize, NameIndex<'a>>,
+    /// The class names. Empty if the classes are unnamed.
+    classes: NameIndex<'a>,
+    /// The features of the last row read, followed by its targets or its class index as f32 bits.
+    row: Vec<f32>,
+}
+
+impl<'a> RowReader<'a> {
+    pub(super) fn new(conversion: &'a Conversion<'a>, settings: &'a ParseSettings) -> Self {
+        // An impossibly large feature count is rejected at the first row.
+        let window = settings.series.map_or(1, |series| series.window as usize);
+        let num_features = conversion.num_features / window;
+        let label_len = conversion
+            .objective
+            .label_len(conversion.num_classes as usize);
+        let width = settings
+            .width
+            .unwrap_or(num_features.saturating_add(label_len));
+        let labels = match (conversion.objective, settings.label) {
+            (Objective::Regression, _) if !settings.targets.is_empty() => settings.targets.clone(),
+            (_, Some(label)) => vec![label],
+            (_, None) => (width.saturating_sub(label_len)..width).collect(),
+        };
+        let categories = settings.categories.iter();
+        Self {
+            settings,
+            conversion,
+            num_features,
+            label_len,
+            width,
+            labels,
+            columns: Vec::new(),
+            categories: categories
+                .map(|(index, names)| (*index, NameIndex::new(names)))
+                .collect(),
+            classes: NameIndex::new(&settings.classes),
+            row: Vec::new(),
+        }
+    }
+
+    /// Converts all rows, and calls `visit` for each one that is not dropped.
+    pub(super) fn for_each_sample(
+        &mut self,
+        mut visit: impl FnMut(&[f32]) -> Result<(), DataError>,
+    ) -> Result<(), DataError> {
+        let path = self.conversion.source;
+        let (mut records, mut record) = (open_records(path, self.settings)?, Record::default());
+        while records.read(&mut record)? {
+            let is_retained = self
+                .convert(&record)
+                .map_err(|problem| DataError::row(path, record.line, problem))?;
+            if is_retained {
+                visit(&self.row)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the feature fields. Called only after a complete row has been read, so that an
+    /// incorrect column count cannot cause a large allocation.
+    fn feature_fields(&self) -> Result<Vec<Field>, String> {
+        if let Some(label) = self.labels.iter().find(|label| **label >= self.width) {
+            let field_number = label.saturating_add(1);
+            return Err(format!(
+                "data.reading puts the label in field {field_number}, but rows have {}; remove it \
+                 to detect the settings again",
+                self.width
+            ));
+        }
+        if self.label_len > 0 && self.labels.len() != self.label_len {
+            return Err(format!(
+                "data.reading lists {} label fields, but the job has {}; remove it to detect the \
+                 settings again",
+                self.labels.len(),
+                self.label_len
+            ));
+        }
+        let all_fields = [(0, self.width - 1)];
+        let ranges = match &self.settings.features[..] {
+            [] => &all_fields[..],
+            ranges => ranges,
+        };
+        let fields = ranges
+            .iter()
+            .flat_map(|&(first, last)| first..=last.min(self.width - 1));
+        let column = |index: usize| Field {
+            name: String::new(),
+            index,
+            categories: self
+                .settings
+                .categories
+                .get(&index)
+                .cloned()
+                .unwrap_or_default(),
+            offset: self.settings.offsets.get(&index).copied(),
+        };
+        let columns: Vec<Field> = fields
+            .filter(|field| self.settings.series.is_some() || !self.labels.contains(field))
+            .map(column)
+            .collect();
+        let num_features = columns.iter().map(|column| column.categories.len().max(1));
+        let num_features = num_features.sum::<usize>();
+        if num_features != self.num_features {
+            return Err(format!(
+                "the table has {num_features} features, but data.shape specifies {}; fix \
+                 data.shape, or select the columns with data.columns",
+                self.num_features
+            ));
+        }
+        Ok(columns)
+    }
+
+    /// Returns the preprocessing, without names and statistics. Call this after reading all rows.
+    pub(super) fn into_preprocessing(self) -> Preprocessing {
+        let field = |index: &usize| Field {
+            index: *index,
+            ..Field::default()
+        };
+        let objective = self.conversion.objective;
+        let (label, targets) = match objective {
+            Objective::Regression => (None, self.labels.iter().map(field).collect()),
+            _ => (self.labels.first().map(field), Vec::new()),
+        };
+        Preprocessing {
+            columns: self.columns,
+            objective,
+            label,
+            targets,
+            series: self.settings.series,
+            time: self.settings.time.as_ref().map(field),
+            width: self.width,
+            scale: self.conversion.scale,
+            missing: self.settings.missing,
+            ..Preprocessing::default()
+        }
+    }
+
+    /// Converts a row. Returns `false` if the row must be dropped.
+    fn convert(&mut self, record: &Record) -> Result<bool, String> {
+        let ParseSettings {
+            missing,
+            decimal_comma,
+            ..
+        } = self.settings;
+        if record.len() != self.width {
+            return Err(self.width_problem(record));
+        }
+        if self.columns.is_empty() {
+            self.columns = self.feature_fields()?;
+        }
+        self.row.clear();
+        for column in &self.columns {
+            let (field, text) = (column.index, record.field(column.index));
+            let categories = (!column.categories.is_empty()).then(|| &self.categories[&field]);
+            match categories {
+                None => {
+                    let value = match parse_cell(text, *decimal_comma) {
+                        Cell::Number(value) => value,
+                        Cell::Missing => match missing {
+                            Some(MissingValues::Drop) => return Ok(false),
+                            Some(MissingValues::Value(value)) => *value,
+                            Some(MissingValues::Mean) => {
+                                self.row.push(f32::NAN);
+                                continue;
+                            }
+                            None => return Err(missing_value_problem(field, text)),
+                        },
+                        Cell::Text(_) => return Err(not_a_number(field, text)),
+                    };
+                    // Features are stored as f32, so they must be finite after the conversion.
+                    let feature = column.feature(value, self.conversion.scale);
+                    if !feature.is_finite() {
+                        return Err(not_a_number(field, text));
+                    }
+                    self.row.push(feature);
+                }
+                Some(categories) => {
+                    let parsed = parse_cell(text, *decimal_comma);
+                    let position = match (categories.find(text), parsed, missing) {
+                        (Some(position), ..) => Some(position as usize),
+                        (None, Cell::Missing, Some(MissingValues::Drop)) => return Ok(false),
+                        (None, Cell::Missing, Some(_)) => None,
+                        (None, Cell::Missing, None) => {
+                            return Err(missing_value_problem(field, text));
+                        }
+                        (None, ..) => {
+                            return Err(format!(
+                                "field {} is {}, which is not listed in data.reading",
+                                field + 1,
+                                quoted(text)
+                            ));
+                        }
+                    };
+                    let fill_value = match (position, missing) {
+                        (None, Some(MissingValues::Mean)) => f32::NAN,
+                        _ => 0.0,
+                    };
+                    let start = self.row.len();
+                    self.row.resize(start + column.categories.len(), fill_value);
+                    if let Some(position) = position {
+                        self.row[start + position] = 1.0;
+                    }
+                }
+            }
+        }
+        for field in &self.labels[..self.label_len] {
+            let text = record.field(*field);
+            let word = match self.conversion.objective {
+                Objective::Regression => self.target(*field, text)?,
+                _ => self.class_index(text)?.map(f32::from_bits),
+            };
+            let Some(word) = word else {
+                return Ok(false);
+            };
+            self.row.push(word);
+        }
+        Ok(true)
+    }
+
+    /// Returns the value of a target, or `None` if the row must be dropped.
+    fn target(&self, field: usize, text: &str) -> Result<Option<f32>, String> {
+        match parse_cell(text, self.settings.decimal_comma) {
+            Cell::Number(value) if (value as f32).is_finite() => Ok(Some(value as f32)),
+            Cell::Missing if self.settings.missing == Some(MissingValues::Drop) => Ok(None),
+            Cell::Missing => Err(missing_label_problem(text)),
+            _ => Err(not_a_number(field, text)),
+        }
+    }
+
+    /// Returns the class index, or `None` if the row must be dropped.
+    fn class_index(&self, text: &str) -> Result<Option<u32>, String> {
+        let is_named = !self.settings.classes.is_empty();
+        if is_named && let Some(class) = self.classes.find(text) {
+            return Ok(Some(class));
+        }
+        let parsed = parse_cell(text, self.settings.decimal_comma);
+        if parsed == Cell::Missing {
+            return match self.settings.missing {
+                Some(MissingValues::Drop) => Ok(None),
+                _ => Err(missing_label_problem(text)),
+            };
+        }
+        if !is_named {
+            let last = self.conversion.num_classes.saturating_sub(1);
+            return match parsed {
+                Cell::Number(value)
+                    if value >= 0.0 && value <= f64::from(last) && value.fract() == 0.0 =>
+                {
+                    Ok(Some(value as u32))
+                }
+                _ => Err(format!(
+                    "the label is {}, expected an integer from 0 to {last}",
+                    quoted(text)
+                )),
+            };
+        }
+        Err(format!(
+            "the label is {}, which is not one of the job's classes",
+            quoted(text)
+        ))
+    }
+
+    fn width_problem(&self, record: &Record) -> String {
+        let num_fields = record.len();
+        if self.settings.width.is_some() {
+            return format!(
+                "{num_fields} fields, expected {} as in the other rows; fix the row",
+                self.width
+            );
+        }
+        let separator = match self.settings.separator {
+            Separator::Comma => "",
+            other => &format!(" separated by {}", other.display_name()),
+        };
+        format!(
+            "{num_fields} fields{separator}, expected {} features and a label; fix the row or \
+             data.shape",
+            self.num_features
+        )
+    }
+}
+
+fn not_a_number(field: usize, text: &str) -> String {
+    format!(
+        "field {} is {}, expected a finite number",
+        field + 1,
+        quoted(text)
+    )
+}
+
+pub(super) fn missing_label_problem(text: &str) -> String {
+    let description = if text.is_empty() {
+        "missing".to_owned()
+    } else {
+        format!("{}, which denotes a missing value", quoted(text))
+    };
+    format!(
+        "the label is {description}; fill it in, or set data.missing = \"drop\" to skip such rows"
+    )
+}
+
+pub(super) fn missing_value_problem(field: usize, text: &str) -> String {
+    let description = if text.is_empty() {
+        "empty".to_owned()
+    } else {
+        quoted(text)
+    };
+    format!(
+        "field {} is {description}; fill it in, or set data.missing to \"mean\", a number, or \
+         \"drop\" to skip such rows",
+        field + 1
+    )
+}

@@ -1,0 +1,175 @@
+//! Determines a job's objective from its family, its keys and its table, and infers the
+//! preprocessing that goes with it.
+
+use std::path::Path;
+
+use muster_cluster::job::draft::Value;
+use muster_cluster::job::{JobDraft, Override};
+use muster_data::formats::csv::{self, ParserVersion};
+use muster_data::inspection::{Inspection, Role, find_cached};
+use muster_data::{DataHints, Objective, quoted_list};
+use muster_models::{FAMILIES, Family};
+
+use crate::error::Error;
+use crate::shape::pixel_layout;
+
+/// The settings that a job leaves to its table.
+#[derive(Debug, Default)]
+pub(crate) struct Inferred {
+    /// The keys that guide the final inspection.
+    pub(crate) overrides: Vec<Override>,
+    /// The shape of a sample, if the rows are images.
+    pub(crate) image_shape: Option<[usize; 3]>,
+    /// The final inspection, if the job needs no further keys.
+    pub(crate) inspection: Option<Inspection>,
+    /// Notices for the user, one line each.
+    pub(crate) notices: Vec<String>,
+}
+
+/// Returns the job's family. An unknown family is reported elsewhere.
+pub(crate) fn family(draft: &JobDraft) -> Option<&'static dyn Family> {
+    let mut families = FAMILIES.iter().copied();
+    families.find(|family| Some(family.name()) == draft.text("model.family"))
+}
+
+/// Returns the objective that the job's other keys require, if any.
+pub(crate) fn implied(draft: &JobDraft) -> Option<Objective> {
+    let is_set = |key| {
+        draft
+            .value(key)
+            .is_some_and(|value| *value != Value::Integer(0))
+    };
+    let regression_keys = [
+        "data.targets",
+        "data.num_targets",
+        "data.window",
+        "data.horizon",
+    ];
+    match regression_keys.into_iter().any(is_set) {
+        true => Some(Objective::Regression),
+        false => is_set("data.num_classes").then_some(Objective::Classification),
+    }
+}
+
+/// Returns the objectives that the job can have, most preferred first. There is at least one.
+pub(crate) fn candidates(draft: &JobDraft) -> Vec<Objective> {
+    if let Some(name) = draft.text("data.objective") {
+        // An unknown objective is reported elsewhere.
+        return vec![Objective::named(name).unwrap_or_default()];
+    }
+    let supported = family(draft).map_or(&Objective::ALL[..], Family::objectives);
+    match implied(draft) {
+        Some(objective) if supported.contains(&objective) => vec![objective],
+        // The error then names the key that does not fit the family.
+        Some(_) => supported[..1].to_vec(),
+        None => supported.to_vec(),
+    }
+}
+
+/// Returns the value of `data.objective`, if it is unset but does not depend on the data.
+pub(crate) fn from_keys(draft: &JobDraft) -> Option<Override> {
+    let [objective] = candidates(draft)[..] else {
+        return None;
+    };
+    let is_default =
+        objective == Objective::Classification && implied(draft) != Some(Objective::Regression);
+    (draft.value("data.objective").is_none() && !is_default).then(|| setting(objective))
+}
+
+/// Returns an objective with which the job's other keys can be checked before its file is read.
+pub(crate) fn placeholder(draft: &JobDraft) -> Objective {
+    let candidates = candidates(draft);
+    let holdout = draft.value("data.holdout");
+    let has_validation_set = ![Value::Integer(0), Value::Number(0.0)]
+        .iter()
+        .any(|zero| holdout == Some(zero));
+    let fits = |objective: &Objective| {
+        (draft.text("train.best")).is_none_or(|metric| objective.metrics().contains(&metric))
+            && (has_validation_set || *objective == Objective::Unsupervised)
+    };
+    candidates
+        .iter()
+        .copied()
+        .find(fits)
+        .unwrap_or(candidates[0])
+}
+
+pub(crate) fn setting(objective: Objective) -> Override {
+    Override::inferred("data.objective", objective.name())
+}
+
+/// Infers the objective and the preprocessing of a table. The result depends only on the job and the
+/// file, so a job that resumes gets the same settings. Adds nothing to a classification job, unless
+/// its family scales inputs by default.
+pub(crate) fn infer(
+    source: &Path,
+    digest: &str,
+    draft: &JobDraft,
+    hints: &DataHints,
+) -> Result<Inferred, Error> {
+    let mut inferred = Inferred::default();
+    let always_scales = family(draft).is_some_and(Family::scales_inputs_by_default);
+    let mut hints = DataHints {
+        objectives: candidates(draft),
+        prefers_regression: always_scales,
+        ..hints.clone()
+    };
+    let may_classify = hints.objectives.contains(&Objective::Classification);
+    if *hints.format != csv::FORMAT {
+        return Ok(inferred);
+    }
+    if always_scales || !may_classify {
+        hints.parser_version.get_or_insert(ParserVersion::LATEST);
+    }
+    let survey = find_cached(source, digest, &hints)?;
+    if survey.objective == Objective::Classification && !always_scales {
+        inferred.inspection = Some(survey);
+        return Ok(inferred);
+    }
+    let is_unset = |key| draft.value(key).is_none();
+    let mut set = |key, value: &str| {
+        if is_unset(key) {
+            inferred.overrides.push(Override::inferred(key, value));
+        }
+    };
+    set("data.objective", survey.objective.name());
+    set(
+        "data.parser_version",
+        &(ParserVersion::LATEST as u8).to_string(),
+    );
+    if is_unset("data.standardize") && is_unset("data.scale") {
+        match pixel_layout(&survey) {
+            Some((shape, brightest)) => {
+                set("data.scale", &brightest.to_string());
+                inferred.image_shape = Some(shape);
+            }
+            None => set("data.standardize", "true"),
+        }
+    }
+    let incomplete = incomplete_features(&survey);
+    if is_unset("data.missing") && !incomplete.is_empty() {
+        set("data.missing", "mean");
+        inferred.notices.push(format!(
+            "warning: missing values in {} are replaced by the column's mean; set data.missing to \
+             confirm or change that",
+            quoted_list(&incomplete)
+        ));
+    }
+    if survey.replaces_classification && !always_scales {
+        inferred.notices.push(
+            "warning: the label is a quantity, so the objective is regression; set data.objective \
+             = \"classification\" to read its values as classes, as earlier releases did"
+                .to_owned(),
+        );
+    }
+    inferred.inspection = inferred.overrides.is_empty().then_some(survey);
+    Ok(inferred)
+}
+
+/// Returns the names of the feature columns that have missing values.
+fn incomplete_features(inspection: &Inspection) -> Vec<String> {
+    let columns = inspection.columns.iter();
+    let incomplete = columns
+        .filter(|column| matches!(column.role, Role::Number | Role::Text) && column.missing > 0);
+    incomplete.map(|column| column.name.clone()).collect()
+}
