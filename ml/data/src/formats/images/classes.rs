@@ -39,7 +39,7 @@ impl Selection {
         let listing = Listing::read(root)?;
         listing.expect_images()?;
         let mut selection = Self {
-            warnings: Vec::from_iter(listing.skipped_warning()),
+            warnings: listing.warnings(),
             listing,
             classes: Vec::new(),
         };

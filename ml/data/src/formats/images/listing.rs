@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use super::decode::FileType;
 use super::parallel;
-use crate::error::{DataError, quoted_list};
+use crate::error::DataError;
 use crate::humanize::format_count;
 
 /// The lowercase names that file managers and archivers create, apart from hidden ones.
@@ -32,8 +32,10 @@ pub(crate) struct Listing {
     pub(super) folders: Vec<PathBuf>,
     /// The images at any depth.
     pub(super) images: Vec<PathBuf>,
-    /// Other files, broken links, and links to folders that are already listed.
+    /// The files that are not images.
     skipped: Vec<PathBuf>,
+    /// The links without a target, and those to folders that are already listed.
+    bad_links: Vec<PathBuf>,
 }
 
 /// The device and inode of a folder.
@@ -100,7 +102,8 @@ impl Listing {
                 }
                 Ok(found) if found.is_file() && is_image(&path)? => self.images.push(name),
                 Err(error) if !path.is_symlink() => return Err(DataError::io(&path, error)),
-                _ => self.skipped.push(name),
+                Ok(found) if !found.is_dir() => self.skipped.push(name),
+                _ => self.bad_links.push(name),
             }
         }
         Ok(())
@@ -163,15 +166,18 @@ impl Listing {
         Err(DataError::unsuitable(&self.root, problem))
     }
 
-    /// Returns a warning about the entries that are not images.
-    pub(super) fn skipped_warning(&self) -> Option<String> {
-        (!self.skipped.is_empty()).then(|| {
-            format!(
-                "skipped {} with no PNG or JPEG image: {}",
-                format_count(self.skipped.len() as u64, "file"),
-                quoted_names(&self.skipped)
-            )
-        })
+    /// Returns warnings about the entries that are not images.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let kinds = [
+            (&self.skipped, "non-image file"),
+            (&self.bad_links, "broken or circular link"),
+        ];
+        let kinds = kinds.into_iter().filter(|(names, _)| !names.is_empty());
+        let warning = |(names, noun): (&Vec<PathBuf>, &str)| {
+            let count = format_count(names.len() as u64, noun);
+            format!("skipped {count}: {}", quoted_names(names))
+        };
+        kinds.map(warning).collect()
     }
 }
 
@@ -210,8 +216,14 @@ pub(super) fn display_name(name: &Path) -> String {
     text
 }
 
-/// Formats the first few paths for a message.
+/// Formats the first few paths for a message. They are not shortened, so that users can find them.
 pub(super) fn quoted_names(names: &[impl AsRef<Path>]) -> String {
-    let names = names.iter().map(|name| display_name(name.as_ref()));
-    quoted_list(&names.collect::<Vec<_>>())
+    const MAX_LISTED: usize = 5;
+    let quote = |name: &Path| format!("{:?}", display_name(name));
+    let listed = names.iter().take(MAX_LISTED);
+    let listed: Vec<String> = listed.map(|name| quote(name.as_ref())).collect();
+    match names.len() - listed.len() {
+        0 => listed.join(", "),
+        num_omitted => format!("{} and {num_omitted} more", listed.join(", ")),
+    }
 }

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use super::listing::display_name;
+use super::listing::quoted_names;
 use crate::error::DataError;
 use crate::humanize::format_count;
 
@@ -57,7 +57,6 @@ pub(super) fn for_each<T: Send + Sync>(
     work: impl Fn(&Path) -> Result<T, DataError> + Sync,
     mut consume: impl FnMut(&Path, T) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
-    const MAX_LISTED: usize = 10;
     let (mut first_error, mut others) = (None, Vec::new());
     for names in names.chunks(batch_len(result_bytes)) {
         for (name, result) in names.iter().zip(map(names, |name| work(&root.join(name)))) {
@@ -73,20 +72,8 @@ pub(super) fn for_each<T: Send + Sync>(
     if let Some(DataError::Unsuitable { problem, .. }) = &mut first_error
         && !others.is_empty()
     {
-        let listed = others.iter().take(MAX_LISTED);
-        let listed: Vec<_> = listed
-            .map(|name| format!("{:?}", display_name(name)))
-            .collect();
-        *problem += &format!(
-            ". {} cannot be used either: {}{}",
-            format_count(others.len() as u64, "other image"),
-            listed.join(", "),
-            if others.len() > MAX_LISTED {
-                ", ..."
-            } else {
-                ""
-            }
-        );
+        let count = format_count(others.len() as u64, "other image");
+        *problem += &format!(". {count} cannot be used either: {}", quoted_names(&others));
     }
     first_error.map_or(Ok(()), Err)
 }

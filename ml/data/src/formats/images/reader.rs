@@ -117,7 +117,7 @@ impl SampleReader for ImageReader<'_> {
     }
 
     fn warnings(&self) -> Vec<String> {
-        Vec::from_iter(self.listing.skipped_warning())
+        self.listing.warnings()
     }
 
     fn sample_name(&self) -> Option<&str> {

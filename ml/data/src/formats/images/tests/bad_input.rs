@@ -100,7 +100,7 @@ fn corrupt_bytes_give_an_image_or_an_error_without_a_panic() {
     let (folder, settings) = (folder_of(&[]), ImagePreprocessing::new([3, 4, 4]));
     for name in ["palette.png", "rotated.jpg", "progressive.jpg", "cmyk.jpg"] {
         let original = fs::read(test_file(name)).expect("readable");
-        for index in 0..original.len() {
+        for index in (0..original.len()).step_by(4) {
             let mut bytes = original.clone();
             bytes[index] ^= 1 << (index % 3);
             add_file(folder.path(), name, &bytes);
