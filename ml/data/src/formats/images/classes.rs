@@ -45,8 +45,8 @@ impl Selection {
         };
         match (objective, training_folder(&selection.listing)) {
             (Objective::Regression, _) => {
-                let problem = "an image folder has no numeric targets; remove data.objective, or \
-                               use a table with one row of pixels and targets per image";
+                let problem = "an image folder has no numeric targets; set data.objective to \
+                               \"classification\", or use a table of pixels and targets";
                 return Err(DataError::unsuitable(root, problem));
             }
             (Objective::Classification, Some(folder)) => {
