@@ -1,0 +1,91 @@
+"""Tests of the programs in examples/pytorch, and of the script that generates the table of examples."""
+
+import sys
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+from launcher import MUSTER, TIMEOUT_S, LauncherTest
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "examples/gallery"))
+
+from example import Example, GalleryError, Score, Trained
+from table import BEGIN, END, Record, replace_table
+from training import train, train_with_kill
+
+# Runs a program whose original first rank waits in step 6 to be killed, so that it cannot finish before the kill.
+WAITING = """
+import runpy, signal, sys
+import torch, muster
+
+class Run(muster.Run):
+    def steps(self, *arguments, **options):
+        was_first = False
+        for step in super().steps(*arguments, **options):
+            was_first |= self.step == 0 and self.is_first
+            if was_first and self.step == 6:
+                signal.pause()
+            yield step
+
+muster.Run = Run
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+class ProgramsTest(LauncherTest):
+    def workspace(self):
+        trained = Trained(Path(MUSTER).resolve(), self.folder() / "run")
+        trained.create()
+        (trained.folder / "waiting.py").write_text(WAITING)
+        return trained
+
+    def assert_kill_changes_nothing(self, arguments):
+        one_rank, two_ranks = self.workspace(), self.workspace()
+        example = Example("job", "", f"muster run --shards 2 {arguments}", "", None, timeout_s=TIMEOUT_S)
+        waiting = replace(example, command=f"muster run --shards 2 waiting.py {arguments}")
+        with ThreadPoolExecutor() as pool:
+            killed = pool.submit(train_with_kill, waiting, two_ranks, 3)
+            train(example, one_rank, 1, lambda _: None)
+        self.assertIn(killed.result(), range(3, 7))
+        self.assertEqual(one_rank.finished["step"], 10)
+        self.assertEqual(two_ranks.finished["arena_hash"], one_rank.finished["arena_hash"])
+        self.assertEqual(two_ranks.values, one_rank.values)
+
+    def test_gan_survives_a_kill(self):
+        self.assert_kill_changes_nothing("examples/pytorch/gan.py --batches 5")
+
+    def test_capsule_network_survives_a_kill(self):
+        self.assert_kill_changes_nothing("examples/pytorch/capsules.py --steps 10")
+
+    def test_neural_turing_machine_survives_a_kill(self):
+        self.assert_kill_changes_nothing("examples/pytorch/ntm.py --steps 10")
+
+    def test_run_that_ends_without_a_kill_is_an_error(self):
+        example = Example("job", "", "muster train examples/digits/mlp.toml --set train.epochs=1", "", None)
+        with self.assertRaisesRegex(GalleryError, "did not train on two ranks after step 1000"):
+            train_with_kill(example, self.workspace(), 1000)
+
+
+class TableTest(unittest.TestCase):
+    EXAMPLES = tuple(Example(name, name.upper(), f"muster run {name}.py", "x | y", None) for name in "abc")
+    PASSED = Record("muster run a.py", 1.6, 9, Score("90 %", "80 %", True), "hash", "hash", 3)
+
+    def test_rows_without_a_new_record_are_kept(self):
+        text = replace_table(f"before\n{BEGIN}\n{END}\nafter\n", self.EXAMPLES, {"a": self.PASSED, "b": self.PASSED})
+        text = replace_table(text, self.EXAMPLES, {"b": Record("muster run b.py", error="no data")})
+        rows = [
+            r"| A<br>`a` | `muster run a.py` | x \| y | 2 s | 90 % | 80 % |",
+            r"| B<br>`b` | `muster run b.py` | x \| y |  | **failed** |  |",
+            r"| C<br>`c` | `muster run c.py` | x \| y |  | **not run** |  |",
+        ]
+        lines = text.splitlines()
+        self.assertEqual((lines[:2], lines[5:]), (["before", BEGIN], [*rows, "", END, "after"]))
+
+    def test_missed_target_and_other_hash_are_problems(self):
+        self.assertEqual(self.PASSED.problems(), [])
+        record = replace(self.PASSED, score=Score("70 %", "80 %", False), two_ranks_hash="other")
+        self.assertEqual(record.problems(), ["target missed", "the hash differs after a kill"])
+        record = replace(self.PASSED, two_ranks_hash=None, error="the kill was too late")
+        self.assertEqual(record.problems(), ["the run with a kill failed"])
