@@ -93,10 +93,11 @@ pub(crate) fn inspect(
     images::check_source(source, hints).map_err(file_error)?;
     let digest = muster_data::digest_file(source).map_err(file_error)?;
     // An error in the data is reported with a line of the data file, not of the job file.
-    let detects_series =
-        saved.is_none() && objective::family(draft).is_some_and(Family::is_recurrent);
+    let family = objective::family(draft);
     let with_detection = |hints| DataHints {
-        detects_series,
+        detects_series: saved.is_none() && family.is_some_and(Family::is_recurrent),
+        // No job of an earlier release has such a family, so none depends on the old guesses.
+        prefers_regression: family.is_some_and(Family::scales_inputs_by_default),
         ..hints
     };
     let inferred = objective::infer(source, &digest, draft, &with_detection(hints.clone()))?;

@@ -48,3 +48,6 @@ pub use prepared::PreparedJob;
 pub use saved_model::{ModelLocation, model_at_path};
 pub use shape::{image_shape, pixel_layout};
 pub use validate::{check_checkpoint_folder, costs};
+
+#[cfg(test)]
+mod tests;

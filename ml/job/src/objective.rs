@@ -111,7 +111,6 @@ pub(crate) fn infer(
     let always_scales = family(draft).is_some_and(Family::scales_inputs_by_default);
     let mut hints = DataHints {
         objectives: candidates(draft),
-        prefers_regression: always_scales,
         ..hints.clone()
     };
     let may_classify = hints.objectives.contains(&Objective::Classification);

@@ -1,5 +1,5 @@
 //! Tests of CSV data, from `muster init` to `muster predict`: class names, label detection, rows
-//! with missing values, and jobs that use an older parser version.
+//! with missing values, jobs that use an older parser version, and time series.
 
 use std::process::Command;
 
@@ -143,4 +143,48 @@ fn guessed_label_and_dropped_rows_are_reported_by_every_command() {
         &training,
         "warning: guessed that the label is \"edges\" (other candidates: \"letter\")",
     );
+}
+
+#[test]
+fn series_with_two_targets_resumes_forecasts_and_is_fine_tuned() {
+    let sandbox = sandbox_with_table("year,level,flow", |row| {
+        format!("{},{}.5,{}", 1900 + row, row % 6, row * 7 % 23)
+    });
+    let [_, init] = run(
+        &sandbox,
+        "init rows.csv --label flow --label level --window 4",
+        0,
+    );
+    assert_contains(&init, "from windows of 4 rows");
+    train(&sandbox, "rows.toml", 1, "train.steps=2");
+    let resumed = train(&sandbox, "rows.toml", 1, "train.steps=3");
+    assert_eq!(resumed.steps(), [3]);
+    let forecasts = run_ok(&sandbox, "predict rows rows.csv");
+    assert!(forecasts.starts_with("row,flow,level\n"), "{forecasts}");
+    let has_forecast = column(&forecasts, 1)
+        .into_iter()
+        .map(|value| !value.is_empty());
+    assert!(has_forecast.eq((1..=60).map(|row| row >= 4)), "{forecasts}");
+
+    write(
+        &sandbox,
+        "tuned.toml",
+        "name = 'tuned'\nmodel.from = 'rows'\ndata.source = 'rows.csv'\n",
+    );
+    let [_, training] = run(
+        &sandbox,
+        "train tuned.toml --workers 1 --set train.steps=2",
+        0,
+    );
+    assert_contains(
+        &training,
+        "regression of \"flow\" (0 to 22), \"level\" (0.5 to 5.5)",
+    );
+    assert_contains(&training, "from windows of 4 rows");
+    let [_, problem] = run(
+        &sandbox,
+        "init rows.csv --window 4 --objective unsupervised",
+        2,
+    );
+    assert_contains(&problem, "--window applies only to regression");
 }

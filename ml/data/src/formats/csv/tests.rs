@@ -6,6 +6,8 @@
 
 mod dialects;
 mod labels;
+mod objectives;
+mod series;
 mod versions;
 
 use super::settings::ParseSettings;

@@ -66,6 +66,8 @@ pub(super) struct Steps {
     pub(super) first_backward: Option<u64>,
     /// The first line whose time equals that of the row before it.
     pub(super) first_repeat: Option<u64>,
+    /// The first line whose time is neither a number nor a date.
+    pub(super) first_invalid: Option<u64>,
 }
 
 /// An accumulator of the [`Steps`] of a column, whose date notation is unknown.
@@ -76,9 +78,12 @@ pub(super) struct TimeOrder {
 }
 
 impl TimeOrder {
-    /// Records the next row's time. Ignores a field that is neither a number nor a date.
+    /// Records the next row's time.
     pub(super) fn record(&mut self, line: u64, text: &str) {
         let Some(time) = parse_time(text) else {
+            for steps in &mut self.by_notation {
+                steps.first_invalid.get_or_insert(line);
+            }
             return;
         };
         if let Some(previous) = &self.previous {

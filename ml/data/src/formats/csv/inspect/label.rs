@@ -14,7 +14,7 @@ use crate::formats::csv::settings::Separator;
 
 /// Less reliable names for the label column. They are used only for JSON Lines, where the label
 /// cannot be chosen by position.
-const WEAK_LABEL_NAMES: [&str; 5] = ["kind", "type", "category", "result", "y"];
+pub(super) const WEAK_LABEL_NAMES: [&str; 5] = ["kind", "type", "category", "result", "y"];
 
 /// Column names that suggest a label in parser version 2, provided that the column holds classes.
 const POSSIBLE_NAMES: [&str; 12] = [

@@ -189,6 +189,15 @@ impl Timeline {
             );
             return Some((line, problem));
         }
+        // A counter or a list of row names need not be a time.
+        if let Some(line) = self.steps.first_invalid.filter(|_| self.is_named_or_dated) {
+            let name = dialect.column_name(*self.columns.first()?);
+            let problem = format!(
+                "the time in {name} is neither a date nor a number; fix it, or remove the row if \
+                 it is a total"
+            );
+            return Some((line, problem));
+        }
         // One sample for training and one for validation.
         if series.num_samples(table.num_rows) < 2 {
             let problem = format!(

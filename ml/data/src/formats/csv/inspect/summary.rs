@@ -69,7 +69,7 @@ pub(super) fn format(
         Objective::Regression => {
             let targets = task.labels.iter().map(|index| {
                 let column = &evidence.table.columns[*index];
-                let [min, max] = [column.min, column.max].map(format_rounded);
+                let [min, max] = [column.min, column.max].map(format_target);
                 match column.num_numbers {
                     0 => name(*index),
                     _ => format!("{} ({min} to {max})", name(*index)),
@@ -92,6 +92,12 @@ pub(super) fn format(
         format_count(num_features as u64, "feature"),
         notes_suffix(notes)
     )
+}
+
+/// Formats a target's value with four significant digits, or all digits of a short number.
+fn format_target(value: f64) -> String {
+    let text = format_rounded(value);
+    text.parse().map_or(text, format_rounded)
 }
 
 /// Joins the first few items.

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use super::columns::{ColumnProfile, Table};
+use super::columns::Table;
 use super::dialect::Dialect;
 use super::guess::{self, ColumnKind, MIN_IMAGE_COLUMNS};
-use super::label::{self, Candidates, Classes};
+use super::label::{self, Candidates, Classes, WEAK_LABEL_NAMES};
 use super::targets;
 use crate::error::DataError;
 use crate::formats::csv::options::{Options, RegressionRule};
@@ -76,7 +76,9 @@ impl Evidence<'_> {
     }
 
     fn class_column(&self) -> Result<usize, DataError> {
+        let is_new_job = self.options.regression_rule == RegressionRule::Quantities;
         match label::should_guess_from_contents(self.options) {
+            true if is_new_job && self.has_label_before_binary_pixels() => Ok(0),
             true => guess::choose(self.path, self.dialect, self.table, self.candidates),
             false => label::choose(self.path, self.table, self.candidates, self.options),
         }
@@ -114,8 +116,13 @@ impl Evidence<'_> {
             Ok(label) => label,
             Err(error) => {
                 // A label with a single class is a mistake, not a reason to predict another column.
-                let last = table.columns.iter().rfind(|column| !column.is_empty());
-                let has_bad_label = last.is_some_and(ColumnProfile::is_constant_text)
+                let last = table.columns.iter().rposition(|column| !column.is_empty());
+                let may_be_label = dialect.names.is_none()
+                    || WEAK_LABEL_NAMES
+                        .iter()
+                        .any(|name| dialect.find_name(name) == last);
+                let has_bad_label = may_be_label
+                    && last.is_some_and(|last| table.columns[last].is_constant_text())
                     || (self.candidates.preferred.iter()).any(|index| !is_continuous(*index));
                 let is_usable = !has_bad_label && table.num_rows >= 4;
                 return continuous_target().filter(|_| is_usable).ok_or(error);
@@ -188,11 +195,24 @@ impl Evidence<'_> {
         if !is_image(width - 1) && num_features != Some(width - 1) {
             return None;
         }
-        match (self.kind_of(0), self.kind_of(last)) {
-            // Black and white pixels look like two classes.
-            (ColumnKind::Indices | ColumnKind::ClassNames, ColumnKind::Binary) => Some(0),
-            _ => self.class_column().ok(),
+        match self.has_label_before_binary_pixels() {
+            true => Some(0),
+            false => self.class_column().ok(),
         }
+    }
+
+    /// Whether the first column holds classes, followed by an image whose black and white pixels
+    /// look like two classes too.
+    fn has_label_before_binary_pixels(&self) -> bool {
+        self.candidates.preferred.is_empty()
+            && is_image(self.dialect.width - 1)
+            && matches!(
+                self.kind_of(0),
+                ColumnKind::Indices | ColumnKind::ClassNames
+            )
+            && self.table.columns[1..].iter().all(|pixel| {
+                pixel.num_strings == 0 && pixel.is_integer && pixel.min >= -1.0 && pixel.max <= 1.0
+            })
     }
 }
 
