@@ -49,14 +49,9 @@ impl ModelArguments {
         if let Some(threads) = self.threads {
             muster_inference::use_threads(threads.get().into());
         }
-        let name = self.model.to_string_lossy();
-        let location = match has_extension(&self.model, "toml") {
-            true => self.locator.locate_job(&jobfile::job_name_from_file(
-                &self.model,
-                &[],
-                &self.locator.runs_dir()?,
-            )?)?,
-            false => self.locator.locate_model(&name, &self.model)?,
+        let location = match self.job_of_file()? {
+            Some(job) => self.locator.locate_job(&job)?,
+            None => (self.locator).locate_model(&self.model.to_string_lossy(), &self.model)?,
         };
         let choice = if self.newest {
             ParameterChoice::Newest
@@ -64,6 +59,12 @@ impl ModelArguments {
             ParameterChoice::Best
         };
         Ok(SavedModel::open(&location.path, choice).map_err(Error::from)?)
+    }
+
+    /// Returns the job's name if the argument is a job file.
+    fn job_of_file(&self) -> Result<Option<String>, Failure> {
+        let name = || jobfile::job_name_from_file(&self.model, &[], &self.locator.runs_dir()?);
+        has_extension(&self.model, "toml").then(name).transpose()
     }
 
     fn build(&self, saved: SavedModel) -> Result<Model, Failure> {

@@ -41,6 +41,14 @@ pub(crate) fn escape_control_chars(text: &str) -> String {
     text.chars().map(escaped).collect()
 }
 
+/// Escapes untrusted text for the content of an HTML or SVG element. Not for attribute values.
+pub(crate) fn escape_markup(text: &str) -> String {
+    escape_control_chars(text)
+        .replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+}
+
 /// Escapes control characters other than line feeds and tabs. JSON stays valid and keeps its value.
 pub(crate) fn escape_lines(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());

@@ -1,5 +1,8 @@
-//! Plots curves as text for a terminal. [`svg`] plots them as an image.
+//! Plots curves as text for a terminal. [`svg`] plots them as an image, [`chart`] draws the
+//! small charts of an HTML page, and [`map`] draws a self-organizing map.
 
+pub(crate) mod chart;
+pub(crate) mod map;
 pub(crate) mod svg;
 
 use std::io::IsTerminal as _;

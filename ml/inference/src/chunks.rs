@@ -38,16 +38,22 @@ impl Chunk {
 pub(crate) fn validation_chunks(
     dataset: &Dataset,
 ) -> impl Iterator<Item = Result<Chunk, DataError>> {
+    // A window of a time series has the number of its last row, as in new data.
+    let series = dataset
+        .samples()
+        .preprocessing()
+        .and_then(|rows| rows.series);
+    let first_row = series.map_or(1, |series| u64::from(series.window));
     let row_chunks = dataset
         .samples()
         .validation()
         .chunks(SAMPLES_PER_EVAL_CHUNK as usize);
     row_chunks
         .zip((0..).step_by(SAMPLES_PER_EVAL_CHUNK as usize))
-        .map(|(rows, start)| {
+        .map(move |(rows, start)| {
             Ok(Chunk {
                 batch: dataset.validation_batch(start..start + rows.len() as u64),
-                rows: rows.iter().map(|row| row + 1).collect(),
+                rows: rows.iter().map(|row| row + first_row).collect(),
                 row_range: 0..0,
                 texts: Vec::new(),
             })

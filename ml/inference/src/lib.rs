@@ -2,10 +2,13 @@
 //! names, clusters or terminals.
 //!
 //! 1. [`Model`]: loads a model from its files, and exports it as a single file.
-//! 2. `chunks`: splits samples into the same fixed-size chunks that validation uses during
-//!    training, and processes them in parallel.
-//! 3. [`predict`], [`evaluate`], [`sample`]: classification, evaluation and text generation.
-//! 4. [`ProgramWeights`]: exports the weights in the checkpoint of a PyTorch program.
+//! 2. `source`: opens the samples to evaluate. `chunks`: splits samples into the same fixed-size
+//!    chunks that validation uses during training, and processes them in parallel. `predictions`
+//!    interprets the model's outputs, and `totals` sums them into metrics.
+//! 3. [`predict`], [`evaluate`], [`sample`]: prediction, evaluation and text generation.
+//! 4. [`groups`]: metrics per group of rows. [`subset`]: permutation importance and robustness to
+//!    noise. [`Map`]: the grid of a self-organizing map.
+//! 5. [`ProgramWeights`]: exports the weights in the checkpoint of a PyTorch program.
 //!
 //! Guarantees:
 //!
@@ -15,11 +18,16 @@
 
 mod chunks;
 pub mod evaluate;
+pub mod groups;
+mod map;
 mod model;
 pub mod predict;
 mod predictions;
 pub mod sample;
 mod source;
+pub mod subset;
+#[cfg(test)]
+mod tests;
 mod totals;
 mod weights;
 
@@ -27,6 +35,7 @@ use muster_data::DataError;
 use muster_trainer::LearnerError;
 use muster_trainer::checkpoint::CheckpointError;
 
+pub use map::Map;
 pub use model::Model;
 pub use muster_data::Objective;
 pub use muster_models::{Output, OutputKind};
@@ -53,6 +62,16 @@ pub enum Error {
     /// Writing the results failed.
     #[error("could not write the results")]
     Output(#[from] std::io::Error),
+}
+
+impl Error {
+    /// Creates the error for a second pass over the data that finds other samples than the first.
+    fn data_changed() -> Self {
+        Self::Unsuitable(
+            "the data changed while it was being read; wait until it is completely written"
+                .to_owned(),
+        )
+    }
 }
 
 impl From<LearnerError> for Error {

@@ -203,9 +203,7 @@ impl Model {
     /// Computes the outputs of a batch. `rows` holds the samples' row numbers for error messages.
     pub(crate) fn infer(&self, batch: &Batch, rows: &[u64]) -> Result<Predictions<'_>, Error> {
         if batch.inputs.len() != rows.len() * self.samples.num_features() {
-            let problem = "the model card is inconsistent, because its inputs do not match its \
-                           shape; copy or export the model again";
-            return Err(self.saved.error(problem).into());
+            return Err(self.inputs_mismatch());
         }
         let mut values = Vec::new();
         if !rows.is_empty() {
@@ -216,6 +214,13 @@ impl Model {
         Ok(Predictions::new(self, values, rows)?)
     }
 
+    /// Returns the error for a card whose preprocessing does not produce the model's inputs.
+    pub(crate) fn inputs_mismatch(&self) -> Error {
+        let problem = "the model card is inconsistent, because its inputs do not match its shape; \
+                       copy or export the model again";
+        self.saved.error(problem).into()
+    }
+
     /// Returns the number of values that the model computes for one sample.
     pub(crate) fn num_outputs(&self) -> usize {
         let lengths = self.outputs.iter().map(|output| output.len);
@@ -224,8 +229,25 @@ impl Model {
 
     /// Returns the standard deviation of each target over the training set.
     pub(crate) fn target_deviations(&self) -> Vec<f32> {
-        let parameter = self.parameter("target.deviation");
+        let parameter = self.parameter("statistics.target_deviation");
         parameter.map_or_else(|| vec![1.0; self.card.targets.len()], |(_, values)| values)
+    }
+
+    /// Returns the text of one of the family's options, such as `model.rows`.
+    pub(crate) fn option(&self, key: &str) -> Option<&str> {
+        self.options.get(key)
+    }
+
+    /// Estimates the number of multiplications for one sample. The result is at least 1.
+    pub(crate) fn cost(&self) -> usize {
+        // Convolutions and recurrent layers use each parameter many times, so an activation counts
+        // as a dot product of typical length.
+        const COST_PER_ACTIVATION: usize = 100;
+        let model = as_sequential(&*self.learner);
+        let sections = 0..model.sections().len();
+        let activations = sections.map(|section| model.activations(section, 1).evaluating);
+        let num_activations = activations.sum::<usize>() + self.samples.num_features();
+        model.layout().len() + COST_PER_ACTIVATION * num_activations
     }
 
     /// Returns the number of words in one sample's label.

@@ -1,6 +1,8 @@
 //! `muster evaluate`: evaluates a model, either in this process or on several ranks. Each rank runs
 //! this same command on its share of the samples.
 
+mod analyses;
+mod html;
 mod json;
 mod report;
 mod tables;
@@ -15,6 +17,7 @@ use clap::Args;
 use muster_inference::evaluate::{Evaluation, Samples, Share, evaluate};
 use muster_inference::{Model, Objective};
 
+use self::analyses::{Analyses, Prepared};
 use self::report::Report;
 use super::ModelArguments;
 use crate::arguments::{parse_nonzero, state_folder};
@@ -27,6 +30,7 @@ use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples: muster evaluate iris
+          muster evaluate iris --by region --html report.html
           muster evaluate model.safetensors test.csv --workers 8 --hosts b,c,d")]
 pub(crate) struct Evaluate {
     #[command(flatten)]
@@ -39,6 +43,8 @@ pub(crate) struct Evaluate {
     /// Number of rows to show with the largest errors or the highest scores
     #[arg(long, value_name = "N", default_value_t = 10)]
     worst: usize,
+    #[command(flatten)]
+    analyses: Analyses,
     /// Distribute the samples over this many ranks; results are identical [default: use threads in
     /// this process]
     #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u16>>)]
@@ -86,17 +92,35 @@ impl Evaluate {
             )?;
             return Ok(ExitCode::SUCCESS);
         }
+        let prepared = self.analyses.prepare(&self.model, &model, samples)?;
+        let report = |results| self.report(&model, samples, results, prepared);
         match num_ranks {
-            1 => self.report(&model, samples, vec![evaluate_rank(0)?]),
-            _ => crate::startup::block_on(self.run_on_ranks(&model, samples, num_ranks)),
+            1 => report(vec![evaluate_rank(0)?]),
+            _ => crate::startup::block_on(async {
+                let mut signals = Signals::new()?;
+                let ranks = self.run_on_ranks(&model, samples, num_ranks, &mut signals);
+                let Some(results) = ranks.await? else {
+                    return Ok(ExitCode::from(INTERRUPTED));
+                };
+                // The handlers stay installed, so they must now end the analyses.
+                tokio::spawn(async move {
+                    signals.next().await;
+                    std::process::exit(INTERRUPTED.into());
+                });
+                report(results)
+            }),
         }
     }
 
-    async fn run_on_ranks(&self, model: &Model, samples: Samples<'_>, num_ranks: usize) -> Outcome {
-        let (mut signals, state) = (
-            Signals::new()?,
-            state_folder(self.model.locator.state.as_deref())?,
-        );
+    /// Returns the result of each rank, or `None` if the user interrupted them.
+    async fn run_on_ranks(
+        &self,
+        model: &Model,
+        samples: Samples<'_>,
+        num_ranks: usize,
+        signals: &mut Signals,
+    ) -> Result<Option<Vec<Evaluation>>, Failure> {
+        let state = state_folder(self.model.locator.state.as_deref())?;
         fs::create_dir_all(&state)?;
         let folder = tempfile::Builder::new()
             .prefix("evaluate-")
@@ -136,7 +160,7 @@ impl Evaluate {
             .await;
         match summary.state.as_str() {
             "completed" => {}
-            "interrupted" => return Ok(ExitCode::from(INTERRUPTED)),
+            "interrupted" => return Ok(None),
             _ => {
                 return Err(Failure::failed(format!(
                     "the ranks failed: {}",
@@ -150,11 +174,7 @@ impl Evaluate {
                 serde_json::from_slice(&bytes).map_err(std::io::Error::from)?;
             result.map_err(Failure::bad_input)
         };
-        self.report(
-            model,
-            samples,
-            (0..num_ranks).map(read).collect::<Result<_, _>>()?,
-        )
+        (0..num_ranks).map(read).collect::<Result<_, _>>().map(Some)
     }
 
     fn report(
@@ -162,6 +182,7 @@ impl Evaluate {
         model: &Model,
         samples: Samples<'_>,
         partial_results: Vec<Evaluation>,
+        prepared: Prepared,
     ) -> Outcome {
         let (evaluation, card) = (Evaluation::merge(partial_results, self.worst), model.card());
         for warning in &evaluation.warnings {
@@ -178,10 +199,11 @@ impl Evaluate {
                 samples.path().display()
             )));
         }
-        let report = Report::new(model, samples, evaluation)?;
+        let mut report = Report::new(model, samples, evaluation)?;
         for warning in report.warnings() {
             eprint_line(&format!("warning: {}", escape_control_chars(&warning)));
         }
+        self.analyses.run(&mut report, prepared)?;
         print_lines([match self.json {
             true => json::render(&report).to_string(),
             false => text::render(&report),

@@ -1,22 +1,25 @@
-//! `muster plot`: plots the metrics of runs.
+//! `muster plot`: plots the metrics of runs, or the grid of a self-organizing map.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use muster_inference::evaluate::Samples;
+use muster_inference::{Error, Map, Model, ParameterChoice, SavedModel};
 
 use crate::commands::observe::metrics::names;
 use crate::failure::{Failure, Outcome};
-use crate::render::output::{escape_control_chars, print_colored};
-use crate::render::plot::{Curve, plot, svg};
+use crate::render::output::{eprint_line, escape_control_chars, print_colored};
+use crate::render::plot::{Curve, map, plot, svg};
 use crate::run_locator::RunLocator;
 use crate::steps::Steps;
 
-/// Plot training curves in the terminal or as SVG
+/// Plot training curves or a self-organizing map, in the terminal or as SVG
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples: muster plot iris
-          muster plot iris iris-2 --metric held_out_accuracy --svg curves.svg")]
+          muster plot iris iris-2 --metric held_out_accuracy --svg curves.svg
+          muster plot customers --map --svg map.svg")]
 pub(crate) struct Plot {
     /// The jobs' names
     #[arg(value_name = "JOB", required = true)]
@@ -24,6 +27,10 @@ pub(crate) struct Plot {
     /// Metrics to plot; `muster metrics JOB` lists all names [default: loss,held_out_loss]
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     metric: Vec<String>,
+    /// Draw the map of a som model: its U-matrix and the samples per cell [default for a single
+    /// som job]
+    #[arg(long, conflicts_with = "metric")]
+    map: bool,
     /// Write an SVG image to this file, or to standard output if no file is given
     #[arg(long, value_name = "FILE.svg", value_parser = parse_svg_path, num_args = 0..=1, default_missing_value = "-")]
     svg: Option<PathBuf>,
@@ -42,7 +49,17 @@ fn parse_svg_path(text: &str) -> Result<PathBuf, &'static str> {
 
 impl Plot {
     pub(crate) async fn run(mut self) -> Outcome {
+        if self.map {
+            return self.write(self.draw_map()?);
+        }
         let jobs = self.locator.load_steps(&self.jobs).await?;
+        // The metric identifies a map without loading the checkpoint of every job that is plotted.
+        if let ([job], []) = (&jobs[..], &self.metric[..])
+            && job.metric_index("quantization_error").is_some()
+            && let Ok(rendered) = self.draw_map()
+        {
+            return self.write(rendered);
+        }
         self.metric
             .iter()
             .try_for_each(|metric| require_metric(&jobs, metric))?;
@@ -60,14 +77,57 @@ impl Plot {
         } else {
             plot(&curves)
         };
-        if let Some(file) = self.svg.filter(|file| file.as_os_str() != "-") {
+        self.write(rendered)
+    }
+
+    fn draw_map(&self) -> Result<String, Failure> {
+        let [job] = &self.jobs[..] else {
+            return Err(Failure::bad_input("--map draws one model; specify one job"));
+        };
+        let location = self.locator.locate_model(job, Path::new(job))?;
+        let saved = SavedModel::open(&location.path, ParameterChoice::Best).map_err(Error::from)?;
+        let kind = match &saved.card {
+            Some(card) => format!("of the family {:?}", card.family),
+            None => "not a built-in model".to_owned(),
+        };
+        let not_a_map = || {
+            Failure::bad_input(format!(
+                "--map needs a model of the family \"som\", but {job:?} is {kind}; omit --map to \
+                 plot the training curves"
+            ))
+        };
+        if saved.card.is_none() {
+            return Err(not_a_map());
+        }
+        let model = Model::from_saved(saved)?;
+        let mut grid = Map::of(&model).ok_or_else(not_a_map)?;
+        let card = model.card();
+        if let Some(source) = card.settings.get("data.source")
+            && let Err(error) = grid.count(&model, Samples::HeldOut(Path::new(source)))
+        {
+            let reason = match error {
+                Error::Unsuitable(_) => format!("{source} differs from the job's data"),
+                error => Failure::from(error).text,
+            };
+            let reason = escape_control_chars(&reason);
+            eprint_line(&format!("warning: the map has no sample counts: {reason}"));
+        }
+        let title = format!("{job} at step {}", card.step);
+        Ok(match self.svg {
+            Some(_) => map::svg(&grid, &title),
+            None => map::text(&grid, &title),
+        })
+    }
+
+    fn write(&self, rendered: String) -> Outcome {
+        if let Some(file) = self.svg.as_ref().filter(|file| file.as_os_str() != "-") {
             let write_error = |error| {
                 Failure::bad_input(format!(
                     "--svg {}: {error}; choose another file",
                     file.display()
                 ))
             };
-            std::fs::write(&file, rendered + "\n").map_err(write_error)?;
+            std::fs::write(file, rendered + "\n").map_err(write_error)?;
         } else {
             print_colored([rendered]);
         }

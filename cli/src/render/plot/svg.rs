@@ -1,12 +1,12 @@
 //! Plots curves as an SVG image.
 
 use super::{Curve, bounds};
-use crate::render::output::escape_control_chars;
+use crate::render::output::escape_markup;
 
 /// The pixel bounds of the plot area, from the lowest value to the highest.
 const X_PIXELS: [f64; 2] = [70.0, 770.0];
 const Y_PIXELS: [f64; 2] = [380.0, 20.0];
-const COLORS: [&str; 7] = [
+pub(super) const COLORS: [&str; 7] = [
     "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000",
 ];
 const DASHES: [&str; 3] = ["none", "6 3", "2 2"];
@@ -17,13 +17,6 @@ pub(crate) fn draw(curves: &[Curve]) -> String {
         from + (to - from) * (value - min) / (max - min)
     };
     let ([left, right], [bottom, top], height) = (X_PIXELS, Y_PIXELS, 440 + 20 * curves.len());
-    let text = |x: f64, y: f64, anchor: &str, text: &str| {
-        let text = escape_control_chars(text)
-            .replace('&', "&amp;")
-            .replace('<', "&lt;")
-            .replace('>', "&gt;");
-        format!(r#"<text x="{x:.1}" y="{y:.1}" dy="4" text-anchor="{anchor}">{text}</text>"#)
-    };
     let mut parts = vec![
         format!(
             r#"<svg xmlns="http://www.w3.org/2000/svg" width="800" height="{height}" viewBox="0 0 800 {height}" font-family="sans-serif" font-size="13">"#
@@ -78,9 +71,15 @@ pub(crate) fn draw(curves: &[Curve]) -> String {
     parts.join("\n") + "\n</svg>"
 }
 
+/// Returns a text element that is centered vertically at `y`.
+pub(super) fn text(x: f64, y: f64, anchor: &str, text: &str) -> String {
+    let text = escape_markup(text);
+    format!(r#"<text x="{x:.1}" y="{y:.1}" dy="4" text-anchor="{anchor}">{text}</text>"#)
+}
+
 /// Downsamples to the minimum and maximum of each pixel column, which preserves spikes in long
 /// runs.
-fn downsample(points: &[(f64, f64)]) -> impl Iterator<Item = (f64, f64)> {
+pub(super) fn downsample(points: &[(f64, f64)]) -> impl Iterator<Item = (f64, f64)> {
     points
         .chunks(
             points
@@ -98,7 +97,7 @@ fn downsample(points: &[(f64, f64)]) -> impl Iterator<Item = (f64, f64)> {
 }
 
 /// Returns round tick values in a range, with their labels.
-fn ticks([min, max]: [f64; 2]) -> impl Iterator<Item = (f64, String)> {
+pub(super) fn ticks([min, max]: [f64; 2]) -> impl Iterator<Item = (f64, String)> {
     let min_spacing = (max - min) / 8.0;
     let power = 10_f64.powf(min_spacing.log10().floor());
     let spacing = [1.0, 2.0, 5.0]

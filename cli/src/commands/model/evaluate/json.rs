@@ -32,6 +32,14 @@ pub(super) fn render(report: &Report<'_>) -> Value {
         Some(Baseline::Mean { rmse }) => json!({ "rmse": rmse }),
         None => Value::Null,
     };
+    let analyses = [
+        ("by", json!(report.groups)),
+        ("importance", json!(report.importance)),
+        ("noise", json!(report.noise)),
+    ];
+    for (key, value) in analyses.into_iter().filter(|(_, value)| !value.is_null()) {
+        json[key] = value;
+    }
     json
 }
 

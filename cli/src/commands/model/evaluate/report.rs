@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use muster_inference::evaluate::{Evaluation, Samples};
+use muster_inference::groups::Groups;
+use muster_inference::subset::{Importance, Noise};
 use muster_inference::{Error, Model, Objective, OutputKind};
 
 /// The results of `muster evaluate`.
@@ -14,6 +16,9 @@ pub(super) struct Report<'a> {
     pub(super) metrics: BTreeMap<String, f64>,
     /// The file names of the worst rows, by row number. Empty for tables.
     pub(super) files: BTreeMap<u64, String>,
+    pub(super) groups: Option<Groups>,
+    pub(super) importance: Option<Importance>,
+    pub(super) noise: Option<Noise>,
 }
 
 /// The result of the best constant prediction for the evaluated rows.
@@ -34,6 +39,9 @@ impl<'a> Report<'a> {
             metrics: evaluation.metrics(),
             files: evaluation.worst_names(model, samples)?,
             evaluation,
+            groups: None,
+            importance: None,
+            noise: None,
         })
     }
 
@@ -56,11 +64,23 @@ impl<'a> Report<'a> {
         format!("{}{set} {unit}", self.evaluation.num_samples)
     }
 
+    /// Describes the subset of the samples that an analysis used.
+    pub(super) fn describe_subset(&self, len: usize) -> String {
+        match self.evaluation.num_samples {
+            total if total == len as u64 => format!("all {total} rows"),
+            total => format!("{len} random rows of {total}"),
+        }
+    }
+
     /// Describes the rows that were not evaluated, if there are any.
     pub(super) fn describe_skipped(&self) -> Option<String> {
-        let evaluation = &self.evaluation;
+        let (evaluation, inputs) = (&self.evaluation, self.model.card().inputs.as_ref());
+        let is_series = inputs.is_some_and(|inputs| inputs.series.is_some());
         match (evaluation.num_incomplete, evaluation.num_dropped_by_job) {
             (0, 0) => None,
+            (number @ 1.., _) if is_series => Some(format!(
+                "skipped for lack of a full window or a value to forecast: {number}"
+            )),
             (0, number) => Some(format!(
                 "rows that the job dropped because of missing values: {number}"
             )),
@@ -165,6 +185,7 @@ pub(super) fn percent(fraction: f64) -> String {
 pub(super) fn number(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_owned(),
+        0.001..0.01 => format!("{value:.5}"),
         0.01..1e3 => format!("{value:.4}"),
         1e3..1e12 => format!("{value:.1}"),
         _ => format!("{value:.3e}"),

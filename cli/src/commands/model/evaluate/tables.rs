@@ -3,19 +3,23 @@
 use muster_inference::Objective;
 use muster_inference::evaluate::{ClassMetrics, Misclassification, Outlier};
 
-use super::report::{Report, format_metric, number, percent};
+use super::report::{Report, format_metric, label, number, percent};
 
 /// The maximum number of classes for which the full confusion matrix is shown. With more classes,
 /// only the `MAX_MATRIX_SIZE` most frequent confusions are listed.
 pub(super) const MAX_MATRIX_SIZE: usize = 20;
 
+/// The maximum number of inputs whose importance is listed.
+const MAX_LISTED_INPUTS: usize = 30;
+
 /// A table of unescaped text.
-#[derive(Default)]
 pub(super) struct Table {
     /// The title in lower case, or empty if the header says enough.
     pub(super) title: String,
     pub(super) header: Vec<String>,
     pub(super) rows: Vec<Vec<String>>,
+    /// Sentences that explain the table.
+    pub(super) notes: Vec<String>,
 }
 
 impl Table {
@@ -24,6 +28,7 @@ impl Table {
             title: title.to_owned(),
             header: header.iter().map(|name| (*name).to_owned()).collect(),
             rows: rows.collect(),
+            notes: Vec::new(),
         }
     }
 }
@@ -68,6 +73,7 @@ pub(super) fn confusion(report: &Report<'_>) -> Table {
         title: "confusion matrix (rows: true class, columns: prediction)".to_owned(),
         header: [&[String::new()], &names[..]].concat(),
         rows,
+        notes: Vec::new(),
     }
 }
 
@@ -140,4 +146,84 @@ pub(super) fn worst(report: &Report<'_>) -> Option<Table> {
         }
     };
     Some(table).filter(|table| !table.rows.is_empty())
+}
+
+pub(super) fn groups(report: &Report<'_>) -> Option<Table> {
+    let (groups, names) = (report.groups.as_ref()?, report.metric_names());
+    let rows = groups.groups.iter().map(|group| {
+        let metrics = (names.iter()).map(|name| format_metric(name, group.metrics.get(*name)));
+        let cells = [group.name.clone(), group.rows.to_string()];
+        cells.into_iter().chain(metrics).collect()
+    });
+    let quantiles = if groups.is_binned {
+        "quantiles of "
+    } else {
+        ""
+    };
+    let title = format!("groups by {quantiles}{}", groups.column);
+    let mut table = Table::new(&title, &["GROUP", "ROWS"], rows);
+    let columns = names.iter().map(|name| label(name).to_uppercase());
+    table.header.extend(columns);
+    Some(table)
+}
+
+pub(super) fn importance(report: &Report<'_>) -> Option<Table> {
+    let importance = report.importance.as_ref()?;
+    let metric = importance.metric;
+    let rows = importance.inputs.iter().take(MAX_LISTED_INPUTS);
+    let rows = rows.map(|input| {
+        let values = [input.importance, input.deviation];
+        let values = values.map(|value| format_metric(metric, Some(&value)));
+        [input.name.clone()].into_iter().chain(values).collect()
+    });
+    let header = ["INPUT", "IMPORTANCE", "STD DEV"];
+    let mut table = Table::new("permutation importance", &header, rows);
+    let change = match metric {
+        "accuracy" | "r2" => "drop",
+        _ => "rise",
+    };
+    table.notes.push(format!(
+        "Importance is the {change} in {} from {} when the input is shuffled ({} shuffles of {}).",
+        label(metric),
+        format_metric(metric, Some(&importance.unchanged)),
+        importance.repeats,
+        report.describe_subset(importance.samples)
+    ));
+    if let size @ 2.. = importance.block_size {
+        let note = format!("To limit the time, {size} adjacent inputs are shuffled together.");
+        table.notes.push(note);
+    }
+    if let count @ 1.. = importance.inputs.len() - table.rows.len() {
+        let note = format!("Less important inputs not shown: {count}; --json lists them all.");
+        table.notes.push(note);
+    }
+    Some(table)
+}
+
+pub(super) fn noise(report: &Report<'_>) -> Option<Table> {
+    let noise = report.noise.as_ref()?;
+    let rows = noise.levels.iter().map(|level| {
+        let value = format_metric(noise.metric, Some(&level.value));
+        let errors = (level.output_error).map(|error| [level.input_error, error].map(number));
+        let cells = [format!("{:.2}", level.level), value];
+        cells
+            .into_iter()
+            .chain(errors.into_iter().flatten())
+            .collect()
+    });
+    let header = ["NOISE", &label(noise.metric).to_uppercase()];
+    let mut table = Table::new("robustness to noise", &header, rows);
+    table.notes.push(format!(
+        "Noise is in standard deviations of each feature ({} noisy copies of {}).",
+        noise.repeats,
+        report.describe_subset(noise.samples)
+    ));
+    if let Some(output) = noise.output {
+        let columns = ["INPUT MSE", "OUTPUT MSE"];
+        table.header.extend(columns.map(str::to_owned));
+        table.notes.push(format!(
+            "The MSEs compare the noisy input and the output {output:?} with the clean input."
+        ));
+    }
+    Some(table)
 }

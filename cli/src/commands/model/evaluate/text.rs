@@ -23,15 +23,19 @@ pub(super) fn render(report: &Report<'_>) -> String {
         Objective::Unsupervised => Vec::new(),
     };
     tables.extend(tables::worst(report));
+    tables.extend(tables::groups(report));
+    tables.extend(tables::importance(report));
+    tables.extend(tables::noise(report));
     let parts = [summary].into_iter().chain(tables.iter().map(render_table));
     parts.collect::<Vec<_>>().join("\n\n")
 }
 
 fn render_table(table: &Table) -> String {
     let header: Vec<&str> = table.header.iter().map(String::as_str).collect();
-    let body = show::table(&header, &table.rows);
-    match table.title.as_str() {
-        "" => body,
-        title => format!("{}:\n{body}", escape_control_chars(title)),
+    let mut lines = vec![show::table(&header, &table.rows)];
+    if !table.title.is_empty() {
+        lines.insert(0, format!("{}:", escape_control_chars(&table.title)));
     }
+    lines.extend(table.notes.iter().map(|note| escape_control_chars(note)));
+    lines.join("\n")
 }
