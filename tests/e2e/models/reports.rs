@@ -23,8 +23,8 @@ fn trained(family: &str, data: &str, settings: &str) -> (Sandbox, serde_json::Va
         format!("<b>x</b>,z,site,kind,y\n{rows}"),
     );
     let job = format!(
-        "model.family = '{family}'\ndata.source = 'rows.csv'\ndata.standardize = true\n\
-         data.columns = ['<b>x</b>', 'z']\n{data}\n"
+        "name = 'rows'\nmodel.family = '{family}'\ndata.source = 'rows.csv'\n\
+         data.standardize = true\ndata.columns = ['<b>x</b>', 'z']\n{data}\n"
     );
     write(&sandbox, "rows.toml", job);
     let settings = format!("optimizer.learning_rate=0.02 train.best=loss {settings}");
