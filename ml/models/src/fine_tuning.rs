@@ -100,6 +100,22 @@ fn as_sequential(learner: &dyn Learner) -> &dyn SequentialModel {
         .expect("invariant: every family is a sequential model")
 }
 
+/// Returns the names of the last layer's entries, and of the statistics in its section.
+fn output_layer(model: &dyn SequentialModel) -> Vec<String> {
+    let indices = model
+        .sections()
+        .last()
+        .into_iter()
+        .flat_map(|last| &last.entries);
+    let names = indices.map(|index| model.layout().entries()[*index].name.clone());
+    let (statistics, mut names): (Vec<_>, Vec<_>) =
+        names.partition(|name| statistics::placeholder(name).is_some());
+    let layer = |name: &String| name.split('.').next().map(str::to_owned);
+    let last_layer = names.last().and_then(layer);
+    names.retain(|name| layer(name) == last_layer);
+    [names, statistics].concat()
+}
+
 /// Opens the saved model in `model.from` and matches its tensors to the layout. Returns `None` if
 /// the key is not set.
 fn load_pretrained(
@@ -123,13 +139,10 @@ fn load_pretrained(
     // An unsupervised model has no output layer.
     let has_output_layer =
         family.takes() != InputKind::Tokens && recipe.data.objective != Objective::Unsupervised;
-    let output_layer = model.sections().last().filter(|_| has_output_layer);
-    let output_layer = output_layer
-        .into_iter()
-        .flat_map(|section| &section.entries);
-    let output_layer: Vec<String> = output_layer
-        .map(|index| layout.entries()[*index].name.clone())
-        .collect();
+    let output_layer = match has_output_layer {
+        true => output_layer(model),
+        false => Vec::new(),
+    };
     let mut matched = MatchedTensors::new(
         &saved,
         family,

@@ -48,11 +48,19 @@ pub(crate) fn mean_squared_errors(outputs: Var<2>, targets: Tensor<2>) -> Var<2>
 }
 
 /// Returns the squared distance from each row of `samples` to each column of `points`, with shape
-/// `[samples, points]`. Rounding can make a result slightly negative.
+/// `[samples, points]`.
 pub(crate) fn squared_distances(samples: Tensor<2>, points: Var<2>) -> Var<2> {
-    let [_, num_points] = points.dims();
+    let [features, num_points] = points.dims();
+    let repeat =
+        |column: Tensor<2>| Var::from(column.matmul(ones([1, num_points], &points.device())));
+    // The expansion `|x|^2 - 2 x.p + |p|^2` loses precision far from the origin, so move the origin
+    // to the middle of the points.
+    let origin = points.value().mean_dim(1);
+    let samples = samples - origin.clone().reshape([1, features]);
+    let sample_norms = repeat((samples.clone() * samples.clone()).sum_dim(1));
+    let points = points.clone() - repeat(origin);
     let point_norms = column_sums(square(points.clone())).reshape([num_points]);
-    let sample_norms = (samples.clone() * samples.clone()).sum_dim(1);
-    let sample_norms = sample_norms.matmul(ones([1, num_points], &samples.device()));
-    Var::from(samples.mul_scalar(-2.0)).linear(points, Some(point_norms)) + sample_norms.into()
+    let products = Var::from(samples.mul_scalar(-2.0)).linear(points, Some(point_norms));
+    // Rounding can make the sum slightly negative.
+    (products + sample_norms).relu()
 }

@@ -95,6 +95,22 @@ impl family::Family for Family {
         ])
     }
 
+    fn warnings(
+        &self,
+        options: &Table,
+        samples: &SampleShape,
+        _num_samples: u64,
+        _num_steps: u64,
+    ) -> Result<Vec<String>, TableError> {
+        let (code, features) = (code_len(options, samples)?, samples.num_features());
+        let can_copy = code >= features && options.text("model.variant")? == "plain";
+        let warning = format!(
+            "a code of size {code} can copy all {features} features, so anomaly scores may be \
+             meaningless; lower model.code, or choose another model.variant"
+        );
+        Ok(Vec::from_iter(can_copy.then_some(warning)))
+    }
+
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
         let (hidden, features) = (widths(options)?, samples.num_features());
         let mirrored = hidden.iter().rev().copied().collect();
@@ -131,7 +147,7 @@ impl family::Family for Family {
                 decoder: layers(layout, "decoder", &decoder),
                 code,
                 noise: (variant == "denoising").then_some(noise),
-                variational: is_variational.then(|| (kl_weight, NoiseVariance::new(layout))),
+                variational: is_variational.then(|| (kl_weight, NoiseVariance::new(layout, 1))),
             };
             move |samples, pass| unflatten(model.forward(flatten(samples).value(), pass))
         });

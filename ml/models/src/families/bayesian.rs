@@ -131,7 +131,7 @@ impl family::Family for Family {
             let layer = |(number, pair): (u32, &[usize])| {
                 [
                     Gaussian::new(layout, format!("fc{number}.weight"), [pair[0], pair[1]]),
-                    Gaussian::new(layout, format!("fc{number}.bias"), [1, pair[1]]),
+                    Gaussian::new(layout, format!("fc{number}.bias"), [pair[1]]),
                 ]
             };
             let model = Bayesian {
@@ -140,7 +140,7 @@ impl family::Family for Family {
                 regression: is_regression.then(|| {
                     (
                         TargetScale::new(layout, outputs),
-                        NoiseVariance::new(layout),
+                        NoiseVariance::new(layout, outputs),
                     )
                 }),
                 prior,
@@ -170,18 +170,17 @@ fn initialize(layout: &Layout, entry: &Entry, seed: u64, values: &mut [f32]) {
 #[derive(Debug)]
 struct Gaussian {
     name: String,
-    shape: [usize; 2],
     mean: Parameter<2>,
     log_deviation: Parameter<2>,
 }
 
 impl Gaussian {
-    fn new(layout: &mut Layout, name: String, shape: [usize; 2]) -> Self {
+    /// Creates a matrix, or a vector that is used as a matrix with one row.
+    fn new<const D: usize>(layout: &mut Layout, name: String, shape: [usize; D]) -> Self {
         let [mean, log_deviation] = [name.clone(), format!("{name}{LOG_DEVIATION}")]
-            .map(|name| Parameter::with_group(layout, name, shape, Group::Bias));
+            .map(|name| Parameter::with_group(layout, name, shape, Group::Bias).as_matrix());
         Self {
             name,
-            shape,
             mean,
             log_deviation,
         }
@@ -191,7 +190,7 @@ impl Gaussian {
     fn draw(&self, prior: f64, rng: &ShardRng, pass: &ForwardPass<'_>) -> (Var<2>, Var<2>) {
         let (mean, log_deviation) = (self.mean.get(pass), self.log_deviation.get(pass));
         let deviation = log_deviation.clone().exp();
-        let normal = ops::normal(rng, &self.name, self.shape, &mean.device());
+        let normal = ops::normal(rng, &self.name, mean.dims(), &mean.device());
         let values = mean.clone() + deviation.clone() * normal.into();
         let squares =
             (ops::square(mean) + ops::square(deviation)).mul_scalar(0.5 / (prior * prior));
@@ -201,22 +200,26 @@ impl Gaussian {
         )
     }
 
-    /// Returns a function that computes one of `num_draws` fixed draws.
+    /// Returns a function that computes a fixed draw from its number.
     ///
-    /// The draws are overlapping windows of one random vector, which is far cheaper to generate.
-    /// Each weight still gets independent values, and so does each draw.
-    fn fixed_draws(
-        &self,
-        num_draws: usize,
-        pass: &ForwardPass<'_>,
-    ) -> impl Fn(usize) -> Var<2> + use<> {
-        let (mean, deviation) = (self.mean.value(pass), self.log_deviation.value(pass).exp());
-        let (shape, len) = (self.shape, mean.num_elements());
-        let rng = ShardRng::new(0, 0, 0);
-        let normal = ops::normal(&rng, &self.name, [1, len + num_draws], &mean.device()).flat();
+    /// The draws share one random matrix, whose rows and columns get other signs in each (Flipout,
+    /// Wen et al. 2018). They are uncorrelated, and far cheaper than a new matrix per draw.
+    fn fixed_draws(&self, pass: &ForwardPass<'_>) -> impl Fn(usize) -> Var<2> + use<> {
+        let (mean, name) = (self.mean.value(pass), self.name.clone());
+        let (shape @ [rows, columns], device) = (mean.dims(), mean.device());
+        let normal = ops::normal(&ShardRng::new(0, 0, 0), &name, shape, &device);
+        let perturbation = self.log_deviation.value(pass).exp() * normal;
         move |draw| {
-            let normal = normal.clone().slice_dim(0, draw..draw + len).reshape(shape);
-            (mean.clone() + deviation.clone() * normal).into()
+            let mut signs = vec![0.0; rows + columns];
+            ShardRng::new(1, draw as u64, 0)
+                .stream(&name)
+                .uniform(&mut signs);
+            signs
+                .iter_mut()
+                .for_each(|sign| *sign = (*sign - 0.5).signum());
+            let column_signs = Tensor::new(signs.split_off(rows), [1, columns], &device);
+            let signs = Tensor::new(signs, [rows, 1], &device).matmul(column_signs);
+            (mean.clone() + perturbation.clone() * signs).into()
         }
     }
 }
@@ -260,10 +263,8 @@ impl Bayesian {
         if let Some((scale, variance)) = self.regression {
             // The negative ELBO of a Gaussian likelihood, scaled so that its first term is the mean
             // squared error.
-            factor = factor
-                * variance
-                    .value(pass)
-                    .mul_scalar(2.0 / outputs.dims()[1] as f64);
+            let mean_variance = variance.value(pass).mean_dim(1);
+            factor = factor * mean_variance.mul_scalar(2.0 / outputs.dims()[1] as f64);
             let errors = scale.errors(outputs.value(), pass);
             variance.update(pass, errors.clone() * errors);
         }
@@ -274,7 +275,7 @@ impl Bayesian {
     /// Returns the log-probabilities or the mean of the predictive distribution. Outputs its
     /// entropy or standard deviation as the uncertainty.
     fn predict(&self, samples: &Var<2>, pass: &mut ForwardPass<'_>) -> Tensor<2> {
-        let draws = |matrix: &Gaussian| matrix.fixed_draws(self.num_draws, pass);
+        let draws = |matrix: &Gaussian| matrix.fixed_draws(pass);
         let layers: Vec<_> = self
             .layers
             .iter()

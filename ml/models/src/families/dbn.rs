@@ -11,7 +11,7 @@ use muster_trainer::job::spec::MAX_STEPS;
 use muster_trainer::job::{Key, Table, TableError};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::rng::ShardRng;
-use muster_trainer::{Layout, Learner, Objective};
+use muster_trainer::{Group, Layout, Learner, Objective};
 
 use crate::family::{
     self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, Output, OutputKind,
@@ -129,7 +129,14 @@ impl family::Family for Family {
             "the job ends after {num_steps} steps, but pretraining alone takes {total}; train \
              longer, or lower model.pretrain_steps"
         );
-        Ok(Vec::from_iter((num_steps < total).then_some(warning)))
+        let mut warnings = Vec::from_iter((num_steps < total).then_some(warning));
+        if options.get("model.from").is_some() && total > 0 {
+            let advice = "set model.pretrain_steps = 0 to skip this";
+            warnings.push(format!(
+                "the RBMs in model.from will be pretrained again; {advice}"
+            ));
+        }
+        Ok(warnings)
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
@@ -229,8 +236,10 @@ struct Rbm {
 
 impl Rbm {
     fn new(layout: &mut Layout, number: u32, visible: usize, hidden: usize) -> Self {
+        // Weight decay would erase an RBM while it has no gradient.
+        let name = format!("rbm{number}.weight");
         Self {
-            weight: Parameter::new(layout, format!("rbm{number}.weight"), [visible, hidden]),
+            weight: Parameter::with_group(layout, name, [visible, hidden], Group::Bias),
             bias: Parameter::new(layout, format!("rbm{number}.bias"), [hidden]),
             visible_bias: Parameter::new(layout, format!("rbm{number}.visible_bias"), [visible]),
         }

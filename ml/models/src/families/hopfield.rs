@@ -140,6 +140,11 @@ impl family::Family for Family {
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
+        if is_classic(options)? && options.get("model.from").is_some() {
+            let message = "a classic Hopfield network cannot be fine-tuned; remove model.from, and \
+                           train on the old and new patterns together";
+            return Err(ConfigError::new("model.from", message.to_owned()));
+        }
         let features = samples.num_features() as u64;
         let width = match is_classic(options)? {
             true => features,

@@ -111,9 +111,14 @@ impl family::Family for Family {
             "the job ends after {num_steps} steps, before the neighbourhood has shrunk \
              (model.ordering_steps = {ordering_steps}); train longer, or lower that key"
         );
-        Ok(Vec::from_iter(
-            (num_steps < ordering_steps).then_some(warning),
-        ))
+        let mut warnings = Vec::from_iter((num_steps < ordering_steps).then_some(warning));
+        if options.get("model.from").is_some() && ordering_steps > 0 {
+            let advice = "set model.ordering_steps = 0 to keep its layout";
+            warnings.push(format!(
+                "the map in model.from will be ordered again; {advice}"
+            ));
+        }
+        Ok(warnings)
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
@@ -201,7 +206,7 @@ impl Map {
             };
             let best = nearest(None);
             let is_distant = self.squared_grid_distance(best, nearest(Some(best))) > 2;
-            scores.extend([row[best].abs().sqrt(), f32::from(is_distant)]);
+            scores.extend([row[best].sqrt(), f32::from(is_distant)]);
             best_cells.push(best);
         }
         let matrix = |values, width| Tensor::new(values, [num_samples, width], &Device::Host);

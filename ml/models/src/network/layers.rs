@@ -132,25 +132,25 @@ impl BatchNorm {
     }
 }
 
-/// The variance of a Gaussian likelihood, estimated as the running mean of the squared error. It
-/// sets the weight of a KL divergence against a mean squared error (Rybkin et al. 2021).
+/// The variances of a Gaussian likelihood, estimated as running means of squared errors. They set
+/// the weight of a KL divergence against a mean squared error (Rybkin et al. 2021).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NoiseVariance(Parameter<1>);
 
 impl NoiseVariance {
-    pub(crate) fn new(layout: &mut Layout) -> Self {
+    pub(crate) fn new(layout: &mut Layout, len: usize) -> Self {
         let name = NOISE_VARIANCE.to_owned();
-        Self(Parameter::with_group(layout, name, [1], Group::Buffer))
+        Self(Parameter::with_group(layout, name, [len], Group::Buffer))
     }
 
-    /// Returns the variance, with shape `[1, 1]`.
+    /// Returns the variances, with shape `[1, len]`.
     pub(crate) fn value(self, pass: &ForwardPass<'_>) -> Tensor<2> {
         self.0.row(pass)
     }
 
-    /// Updates the estimate with a shard's squared errors.
+    /// Updates the estimates with a shard's squared errors, of shape `[samples, len]`.
     pub(crate) fn update(self, pass: &mut ForwardPass<'_>, squared_errors: Tensor<2>) {
-        let mean = squared_errors.mean_dim(1).mean_dim(0).mul_scalar(MOMENTUM);
+        let mean = squared_errors.mean_dim(0).mul_scalar(MOMENTUM);
         let updated = self.value(pass).mul_scalar(1.0 - MOMENTUM) + mean;
         self.0.update(pass, updated.flat());
     }

@@ -44,6 +44,15 @@ impl<const D: usize> Parameter<D> {
         }
     }
 
+    /// Returns a handle that reads the values as a matrix, whose columns are the last dimension.
+    pub(crate) fn as_matrix(self) -> Parameter<2> {
+        let rows = self.shape[..D - 1].iter().product();
+        Parameter {
+            index: self.index,
+            shape: [rows, self.shape[D - 1]],
+        }
+    }
+
     /// Returns the values. In a training pass, the parameter receives a gradient.
     pub(crate) fn get(self, pass: &ForwardPass<'_>) -> Var<D> {
         pass.values(self.index).reshape(self.shape)

@@ -13,7 +13,7 @@ use crate::{ComputeOptions, FAMILIES, Family, TestCase, build_model, options};
 /// That gives a few hundred rounding errors of 6e-8, which normalization over few values amplifies.
 const TOLERANCE: f64 = 2e-4;
 
-/// Compares the loss and gradient of each test case of the families that run on GPUs.
+/// Compares the gradient and the training and validation losses of each test case.
 pub(super) fn check(device: &Device) -> Vec<OperationCheck> {
     let families = FAMILIES.iter().filter(|family| family.runs_on_gpus());
     let checks = families.flat_map(|&family| {
@@ -42,10 +42,19 @@ fn compare(family: &dyn Family, case: &TestCase, device: &Device) -> Result<f64,
     let flat_params = FlatParams::Host(values.clone());
     let host_metrics = host.contribute(&flat_params, &batch, &rng, &mut expected);
     let host_metrics = host_metrics.map_err(|error| error.to_string())?;
+    let host_evaluation = host.evaluate(&flat_params, &batch);
     let flat_params = FlatParams::Device(Tensor::new(values, [len], device));
-    let result = build(device)?.contribute_on_device(&flat_params, &batch, &rng);
+    let mut learner = build(device)?;
+    let result = learner.contribute_on_device(&flat_params, &batch, &rng);
     let (gradient, device_metrics) = result.map_err(|error| error.to_string())?;
-    let loss = [&host_metrics, &device_metrics].map(|metrics| vec![metrics.sums["loss"] as f32]);
-    let loss_error = relative_error(&loss[0], &loss[1])?;
-    Ok(relative_error(&expected, &to_host(gradient)?)?.max(loss_error))
+    let mut difference = relative_error(&expected, &to_host(gradient)?)?;
+    let evaluations = [host_evaluation, learner.evaluate(&flat_params, &batch)];
+    for metrics in [[Ok(host_metrics), Ok(device_metrics)], evaluations] {
+        let [expected, actual] = metrics.map(|metrics| {
+            let metrics = metrics.map_err(|error| error.to_string());
+            metrics.map(|metrics| [metrics.sums["loss"] as f32])
+        });
+        difference = difference.max(relative_error(&expected?, &actual?)?);
+    }
+    Ok(difference)
 }

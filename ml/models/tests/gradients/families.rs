@@ -203,6 +203,14 @@ fn som_update_is_the_gradient_of_the_neighbourhood_energy() {
 }
 
 #[test]
+fn distances_keep_their_precision_far_from_the_origin() {
+    let mut built = unsupervised("som", &["rows=1", "columns=2"], &[1]);
+    built.batch.inputs = muster_trainer::Inputs::Features(vec![10_000.25, 10_001.5]);
+    let rows = infer(&built, &[10_000.0, 10_001.0]);
+    assert_eq!(rows, [[0.25, 0.0, 0.0, 0.0], [0.5, 0.0, 0.0, 1.0]]);
+}
+
+#[test]
 fn contrastive_divergence_is_the_gradient_of_the_free_energy_difference() {
     let mut built = unsupervised("dbn", &["hidden=[3]"], &[4]);
     let values = built.learner.init(1);
