@@ -9,6 +9,7 @@ use muster_trainer::recipe::{Precision, Recompute};
 use muster_trainer::sequential::Parameters;
 use muster_trainer::{Dataset, Entry, Learner, Objective};
 
+use crate::output::Output;
 use crate::test_case::TestCase;
 
 /// A model architecture: defines its options, computes the model size, and builds the [`Learner`],
@@ -147,41 +148,6 @@ pub(crate) const SUPERVISED: &[Objective] = &[Objective::Classification, Objecti
 pub(crate) fn widths(options: &Table) -> Result<Vec<usize>, TableError> {
     let hidden = options.list("model.hidden")?;
     Ok(hidden.into_iter().map(|size| size as usize).collect())
-}
-
-/// A group of output values that a model computes for each sample.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Output {
-    /// The name in the output of `muster predict`.
-    pub name: &'static str,
-    /// The number of values.
-    pub len: usize,
-    /// The meaning of the values.
-    pub kind: OutputKind,
-}
-
-impl Output {
-    pub(crate) fn new(name: &'static str, len: usize, kind: OutputKind) -> Self {
-        Self { name, len, kind }
-    }
-}
-
-/// The meaning of an [`Output`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OutputKind {
-    /// One number whose mean is a metric; lower is better. The first output of an unsupervised
-    /// model has this kind, and is its loss.
-    Score,
-    /// One number.
-    Number,
-    /// One integer, such as a row of a map.
-    Index,
-    /// A learned representation of the sample.
-    Features,
-    /// One value per input feature, on the scale of the preprocessed features.
-    Inputs,
-    /// One value per regression target, in the units of the data.
-    Targets,
 }
 
 /// A language model that caches the tokens it has processed, for text generation.

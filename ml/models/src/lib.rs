@@ -2,7 +2,8 @@
 //! into a [`Learner`](muster_trainer::Learner), which computes a model's loss and gradients. It
 //! does not deal with ranks, steps or optimizer updates.
 //!
-//! 1. `family`: the [`Family`] trait. [`families`]: the registry, and one module per family with
+//! 1. `family`: the [`Family`] trait, and `output`: the [`Output`]s that a family can declare.
+//!    [`families`]: the registry, and one module per family with
 //!    its options, layers and forward pass. `gpt` has its own learner with a manual backward
 //!    pass.
 //! 2. [`jobs`]: the job file schema and its validation. [`limits`]: model size limits.
@@ -37,6 +38,7 @@ pub mod limits;
 mod loss;
 mod network;
 mod ops;
+mod output;
 mod recurrent;
 pub mod saved;
 mod smoke;
@@ -48,12 +50,13 @@ pub use canary::{canary, canary_hex};
 #[expect(deprecated, reason = "keeps the former names available")]
 pub use families::{Computing, Takes};
 pub use families::{FAMILIES, options};
-pub use family::{ComputeOptions, Family, InputKind, Output, OutputKind, SampleShape};
+pub use family::{ComputeOptions, Family, InputKind, SampleShape};
 #[expect(
     deprecated,
     reason = "keeps the former name of `resolve_job` available"
 )]
 pub use jobs::understand;
 pub use jobs::{check, estimate_rank_memory, resolve_job, schema};
+pub use output::{Output, OutputKind};
 pub use smoke::{KernelCheck, OperationCheck, check_kernels, smoke};
 pub use test_case::TestCase;

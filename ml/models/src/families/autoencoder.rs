@@ -13,14 +13,12 @@ use muster_trainer::learner::LearnerError;
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Layout, Learner, Objective};
 
-use crate::family::{
-    self, ComputeOptions, ConfigError, InputKind, ModelSize, Output, OutputKind, SampleShape,
-    widths,
-};
+use crate::family::{self, ComputeOptions, ConfigError, InputKind, ModelSize, SampleShape, widths};
 use crate::learner::NetworkLearner;
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{ForwardPass, Linear, Network, NoiseVariance, flatten, unflatten};
 use crate::ops;
+use crate::output::{Output, OutputKind};
 use crate::test_case::TestCase;
 
 /// The `autoencoder` entry in `FAMILIES`.

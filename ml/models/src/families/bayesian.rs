@@ -13,13 +13,14 @@ use muster_trainer::rng::ShardRng;
 use muster_trainer::{Entry, Group, Layout, Learner, Objective};
 
 use crate::family::{
-    self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, Output, OutputKind,
-    SUPERVISED, SampleShape, widths,
+    self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, SUPERVISED,
+    SampleShape, widths,
 };
 use crate::learner::NetworkLearner;
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::loss::TargetScale;
 use crate::network::{ForwardPass, Network, NoiseVariance, Parameter, flatten, unflatten};
+use crate::output::{Output, OutputKind};
 use crate::statistics::SAMPLE_WEIGHT;
 use crate::test_case::TestCase;
 use crate::{init, ops};

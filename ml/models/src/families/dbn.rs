@@ -14,12 +14,12 @@ use muster_trainer::rng::ShardRng;
 use muster_trainer::{Group, Layout, Learner, Objective};
 
 use crate::family::{
-    self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, Output, OutputKind,
-    SampleShape, widths,
+    self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, SampleShape, widths,
 };
 use crate::learner::NetworkLearner;
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{ForwardPass, Network, Parameter, flatten, unflatten};
+use crate::output::{Output, OutputKind};
 use crate::test_case::TestCase;
 use crate::{ops, statistics};
 

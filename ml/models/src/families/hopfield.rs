@@ -11,11 +11,11 @@ use muster_trainer::learner::LearnerError;
 use muster_trainer::{Learner, Objective};
 
 use crate::family::{
-    self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, Output, OutputKind,
-    SampleShape,
+    self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, SampleShape,
 };
 use crate::learner::NetworkLearner;
 use crate::limits::MAX_WIDTH;
+use crate::output::{Output, OutputKind};
 use crate::statistics;
 use crate::test_case::TestCase;
 

@@ -14,11 +14,11 @@ use muster_trainer::learner::LearnerError;
 use muster_trainer::{Group, Learner, Objective};
 
 use crate::family::{
-    self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, Output, OutputKind,
-    SampleShape,
+    self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, SampleShape,
 };
 use crate::learner::NetworkLearner;
 use crate::network::{ForwardPass, Network, Parameter, flatten, unflatten};
+use crate::output::{Output, OutputKind};
 use crate::test_case::TestCase;
 use crate::{ops, statistics};
 
