@@ -100,7 +100,7 @@ EXAMPLES: list[Example] = [
     *map(autoencoder, ["plain", "denoising", "variational"]),
     entry("rbf", "radial basis function network", DIABETES, references.rbf, "rbf"),
     entry("bayesian", "Bayesian network", FASHION, references.bayesian, "bayesian train.global_batch_size=128"),
-    entry("som", "self-organizing map", DIGITS, references.som, "som"),
+    entry("som", "self-organizing map", DIGITS, references.som, "som data.holdout=0"),
     entry("dbn", "deep belief network", DIGITS, references.dbn, "dbn"),
     entry(
         "classic-hopfield",

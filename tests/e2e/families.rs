@@ -89,12 +89,24 @@ fn rbf_predicts_a_number() {
 #[test]
 fn rnn_forecasts_a_series() {
     // Repeating the last value has an RMSE of 16.
-    check("rnn", WAVE, &["model.hidden=16"], "rmse", 0.0..8.0);
+    check(
+        "rnn",
+        WAVE,
+        &["model.hidden=16", "optimizer.learning_rate=0.005"],
+        "rmse",
+        0.0..8.0,
+    );
 }
 
 #[test]
 fn gru_forecasts_a_series() {
-    check("gru", WAVE, &["model.hidden=16"], "rmse", 0.0..8.0);
+    check(
+        "gru",
+        WAVE,
+        &["model.hidden=16", "optimizer.learning_rate=0.005"],
+        "rmse",
+        0.0..8.0,
+    );
 }
 
 #[test]

@@ -2,10 +2,9 @@
 //! into a [`Learner`](muster_trainer::Learner), which computes a model's loss and gradients. It
 //! does not deal with ranks, steps or optimizer updates.
 //!
-//! 1. `family`: the [`Family`] trait, and `output`: the [`Output`]s that a family can declare.
-//!    [`families`]: the registry, and one module per family with
-//!    its options, layers and forward pass. `gpt` has its own learner with a manual backward
-//!    pass.
+//! 1. `family`: the [`Family`] trait. `output`: the [`Output`]s that a family can declare.
+//!    [`families`]: the registry, and one module per family with its options, layers and forward
+//!    pass. `gpt` has its own learner with a manual backward pass.
 //! 2. [`jobs`]: the job file schema and its validation. [`limits`]: model size limits.
 //! 3. [`build()`]: builds a job's learner on a device.
 //! 4. `learner`: the learner for a network. It validates batches, and runs the forward and backward

@@ -24,10 +24,7 @@ pub(crate) const OPTIONS: [Key; 2] = [
 ];
 
 /// Gradients through time can explode, so they are clipped (Pascanu et al. 2013).
-pub(crate) const JOB_DEFAULTS: &[(&str, &str)] = &[
-    ("train.clip_norm", "1.0"),
-    ("optimizer.learning_rate", "0.003"),
-];
+pub(crate) const JOB_DEFAULTS: &[(&str, &str)] = &[("train.clip_norm", "1.0")];
 
 /// Returns the number of time steps in a sample, and the number of features per step.
 pub(crate) fn sequence_shape(samples: &SampleShape) -> [usize; 2] {

@@ -33,7 +33,7 @@ const OPTIONS: [Key; 4] = [
     Key::integer("columns", 2, 256, "10")
         .default_to_example()
         .about("Number of columns of the map."),
-    Key::number("radius", Included(0.01), Included(256.0), "0.5")
+    Key::number("radius", Included(0.01), Included(256.0), "0.4")
         .default_to_example()
         .about("Final standard deviation of the Gaussian neighbourhood, in cells."),
     Key::integer("ordering_steps", 0, MAX_STEPS, "2000")

@@ -169,7 +169,11 @@ fn to_f64(values: &[f32]) -> Vec<f64> {
 
 #[test]
 fn som_update_is_the_gradient_of_the_neighbourhood_energy() {
-    let mut built = unsupervised("som", &["rows=2", "columns=3", "ordering_steps=4"], &[4]);
+    let mut built = unsupervised(
+        "som",
+        &["rows=2", "columns=3", "ordering_steps=4", "radius=0.5"],
+        &[4],
+    );
     let values = built.learner.init(1);
     let (point, samples) = (to_f64(&values), to_f64(built.batch.inputs.features()));
     let distance = |weight: &[f64], sample: &[f64], cell: usize| -> f64 {

@@ -140,13 +140,13 @@ impl Evidence<'_> {
         let is_positional = self.options.label.is_none()
             && label != table.last_varying_column()
             && !self.candidates.preferred.contains(&label);
+        let has_named_target = is_positional && targets::find_named(dialect, table).is_some();
         let prefers_regression = match self.options.regression_rule {
             RegressionRule::Rejected => false,
-            RegressionRule::RareValues => targets::has_rare_values(table, label),
-            RegressionRule::Quantities => {
-                is_continuous(label)
-                    || is_positional && targets::find_named(dialect, table).is_some()
+            RegressionRule::RareValues => {
+                targets::has_rare_values(table, label) || has_named_target && is_continuous(label)
             }
+            RegressionRule::Quantities => is_continuous(label) || has_named_target,
         };
         Ok(match continuous_target().filter(|_| prefers_regression) {
             Some(task) => Task {
