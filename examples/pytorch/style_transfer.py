@@ -9,7 +9,7 @@ training, and saves a picture of that photo, the style and the result.
 
 Model: microsoft/resnet-50 (Apache-2.0). Images, from scikit-image: photos by NASA and SpaceX (public domain), Stefan
 van der Walt and Rachel Michetti (CC0). The style is a micrograph from the Center for Microscopy and Molecular Imaging
-(no known copyright restrictions).
+(no known copyright restrictions). style_transfer.jpg shows Michetti's photo, that micrograph and the default result.
 """
 
 import argparse
