@@ -93,6 +93,17 @@ impl Samples {
             }
         };
         let num_features = num_features(&spec.shape);
+        if let (Some(series), [num_steps, _]) = (metadata.series, &spec.shape[..])
+            && *num_steps != series.window
+        {
+            let problem = format!(
+                "a window has the shape [{}, {}], but data.shape is {:?}; remove data.shape",
+                series.window,
+                metadata.row_features(num_features),
+                spec.shape
+            );
+            return Err(DataError::unsuitable(&spec.source, problem));
+        }
         let num_rows = if spec.format.is_tokens() {
             // Every token in a window needs the next token as its target.
             metadata.count.saturating_sub(1) / num_features.max(1) as u64

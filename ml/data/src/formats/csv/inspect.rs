@@ -117,8 +117,13 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
     let listed = features::listed(path, dialect, options)?;
     let mut timeline = None;
     if task.objective == Objective::Regression && options.allows_series() {
-        let taken = [&task.labels[..], &listed].concat();
-        let timeline = timeline.insert(Timeline::read(path, dialect, table, &settings, &taken)?);
+        let timeline = timeline.insert(Timeline::read(
+            path,
+            dialect,
+            table,
+            &settings,
+            &task.labels,
+        )?);
         settings.series = timeline.series(table, task.labels.len(), options);
     }
     let series = timeline.as_ref().zip(settings.series);
@@ -195,6 +200,9 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
     let class_column = (task.objective == Objective::Classification).then(|| task.labels[0]);
     let label_warning = match class_column {
         Some(label) => warnings::label(dialect, table, label, &task.classes, options),
+        None if task.replaces_classification => {
+            targets::codes_warning(dialect, table, task.labels[0])
+        }
         None if task.labels.is_empty() && options.columns.is_empty() => {
             warnings::label_among_features(dialect, table, features)
         }

@@ -59,7 +59,7 @@ pub(super) enum RegressionRule {
     Rejected,
     /// Also quantities whose values rarely repeat.
     RareValues,
-    /// All quantities.
+    /// All quantities, except repeated integers in a column with a name such as `label`.
     Quantities,
 }
 

@@ -8,39 +8,67 @@ use super::cell::parse_any_number;
 pub(super) const BLANK_LINE_PROBLEM: &str = "a blank line leaves a gap in the time series; fill in \
      the value, for example by interpolation, or remove the line if no value is missing";
 
+/// Common names for a time column, most reliable first.
+pub(super) const TIME_NAMES: [&str; 5] = ["timestamp", "datetime", "date", "ds", "year"];
+
+/// Names for a time column that features have too, such as `T` for a temperature.
+pub(super) const WEAK_TIME_NAMES: [&str; 9] = [
+    "time", "period", "step", "t", "quarter", "month", "week", "day", "hour",
+];
+
+/// The names of columns that subdivide a time column whose values repeat, longest unit first.
+pub(super) const SUBDIVISION_NAMES: [&str; 7] =
+    ["quarter", "month", "week", "day", "hour", "time", "minute"];
+
 const MONTHS: [&str; 12] = [
     "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
 ];
 
 /// The letters that dates contain besides month names, as in `2024Q1` and `2024-01-31T08:00Z`.
-const MARKERS: [&str; 8] = ["t", "z", "q", "m", "w", "utc", "am", "pm"];
+const MARKERS: [&str; 6] = ["t", "z", "q", "m", "w", "utc"];
 
 /// The number of notations that [`reorder`] supports.
 const NUM_NOTATIONS: usize = 3;
+
+/// Returns the message for a row whose time cannot be parsed.
+pub(super) fn invalid_time_problem(column_name: &str) -> String {
+    format!(
+        "the time in {column_name} is neither a date nor a number; fix it, or remove the row if it \
+         is a total"
+    )
+}
 
 /// Whether a string is a date or a time of day.
 pub(super) fn is_date(text: &str) -> bool {
     parse_time(text).is_some_and(|parts| parts.len() > 1)
 }
 
-/// Returns a number, or the numbers of a date in the order written.
+/// Returns a number, or the numbers of a date in the order written, with a 24-hour clock.
 fn parse_time(text: &str) -> Option<Vec<f64>> {
     if let Some(number) = parse_any_number(text) {
         return Some(vec![number]);
     }
     let class = |byte: &u8| (byte.is_ascii_digit(), byte.is_ascii_alphabetic());
     let text = text.to_ascii_lowercase();
-    let mut parts = Vec::new();
+    let (mut parts, mut hour_index, mut is_pm) = (Vec::<f64>::new(), None, None);
     for run in text.as_bytes().chunk_by(|a, b| class(a) == class(b)) {
         let word = std::str::from_utf8(run).ok()?;
         match class(&run[0]) {
             (true, _) => parts.push(word.parse().ok()?),
+            // The hour precedes the first colon, or else the marker.
+            _ if matches!(word, ":" | "am" | "pm") => {
+                hour_index = hour_index.or(parts.len().checked_sub(1));
+                is_pm = is_pm.or((word != ":").then_some(word == "pm"));
+            }
             (_, true) if !MARKERS.contains(&word) => {
                 let month = MONTHS.iter().position(|month| word.starts_with(month))?;
                 parts.push(month as f64 + 1.0);
             }
             _ => {}
         }
+    }
+    if let Some((index, is_pm)) = hour_index.zip(is_pm) {
+        parts[index] = parts[index] % 12.0 + if is_pm { 12.0 } else { 0.0 };
     }
     (!parts.is_empty()).then_some(parts)
 }
@@ -73,22 +101,36 @@ pub(super) struct Steps {
 /// An accumulator of the [`Steps`] of a column, whose date notation is unknown.
 #[derive(Debug, Default)]
 pub(super) struct TimeOrder {
-    previous: Option<Vec<f64>>,
+    /// The time of the previous row, and its subdivisions.
+    previous: Option<(Vec<f64>, Vec<f64>)>,
+    needs_subdivisions: bool,
     by_notation: [Steps; NUM_NOTATIONS],
 }
 
 impl TimeOrder {
-    /// Records the next row's time.
-    pub(super) fn record(&mut self, line: u64, text: &str) {
+    /// Records the next row's time. Its subdivisions, such as a month, order rows with the same time.
+    pub(super) fn record<'a>(
+        &mut self,
+        line: u64,
+        text: &str,
+        subdivisions: impl IntoIterator<Item = &'a str>,
+    ) {
         let Some(time) = parse_time(text) else {
             for steps in &mut self.by_notation {
                 steps.first_invalid.get_or_insert(line);
             }
             return;
         };
-        if let Some(previous) = &self.previous {
+        let parts: Vec<f64> = subdivisions
+            .into_iter()
+            .filter_map(parse_time)
+            .flatten()
+            .collect();
+        if let Some((previous, previous_parts)) = &self.previous {
+            self.needs_subdivisions |= time == *previous;
             for (notation, steps) in self.by_notation.iter_mut().enumerate() {
-                match reorder(&time, notation).partial_cmp(&reorder(previous, notation)) {
+                let before = (reorder(previous, notation), previous_parts);
+                match (reorder(&time, notation), &parts).partial_cmp(&before) {
                     Some(Ordering::Greater) => steps.num_forward += 1,
                     Some(Ordering::Less) => {
                         steps.num_backward += 1;
@@ -100,7 +142,12 @@ impl TimeOrder {
                 }
             }
         }
-        self.previous = Some(time);
+        self.previous = Some((time, parts));
+    }
+
+    /// Whether the time alone is the same in two consecutive rows.
+    pub(super) fn needs_subdivisions(&self) -> bool {
+        self.needs_subdivisions
     }
 
     /// Returns the steps in the notation that orders the rows most consistently.
@@ -119,7 +166,7 @@ mod tests {
     fn first_backward(times: &[&str]) -> Option<u64> {
         let mut order = TimeOrder::default();
         for (line, time) in (1..).zip(times) {
-            order.record(line, time);
+            order.record(line, time, []);
         }
         order.steps().first_backward
     }

@@ -6,7 +6,9 @@ use std::path::Path;
 use super::{InferenceRows, Row};
 use crate::error::DataError;
 use crate::formats::csv::preprocessing::Preprocessing;
-use crate::formats::csv::time::TimeOrder;
+use crate::formats::csv::time::{
+    SUBDIVISION_NAMES, TIME_NAMES, TimeOrder, WEAK_TIME_NAMES, invalid_time_problem, is_date,
+};
 use crate::humanize::format_count;
 use crate::reader::{Input, SampleReader};
 use crate::series::Series;
@@ -42,6 +44,10 @@ struct Windows<'a> {
     num_steps_ahead: u32,
     num_steps: u64,
     order: TimeOrder,
+    /// The field indices of the columns that subdivide the time.
+    subdivisions: Vec<usize>,
+    /// Whether the time column is more than a row index, so that every row needs a valid time.
+    is_named_or_dated: bool,
 }
 
 /// One row of the series.
@@ -54,6 +60,21 @@ struct Step {
 
 impl<'a> Windows<'a> {
     fn new(rows: InferenceRows<'a>, series: Series) -> Self {
+        let positions = &rows.positions;
+        let names = positions.names.as_deref().unwrap_or_default();
+        let targets = positions.labels.as_deref().unwrap_or_default();
+        let subdivisions = (SUBDIVISION_NAMES.iter())
+            .filter_map(|part| {
+                names
+                    .iter()
+                    .position(|name| name.eq_ignore_ascii_case(part))
+            })
+            .filter(|index| Some(*index) != positions.time && !targets.contains(index))
+            .collect();
+        let is_named = rows.preprocessing.time.as_ref().is_some_and(|time| {
+            let mut names = TIME_NAMES.iter().chain(&WEAK_TIME_NAMES);
+            names.any(|name| time.name.eq_ignore_ascii_case(name))
+        });
         Self {
             rows,
             series,
@@ -63,6 +84,8 @@ impl<'a> Windows<'a> {
             num_steps_ahead: 0,
             num_steps: 0,
             order: TimeOrder::default(),
+            subdivisions,
+            is_named_or_dated: is_named,
         }
     }
 
@@ -73,23 +96,39 @@ impl<'a> Windows<'a> {
             let Some(row) = self.rows.read(&mut features)? else {
                 break;
             };
-            let record = &self.rows.record;
-            if record.is_empty() {
+            if self.rows.record.is_empty() {
                 self.ahead.push_back(None);
                 continue;
             }
-            if let Some(time) = self.rows.positions.time {
-                self.order.record(record.line, record.field(time));
-            }
+            self.record_time()?;
             self.ahead.push_back(Some(Step {
                 features: (row == Row::Read).then_some(features),
                 label: self.rows.read_label(&mut label)?.then_some(label),
-                fields: record.fields().map(str::to_owned).collect(),
+                fields: self.rows.record.fields().map(str::to_owned).collect(),
             }));
             self.num_steps_ahead += 1;
             self.num_steps += 1;
         }
         Ok(())
+    }
+
+    /// Records the time of the last row read, and rejects a row without one, as training does.
+    fn record_time(&mut self) -> Result<(), DataError> {
+        let (rows, record) = (&self.rows, &self.rows.record);
+        let Some((index, field)) = rows.positions.time.zip(rows.preprocessing.time.as_ref()) else {
+            return Ok(());
+        };
+        let time = record.field(index);
+        self.is_named_or_dated |= self.num_steps == 0 && is_date(time);
+        let parts = self.subdivisions.iter().map(|part| record.field(*part));
+        self.order.record(record.line, time, parts);
+        match self.order.steps().first_invalid {
+            Some(line) if self.is_named_or_dated => {
+                let problem = invalid_time_problem(&field.display_name());
+                Err(DataError::row(rows.path, line, problem))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn window(&self) -> usize {
@@ -146,10 +185,20 @@ impl SampleReader for Windows<'_> {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.rows.warnings();
-        warnings.extend(self.order.steps().first_backward.map(|line| {
+        let steps = self.order.steps();
+        warnings.extend(steps.first_backward.map(|line| {
             format!(
                 "the time goes back on line {line}, but rows are read as consecutive steps of one \
                  series; sort them from oldest to newest"
+            )
+        }));
+        // Subdivisions are found by name, so a file that lacks the header may only seem to repeat.
+        let lacks_header = self.rows.positions.names.is_none()
+            && (self.rows.preprocessing.time.as_ref()).is_some_and(|time| !time.name.is_empty());
+        warnings.extend(steps.first_repeat.filter(|_| !lacks_header).map(|line| {
+            format!(
+                "the time repeats on line {line}, but rows are read as consecutive steps of one \
+                 series; keep one row per time"
             )
         }));
         warnings

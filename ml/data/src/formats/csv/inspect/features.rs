@@ -75,7 +75,8 @@ pub(super) fn select(
     let ignoring = |index: &usize, reason: &str| {
         format!("ignoring {} ({reason})", dialect.column_name(*index))
     };
-    notes.extend(time_columns.iter().map(|index| ignoring(index, "time")));
+    let unlisted = time_columns.iter().filter(|index| !columns.contains(index));
+    notes.extend(unlisted.map(|index| ignoring(index, "time")));
     if task.objective == Objective::Unsupervised {
         notes.extend(task.labels.iter().map(|index| ignoring(index, "label")));
     }

@@ -10,30 +10,12 @@ use crate::formats::csv::options::{MissingValues, Options};
 use crate::formats::csv::records::Record;
 use crate::formats::csv::rows::open_records;
 use crate::formats::csv::settings::ParseSettings;
-use crate::formats::csv::time::{BLANK_LINE_PROBLEM, Steps, TimeOrder, is_date};
+use crate::formats::csv::time::{
+    BLANK_LINE_PROBLEM, SUBDIVISION_NAMES, Steps, TIME_NAMES, TimeOrder, WEAK_TIME_NAMES,
+    invalid_time_problem, is_date,
+};
 use crate::humanize::{format_count, format_integer};
 use crate::series::Series;
-
-/// Common names for a time column, most reliable first.
-const TIME_NAMES: [&str; 14] = [
-    "timestamp",
-    "datetime",
-    "date",
-    "ds",
-    "year",
-    "time",
-    "period",
-    "step",
-    "t",
-    "quarter",
-    "month",
-    "week",
-    "day",
-    "hour",
-];
-
-/// The names of columns that subdivide a time column whose values repeat, such as years.
-const SUBDIVISION_NAMES: [&str; 7] = ["quarter", "month", "week", "day", "hour", "time", "minute"];
 
 /// A shorter table with several features is not detected as a series.
 const MIN_DETECTED_ROWS: u64 = 30;
@@ -52,9 +34,12 @@ pub(super) struct Timeline {
     first_blank: Option<u64>,
 }
 
-/// Returns the column that holds dates or has the name of a time, unless the job gives it another
-/// role.
-pub(super) fn find_time_column(dialect: &Dialect, table: &Table, taken: &[usize]) -> Option<usize> {
+/// Returns the column that holds dates or has the name of a time, unless it is a target.
+pub(super) fn find_time_column(
+    dialect: &Dialect,
+    table: &Table,
+    targets: &[usize],
+) -> Option<usize> {
     let holds_dates = |index: usize| {
         let first = table.columns[index].first_text.as_ref();
         first.is_some_and(|(_, text)| is_date(text))
@@ -64,28 +49,37 @@ pub(super) fn find_time_column(dialect: &Dialect, table: &Table, taken: &[usize]
     let dated = (0..dialect.width).filter(|index| {
         holds_dates(*index) && table.columns[*index].values.len() as u64 > min_distinct
     });
-    let named = TIME_NAMES.iter().filter_map(|name| dialect.find_name(name));
-    let named = named.filter(|index| table.columns[*index].num_strings == 0 || holds_dates(*index));
+    let find_named = |name: &&str| {
+        let index = dialect.find_name(name)?;
+        (table.columns[index].num_strings == 0 || holds_dates(index)).then_some(index)
+    };
     let first = &table.columns[0];
     let holds_years = first.is_integer
         && (1000.0..3000.0).contains(&first.min)
         && first.max - first.min + 1.0 == table.num_rows as f64;
-    let mut candidates = named.chain(dated).chain(holds_years.then_some(0));
-    candidates.find(|index| dialect.width > 1 && !taken.contains(index))
+    let mut candidates = (TIME_NAMES.iter().filter_map(find_named))
+        .chain(dated)
+        .chain(WEAK_TIME_NAMES.iter().filter_map(find_named))
+        .chain(holds_years.then_some(0));
+    candidates.find(|index| dialect.width > 1 && !targets.contains(index))
 }
 
 impl Timeline {
-    /// Finds the time column among those that are not `taken`, and reads the file to check its order.
+    /// Finds the time column among those that are not `targets`, and reads the file to check its order.
     pub(super) fn read(
         path: &Path,
         dialect: &Dialect,
         table: &Table,
         settings: &ParseSettings,
-        taken: &[usize],
+        targets: &[usize],
     ) -> Result<Self, DataError> {
-        let time = find_time_column(dialect, table, taken);
-        let is_counter = is_index(dialect, table, 0) && !taken.contains(&0);
+        let time = find_time_column(dialect, table, targets);
+        let is_counter = is_index(dialect, table, 0) && !targets.contains(&0);
         let mut columns = Vec::from_iter(time.or(is_counter.then_some(0)));
+        let subdivisions: Vec<usize> = (SUBDIVISION_NAMES.iter())
+            .filter_map(|name| dialect.find_name(name))
+            .filter(|index| !columns.contains(index) && !targets.contains(index))
+            .collect();
         let (mut records, mut record) = (open_records(path, settings)?, Record::default());
         let (mut order, mut blank, mut first_blank) = (TimeOrder::default(), None, None);
         while (dialect.width == 1 || !columns.is_empty()) && records.read_next(&mut record)? {
@@ -95,19 +89,18 @@ impl Timeline {
             }
             first_blank = blank;
             if let Some(index) = columns.first().filter(|index| **index < record.len()) {
-                order.record(record.line, record.field(*index));
+                let parts = subdivisions.iter().filter(|part| **part < record.len());
+                let parts = parts.map(|part| record.field(*part));
+                order.record(record.line, record.field(*index), parts);
             }
         }
-        let steps = order.steps();
-        if steps.first_repeat.is_some() {
-            let parts = SUBDIVISION_NAMES.iter();
-            let parts = parts.filter_map(|name| dialect.find_name(name));
-            columns.extend(parts.filter(|index| Some(*index) != time && !taken.contains(index)));
+        if order.needs_subdivisions() {
+            columns.extend(subdivisions);
         }
         Ok(Self {
             columns,
             is_named_or_dated: time.is_some(),
-            steps,
+            steps: order.steps(),
             first_blank,
         })
     }
@@ -127,7 +120,7 @@ impl Timeline {
         let has_only_targets = (0..table.columns.len()).filter(is_used).count() == num_targets;
         // A table that is sorted newest first is detected too, so that it is rejected.
         let is_sorted = (self.steps.num_backward == 0) != (self.steps.num_forward == 0)
-            && self.first_repeat().is_none();
+            && self.steps.first_repeat.is_none();
         let is_series = options.requires_series()
             || has_only_targets
             || self.is_named_or_dated && is_sorted && table.num_rows >= MIN_DETECTED_ROWS;
@@ -140,8 +133,10 @@ impl Timeline {
         })
     }
 
-    fn first_repeat(&self) -> Option<u64> {
-        self.steps.first_repeat.filter(|_| self.columns.len() == 1)
+    /// Returns the names of the time columns for use in messages.
+    fn name(&self, dialect: &Dialect) -> String {
+        let names = self.columns.iter().map(|index| dialect.column_name(*index));
+        names.collect::<Vec<_>>().join("/")
     }
 
     /// Whether time goes back too often for a change of clocks or a typo.
@@ -151,10 +146,10 @@ impl Timeline {
 
     /// Warns if the time column does not increase in every row.
     pub(super) fn warning(&self, dialect: &Dialect, is_series: bool) -> Option<String> {
-        let name = dialect.column_name(*self.columns.first()?);
+        let name = self.name(dialect);
         let (line, change) = match self.steps.first_backward {
             Some(line) => (line, "goes back"),
-            None => (self.first_repeat()?, "repeats"),
+            None => (self.steps.first_repeat?, "repeats"),
         };
         match is_series {
             true => Some(format!(
@@ -182,7 +177,7 @@ impl Timeline {
         if let Some(line) = self.steps.first_backward
             && self.is_mostly_unsorted()
         {
-            let name = dialect.column_name(*self.columns.first()?);
+            let name = self.name(dialect);
             let problem = format!(
                 "the time in {name} is earlier than in the row before; sort the rows from oldest \
                  to newest, or set data.window = 0 if the table is not a time series"
@@ -192,11 +187,7 @@ impl Timeline {
         // A counter or a list of row names need not be a time.
         if let Some(line) = self.steps.first_invalid.filter(|_| self.is_named_or_dated) {
             let name = dialect.column_name(*self.columns.first()?);
-            let problem = format!(
-                "the time in {name} is neither a date nor a number; fix it, or remove the row if \
-                 it is a total"
-            );
-            return Some((line, problem));
+            return Some((line, invalid_time_problem(&name)));
         }
         // One sample for training and one for validation.
         if series.num_samples(table.num_rows) < 2 {

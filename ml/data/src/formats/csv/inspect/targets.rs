@@ -27,6 +27,9 @@ const TARGET_NAMES: [&str; 12] = [
     "median_house_value",
 ];
 
+/// The names that identify a column of class codes, even if the codes are not consecutive.
+const CLASS_NAMES: [&str; 4] = ["label", "labels", "class", "classes"];
+
 /// Classes usually have at least this many rows each, on average.
 const MIN_ROWS_PER_CLASS: u64 = 5;
 
@@ -53,6 +56,31 @@ pub(super) fn has_rare_values(table: &Table, index: usize) -> bool {
     let column = &table.columns[index];
     is_continuous(table, index)
         && column.values.len() as u64 * MIN_ROWS_PER_CLASS > column.num_numbers
+}
+
+/// Whether a column holds integers that repeat as often as classes do.
+fn may_hold_codes(table: &Table, index: usize) -> bool {
+    let column = &table.columns[index];
+    // Distinct numbers are tracked only for label candidates.
+    column.is_integer && !column.values.is_empty() && !has_rare_values(table, index)
+}
+
+/// Whether a label candidate is continuous, and is not a column of class codes by its name.
+pub(super) fn is_quantity(dialect: &Dialect, table: &Table, index: usize) -> bool {
+    let has_class_name = (CLASS_NAMES.iter()).any(|name| dialect.find_name(name) == Some(index));
+    is_continuous(table, index) && !(has_class_name && may_hold_codes(table, index))
+}
+
+/// Warns if the target that was preferred to a classification may hold class codes.
+pub(super) fn codes_warning(dialect: &Dialect, table: &Table, index: usize) -> Option<String> {
+    may_hold_codes(table, index).then(|| {
+        format!(
+            "{} is read as a quantity, but its {} distinct integers repeat as classes do; if they \
+             are classes, set data.objective = \"classification\" (--objective classification)",
+            dialect.column_name(index),
+            table.columns[index].values.len()
+        )
+    })
 }
 
 /// Returns the continuous column with the most typical name for a target.

@@ -139,14 +139,17 @@ impl Evidence<'_> {
         // A first column that was chosen only for its position yields to a column such as "price".
         let is_positional = self.options.label.is_none()
             && label != table.last_varying_column()
-            && !self.candidates.preferred.contains(&label);
+            && !self.candidates.preferred.contains(&label)
+            && !self.candidates.possible.contains(&label);
         let has_named_target = is_positional && targets::find_named(dialect, table).is_some();
         let prefers_regression = match self.options.regression_rule {
             RegressionRule::Rejected => false,
             RegressionRule::RareValues => {
                 targets::has_rare_values(table, label) || has_named_target && is_continuous(label)
             }
-            RegressionRule::Quantities => is_continuous(label) || has_named_target,
+            RegressionRule::Quantities => {
+                targets::is_quantity(dialect, table, label) || has_named_target
+            }
         };
         Ok(match continuous_target().filter(|_| prefers_regression) {
             Some(task) => Task {
@@ -158,12 +161,16 @@ impl Evidence<'_> {
     }
 
     fn classification_or_unsupervised(&self) -> Result<Task, DataError> {
+        if self.options.label.is_some() {
+            return self.classification(self.class_column()?);
+        }
         let unsupervised = self.unsupervised();
         // Some pixel of an unlabelled image always looks like a class.
         let may_have_label = !unsupervised.labels.is_empty() || !is_image(self.dialect.width);
         let label = self.class_column().ok();
-        let label =
-            label.filter(|label| may_have_label && !targets::is_continuous(self.table, *label));
+        let label = label.filter(|label| {
+            may_have_label && !targets::is_quantity(self.dialect, self.table, *label)
+        });
         label.map_or(Ok(unsupervised), |label| self.classification(label))
     }
 

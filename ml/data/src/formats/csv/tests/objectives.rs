@@ -26,6 +26,14 @@ pub(super) fn strings(names: &[&str]) -> Vec<String> {
 
 /// Converts a table to samples, with a fifth of them held out.
 pub(super) fn convert(text: &str, hints: &DataHints) -> Result<Samples, String> {
+    convert_with_shape(text, hints, None)
+}
+
+pub(super) fn convert_with_shape(
+    text: &str,
+    hints: &DataHints,
+    shape: Option<Vec<u32>>,
+) -> Result<Samples, String> {
     let inspection = inspect_bytes("rows.csv", text.as_bytes(), hints)?;
     let folder = tempfile::tempdir().unwrap();
     let source = folder.path().join("rows.csv");
@@ -34,7 +42,7 @@ pub(super) fn convert(text: &str, hints: &DataHints) -> Result<Samples, String> 
         digest: digest_file(&source).unwrap(),
         source,
         format: &FORMAT,
-        shape: vec![inspection.num_features as u32],
+        shape: shape.unwrap_or_else(|| vec![inspection.num_features as u32]),
         objective: inspection.objective,
         num_classes: inspection.num_classes,
         scale: 1.0,
@@ -162,6 +170,95 @@ fn existing_jobs_keep_their_classes_unless_the_values_rarely_repeat() {
             _ => assert_eq!(inspection, inspect_with(&text, &old)),
         }
     }
+}
+
+/// Returns a table whose first column has the codes 0 to 24 without 9.
+fn codes(name: &str, rows_per_code: usize) -> String {
+    let codes = (0..25).filter(|code| *code != 9).cycle();
+    let rows = (0..24 * rows_per_code).zip(codes);
+    let rows = rows.map(|(row, code)| format!("{code},{}.5,{}.25\n", row % 7, row % 11));
+    format!("{name},a,b\n{}", rows.collect::<String>())
+}
+
+#[test]
+fn codes_with_a_gap_are_classes_by_name_or_get_a_warning() {
+    use Objective::{Classification, Regression, Unsupervised};
+    for (name, rows_per_code, objective, warns) in [
+        ("label", 10, Classification, false),
+        ("Class", 10, Classification, false),
+        ("label", 3, Regression, false),
+        ("target", 10, Regression, true),
+        ("target", 3, Regression, false),
+    ] {
+        let inspection = inspect_with(&codes(name, rows_per_code), &detecting());
+        let has_warning = (inspection.warnings.iter())
+            .any(|text| text.contains("data.objective") && text.contains("--objective"));
+        assert_eq!(
+            (inspection.objective, inspection.labels[0], has_warning),
+            (objective, 0, warns),
+            "{name}, {rows_per_code}"
+        );
+    }
+    let either = allowing(&[Classification, Unsupervised]);
+    assert_eq!(inspect_with(&codes("label", 10), &either).num_classes, 24);
+}
+
+#[test]
+fn first_column_of_quantities_yields_to_a_named_target() {
+    let rows = (0..300).map(|row| {
+        format!(
+            "{},{}.5,{}\n",
+            20 + row % 30,
+            row % 7,
+            25 + row * 7 % 322 + row / 46
+        )
+    });
+    let text = format!("x1,x2,target\n{}", rows.collect::<String>());
+    assert_eq!(inspect(&text).labels, [0]);
+    let handwritten = DataHints {
+        objectives: vec![Objective::Classification, Objective::Regression],
+        ..hints()
+    };
+    for hints in [handwritten, detecting()] {
+        let inspection = inspect_with(&text, &hints);
+        assert_eq!(
+            (inspection.objective, inspection.labels),
+            (Objective::Regression, vec![2])
+        );
+    }
+}
+
+#[test]
+fn classes_with_a_suggestive_name_do_not_yield_to_a_named_target() {
+    let text = table("age,churn,salary,tenure", |row| {
+        format!(
+            "{},{},{}.5,{}.25",
+            20 + row * 7 % 45,
+            row % 2,
+            900 + row * 37 % 300,
+            row % 13
+        )
+    });
+    let inspection = inspect_with(&text, &detecting());
+    assert_eq!(
+        (inspection.objective, inspection.labels),
+        (Objective::Classification, vec![1])
+    );
+}
+
+#[test]
+fn explicit_label_is_classified_if_the_alternative_is_unsupervised() {
+    let labelled = |label| DataHints {
+        label: Some(label),
+        ..allowing(&[Objective::Classification, Objective::Unsupervised])
+    };
+    let text = codes("sign", 10);
+    assert_eq!(inspect_with(&text, &labelled(Label::First)).num_classes, 24);
+    assert_rejected(
+        &text,
+        &labelled(Label::Last),
+        "distinct decimals rather than classes",
+    );
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Tests for windows over a time series.
 
-use super::objectives::{allowing, assert_rejected, convert, detecting, read_new, sample};
+use super::objectives::{
+    allowing, assert_rejected, convert, convert_with_shape, detecting, read_new, sample, strings,
+};
 use super::*;
 use crate::Series;
 
@@ -165,5 +167,126 @@ fn unusable_series_is_rejected_with_advice() {
     assert_warns(
         &inspect_with(&typo, &windowed(3, 1)),
         "\"year\" goes back on line 5",
+    );
+}
+
+#[test]
+fn listed_time_column_is_a_feature_and_is_still_checked() {
+    let listing = DataHints {
+        columns: strings(&["year"]),
+        ..windowed(12, 1)
+    };
+    let newest_first = table("year,sales", |row| format!("{},{}.5", 2000 - row, row % 9));
+    assert_rejected(
+        &newest_first,
+        &listing,
+        "rows.csv:3: the time in \"year\" is earlier",
+    );
+    let inspection = inspect_with(&levels(), &listing);
+    assert_eq!(inspection.num_features, 12 * 2);
+    assert!(!inspection.summary.contains("ignoring"), "{inspection:?}");
+}
+
+/// Returns a table with twelve rows per year.
+fn monthly(month: impl Fn(usize) -> usize) -> String {
+    table("year,month,sqft,price", |row| {
+        format!(
+            "{},{},{}.5,{}.5",
+            2000 + row / 12,
+            month(row % 12),
+            row % 7,
+            row * 7 % 23
+        )
+    })
+}
+
+#[test]
+fn subdivided_time_is_checked_as_a_whole() {
+    for (text, expected) in [
+        (
+            monthly(|row| 1 + row / 4),
+            "\"year\"/\"month\" repeats on line 3",
+        ),
+        (
+            monthly(|row| 12 - row),
+            "\"year\"/\"month\" goes back on line 3",
+        ),
+    ] {
+        let inspection = inspect_with(&text, &detecting());
+        assert_eq!(inspection.series, None);
+        assert_warns(&inspection, expected);
+    }
+    let text = monthly(|row| 1 + row / 4);
+    assert_warns(&inspect_with(&text, &windowed(3, 1)), "repeats on line 3");
+}
+
+#[test]
+fn inference_rejects_a_row_without_a_time() {
+    let dated = table("when,level", |row| {
+        format!("{}-01,{}.5", 1900 + row, row % 9)
+    });
+    for (text, total) in [(dated, "Total,12345\n"), (levels(), "Total,90,12345\n")] {
+        let samples = convert(&text, &windowed(3, 1)).unwrap();
+        let problem = read_new(&samples, &(text + total)).unwrap_err();
+        assert!(problem.contains(":62: the time in"), "{problem}");
+    }
+    let row_names = table(",level", |row| format!("row {row},{}.5", row % 9));
+    let samples = convert(&row_names, &windowed(3, 1)).unwrap();
+    assert_eq!(read_new(&samples, &row_names).unwrap().len(), 60);
+}
+
+#[test]
+fn inference_warns_if_the_whole_time_repeats() {
+    let sorted = monthly(|row| 1 + row);
+    let samples = convert(&sorted, &windowed(3, 1)).unwrap();
+    let warnings = |text: &str| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        let mut reader = open_samples(file.path(), samples.preprocessing().unwrap(), &[]).unwrap();
+        while reader.read(&mut Vec::new()).unwrap().is_some() {}
+        reader.warnings().join("\n")
+    };
+    assert_eq!(warnings(&sorted), "");
+    assert!(!warnings(sorted.split_once('\n').unwrap().1).contains("repeats"));
+    assert!(warnings(&monthly(|row| 1 + row / 4)).contains("the time repeats on line 3"));
+}
+
+#[test]
+fn dates_are_preferred_to_a_feature_with_the_name_of_a_time() {
+    let text = table("T,when,level", |row| {
+        format!("{}.5,{}-01,{}.5", row * 7 % 23, 1900 + row, row % 9)
+    });
+    let inspection = inspect_with(&text, &detecting());
+    assert_eq!(
+        (settings(&inspection).time, inspection.num_features),
+        (Some(1), 3 * 2)
+    );
+}
+
+#[test]
+fn twelve_hour_clock_is_ordered() {
+    for minutes in [":30:00 ", ""] {
+        let text = table("date,level", |row| {
+            let (day, hour, marker) = (
+                1 + row / 24,
+                (row + 11) % 12 + 1,
+                ["AM", "PM"][row / 12 % 2],
+            );
+            format!("1/{day}/2024 {hour}{minutes}{marker},{}.5", row % 9)
+        });
+        let inspection = inspect_with(&text, &detecting());
+        assert!(inspection.series.is_some());
+        assert_eq!(inspection.warnings, [""; 0]);
+    }
+}
+
+#[test]
+fn transposed_shape_of_a_window_is_rejected() {
+    let with_shape = |shape| convert_with_shape(&levels(), &windowed(8, 1), Some(shape));
+    assert_eq!(with_shape(vec![8, 2]).unwrap().validation().len(), 10);
+    let problem = with_shape(vec![2, 8]).unwrap_err();
+    assert!(
+        problem.contains("the shape [8, 2], but data.shape is [2, 8]"),
+        "{problem}"
     );
 }
