@@ -22,6 +22,8 @@ pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
             .chain([escape_control_chars(title).chars().count()])
             .max()
             .unwrap_or_default()
+            // Formatting panics for larger widths.
+            .min(u16::MAX.into())
     };
     let widths: Vec<usize> = header
         .iter()

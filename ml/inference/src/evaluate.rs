@@ -273,7 +273,7 @@ impl Evaluation {
                 let actual: Vec<f32> = label.iter().copied().map(f32::from_bits).collect();
                 let pairs = prediction.values().iter().zip(&actual);
                 let errors = pairs.zip(model.target_deviations()).map(|((a, b), scale)| {
-                    ((f64::from(*a) - f64::from(*b)) / f64::from(scale)).powi(2)
+                    ((f64::from(*a) - f64::from(*b)) / f64::from(*scale)).powi(2)
                 });
                 let errors: Vec<f64> = errors.collect();
                 let largest = (0..errors.len()).max_by(|a, b| errors[*a].total_cmp(&errors[*b]));

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_data::DataError;
+use muster_data::formats::csv::{is_missing, parse_unambiguous_number};
 use serde::Serialize;
 
 use crate::chunks::{self, Chunk};
-use crate::source::{Samples, Source};
+use crate::source::{Samples, Source, num_samples};
 use crate::totals::Totals;
 use crate::{Error, Model};
 
@@ -80,7 +81,8 @@ pub fn evaluate_groups(model: &Model, samples: Samples<'_>, column: &str) -> Res
             if values.is_unsuitable() {
                 return Err(Error::Unsuitable(format!(
                     "--by {column:?}: the column has text with more than {MAX_GROUPS} distinct \
-                     values; choose a column with categories or numbers"
+                     values; choose a column with categories, or with numbers that have no \
+                     thousands separators"
                 )));
             }
         }
@@ -135,7 +137,7 @@ fn read(
         Source::Cached(dataset, _) => Some(dataset.samples().validation().iter().peekable()),
         Source::Reader(_) => None,
     };
-    let mut indices = 0..;
+    let mut indices = 0_u64..;
     consume(&mut chunks::reader_chunks(
         model,
         &mut *reader,
@@ -148,9 +150,12 @@ fn read(
             Ok(rows.is_none_or(|rows| rows.next_if(|row| Some(**row) == index).is_some()))
         },
     ))?;
-    match validation.and_then(|mut rows| rows.next()) {
-        Some(_) => Err(Error::data_changed()),
-        None => Ok(()),
+    // The indices of the validation set are meaningful only if both readers find the same samples.
+    match source {
+        Source::Cached(dataset, spec) if indices.start != num_samples(dataset, spec) => {
+            Err(Error::data_changed())
+        }
+        _ => Ok(()),
     }
 }
 
@@ -160,24 +165,12 @@ fn fields(chunk: &Chunk) -> impl Iterator<Item = &str> {
     rows.map(|row| chunk.text(*row).unwrap_or_default().trim())
 }
 
-fn parse_number(text: &str) -> Option<f64> {
-    let number = text
-        .parse::<f64>()
-        .or_else(|_| text.replace(',', ".").parse());
-    number.ok().filter(|number| number.is_finite())
-}
-
-fn is_missing(text: &str) -> bool {
-    let markers = ["", "?", "na", "n/a", "nan", "null", "none"];
-    markers.iter().any(|other| other.eq_ignore_ascii_case(text))
-}
-
 impl Values {
     fn add(&mut self, text: &str) {
         if self.distinct.len() <= MAX_GROUPS && !self.distinct.contains(text) {
             self.distinct.insert(text.to_owned());
         }
-        let Some(number) = parse_number(text) else {
+        let Some(number) = parse_unambiguous_number(text) else {
             self.has_text |= !is_missing(text);
             return;
         };
@@ -196,10 +189,11 @@ impl Values {
     }
 
     fn into_grouping(mut self) -> Grouping {
-        if self.has_text || self.distinct.len() <= MAX_NUMERIC_GROUPS {
+        let present = self.distinct.iter().filter(|value| !is_missing(value));
+        if self.has_text || present.count() <= MAX_NUMERIC_GROUPS {
             let mut values = Vec::from_iter(self.distinct);
             // Numbers come first, and the empty value last.
-            let number = |text: &str| parse_number(text).unwrap_or(f64::INFINITY);
+            let number = |text: &str| parse_unambiguous_number(text).unwrap_or(f64::INFINITY);
             values.sort_by(|a, b| {
                 (number(a).total_cmp(&number(b))).then(a.is_empty().cmp(&b.is_empty()))
             });
@@ -244,9 +238,11 @@ impl Grouping {
     fn group_of(&self, text: &str) -> Option<usize> {
         match self {
             Self::Values(values) => values.iter().position(|value| value == text),
-            Self::Bins(bounds) => Some(parse_number(text).map_or(bounds.len() + 1, |number| {
-                bounds.partition_point(|bound| *bound <= number)
-            })),
+            Self::Bins(bounds) => Some(
+                parse_unambiguous_number(text).map_or(bounds.len() + 1, |number| {
+                    bounds.partition_point(|bound| *bound <= number)
+                }),
+            ),
         }
     }
 }
@@ -268,6 +264,16 @@ mod tests {
         let names = values(["10", "", "9", "b", "9"]).into_grouping().names();
         assert_eq!(names, ["9", "10", "b", "(missing)"]);
         assert!(values((0..=MAX_GROUPS).map(|id| format!("id{id}"))).is_unsuitable());
+    }
+
+    #[test]
+    fn thousands_separators_are_not_read_as_decimal_commas() {
+        let incomes = values((1..=MAX_GROUPS + 1).map(|income| format!("{income},200")));
+        assert!(incomes.is_unsuitable());
+        let ages = (1..=30)
+            .map(|age| age.to_string())
+            .chain(["#N/A".to_owned()]);
+        assert!(matches!(values(ages).into_grouping(), Grouping::Bins(_)));
     }
 
     #[test]

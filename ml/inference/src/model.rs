@@ -8,7 +8,9 @@ use muster_data::formats::csv::MAX_PREPROCESSED_FEATURES;
 use muster_data::{Objective, SampleReader};
 use muster_models::families::{Decoder, family_of};
 use muster_models::saved::{MatchedTensors, for_pytorch};
-use muster_models::{ComputeOptions, Family, Output, SampleShape, build_model, options};
+use muster_models::{
+    ComputeOptions, Family, Output, SampleShape, TARGET_DEVIATION, build_model, options,
+};
 use muster_tensor::Device;
 use muster_trainer::checkpoint::{self, ModelCard, NamedTensor, SavedModel};
 use muster_trainer::job::{Affects, Table};
@@ -28,6 +30,7 @@ pub struct Model {
     objective: Objective,
     samples: SampleShape,
     outputs: Vec<Output>,
+    target_deviations: Vec<f32>,
     /// The model's layers and loss function, without parameter values.
     learner: Box<dyn Learner>,
     parameters: Parameters,
@@ -106,6 +109,9 @@ impl Model {
             .iter()
             .filter_map(|entry| matched.values(entry));
         let parameters = shard_pass::parameters(model, values.enumerate());
+        let target_deviations = model.layout().entry(TARGET_DEVIATION);
+        let target_deviations = target_deviations.and_then(|entry| matched.values(entry));
+        let target_deviations = target_deviations.unwrap_or_default();
         // Unmap the model's files, so that they can be deleted from this point on.
         saved.tensors.clear();
         Ok(Self {
@@ -116,6 +122,7 @@ impl Model {
             objective,
             samples,
             outputs,
+            target_deviations,
             learner,
             parameters,
         })
@@ -228,9 +235,8 @@ impl Model {
     }
 
     /// Returns the standard deviation of each target over the training set.
-    pub(crate) fn target_deviations(&self) -> Vec<f32> {
-        let parameter = self.parameter("statistics.target_deviation");
-        parameter.map_or_else(|| vec![1.0; self.card.targets.len()], |(_, values)| values)
+    pub(crate) fn target_deviations(&self) -> &[f32] {
+        &self.target_deviations
     }
 
     /// Returns the text of one of the family's options, such as `model.rows`.

@@ -69,15 +69,20 @@ impl<'a> Source<'a> {
     /// Returns the number of table rows that the job dropped before it split its data.
     pub(crate) fn num_dropped_by_job(&self) -> Result<u64, DataError> {
         match self {
-            Self::Cached(dataset, spec) if spec.format.name == "csv" => {
-                // Without a holdout, the validation set is the training set.
-                let num_held_out = dataset.validation_len() * u64::from(spec.holdout > 0.0);
-                let num_samples = dataset.train_len() + num_held_out;
-                count_dropped_rows(&spec.source, &spec.parse_settings, num_samples)
-            }
+            Self::Cached(dataset, spec) if spec.format.name == "csv" => count_dropped_rows(
+                &spec.source,
+                &spec.parse_settings,
+                num_samples(dataset, spec),
+            ),
             _ => Ok(0),
         }
     }
+}
+
+/// Returns the number of samples in a job's data.
+pub(crate) fn num_samples(dataset: &Dataset, spec: &DataSpec) -> u64 {
+    // Without a holdout, the validation set is the training set.
+    dataset.train_len() + dataset.validation_len() * u64::from(spec.holdout > 0.0)
 }
 
 /// Returns the names of the samples with these row numbers, or nothing if samples have no names.

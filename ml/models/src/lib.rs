@@ -58,4 +58,5 @@ pub use jobs::understand;
 pub use jobs::{check, estimate_rank_memory, resolve_job, schema};
 pub use output::{Output, OutputKind};
 pub use smoke::{KernelCheck, OperationCheck, check_kernels, smoke};
+pub use statistics::TARGET_DEVIATION;
 pub use test_case::TestCase;

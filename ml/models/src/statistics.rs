@@ -10,8 +10,8 @@ use crate::family::InitialValues;
 
 /// The mean of each regression target.
 pub(crate) const TARGET_MEAN: &str = "statistics.target_mean";
-/// The standard deviation of each regression target.
-pub(crate) const TARGET_DEVIATION: &str = "statistics.target_deviation";
+/// The name of the parameter with the standard deviation of each regression target.
+pub const TARGET_DEVIATION: &str = "statistics.target_deviation";
 /// The minimum of each feature.
 pub(crate) const MINIMUM: &str = "statistics.minimum";
 /// The difference between the maximum and the minimum of each feature, or 1 if they are equal.

@@ -56,9 +56,13 @@ impl Plot {
         // The metric identifies a map without loading the checkpoint of every job that is plotted.
         if let ([job], []) = (&jobs[..], &self.metric[..])
             && job.metric_index("quantization_error").is_some()
-            && let Ok(rendered) = self.draw_map()
         {
-            return self.write(rendered);
+            match self.draw_map() {
+                Ok(rendered) => return self.write(rendered),
+                Err(failure) => {
+                    eprint_line(&format!("warning: cannot draw a map: {}", failure.text))
+                }
+            }
         }
         self.metric
             .iter()

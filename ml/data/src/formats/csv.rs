@@ -29,6 +29,7 @@ use super::{DataHints, Format, KeyError, hint};
 use crate::objective::{MAX_TARGETS, Objective};
 use crate::series::MAX_WINDOW;
 
+pub use self::cell::{is_missing, parse_unambiguous_number};
 pub use self::inference_rows::windows::open_samples;
 pub use self::inference_rows::{InferenceRows, Row};
 pub use self::inspect::is_single_column;

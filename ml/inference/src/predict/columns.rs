@@ -1,6 +1,6 @@
 //! The columns of `predict`'s output: their names, and the formatting of their values.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
 use muster_data::{CsvQuoter, Objective, SampleReader};
@@ -270,8 +270,10 @@ fn make_unique(mut names: Vec<String>, mut taken: BTreeSet<String>) -> Vec<Strin
     let repeated: Vec<&mut String> = (names.iter_mut())
         .filter(|name| !taken.insert((*name).clone()))
         .collect();
+    let mut next_numbers = BTreeMap::new();
     for name in repeated {
-        let mut candidates = (2_u64..).map(|number| format!("{name}_{number}"));
+        let numbers = next_numbers.entry(name.clone()).or_insert(2_u64..);
+        let mut candidates = numbers.map(|number| format!("{name}_{number}"));
         let free = candidates.find(|candidate| taken.insert(candidate.clone()));
         *name = free.unwrap_or_default();
     }

@@ -73,6 +73,20 @@ pub(super) fn parse_any_number(field: &str) -> Option<f64> {
     parse_number(field, false).or_else(|| parse_number(field, true))
 }
 
+/// Parses a number with a decimal point or comma, without knowing the table's dialect. Returns
+/// `None` for a comma that could separate thousands.
+#[must_use]
+pub fn parse_unambiguous_number(field: &str) -> Option<f64> {
+    let with_comma = || parse_number(field, true).filter(|_| !may_be_thousands(field));
+    parse_number(field, false).or_else(with_comma)
+}
+
+/// Whether a trimmed field is empty, or a placeholder for a missing value.
+#[must_use]
+pub fn is_missing(field: &str) -> bool {
+    parse_cell(field, false) == Cell::Missing
+}
+
 /// Whether the point or comma in a number could be a thousands separator.
 pub(super) fn may_be_thousands(text: &str) -> bool {
     let (integer_part, fraction) = text.split_once([',', '.']).unwrap_or((text, ""));

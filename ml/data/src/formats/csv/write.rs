@@ -156,7 +156,8 @@ pub fn count_dropped_rows(
 ) -> Result<u64, DataError> {
     let settings: ParseSettings = crate::settings::deserialize(parse_settings)
         .map_err(|problem| DataError::unsuitable(path, problem))?;
-    if settings.missing != Some(MissingValues::Drop) {
+    // A series with gaps is rejected, so it has no dropped rows.
+    if settings.missing != Some(MissingValues::Drop) || settings.series.is_some() {
         return Ok(0);
     }
     let (mut records, mut record) = (open_records(path, &settings)?, Record::default());
