@@ -164,6 +164,7 @@ fn omitted_keys_get_defaults() {
         data.format = csv (Nothing)
         data.holdout = 0.2 (State)
         data.num_classes = 10 (State)
+        data.objective = classification (Nothing)
         data.reading =  (Nothing)
         data.scale = 1.0 (State)
         data.shape = [1, 8, 8] (State)
