@@ -112,7 +112,11 @@ fn gru_forecasts_a_series() {
 #[test]
 fn variational_autoencoder_reconstructs_digits() {
     // Predicting the mean image has an error of 0.073.
-    let settings = ["model.variant=variational", "optimizer.learning_rate=0.005"];
+    let settings = [
+        "model.variant=variational",
+        "model.kl_weight=0.1",
+        "optimizer.learning_rate=0.005",
+    ];
     check("autoencoder", DIGITS, &settings, "anomaly_score", 0.0..0.05);
 }
 

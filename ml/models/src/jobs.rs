@@ -191,14 +191,13 @@ fn format_mismatch(table: &Table) -> Option<String> {
 fn check_objective(resolved: &mut Resolved<'_>) {
     let table = &resolved.table;
     // An unknown family, format or objective has already been rejected.
-    let (Ok(family), Ok(objective), Ok(is_tokens)) = (
-        family_of(table),
-        Objective::from_table(table),
-        muster_trainer::data::is_tokens(table),
-    ) else {
+    let is_tokens = muster_trainer::data::is_tokens(table);
+    let (Ok(objective), Ok(is_tokens)) = (Objective::from_table(table), is_tokens) else {
         return;
     };
-    if !family.objectives().contains(&objective) {
+    if let Ok(family) = family_of(table)
+        && !family.objectives().contains(&objective)
+    {
         return resolved.refuse("data.objective", unsupported_objective(family, objective));
     }
     let draft = resolved.draft();

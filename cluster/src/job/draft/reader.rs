@@ -233,15 +233,14 @@ fn read_strings(item: &Item) -> Option<Vec<String>> {
 
 /// Returns the message for a value whose type no key at `path` accepts.
 fn wrong_type(path: &str, keys: &[&Key], item: &Item) -> String {
-    let mut expected: Vec<&str> = Vec::new();
+    let (mut expected, mut lines) = (Vec::new(), Vec::new());
     for key in keys {
         if !expected.contains(&key.kind.type_description()) {
             expected.push(key.kind.type_description());
+            lines.push(key.example_line());
         }
     }
-    let (found, expected) = (describe(item), expected.join(" or "));
-    let line = keys.first().map(|key| key.example_line());
-    let line = line.unwrap_or_default();
+    let (found, expected, line) = (describe(item), expected.join(" or "), lines.join(" or "));
     format!("{path} is {found}; expected {expected}, e.g. {line}")
 }
 

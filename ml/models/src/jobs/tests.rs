@@ -222,13 +222,14 @@ fn omitted_keys_get_defaults() {
 #[test]
 fn reference_is_a_valid_job_file_with_every_key() {
     let text = schema().reference();
-    assert!(resolve(&text).is_ok());
+    // The command line reads the number of classes from the data.
+    assert!(resolve_with(&text, &["data.num_classes=10"]).is_ok());
     for path in schema().paths() {
         let name = path.rsplit('.').next().unwrap_or_default();
         assert!(text.contains(&format!("{name} = ")), "{path}");
     }
     let expected_lines = [
-        "# The model architecture. One of \"cnn\", ",
+        "# The model architecture. One of \"autoencoder\", ",
         "# cnn: Width of the hidden",
     ];
     assert!(
@@ -303,6 +304,9 @@ fn example_job_files_resolve() {
     let mut num_jobs = 0;
     for folder in std::fs::read_dir(examples).unwrap() {
         let folder = folder.unwrap().path();
+        if !folder.is_dir() {
+            continue;
+        }
         for file in std::fs::read_dir(&folder).unwrap() {
             let file = file.unwrap().path();
             if file
@@ -333,7 +337,16 @@ fn every_listed_choice_resolves() {
         ("schedule.kind", vec!["constant", "cosine"]),
     ] {
         for name in names.into_iter().filter(|name| *name != "gpt") {
-            let spec = resolve_with(MINIMAL_JOB, &[&format!("{key}={name}")]).unwrap();
+            let family = families::FAMILIES
+                .iter()
+                .find(|family| family.name() == name);
+            let text = match family.map(|family| family.objectives()[0]) {
+                Some(Objective::Unsupervised) => {
+                    MINIMAL_JOB.replace("num_classes = 10", "objective = \"unsupervised\"")
+                }
+                _ => MINIMAL_JOB.to_owned(),
+            };
+            let spec = resolve_with(&text, &[&format!("{key}={name}")]).unwrap();
             assert_eq!(get(&spec, key), name);
             let recipe = Recipe::from_spec(&spec).unwrap();
             assert!(model_size(&recipe).unwrap().num_parameters > 0);
@@ -350,6 +363,44 @@ fn every_listed_choice_resolves() {
             "the device must not affect the job's training settings"
         );
     }
+}
+
+#[test]
+fn objective_must_suit_the_family_the_metric_and_the_device() {
+    let regression = MINIMAL_JOB.replace("num_classes = 10", "objective = \"regression\"");
+    let unsupervised = regression.replace("regression", "unsupervised");
+    for (text, settings, expected) in [
+        (
+            MINIMAL_JOB,
+            &["model.family=som"][..],
+            "set objective = \"unsupervised\"",
+        ),
+        (
+            MINIMAL_JOB,
+            &["train.best=r2"],
+            "use one of [\"accuracy\", \"loss\"]",
+        ),
+        (
+            &regression,
+            &["train.best=accuracy"],
+            "not a metric of the objective \"regression\"",
+        ),
+        (
+            &regression,
+            &["data.num_classes=3"],
+            "applies only to classification",
+        ),
+        (
+            &unsupervised,
+            &["model.family=som", "workers.device=cuda"],
+            "\"som\" does not run on GPUs",
+        ),
+    ] {
+        let error = resolve_with(text, settings).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    let spec = resolve_with(&unsupervised, &["model.family=som", "workers.device=auto"]).unwrap();
+    assert_eq!(spec.workers.device.to_string(), "cpu");
 }
 
 #[test]

@@ -155,20 +155,25 @@ fn decode_position(rest: &mut &[u8]) -> Option<(u64, bool)> {
     Some((step, is_evaluation != 0))
 }
 
+/// The metrics that follow a best evaluation's step, indexed by its kind minus 1.
+const BEST_METRICS: [&[&str]; 2] = [&["loss", "accuracy"], &["loss", "mae", "r2", "rmse"]];
+
 /// Appends a [`Progress`], which identifies a training state without its values. The encoding is
-/// `step: u64, trace: 32 bytes, has_best: u8`, where `trace` is the hash of the samples read. The
-/// best evaluation, if any, follows as `step: u64` and one f64 for each of [`Score::METRICS`],
-/// which is NaN if the metric is absent.
+/// `step: u64, trace: 32 bytes, best: u8`, where `trace` is the hash of the samples read. `best` is
+/// 0 without a best evaluation, 1 for that of a classifier, and 2 for any other. The evaluation
+/// follows as `step: u64` and its [`BEST_METRICS`] as f64, with NaN for an absent one.
 fn encode_progress(progress: Progress, bytes: &mut Vec<u8>) {
     bytes.extend(progress.step.0.to_le_bytes());
     bytes.extend(progress.trace);
-    bytes.push(u8::from(progress.best.is_some()));
-    if let Some(best) = progress.best {
-        bytes.extend(best.step.to_le_bytes());
-        let metrics = best.metrics();
-        for name in Score::METRICS {
-            bytes.extend(metrics.get(name).unwrap_or(&f64::NAN).to_le_bytes());
-        }
+    let Some(best) = progress.best else {
+        return bytes.push(0);
+    };
+    let index = u8::from(best.accuracy.is_none());
+    bytes.push(index + 1);
+    bytes.extend(best.step.to_le_bytes());
+    let metrics = best.metrics();
+    for name in BEST_METRICS[usize::from(index)] {
+        bytes.extend(metrics.get(*name).unwrap_or(&f64::NAN).to_le_bytes());
     }
 }
 
@@ -177,13 +182,10 @@ fn decode_progress(rest: &mut &[u8]) -> Option<Progress> {
     let (step, trace) = (Step(read_u64(rest)?), read_array(rest)?);
     let best = match read_array(rest)? {
         [0] => None,
-        _ => {
-            let step = read_u64(rest)?;
-            let read = |name: &str| Some((name.to_owned(), f64::from_bits(read_u64(rest)?)));
-            let metrics = Score::METRICS
-                .into_iter()
-                .map(read)
-                .collect::<Option<_>>()?;
+        [kind] => {
+            let (names, step) = (BEST_METRICS.get(usize::from(kind) - 1)?, read_u64(rest)?);
+            let read = |name: &&str| Some(((*name).to_owned(), f64::from_bits(read_u64(rest)?)));
+            let metrics = names.iter().map(read).collect::<Option<_>>()?;
             Some(Score::from_metrics(step, &metrics)?)
         }
     };

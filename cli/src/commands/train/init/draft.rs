@@ -106,6 +106,12 @@ impl DraftOptions<'_> {
         let mut warnings = Vec::from_iter(report.label_guess.iter().map(|guess| {
             format!("{guess}; to choose another, remove the job file and add --label COLUMN")
         }));
+        // The job file sets the objective, so checking it does not repeat a warning about that guess.
+        let objective_warnings = report
+            .warnings
+            .iter()
+            .filter(|text| text.contains("--objective"));
+        warnings.extend(objective_warnings.cloned());
         let mut data = with_comment(
             "The version of the rules for reading the table.",
             &format!("parser_version = {}", ParserVersion::LATEST as u8),

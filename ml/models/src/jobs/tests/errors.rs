@@ -179,7 +179,7 @@ fn type_errors_name_the_expected_type() {
             source = "digits.csv.gz" => source = 3
                 job.toml:8: data.source is the integer 3; expected a string, e.g. source = "digits.csv.gz"
             hidden = 64 => hidden = "64"
-                job.toml:5: model.hidden is the string "64"; expected an integer or an array of integers, e.g. hidden = 64
+                job.toml:5: model.hidden is the string "64"; expected an array of integers or an integer, e.g. hidden = [128] or hidden = 64
             hidden = 64 => hidden = [64]
                 job.toml:5: model.hidden is [64]; expected an integer, e.g. hidden = 64
             family = "cnn" => family = "mlp"
@@ -271,9 +271,9 @@ fn range_errors_name_the_valid_range() {
             scale = 16.0 => scale = 1e-300
                 job.toml:11: data.scale is 1e-300; expected a number of at least 1e-30 and at most 1e30
             holdout = 0.2 => holdout = 0
-                job.toml:12: data.holdout is 0.0; expected a number above 0.0 and below 1.0
+                job.toml:12: holdout = 0 leaves no samples to validate a classification model; use a value above 0, e.g. holdout = 0.2
             holdout = 0.2 => holdout = 1.0
-                job.toml:12: data.holdout is 1.0; expected a number above 0.0 and below 1.0
+                job.toml:12: data.holdout is 1.0; expected a number of at least 0.0 and below 1.0
             min = 1 => min = 0
                 job.toml:33: workers.min is 0; expected an integer from 1 to 65536
             keep = 5 => keep = 0

@@ -32,7 +32,6 @@ fn frames() -> Vec<Frame> {
             step: 60,
             loss: 0.25,
             accuracy: Some(0.75),
-            r2: Some(-0.5),
             ..Score::default()
         }),
     };
@@ -107,6 +106,23 @@ fn recorded_version_3_feed_round_trips() {
     let values = read_values(&mut rest, 3, |offset| progress.push(offset)).unwrap();
     assert_eq!((values, progress), (vec![1.0, -2.5, 0.0], vec![3]));
     assert!(rest.is_empty());
+}
+
+#[test]
+fn best_evaluation_without_accuracy_round_trips() {
+    for mut frame in frames() {
+        let Frame::Part(header) = &mut frame else {
+            continue;
+        };
+        header.progress.best = Some(Score {
+            mae: Some(3.0),
+            rmse: Some(4.0),
+            ..Score::default()
+        });
+        let mut bytes = Vec::new();
+        frame.write(&mut bytes).unwrap();
+        assert_eq!(Frame::read(&mut &bytes[..], ProcessId(9)).unwrap(), frame);
+    }
 }
 
 #[test]
