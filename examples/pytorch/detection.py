@@ -74,12 +74,13 @@ def block(inputs: int, outputs: int, stride: int = 1) -> nn.Module:
     return nn.Sequential(nn.Conv2d(inputs, outputs, 2 + stride, stride, 1), nn.GroupNorm(4, outputs), nn.ReLU())
 
 
-def detect(outputs: Tensor) -> list[dict]:
+def detect(outputs: Tensor) -> list[dict[str, object]]:
     """Return the detections in one scene, after non-maximum suppression."""
     scores, labels = outputs[4:].softmax(0)[:BACKGROUND].max(0)
     sizes = outputs[2:4].T.exp() * STRIDE
     boxes = torch.cat([CELLS + outputs[:2].T * STRIDE - sizes / 2, sizes], 1).tolist()
-    overlaps, kept = iou(boxes, boxes, [False] * len(boxes)), []
+    overlaps = iou(boxes, boxes, [False] * len(boxes))
+    kept: list[int] = []
     for cell in scores.topk(20).indices.tolist():
         if (overlaps[cell, kept] < 0.3).all():
             kept.append(cell)

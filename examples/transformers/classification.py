@@ -33,7 +33,8 @@ model = AutoModelForSequenceClassification.from_pretrained(MODEL, id2label=dict(
 model.distilbert.embeddings.requires_grad_(False)
 model.distilbert.transformer.layer[:4].requires_grad_(False)
 
-train, validation, seen = [], [], set()
+train, validation = [], []
+seen: set[tuple[int, ...]] = set()
 for label, topic in enumerate(TOPICS):
     texts = (options.data / topic).read_text(encoding="utf-8").removesuffix("\n%\n").split("\n%\n")
     # No text may be in both sets, even after truncation.

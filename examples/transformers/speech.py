@@ -14,6 +14,7 @@ import random
 import re
 import sys
 from pathlib import Path
+from typing import Any
 
 import jiwer
 import numpy as np
@@ -75,7 +76,7 @@ samples = random.Random(0).sample(list(prompts.values()), len(prompts))
 validation, train = samples[:48], samples[48:]
 
 
-def collate(batch: list[dict]) -> dict[str, torch.Tensor]:
+def collate(batch: list[dict[str, Any]]) -> dict[str, torch.Tensor]:
     audio = [sample["audio"] for sample in batch]
     inputs = processor.feature_extractor(
         audio, sampling_rate=RATE, max_length=options.context * RATE, return_attention_mask=True, return_tensors="pt"
