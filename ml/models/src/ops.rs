@@ -50,15 +50,14 @@ pub(crate) fn mean_squared_errors(outputs: Var<2>, targets: Tensor<2>) -> Var<2>
 /// Returns the squared distance from each row of `samples` to each column of `points`, with shape
 /// `[samples, points]`.
 pub(crate) fn squared_distances(samples: Tensor<2>, points: Var<2>) -> Var<2> {
-    let [features, num_points] = points.dims();
-    let repeat =
-        |column: Tensor<2>| Var::from(column.matmul(ones([1, num_points], &points.device())));
+    let ([features, num_points], device) = (points.dims(), points.device());
+    let repeat = |column: Tensor<2>| Var::from(column.matmul(ones([1, num_points], &device)));
     // The expansion `|x|^2 - 2 x.p + |p|^2` loses precision far from the origin, so move the origin
     // to the middle of the points.
     let origin = points.value().mean_dim(1);
     let samples = samples - origin.clone().reshape([1, features]);
     let sample_norms = repeat((samples.clone() * samples.clone()).sum_dim(1));
-    let points = points.clone() - repeat(origin);
+    let points = points - repeat(origin);
     let point_norms = column_sums(square(points.clone())).reshape([num_points]);
     let products = Var::from(samples.mul_scalar(-2.0)).linear(points, Some(point_norms));
     // Rounding can make the sum slightly negative.

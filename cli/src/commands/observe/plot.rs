@@ -60,7 +60,7 @@ impl Plot {
             match self.draw_map() {
                 Ok(rendered) => return self.write(rendered),
                 Err(failure) => {
-                    eprint_line(&format!("warning: cannot draw a map: {}", failure.text))
+                    eprint_line(&format!("warning: cannot draw a map: {}", failure.text));
                 }
             }
         }
