@@ -76,32 +76,32 @@ def entry(name: str, kind: str, data: tuple[str, Prepare], score: Callable[[Trai
 
 def autoencoder(variant: str) -> Example:
     settings = f"autoencoder model.variant={variant} train.global_batch_size=128 train.epochs=60"
-    return entry(f"{variant}-autoencoder", f"autoencoder, {variant}", FASHION, references.autoencoder, settings)
+    return entry(f"{variant}-autoencoder", f"Autoencoder, {variant}", FASHION, references.autoencoder, settings)
 
 
 EXAMPLES: list[Example] = [
-    entry("mlp", "feedforward network, regression", DIABETES, references.mlp, "mlp"),
-    entry("cnn", "convolutional network", DIGITS, references.digits, "cnn data.scale=16"),
+    entry("mlp", "Feedforward network, regression", DIABETES, references.mlp, "mlp"),
+    entry("cnn", "Convolutional network", DIGITS, references.digits, "cnn data.scale=16"),
     entry(
         "resnet",
-        "residual network",
+        "Residual network",
         ("Fashion-MNIST, 3,000 PNG files in class folders", image_folder),
         references.image_folder,
         "resnet model.width=8 data.flip=true train.epochs=6",
     ),
-    entry("rnn", "recurrent network", VOWELS, references.vowels, "rnn 'data.shape=[12,12]'"),
+    entry("rnn", "Recurrent network", VOWELS, references.vowels, "rnn 'data.shape=[12,12]'"),
     entry("gru", "GRU", VOWELS, references.vowels, "gru 'data.shape=[12,12]'"),
-    entry("rnn-forecast", "recurrent network, forecast", SUNSPOTS, references.sunspots, "rnn"),
+    entry("rnn-forecast", "Recurrent network, forecast", SUNSPOTS, references.sunspots, "rnn"),
     entry("gru-forecast", "GRU, forecast", SUNSPOTS, references.sunspots, "gru"),
     entry("lstm", "LSTM", DIGITS, references.digits, "lstm 'data.shape=[8,8]' data.scale=16"),
     Example(
         "gpt", "Transformer", "muster train examples/gpt2/job.toml --set train.steps=150", "Genesis", references.gpt
     ),
     *map(autoencoder, ["plain", "denoising", "variational"]),
-    entry("rbf", "radial basis function network", DIABETES, references.rbf, "rbf"),
-    entry("bayesian", "Bayesian network", FASHION, references.bayesian, "bayesian train.global_batch_size=128"),
-    entry("som", "self-organizing map", DIGITS, references.som, "som data.holdout=0"),
-    entry("dbn", "deep belief network", DIGITS, references.dbn, "dbn"),
+    entry("rbf", "Radial basis function network", DIABETES, references.rbf, "rbf"),
+    entry("bayesian", "Bayesian neural network", FASHION, references.bayesian, "bayesian train.global_batch_size=128"),
+    entry("som", "Self-organizing map", DIGITS, references.som, "som data.holdout=0"),
+    entry("dbn", "Deep belief network", DIGITS, references.dbn, "dbn"),
     entry(
         "classic-hopfield",
         "Hopfield network, classic",
