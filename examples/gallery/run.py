@@ -14,7 +14,7 @@ import pretrained
 import programs
 from example import ROOT, Example, GalleryError, Trained, Workspace
 from table import Record, replace_table
-from training import train_on_one_rank, train_with_kill
+from training import LateKillError, train_on_one_rank, train_with_kill
 
 EXAMPLES = [*builtin.EXAMPLES, *programs.EXAMPLES, *pretrained.EXAMPLES]
 README = ROOT / "examples/README.md"
@@ -85,7 +85,7 @@ def measure(example: Example, binary: Path, folder: Path) -> Record:
         record.steps, record.one_rank_hash = one_rank.finished["step"], one_rank.finished["arena_hash"]
         record.score = example.score(one_rank)
         print(f"  one rank: {record.score.result} ({record.cpu_s:.0f} s of CPU)", flush=True)
-        record.recovered_at_step = train_with_kill(example, two_ranks, max(1, one_rank.finished["step"] // 3))
+        record.recovered_at_step = train_with_early_kill(example, two_ranks, record.steps)
         record.two_ranks_hash = two_ranks.finished["arena_hash"]
     except Exception as error:  # One broken example must not stop the others.
         record.error = str(error) if isinstance(error, GalleryError) else traceback.format_exc()
@@ -94,6 +94,16 @@ def measure(example: Example, binary: Path, folder: Path) -> Record:
         # The checkpoints can be large, and equal those of the first run.
         shutil.rmtree(two_ranks.folder / "state")
     return record
+
+
+def train_with_early_kill(example: Example, trained: Trained, num_steps: int) -> int:
+    """Kill a rank after a third of the steps, or earlier if the job is so fast that it outruns the kill."""
+    for divisor in 3, 6, 12:
+        try:
+            return train_with_kill(example, trained, max(1, num_steps // divisor))
+        except LateKillError:
+            shutil.rmtree(trained.folder / "state")
+    return train_with_kill(example, trained, 1)
 
 
 def summarize(record: Record) -> str:

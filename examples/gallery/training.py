@@ -19,6 +19,10 @@ PR_SET_CHILD_SUBREAPER = 36
 RANK_OPTIONS = {"run": "--nproc", "train": "--workers"}
 
 
+class LateKillError(GalleryError):
+    """A job finished its steps before the kill reached it."""
+
+
 def train_on_one_rank(example: Example, trained: Trained) -> float:
     """Train without failures, and return the CPU seconds of all processes of the run."""
     # The time of a process counts only once it is waited for, so adopt those that outlive their parents.
@@ -51,7 +55,7 @@ def train_with_kill(example: Example, trained: Trained, kill_step: int) -> int:
     later = [event for event in trained.events("generation") if event["generation"] > killed_generations[0]]
     is_lost = any(event["rank"] == 0 for event in trained.events("lost"))
     if not is_lost or not later or later[0]["from_step"] >= trained.finished["step"]:
-        raise GalleryError(f"training ended before the kill after step {kill_step} took effect; train for longer")
+        raise LateKillError(f"training ended before the kill after step {kill_step} took effect; train for longer")
     return int(later[0]["from_step"])
 
 
