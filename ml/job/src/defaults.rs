@@ -60,7 +60,7 @@ pub(crate) fn for_family(draft: &JobDraft) -> Vec<Override> {
 }
 
 /// Lists the defaults in effect, one line per section, if the job leaves a main hyperparameter or
-/// its preprocessing unset. `is_unset` tells whether a key has a default value.
+/// its preprocessing unset. `is_unset` returns whether the user left a key unset.
 pub(crate) fn describe(spec: &JobSpec, is_unset: impl Fn(&str) -> bool) -> Option<String> {
     let settings = spec.table().settings();
     // These keys guide the inspection, so they are not among the settings that affect results.

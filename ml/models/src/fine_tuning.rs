@@ -109,7 +109,7 @@ fn output_layer(model: &dyn SequentialModel) -> Vec<String> {
         .flat_map(|last| &last.entries);
     let names = indices.map(|index| model.layout().entries()[*index].name.clone());
     let (statistics, mut names): (Vec<_>, Vec<_>) =
-        names.partition(|name| statistics::placeholder(name).is_some());
+        names.partition(|name| statistics::is_statistic(name));
     let layer = |name: &String| name.split('.').next().map(str::to_owned);
     let last_layer = names.last().and_then(layer);
     names.retain(|name| layer(name) == last_layer);

@@ -129,7 +129,7 @@ impl Network {
     }
 
     pub(crate) fn initialize(&self, entry: &Entry, seed: u64, out: &mut [f32]) {
-        match crate::statistics::placeholder(&entry.name) {
+        match crate::statistics::neutral_value(&entry.name) {
             Some(value) => out.fill(value),
             None => (self.initializer)(&self.layout, entry, seed, out),
         }

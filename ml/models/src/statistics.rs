@@ -28,12 +28,17 @@ const SAMPLES_PER_CHUNK: u64 = 64;
 
 /// Returns the neutral value that a statistic has until it is computed, or `None` if `name` is not
 /// a statistic.
-pub(crate) fn placeholder(name: &str) -> Option<f32> {
+pub(crate) fn neutral_value(name: &str) -> Option<f32> {
     match name {
         TARGET_MEAN | MINIMUM => Some(0.0),
         TARGET_DEVIATION | RANGE | GAMMA | SAMPLE_WEIGHT | NOISE_VARIANCE => Some(1.0),
         _ => None,
     }
+}
+
+/// Whether the parameter `name` is a statistic, which no optimizer changes.
+pub(crate) fn is_statistic(name: &str) -> bool {
+    neutral_value(name).is_some()
 }
 
 /// The running statistics of one feature or target (Welford 1962).

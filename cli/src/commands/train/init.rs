@@ -35,7 +35,7 @@ pub(crate) struct Init {
     /// guessed from the file]
     #[arg(long, value_name = "COLUMN")]
     label: Vec<String>,
-    /// What the model learns [default: detected from the family and the label column]
+    /// The training objective [default: detected from the family and the label column]
     #[arg(long, value_parser = PossibleValuesParser::new(Objective::ALL.map(Objective::name)))]
     objective: Option<String>,
     /// Read the table as a time series, with this many past rows per forecast; 0 reads independent

@@ -54,9 +54,8 @@ impl FineTuningLearner {
         let is_frozen = |entry: &Entry| {
             entry.group != Group::Buffer && frozen.iter().any(|layer| is_in_layer(entry, layer))
         };
-        let is_trainable = |entry: &Entry| {
-            entry.group != Group::Buffer && statistics::placeholder(&entry.name).is_none()
-        };
+        let is_trainable =
+            |entry: &Entry| entry.group != Group::Buffer && !statistics::is_statistic(&entry.name);
         if !frozen.is_empty() && entries().all(|entry| !is_trainable(entry) || is_frozen(entry)) {
             return Err(LearnerError(
                 "model.freeze includes all layers, so nothing would be trained; remove at \
