@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use crate::failure::Failure;
 
@@ -12,6 +13,28 @@ pub(crate) const DEFAULT_PORT: u16 = 4600;
 pub(crate) fn parse_nonzero<T: std::str::FromStr>(text: &str) -> Result<T, String> {
     let number = text.parse().ok();
     number.ok_or_else(|| "expected an integer of at least 1".to_owned())
+}
+
+/// Parses a time such as `500ms`, `2s`, `1m`, `1h` or `30d`.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    let expected = || "expected a positive duration, such as 500ms, 2s or 1m".to_owned();
+    let unit_start = text
+        .find(|c: char| c.is_ascii_alphabetic())
+        .unwrap_or(text.len());
+    let (number, unit) = text.split_at(unit_start);
+    let factor = match unit {
+        "ms" => 0.001,
+        "s" => 1.0,
+        "m" => 60.0,
+        "h" => 3600.0,
+        "d" => 86_400.0,
+        _ => return Err(expected()),
+    };
+    let number: f64 = number.parse().map_err(|_| expected())?;
+    Duration::try_from_secs_f64(number * factor)
+        .ok()
+        .filter(|duration| *duration >= Duration::from_millis(1))
+        .ok_or_else(expected)
 }
 
 /// Parses the number of coordinators in a group.

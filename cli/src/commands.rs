@@ -1,5 +1,6 @@
 //! The list of subcommands and their dispatch. The implementations are grouped by area.
 
+mod access;
 mod cluster;
 mod help;
 mod jobs;
@@ -11,7 +12,8 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 
-use self::cluster::{chaos, daemons, doctor, drain, nodes, up};
+use self::access::{audit, login, token};
+use self::cluster::{chaos, coordinator, daemons, doctor, drain, nodes, up};
 use self::jobs::{cancel, job, ledger, ps, scale, show, submit, wait};
 use self::observe::{compare, dashboard, logs, metrics, plot, runs, stacks, top};
 use self::train::{data, init, plan, run};
@@ -22,8 +24,9 @@ use crate::startup::block_on;
 /// Fault-tolerant, elastic distributed training
 ///
 /// On one machine, `muster init DATA` generates a job file, `muster train JOB.toml` trains it, and
-/// `muster predict JOB DATA` uses the model. For a cluster, start `muster coordinator` once and
-/// `muster worker --join ADDRESS` on every machine, then run `muster submit JOB.toml`.
+/// `muster predict JOB DATA` uses the model. For a cluster, start `muster coordinator --secure`
+/// once and `muster worker --join ADDRESS --token TOKEN` on every machine, then run
+/// `muster submit JOB.toml`.
 #[derive(Debug, Parser)]
 #[command(
     version,
@@ -47,13 +50,18 @@ pub(crate) enum Command {
     Run(run::Run),
     Up(up::Up),
     Dashboard(dashboard::DashboardCommand),
-    Coordinator(daemons::CoordinatorCommand),
+    Coordinator(coordinator::CoordinatorCommand),
     Worker(daemons::Worker),
     #[command(hide = true)]
     Rank(daemons::Rank),
     /// Run the keeper, the process that supervises a rank's program (started by ranks)
     #[command(hide = true)]
     Keep,
+    Token(token::TokenCommand),
+    Login(login::LoginCommand),
+    Logout(login::Logout),
+    Whoami(login::Whoami),
+    Audit(audit::Audit),
     Submit(submit::Submit),
     Ps(ps::Ps),
     Show(show::Show),
@@ -130,6 +138,11 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Dashboard(dashboard) => return block_on(dashboard.run()),
         Command::Coordinator(coordinator) => return block_on(coordinator.run()),
         Command::Worker(worker) => return block_on(worker.run()),
+        Command::Token(token) => return block_on(token.run()),
+        Command::Login(login) => return block_on(login.run()),
+        Command::Logout(logout) => return logout.run(),
+        Command::Whoami(whoami) => return block_on(whoami.run()),
+        Command::Audit(audit) => return block_on(audit.run()),
         Command::Submit(submit) => return block_on(submit.run()),
         Command::Ps(ps) => return block_on(ps.run()),
         Command::Show(show) => return block_on(show.run()),

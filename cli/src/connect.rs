@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::local_clusters::{self, Purpose};
-use muster_client::{Client, Options};
+use muster_client::{Client, Connector, Options};
+use muster_security::logins;
 
 use crate::arguments::DEFAULT_PORT;
 use crate::failure::Failure;
 use crate::render::output::eprint_line;
 
-const DEFAULT_TIMEOUT_S: u64 = 10;
+pub(crate) const DEFAULT_TIMEOUT_S: u64 = 10;
 
 /// Returns the default address of a coordinator.
 fn default_address() -> String {
@@ -23,7 +24,7 @@ fn default_address() -> String {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ClusterArguments {
     /// Coordinator addresses; any of them redirects to the leader [default: your cluster on this
-    /// machine, or 127.0.0.1:4600]
+    /// machine, your newest login, or 127.0.0.1:4600]
     #[arg(
         long,
         value_name = "HOST:PORT,...",
@@ -84,20 +85,45 @@ impl ClusterArguments {
         self.client_for(Purpose::LongRunning, false)
     }
 
-    fn client_for(&self, purpose: Purpose<'_>, allows_stale: bool) -> Result<Client, Failure> {
-        let options = Options {
+    /// Returns a client that identifies itself with `connector`. It calls the specified
+    /// coordinators, or else `address`.
+    pub(crate) fn client_with(
+        &self,
+        connector: Connector,
+        address: Option<String>,
+    ) -> Result<Client, Failure> {
+        let addresses = match self.coordinator.is_empty() {
+            true => vec![address.unwrap_or_else(default_address)],
+            false => self.coordinator.clone(),
+        };
+        Ok(Client::with_connector(
+            addresses,
+            self.options(false),
+            connector,
+        )?)
+    }
+
+    fn options(&self, allows_stale: bool) -> Options {
+        Options {
             timeout: Duration::from_secs(self.timeout),
             allows_stale,
             advice: "check that a coordinator is running there; use --coordinator for another \
                  address, or --timeout to wait longer"
                 .to_owned(),
-        };
+        }
+    }
+
+    fn client_for(&self, purpose: Purpose<'_>, allows_stale: bool) -> Result<Client, Failure> {
+        let options = self.options(allows_stale);
         if !self.coordinator.is_empty() {
             return Ok(Client::new(self.coordinator.clone(), options)?);
         }
         let clusters = local_clusters::find(purpose);
         let Some((first, others)) = clusters.split_first() else {
-            return Ok(Client::new(vec![default_address()], options)?);
+            let login = logins::all()?.into_iter().next();
+            let addresses =
+                login.map_or_else(|| vec![default_address()], |login| login.coordinators());
+            return Ok(Client::new(addresses, options)?);
         };
         // Print to stderr, because scripts read stdout. Print each line once, even if the command
         // covers several jobs.
@@ -121,17 +147,18 @@ impl ReadArguments {
         !self.cluster.coordinator.is_empty()
     }
 
-    /// Whether no cluster can be found: no coordinator is specified, the user has no local cluster,
-    /// and nothing listens on the default address.
+    /// Whether no cluster can be found: no coordinator is specified, the user has no local cluster
+    /// or login, and nothing listens on the default address.
     pub(crate) fn has_no_cluster(&self) -> bool {
         !self.has_cluster(Purpose::Any)
     }
 
-    /// Returns true if a coordinator was specified, a matching local cluster is running, or
-    /// something listens on the default address.
+    /// Returns true if a coordinator was specified, a matching local cluster is running, the user
+    /// has a login, or something listens on the default address.
     fn has_cluster(&self, purpose: Purpose<'_>) -> bool {
         self.has_explicit_coordinator()
             || !local_clusters::find(purpose).is_empty()
+            || logins::all().is_ok_and(|logins| !logins.is_empty())
             || std::net::TcpStream::connect(default_address()).is_ok()
     }
 

@@ -70,6 +70,12 @@ impl From<job::Error> for Failure {
     }
 }
 
+impl From<muster_security::Error> for Failure {
+    fn from(error: muster_security::Error) -> Self {
+        Self::bad_input(error.to_string())
+    }
+}
+
 impl From<muster_job::Error> for Failure {
     fn from(error: muster_job::Error) -> Self {
         Self::bad_input(error.to_string())

@@ -5,14 +5,17 @@
 //! A job's process groups are called worlds, and its ledger records which world ran which steps.
 //! The messages in [`v1`] keep the field names of the released protocol.
 
+mod access;
+
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::time::Duration;
 
 use muster_proto::event::EventKind;
 use muster_proto::{leader, v1};
+use muster_security::{Connector, logins};
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Streaming};
+use tonic::{Code, Request, Streaming};
 
 use crate::coordinators::Coordinators;
 use crate::error::Error;
@@ -57,20 +60,44 @@ pub struct Client {
 impl Client {
     /// Creates a client for the coordinators at these addresses, such as `10.0.0.1:4600`. One
     /// reachable member of the coordinators' Raft group is enough to find the leader. Connections
-    /// are opened lazily.
+    /// are opened lazily. If `muster login` has stored a login for the cluster, the client uses it.
+    ///
+    /// # Errors
+    /// Returns an error if the list is empty, an address is invalid, or `MUSTER_LOGIN` names a file
+    /// that cannot be used.
+    pub fn new(coordinators: Vec<String>, options: Options) -> Result<Self, Error> {
+        let login = logins::find(&coordinators).map_err(|error| Error::Refused {
+            code: Code::Unauthenticated,
+            reason: error.to_string(),
+        })?;
+        let connector = login.map(Connector::with_login).unwrap_or_default();
+        Self::with_connector(coordinators, options, connector)
+    }
+
+    /// Like [`Client::new`], but identifies itself with `connector` instead of a stored login.
     ///
     /// # Errors
     /// Returns an error if the list is empty or an address is invalid.
-    pub fn new(coordinators: Vec<String>, options: Options) -> Result<Self, Error> {
+    pub fn with_connector(
+        coordinators: Vec<String>,
+        options: Options,
+        connector: Connector,
+    ) -> Result<Self, Error> {
         let Options {
             timeout,
             allows_stale,
             advice,
         } = options;
         Ok(Self {
-            coordinators: Coordinators::new(coordinators, timeout, advice)?,
+            coordinators: Coordinators::new(coordinators, connector, timeout, advice)?,
             allows_stale,
         })
+    }
+
+    /// Returns the way in which this client connects, for use with other coordinators of the cluster.
+    #[must_use]
+    pub fn connector(&self) -> Connector {
+        self.coordinators.connector()
     }
 
     /// Whether the coordinator that last responded runs on this machine.
@@ -90,9 +117,33 @@ impl Client {
 
     /// Submits a job.
     pub async fn submit(&self, submit: v1::Submit) -> Result<v1::SubmitReply, Error> {
+        self.submit_with_secrets(submit, BTreeMap::new()).await
+    }
+
+    /// Submits a job with secrets: environment variables that only its ranks receive. They are sent
+    /// only over TLS, to a secure cluster.
+    pub async fn submit_with_secrets(
+        &self,
+        submit: v1::Submit,
+        secrets: BTreeMap<String, Vec<u8>>,
+    ) -> Result<v1::SubmitReply, Error> {
+        if !secrets.is_empty() && !self.connector().is_secure() {
+            // A secure cluster refuses this call, which selects the stored login for it.
+            self.who_am_i().await?;
+            if !self.connector().is_secure() {
+                return Err(Error::Refused {
+                    code: Code::FailedPrecondition,
+                    reason:
+                        "secrets are sent only to a secure cluster: start its coordinators with \
+                             --secure, or set the variable in the environment of its workers"
+                            .to_owned(),
+                });
+            }
+        }
         let request = v1::SubmitRequest {
             request_id: random_id()?,
             submit: Some(submit),
+            secrets,
         };
         self.coordinators
             .call(|mut rpc| {

@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use muster_proto::leader::{self, LeaderResolver, Retry};
+use muster_proto::v1::access_client::AccessClient;
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::v1::operators_client::OperatorsClient;
-use tonic::transport::Channel;
+use muster_security::{Channel, Connector, Mismatch, status};
 use tonic::{Code, Status};
 
 use crate::error::Error;
@@ -17,6 +18,9 @@ use crate::error::Error;
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
+
+/// The maximum number of times that one call selects a login or renews its certificate.
+const MAX_AUTHENTICATIONS: u32 = 4;
 
 /// Lazily opened connections to the coordinators. Clones share the connection and the presumed
 /// leader.
@@ -33,6 +37,7 @@ pub(crate) struct Coordinators {
 #[derive(Clone, Debug)]
 struct Connection {
     resolver: LeaderResolver,
+    connector: Connector,
     /// The most recent channel and its address.
     open: Option<(String, Channel)>,
 }
@@ -49,9 +54,21 @@ impl Connection {
             return Ok(channel.clone());
         }
         let endpoint = self.resolver.endpoint().map_err(Status::unavailable)?;
-        let channel = endpoint.connect_lazy();
+        let channel = self.connector.connect_lazy(&endpoint);
         self.open = Some((address.to_owned(), channel.clone()));
         Ok(channel)
+    }
+
+    /// Renews the certificate or selects a stored login, if a refusal asks for that. Returns the
+    /// reason why the call cannot be repeated otherwise.
+    async fn authenticate(&mut self, refusal: Status) -> Result<(), Status> {
+        if status::is_stale(&refusal) {
+            self.connector.renew(self.resolver.current()).await?;
+        } else {
+            self.connector = self.connector.stored_login_for(&refusal).ok_or(refusal)?;
+        }
+        self.open = None;
+        Ok(())
     }
 }
 
@@ -63,6 +80,7 @@ fn clients(channel: Channel) -> ClientsClient<Channel> {
 impl Coordinators {
     pub(crate) fn new(
         addresses: Vec<String>,
+        connector: Connector,
         timeout: Duration,
         hint: String,
     ) -> Result<Self, Error> {
@@ -70,6 +88,7 @@ impl Coordinators {
         Ok(Self {
             connection: Arc::new(Mutex::new(Connection {
                 resolver,
+                connector,
                 open: None,
             })),
             timeout,
@@ -81,6 +100,10 @@ impl Coordinators {
         self.connection
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn connector(&self) -> Connector {
+        self.connection().connector.clone()
     }
 
     /// Whether the coordinator that last responded runs on this machine.
@@ -108,6 +131,17 @@ impl Coordinators {
             .await
     }
 
+    /// Calls the `Access` service, with the same retries.
+    pub(crate) async fn call_access<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        call: impl Fn(AccessClient<Channel>) -> F,
+    ) -> Result<T, Error> {
+        let access =
+            |channel| AccessClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        self.call_with_retries(|channel| call(access(channel)))
+            .await
+    }
+
     async fn call_with_retries<T, F: Future<Output = Result<T, Status>>>(
         &self,
         call: impl Fn(Channel) -> F,
@@ -116,6 +150,7 @@ impl Coordinators {
         let mut connection = self.connection().clone();
         let mut longest_attempt = leader::ATTEMPT_TIMEOUT;
         let mut reasons = Vec::new();
+        let mut authentications = 0..MAX_AUTHENTICATIONS;
         loop {
             let remaining = self.timeout.saturating_sub(start.elapsed());
             let attempt_timeout = if connection.resolver.has_fallback() {
@@ -126,7 +161,7 @@ impl Coordinators {
             let address = connection.resolver.current().to_owned();
             let response = async { call(connection.channel()?).await };
             let mut was_timeout_shortened = false;
-            let status = match tokio::time::timeout(attempt_timeout, response).await {
+            let mut status = match tokio::time::timeout(attempt_timeout, response).await {
                 Ok(Ok(response)) => {
                     connection.resolver.record_success();
                     *self.connection() = connection;
@@ -140,6 +175,20 @@ impl Coordinators {
                     Status::unavailable("request timed out")
                 }
             };
+            if status.code() == Code::Unauthenticated && authentications.next().is_some() {
+                match Box::pin(connection.authenticate(status)).await {
+                    Ok(()) => continue,
+                    Err(failure) => status = failure,
+                }
+            }
+            if let Some(mismatch) = Mismatch::find(&status)
+                && !connection.resolver.has_fallback()
+            {
+                return Err(Error::Refused {
+                    code: Code::Unauthenticated,
+                    reason: format!("cannot trust the coordinator at {address}: {mismatch}"),
+                });
+            }
             if !is_retryable(&status) {
                 return Err(Error::Refused {
                     code: status.code(),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use muster_proto::v1;
+use muster_security::Connector;
 
 use crate::client::{Client, Options};
 use crate::error::Error;
@@ -31,7 +32,10 @@ impl GroupStatus {
         let first_reply = client.group().await?;
         let calls = first_reply.members.iter().map(|member| {
             let address = member.address.clone();
-            (member.clone(), tokio::spawn(ask_member(address)))
+            (
+                member.clone(),
+                tokio::spawn(ask_member_with(client.connector(), address)),
+            )
         });
         let calls: Vec<_> = calls.collect();
         let mut members = Vec::new();
@@ -93,11 +97,18 @@ impl GroupStatus {
 
 /// Queries the member at this address. Returns `None` if it does not respond promptly.
 pub async fn ask_member(address: String) -> Option<v1::GroupReply> {
+    let client = Client::new(vec![address.clone()], Options::default()).ok()?;
+    ask_member_with(client.connector(), address).await
+}
+
+/// Like [`ask_member`], but identifies itself with `connector` instead of a stored login.
+pub async fn ask_member_with(connector: Connector, address: String) -> Option<v1::GroupReply> {
     let options = Options {
         timeout: MEMBER_TIMEOUT,
         ..Options::default()
     };
-    Client::new(vec![address], options).ok()?.group().await.ok()
+    let client = Client::with_connector(vec![address], options, connector);
+    client.ok()?.group().await.ok()
 }
 
 /// Returns the status that member `id` reported about itself. `reply` came from the member's

@@ -41,6 +41,7 @@ mod user;
 pub use client::{Client, JobEnd, Options, random_id};
 pub use error::Error;
 pub use muster_proto::{event, v1};
+pub use muster_security::Connector;
 pub use streams::{Events, Logs};
 pub use tonic::Code;
 pub use user::{state_folder, user_name};

@@ -5,7 +5,7 @@ use std::future::Future;
 
 use muster_proto::v1;
 use muster_proto::v1::clients_client::ClientsClient;
-use tonic::transport::Channel;
+use muster_security::Channel;
 use tonic::{Status, Streaming};
 
 use crate::coordinators::{Coordinators, RETRY_DELAY, is_retryable};

@@ -7,6 +7,7 @@
 //! generation number and a history id, which increases at each rollback or resubmission. Stale
 //! commands are detected by these two numbers.
 
+mod actors;
 mod stored_text;
 mod submit;
 
@@ -14,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use self::stored_text::{STOPPED_WHILE_QUEUED, with_changes};
+use crate::access::AccessCommand;
 use crate::command::{Command, StampedCommand};
 use crate::device::{Device, NumericsClass};
 use crate::ids::{Generation, JobName, ProcessId, RequestId, WorkerName};
@@ -34,7 +36,10 @@ impl ClusterState {
         {
             return response;
         }
-        let response = self.apply_command(stamped.command);
+        let response = match stamped.actor {
+            Some(actor) => self.apply_as(actor, stamped.command),
+            None => self.apply_command(stamped.command),
+        };
         if let Some(request) = stamped.request {
             self.responses.insert(request, &response, self.stamp_ms);
         }
@@ -165,6 +170,11 @@ impl ClusterState {
                 generation,
                 outcome,
             } => self.finish(&job, generation, outcome),
+            Command::Access(AccessCommand::Record { .. }) => Ok(Effect::Registered),
+            Command::Access(command) => Arc::make_mut(&mut self.access)
+                .apply(command, self.stamp_ms)
+                .map(|()| Effect::Registered)
+                .map_err(Refusal::Access),
         }
     }
 

@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::access::{AccessCommand, Actor, JobSecrets};
 use crate::ids::{Generation, History, JobName, ProcessId, Step, WorkerName};
 use crate::job::{Error, JobSpec};
 use crate::state::{DeviceLocation, Manifest, SuspectShards, World};
@@ -22,6 +23,8 @@ pub struct StampedCommand {
     pub stamp_ms: u64,
     /// Chosen by a client, so that a retry is applied once; `None` for the leader's own commands.
     pub request: Option<RequestId>,
+    /// The client that requested the command on a secure cluster; otherwise `None`.
+    pub actor: Option<Actor>,
     /// The command to apply.
     pub command: Command,
 }
@@ -147,6 +150,8 @@ pub enum Command {
         /// The result, as reported by the ranks or decided by the leader.
         outcome: Outcome,
     },
+    /// Changes the tokens, credentials or roots of a secure cluster.
+    Access(AccessCommand),
 }
 
 impl Command {
@@ -157,8 +162,8 @@ impl Command {
         Command::Submit { submission, spec }
     }
 
-    /// Returns the job that the command refers to, or `None` for worker commands and for
-    /// submissions that are not parsed yet.
+    /// Returns the job that the command refers to, or `None` for worker and access commands and
+    /// for submissions that are not parsed yet.
     #[must_use]
     pub fn job(&self) -> Option<JobName> {
         match self {
@@ -173,7 +178,7 @@ impl Command {
             | Command::CommitManifest { job, .. }
             | Command::RejectManifest { job, .. }
             | Command::Finish { job, .. } => Some(job.clone()),
-            Command::RegisterWorker { .. } | Command::Drain { .. } => None,
+            Command::RegisterWorker { .. } | Command::Drain { .. } | Command::Access(_) => None,
         }
     }
 }
@@ -204,6 +209,8 @@ pub struct Submission {
     /// The version of the rules that apply to the submission: [`SUBMISSION_RULES_VERSION`], or 0
     /// for those of the first released build.
     pub rules_version: u32,
+    /// The job's key and encrypted secrets, which the coordinator adds.
+    pub secrets: JobSecrets,
 }
 
 /// A function that parses a submission into a spec. It is injected because the control plane knows

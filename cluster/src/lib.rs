@@ -10,7 +10,8 @@
 //! 3. [`device`]: compute devices, and which of them compute bitwise-identical results.
 //! 4. [`job`]: job configuration, from the user's file (`JobDraft`) to the validated form that the
 //!    control plane stores (`JobSpec`).
-//! 5. [`response`]: the results of commands; [`response_cache`]: the cache of results for retries.
+//! 5. [`response`]: the results of commands; [`response_cache`]: the cache of results for retries;
+//!    [`access`]: the roles, tokens and credentials of a secure cluster.
 //! 6. [`state`]: the state that Raft replicates; [`command`]: the commands that change it;
 //!    [`apply`]: their implementation.
 //! 7. [`plan`]: the leader's decisions, computed from the state, its observations and the time.
@@ -22,6 +23,7 @@
 //! - `apply` is total: an invalid command returns a refusal.
 //! - The same commands produce the same state on every replica.
 
+pub mod access;
 pub mod apply;
 pub mod command;
 pub mod device;

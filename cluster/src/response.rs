@@ -39,7 +39,7 @@ pub enum Effect {
         /// Whether the job has already stopped, because it had no world.
         is_stopped: bool,
     },
-    /// A worker was registered.
+    /// A worker was registered, or an access command was applied.
     Registered,
     /// A job has a new world.
     WorldStarted {
@@ -106,6 +106,15 @@ pub enum Refusal {
     /// No job has this name.
     #[error("no job named {0:?}; run `muster ps` to list jobs")]
     UnknownJob(String),
+    /// A submitter referred to another user's job.
+    #[error(
+        "job {0} belongs to another user; a submitter can access only their own jobs, and needs \
+         another name for a new job"
+    )]
+    ForeignJob(String),
+    /// A token or a credential cannot be used or changed. The string explains why.
+    #[error("{0}")]
+    Access(String),
     /// The submission is not a valid job. The string explains why.
     #[error("{0}")]
     BadJob(String),

@@ -12,6 +12,7 @@ mod world;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::access::{Access, AuditLog, JobSecrets};
 use crate::device::{Device, Gpu, NumericsClass};
 use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, RankId, Step, WorkerName};
 use crate::job::{JobSpec, Table};
@@ -42,6 +43,10 @@ pub struct ClusterState {
     pub stamp_ms: u64,
     /// The responses to recent requests, so that a retry gets the original response.
     pub responses: ResponseCache,
+    /// The roots, tokens and credentials of a secure cluster.
+    pub access: Arc<Access>,
+    /// The latest requests of a secure cluster's clients.
+    pub audit: AuditLog,
 }
 
 /// A machine, as registered by its worker.
@@ -121,6 +126,8 @@ pub struct Job {
     pub num_submissions: u64,
     /// The time of the latest submission, in milliseconds since the epoch.
     pub submitted_ms: u64,
+    /// The key and the encrypted secrets of the latest submission, until the job ends.
+    pub secrets: JobSecrets,
 }
 
 /// The phase of a job.
@@ -234,6 +241,7 @@ impl Job {
         self.phase = Phase::Ended(outcome);
         self.world = None;
         self.standbys.clear();
+        self.secrets = JobSecrets::default();
     }
 
     /// Returns whether `world` is a valid restart from the last checkpoint with new processes.

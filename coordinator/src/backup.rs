@@ -238,6 +238,12 @@ pub fn restore(
     }
     let events = data.join("events");
     let snapshots = data.join("snapshots");
+    if snapshot.is_secure() {
+        // The folder keeps the restored coordinator from starting as an open one.
+        let keys = muster_security::Keyring::folder_in(data);
+        let created = muster_security::files::create_private_folder(&keys);
+        created.map_err(|error| io_error(&keys)(io::Error::other(error)))?;
+    }
     for folder in [&events, &snapshots] {
         fs::create_dir_all(folder).map_err(io_error(folder))?;
     }

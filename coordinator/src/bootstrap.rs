@@ -12,6 +12,7 @@ use muster_coordinator_core::coordinator::Options as CoreOptions;
 use muster_coordinator_core::members::is_wildcard_address;
 use muster_proto::v1::operators_client::OperatorsClient;
 use muster_proto::{address, v1};
+use muster_security::Connector;
 
 use crate::identity::{Identity, IdentityError};
 use crate::options::{Group, Options};
@@ -131,12 +132,13 @@ pub fn stored_listen_address(data: &Path) -> Option<String> {
 /// Validates the options on a coordinator's first start, before anything is written.
 pub(crate) async fn check_first_start(
     options: &Options,
+    connector: &Connector,
     listen_address: SocketAddr,
     data: &Path,
 ) -> Result<(), BootstrapError> {
     if !data.join("log").exists() {
         // The log does not exist yet, so use a placeholder for its id.
-        first_identity(options, listen_address, [0; 16]).await?;
+        first_identity(options, connector, listen_address, [0; 16]).await?;
     }
     Ok(())
 }
@@ -145,6 +147,7 @@ pub(crate) async fn check_first_start(
 /// its identity.
 pub(crate) async fn member_options(
     options: &Options,
+    connector: &Connector,
     listen_address: SocketAddr,
     data: &Path,
     store_id: [u8; 16],
@@ -162,7 +165,7 @@ pub(crate) async fn member_options(
             return Err(BootstrapError::MissingIdentity { folder });
         }
         None => {
-            let identity = first_identity(options, listen_address, store_id).await?;
+            let identity = first_identity(options, connector, listen_address, store_id).await?;
             identity.write(data)?;
             identity
         }
@@ -241,11 +244,12 @@ fn check_options(
 /// Creates the identity of a coordinator on its first start.
 async fn first_identity(
     options: &Options,
+    connector: &Connector,
     listen_address: SocketAddr,
     store_id: [u8; 16],
 ) -> Result<Identity, BootstrapError> {
     if !options.group.join.is_empty() {
-        return join(options, store_id).await;
+        return join(options, connector, store_id).await;
     }
     initial_identity(&options.group, listen_address, store_id)
 }
@@ -299,7 +303,11 @@ fn derive_cluster_id(initial_members: &BTreeMap<ReplicaId, String>) -> [u8; 16] 
 }
 
 /// Creates the identity of a joining member by querying the group that it was added to.
-async fn join(options: &Options, store_id: [u8; 16]) -> Result<Identity, BootstrapError> {
+async fn join(
+    options: &Options,
+    connector: &Connector,
+    store_id: [u8; 16],
+) -> Result<Identity, BootstrapError> {
     let group = &options.group;
     let join_error = |reason: String| BootstrapError::Join {
         join: group.join.join(","),
@@ -314,7 +322,7 @@ async fn join(options: &Options, store_id: [u8; 16]) -> Result<Identity, Bootstr
     let deadline = tokio::time::Instant::now() + JOIN_TIMEOUT;
     let mut reason = String::new();
     for address in group.join.iter().cycle() {
-        match query_group(address).await {
+        match query_group(connector, address).await {
             Ok(reply) => {
                 let cluster_id = reply.cluster_id.clone().try_into();
                 let member = reply.members.iter().find(|member| member.id == id);
@@ -346,10 +354,10 @@ async fn join(options: &Options, store_id: [u8; 16]) -> Result<Identity, Bootstr
     Err(join_error(reason))
 }
 
-async fn query_group(address: &str) -> Result<v1::GroupReply, String> {
+async fn query_group(connector: &Connector, address: &str) -> Result<v1::GroupReply, String> {
     let endpoint = address::endpoint(address)?;
-    let channel = endpoint
-        .connect()
+    let channel = connector
+        .connect(&endpoint)
         .await
         .map_err(|error| muster_cluster::error_chain(&error))?;
     let reply = OperatorsClient::new(channel)

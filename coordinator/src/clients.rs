@@ -11,7 +11,6 @@ use std::pin::Pin;
 
 use muster_cluster::apply::{Effect, Refusal};
 use muster_cluster::command::{Command, ResolveJob, SUBMISSION_RULES_VERSION, Submission};
-use muster_coordinator_core::Reply;
 use muster_proto::v1::clients_server::Clients;
 use muster_proto::{convert, leader, v1};
 use tokio::sync::broadcast::error::RecvError;
@@ -20,6 +19,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use crate::access::{Gate, Principal, secrets};
 use crate::driver_handle::{Call, Handle};
 use crate::event_files::EventFiles;
 use crate::hooks::DeliveredUntil;
@@ -40,6 +40,8 @@ pub(crate) struct ClientsService {
     resolve_job: ResolveJob,
     metrics_store: LazyMetricsStore,
     delivered: DeliveredUntil,
+    /// `None` on an open cluster.
+    gate: Option<Gate>,
 }
 
 impl ClientsService {
@@ -50,6 +52,7 @@ impl ClientsService {
         resolve_job: ResolveJob,
         metrics_store: LazyMetricsStore,
         delivered: DeliveredUntil,
+        gate: Option<Gate>,
     ) -> Self {
         Self {
             driver,
@@ -58,35 +61,28 @@ impl ClientsService {
             resolve_job,
             metrics_store,
             delivered,
+            gate,
         }
     }
 
-    /// Proposes a command and waits until it is applied. Returns the command's effect and, for a
-    /// submission, the sequence number of the submission's first event.
-    async fn apply(&self, request: &[u8], command: Command) -> Result<(Effect, u64), Status> {
-        let request = convert::request_id(request)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let request = |responder| Call::Request {
-            request,
-            command,
-            responder,
-        };
-        match self.driver.request(request).await?? {
-            Reply::Applied {
-                response,
-                first_event,
-            } => match response {
-                Ok(effect) => Ok((effect, first_event)),
-                Err(refusal) => Err(Status::failed_precondition(refusal.to_string())),
-            },
-            other => Err(Status::internal(format!(
-                "unexpected reply to a command: {other:?}"
-            ))),
-        }
+    /// Applies a command on behalf of `caller`. See [`Handle::apply`].
+    async fn apply(
+        &self,
+        caller: &Principal,
+        request: &[u8],
+        command: Command,
+    ) -> Result<(Effect, u64), Status> {
+        let request = convert::request_id(request).map_err(invalid_argument)?;
+        self.driver.apply(request, caller.actor(), command).await
     }
 
-    /// Returns the view of a job, or a `NotFound` status if no job has this name.
-    async fn existing_job(&self, allow_stale: bool, job: &str) -> Result<v1::JobView, Status> {
+    /// Returns the view of a job, or an error if it does not exist or `caller` may not access it.
+    async fn existing_job(
+        &self,
+        caller: &Principal,
+        allow_stale: bool,
+        job: &str,
+    ) -> Result<v1::JobView, Status> {
         let name = job.to_owned();
         let view = self
             .driver
@@ -94,11 +90,13 @@ impl ClientsService {
                 coordinator.job_view(&name)
             })
             .await?;
-        view.ok_or_else(|| {
+        let view = view.ok_or_else(|| {
             Status::not_found(format!(
                 "no job named {job:?}; run `muster ps` to list jobs"
             ))
-        })
+        })?;
+        caller.check_job(job, &view.owner)?;
+        Ok(view)
     }
 }
 
@@ -111,23 +109,29 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::SubmitRequest>,
     ) -> Result<Response<v1::SubmitReply>, Status> {
+        let caller = Principal::of(&request)?;
         let request = request.into_inner();
         let Some(submit) = request.submit else {
             return Err(Status::invalid_argument("the request contains no job"));
         };
-        let submission = Submission {
+        let mut submission = Submission {
             rules_version: SUBMISSION_RULES_VERSION,
             ..Submission::from(submit)
         };
+        if let Some(actor) = caller.identity() {
+            submission.owner.clone_from(&actor.name);
+        }
         // Parse the job here, so that parsing does not block the task that runs the state machine.
         let spec = (self.resolve_job)(&submission, None).map_err(|error| {
             Status::failed_precondition(Refusal::BadJob(error.to_string()).to_string())
         })?;
+        submission.secrets =
+            secrets::seal(self.gate.as_ref(), spec.name.as_str(), request.secrets)?;
         let command = Command::Submit {
             submission,
             spec: Some(Box::new(spec)),
         };
-        let (effect, first_event) = self.apply(&request.request_id, command).await?;
+        let (effect, first_event) = self.apply(&caller, &request.request_id, command).await?;
         let (job, status, step) = match effect {
             Effect::Queued { job, from } if from.0 == 0 => (job, v1::SubmitStatus::Queued, from),
             Effect::Queued { job, from } => (job, v1::SubmitStatus::Resumed, from),
@@ -155,6 +159,7 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::StopRequest>,
     ) -> Result<Response<v1::StopReply>, Status> {
+        let caller = Principal::of(&request)?;
         let request = request.into_inner();
         let stop = request
             .stop
@@ -163,6 +168,7 @@ impl Clients for ClientsService {
         let stop_reason = convert::stop_reason(stop.why).map_err(invalid_argument)?;
         let (effect, _) = self
             .apply(
+                &caller,
                 &request.request_id,
                 Command::Stop {
                     job: job.clone(),
@@ -187,15 +193,20 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::ScaleRequest>,
     ) -> Result<Response<v1::ScaleReply>, Status> {
+        let caller = Principal::of(&request)?;
         let request = request.into_inner();
         let scale = request
             .scale
             .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
         let name = convert::job_name(&scale.job).map_err(invalid_argument)?;
         let max = scale.max;
-        self.apply(&request.request_id, Command::Scale { job: name, max })
-            .await?;
-        let view = self.existing_job(true, &scale.job).await?;
+        self.apply(
+            &caller,
+            &request.request_id,
+            Command::Scale { job: name, max },
+        )
+        .await?;
+        let view = self.existing_job(&caller, true, &scale.job).await?;
         Ok(Response::new(v1::ScaleReply {
             message: replies::scale_reply(&view, max),
             workers_min: view.workers_min,
@@ -208,6 +219,7 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::DrainRequest>,
     ) -> Result<Response<v1::DrainReply>, Status> {
+        let caller = Principal::of(&request)?;
         let request = request.into_inner();
         let drain = request
             .drain
@@ -218,7 +230,7 @@ impl Clients for ClientsService {
             worker: worker.clone(),
             is_draining,
         };
-        self.apply(&request.request_id, command).await?;
+        self.apply(&caller, &request.request_id, command).await?;
         let reply = self
             .driver
             .read(true, move |coordinator, _| {
@@ -238,13 +250,14 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::AbandonStateRequest>,
     ) -> Result<Response<v1::AbandonStateReply>, Status> {
+        let caller = Principal::of(&request)?;
         let request = request.into_inner();
         let abandon = request
             .abandon
             .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
         let job = convert::job_name(&abandon.job).map_err(invalid_argument)?;
-        let view_before = self.existing_job(false, &abandon.job).await?;
-        self.apply(&request.request_id, Command::AbandonState { job })
+        let view_before = self.existing_job(&caller, false, &abandon.job).await?;
+        self.apply(&caller, &request.request_id, Command::AbandonState { job })
             .await?;
         let committed_step = view_before.manifests.last().map_or(0, |last| last.step);
         Ok(Response::new(v1::AbandonStateReply {
@@ -258,9 +271,10 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::ShowLedgerRequest>,
     ) -> Result<Response<v1::LedgerReply>, Status> {
+        let caller = Principal::of(&request)?;
         let allow_stale = allows_stale(&request);
         let job = request.into_inner().job;
-        self.existing_job(allow_stale, &job).await?;
+        self.existing_job(&caller, allow_stale, &job).await?;
         let ledger = self
             .driver
             .read(true, move |coordinator, _| coordinator.ledger(&job))
@@ -273,10 +287,11 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::ListJobsRequest>,
     ) -> Result<Response<v1::ListJobsReply>, Status> {
+        let caller = Principal::of(&request)?;
         let allow_stale = allows_stale(&request);
         let request = request.into_inner();
         Ok(Response::new(
-            lists::jobs(&self.driver, allow_stale, request).await?,
+            lists::jobs(&self.driver, &caller, allow_stale, request).await?,
         ))
     }
 
@@ -284,9 +299,12 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::ShowJobRequest>,
     ) -> Result<Response<v1::JobView>, Status> {
+        let caller = Principal::of(&request)?;
         let allow_stale = allows_stale(&request);
         let job = request.into_inner().job;
-        Ok(Response::new(self.existing_job(allow_stale, &job).await?))
+        Ok(Response::new(
+            self.existing_job(&caller, allow_stale, &job).await?,
+        ))
     }
 
     async fn list_nodes(
@@ -319,8 +337,10 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::DumpStacksRequest>,
     ) -> Result<Response<v1::DumpStacksReply>, Status> {
+        let caller = Principal::of(&request)?;
         let job = request.into_inner().job;
-        self.existing_job(false, &job).await?;
+        self.existing_job(&caller, false, &job).await?;
+        caller.audit(&self.driver, "stacks", job.clone()).await?;
         let call = |responder| Call::DumpStacks {
             job: job.clone(),
             responder,
@@ -337,19 +357,24 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::CurvesRequest>,
     ) -> Result<Response<v1::CurvesReply>, Status> {
+        let caller = Principal::of(&request)?;
         let allow_stale = allows_stale(&request);
         let request = request.into_inner();
-        Ok(Response::new(self.read_curves(request, allow_stale).await?))
+        Ok(Response::new(
+            self.read_curves(&caller, request, allow_stale).await?,
+        ))
     }
 
     async fn events(
         &self,
         request: Request<v1::EventsRequest>,
     ) -> Result<Response<Self::EventsStream>, Status> {
+        let caller = Principal::of(&request)?;
         let allow_stale = allows_stale(&request);
         let epoch = self.driver.leadership().borrow().epoch;
         let request = request.into_inner();
-        self.existing_job(allow_stale, &request.job).await?;
+        self.existing_job(&caller, allow_stale, &request.job)
+            .await?;
         // Wait until the file contains the events of all applied entries.
         self.event_files.wait_written().await;
         let (path, length) = self.event_files.stream(&request.job);
@@ -372,10 +397,12 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::LogsRequest>,
     ) -> Result<Response<Self::LogsStream>, Status> {
+        let caller = Principal::of(&request)?;
         let allow_stale = allows_stale(&request);
         let epoch = self.driver.leadership().borrow().epoch;
         let request = request.into_inner();
-        self.existing_job(allow_stale, &request.job).await?;
+        self.existing_job(&caller, allow_stale, &request.job)
+            .await?;
         let driver = self.driver.clone();
         let read_error = |error| {
             Status::internal(format!(
@@ -432,11 +459,11 @@ impl Clients for ClientsService {
 }
 
 /// Whether the client accepts a stale read, which is served from this coordinator's local state.
-fn allows_stale<T>(request: &Request<T>) -> bool {
+pub(crate) fn allows_stale<T>(request: &Request<T>) -> bool {
     request.metadata().contains_key(leader::ALLOW_STALE_KEY)
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
-fn invalid_argument(error: convert::BadMessage) -> Status {
+pub(crate) fn invalid_argument(error: convert::BadMessage) -> Status {
     Status::invalid_argument(error.to_string())
 }

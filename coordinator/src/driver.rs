@@ -2,6 +2,7 @@
 //! clock ticks and executes the outputs, but makes no decisions itself.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use muster_coordinator_core::consensus::ReplicaId;
@@ -9,13 +10,14 @@ use muster_coordinator_core::coordinator::{AdmissionError, TICK_MS};
 use muster_coordinator_core::{Coordinator, Input, Now, Output, ReplyTo, Session};
 use muster_proto::event::Event;
 use muster_proto::v1;
+use muster_security::Keyring;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use crate::background_report::{BackgroundReport, PeerRefusal};
 use crate::driver_handle::{
-    Call, CallResult, DirectiveSender, Handle, Leadership, PeerCall, StateRead,
+    AccessView, Call, CallResult, DirectiveSender, Handle, Leadership, PeerCall, StateRead,
 };
 use crate::event_files::{EventFiles, EventFilesError};
 use crate::leader_change::LeaderChange;
@@ -26,6 +28,7 @@ use crate::store::thread::{StoreReport, StoreThread};
 use crate::system::{millis, wall_ms};
 
 mod execute;
+mod publish;
 
 /// Maximum number of calls that the state machine handles in one batch.
 const MAX_BATCH_SIZE: usize = 512;
@@ -78,6 +81,8 @@ pub(crate) struct Components {
     pub(crate) event_files: EventFiles,
     pub(crate) snapshotter: Snapshotter,
     pub(crate) peers: Peers,
+    /// `None` on an open cluster.
+    pub(crate) keyring: Option<Arc<Keyring>>,
     pub(crate) reports: mpsc::UnboundedReceiver<BackgroundReport>,
 }
 
@@ -89,6 +94,7 @@ pub(crate) struct Driver {
     calls: mpsc::Receiver<Call>,
     peer_calls: mpsc::Receiver<PeerCall>,
     leadership: watch::Sender<Leadership>,
+    access: watch::Sender<Arc<AccessView>>,
     acks: broadcast::Sender<v1::RecordAck>,
     start: Instant,
     sessions: BTreeMap<Session, DirectiveSender>,
@@ -121,13 +127,14 @@ impl Driver {
         components: Components,
         finished_events: mpsc::UnboundedSender<Event>,
     ) -> (Self, Handle) {
-        let (handle, calls, peer_calls, leadership) = Handle::new(MAX_ACK_LAG);
+        let (handle, calls, peer_calls, leadership, access) = Handle::new(MAX_ACK_LAG);
         let driver = Self {
             components,
             finished_events,
             calls,
             peer_calls,
             leadership,
+            access,
             acks: handle.acks.clone(),
             start: Instant::now(),
             sessions: BTreeMap::new(),
@@ -143,6 +150,7 @@ impl Driver {
             incompatible_peers: BTreeSet::new(),
             inputs: Vec::new(),
         };
+        driver.publish_access();
         (driver, handle)
     }
 
@@ -355,6 +363,7 @@ impl Driver {
             }
             Call::Request {
                 request,
+                actor,
                 command,
                 responder,
             } => {
@@ -362,6 +371,7 @@ impl Driver {
                 self.inputs.push(Input::Request {
                     reply_to,
                     request,
+                    actor,
                     command,
                 });
             }
@@ -430,6 +440,8 @@ impl Driver {
             self.components
                 .coordinator
                 .handle_all(inputs, now, &mut outputs);
+            // A client may use a new credential as soon as it has the reply.
+            self.publish_access();
             self.execute(outputs)?;
             self.publish_leadership();
         }
@@ -443,32 +455,6 @@ impl Driver {
             self.next_reply_id += 1;
             self.reads_in_flight = Some((reply_to, std::mem::take(&mut self.waiting_reads)));
             self.inputs.push(Input::Read { reply_to });
-        }
-    }
-
-    /// Notifies the services if leadership has changed.
-    fn publish_leadership(&mut self) {
-        let coordinator = &self.components.coordinator;
-        let is_leader = coordinator.is_leader();
-        let remote_leader = coordinator.leader();
-        let remote_leader = remote_leader.filter(|leader| *leader != coordinator.options().id);
-        let leader_address =
-            remote_leader.and_then(|leader| self.components.peers.member_address(leader));
-        let epoch = self.epoch;
-        self.leadership.send_if_modified(|published| {
-            let current = Leadership {
-                is_leader,
-                epoch,
-                leader_address,
-            };
-            let has_changed = *published != current;
-            *published = current;
-            has_changed
-        });
-        let leader = self.components.coordinator.leader();
-        let term = self.components.coordinator.term();
-        if self.last_leader_change.update(leader, term, wall_ms()) {
-            tracing::info!("{}", self.last_leader_change.reason);
         }
     }
 }

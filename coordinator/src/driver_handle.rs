@@ -1,10 +1,14 @@
 //! The handle that the gRPC services use to call the driver and to watch leadership. The driver is
 //! the task that owns the coordinator's state machine; see the `driver` module.
 
+use std::sync::Arc;
+
+use muster_cluster::access::{Access, Actor};
+use muster_cluster::apply::{Effect, Refusal};
 use muster_cluster::command::{Command, RequestId};
 use muster_coordinator_core::consensus::{Change, ReplicaId};
 use muster_coordinator_core::coordinator::AdmissionError;
-use muster_coordinator_core::{Coordinator, Input, Now, Reply, Session, Snapshot};
+use muster_coordinator_core::{Coordinator, Input, Members, Now, Reply, Session, Snapshot};
 use muster_proto::{leader, v1};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tonic::Status;
@@ -49,6 +53,7 @@ pub(crate) enum Call {
     /// A client's command.
     Request {
         request: Option<RequestId>,
+        actor: Option<Actor>,
         command: Command,
         responder: oneshot::Sender<CallResult>,
     },
@@ -115,12 +120,20 @@ impl Leadership {
     }
 }
 
+/// The part of the state that decides who may connect. Reading it does not involve the driver.
+#[derive(Debug, Default)]
+pub(crate) struct AccessView {
+    pub(crate) access: Arc<Access>,
+    pub(crate) members: Members,
+}
+
 /// The handle that services use to call the driver. Clones refer to the same driver.
 #[derive(Clone, Debug)]
 pub(crate) struct Handle {
     calls: mpsc::Sender<Call>,
     peers: mpsc::Sender<PeerCall>,
     leadership: watch::Receiver<Leadership>,
+    pub(crate) access: watch::Receiver<Arc<AccessView>>,
     pub(crate) acks: broadcast::Sender<v1::RecordAck>,
 }
 
@@ -140,6 +153,7 @@ type HandleAndChannels = (
     mpsc::Receiver<Call>,
     mpsc::Receiver<PeerCall>,
     watch::Sender<Leadership>,
+    watch::Sender<Arc<AccessView>>,
 );
 
 impl Handle {
@@ -148,14 +162,22 @@ impl Handle {
         let (calls, call_receiver) = mpsc::channel(MAX_QUEUED_CALLS);
         let (peers, peer_receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
+        let (access_sender, access) = watch::channel(Arc::default());
         let acks = broadcast::Sender::new(max_ack_lag);
         let handle = Self {
             calls,
             peers,
             leadership,
+            access,
             acks,
         };
-        (handle, call_receiver, peer_receiver, leadership_sender)
+        (
+            handle,
+            call_receiver,
+            peer_receiver,
+            leadership_sender,
+            access_sender,
+        )
     }
 
     pub(crate) async fn call(&self, call: Call) -> Result<(), DriverStopped> {
@@ -174,6 +196,42 @@ impl Handle {
         let (sender, receiver) = oneshot::channel();
         self.call(call(sender)).await?;
         receiver.await.map_err(|_| DriverStopped)
+    }
+
+    /// Proposes a command and waits until it is applied. Returns the command's effect and, for a
+    /// submission, the sequence number of the submission's first event.
+    pub(crate) async fn apply(
+        &self,
+        request: Option<RequestId>,
+        actor: Option<Actor>,
+        command: Command,
+    ) -> Result<(Effect, u64), Status> {
+        let call = |responder| Call::Request {
+            request,
+            actor,
+            command,
+            responder,
+        };
+        match self.request(call).await?? {
+            Reply::Applied {
+                response,
+                first_event,
+            } => match response {
+                Ok(effect) => Ok((effect, first_event)),
+                Err(refusal @ Refusal::ForeignJob(_)) => {
+                    Err(Status::permission_denied(refusal.to_string()))
+                }
+                Err(refusal) => Err(Status::failed_precondition(refusal.to_string())),
+            },
+            other => Err(Status::internal(format!(
+                "unexpected reply to a command: {other:?}"
+            ))),
+        }
+    }
+
+    /// Returns the tokens, credentials and members that this coordinator has applied.
+    pub(crate) fn access_view(&self) -> Arc<AccessView> {
+        Arc::clone(&self.access.borrow())
     }
 
     /// Reads the coordinator's state. The read is linearizable, which requires a leader with a

@@ -4,47 +4,36 @@
 //! - the caller, if local, is an allowed user, and
 //! - the process has file descriptors to spare.
 //!
-//! Other connections are counted and refused before they reach the services.
+//! Other connections are counted and refused before they reach the services. On a secure
+//! coordinator, a TLS handshake comes first, and the `access` module decides who is served.
 
 mod accept;
+mod handshake;
+mod refusals;
+mod session;
 mod socket_owner;
 
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
+use muster_security::{Acceptor, TlsStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Sleep;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::{DropGuard, WaitForCancellationFutureOwned};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 use tonic::{Request, Status};
 
+pub(crate) use refusals::RefusalCounter;
+pub(crate) use session::{Channel, Session};
+
 /// The first bytes of every HTTP/2 connection (RFC 9113, section 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-
-/// Counts the connections and messages refused at the coordinator's port.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct RefusalCounter(Arc<AtomicU64>);
-
-impl RefusalCounter {
-    /// Counts one refusal, and logs it with its reason.
-    pub(crate) fn count(&self, from: Option<SocketAddr>, reason: &str) {
-        let count = self.0.fetch_add(1, Ordering::Relaxed) + 1;
-        let from = from.map_or_else(|| "an unknown address".to_owned(), |from| from.to_string());
-        tracing::warn!("refused {from}: {reason} ({count} so far)");
-    }
-
-    #[cfg(test)]
-    pub(crate) fn total(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
 
 /// The local users that a coordinator serves. Users on other machines cannot be identified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,14 +54,18 @@ pub fn check_user(users: AllowedUsers, stream: &TcpStream) -> Result<(), String>
 }
 
 /// Accepts connections from a listener, and wraps each in a guard that checks the HTTP/2 preface.
+/// With an `acceptor`, the port also accepts TLS.
 pub(crate) fn admit(
     listener: TcpListener,
     refusals: RefusalCounter,
     users: AllowedUsers,
+    acceptor: Option<Acceptor>,
 ) -> impl Stream<Item = io::Result<GuardedConnection>> {
     let (sender, receiver) = accept::queue();
     let max_files = accept::max_files();
-    tokio::spawn(accept::run(listener, refusals, users, max_files, sender));
+    tokio::spawn(accept::run(
+        listener, refusals, users, acceptor, max_files, sender,
+    ));
     ReceiverStream::new(receiver)
 }
 
@@ -84,7 +77,10 @@ pub(crate) fn reject_refused_calls(mut request: Request<()>) -> Result<Request<(
             refusal: Some(refusal),
             ..
         }) => Err(refusal),
-        Some(Caller { tcp, .. }) => {
+        Some(Caller { tcp, session, .. }) => {
+            if let Some(session) = session {
+                request.extensions_mut().insert(session);
+            }
             request.extensions_mut().insert(tcp);
             Ok(request)
         }
@@ -97,17 +93,30 @@ pub(crate) fn reject_refused_calls(mut request: Request<()>) -> Result<Request<(
 pub(crate) struct Caller {
     tcp: TcpConnectInfo,
     refusal: Option<Status>,
+    /// `None` on an open coordinator.
+    session: Option<Arc<Session>>,
 }
+
+#[derive(Debug)]
+enum Transport {
+    Plaintext(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Duplex for S {}
 
 /// A connection whose first bytes are checked against the HTTP/2 preface.
 #[derive(Debug)]
 pub(crate) struct GuardedConnection {
-    stream: TcpStream,
+    transport: Transport,
+    caller: Caller,
     /// Number of preface bytes received so far.
     preface_len: usize,
     refusals: RefusalCounter,
-    /// The status returned for every call if the connection is refused.
-    refusal: Option<Status>,
+    /// Completes when the session is closed, and closes the session when the connection is dropped.
+    closed: Option<(Pin<Box<WaitForCancellationFutureOwned>>, DropGuard)>,
     /// The deadline for closing a refused connection.
     close_timer: Option<Pin<Box<Sleep>>>,
     /// Frees a slot for another connection when dropped.
@@ -115,12 +124,25 @@ pub(crate) struct GuardedConnection {
 }
 
 impl GuardedConnection {
+    /// Returns the stream, or an error if the session was closed.
+    fn stream(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut dyn Duplex>> {
+        if let Some((closed, _)) = &mut self.closed
+            && closed.as_mut().poll(context).is_ready()
+        {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        Ok(Pin::new(match &mut self.transport {
+            Transport::Plaintext(stream) => stream,
+            Transport::Tls(stream) => stream,
+        }))
+    }
+
     fn check_preface(&mut self, bytes: &[u8]) -> io::Result<()> {
         let expected = &PREFACE[self.preface_len..];
         let len = bytes.len().min(expected.len());
         if bytes[..len] != expected[..len] {
             let reason = "the connection does not start with the HTTP/2 preface";
-            self.refusals.count(self.stream.peer_addr().ok(), reason);
+            self.refusals.count(self.caller.tcp.remote_addr(), reason);
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         self.preface_len += len;
@@ -140,7 +162,7 @@ impl AsyncRead for GuardedConnection {
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        ready!(self.stream(context)?.poll_read(context, buffer))?;
         let result = self.check_preface(&buffer.filled()[before..]);
         if result.is_err() {
             // A failed read must not return any bytes.
@@ -156,7 +178,7 @@ impl AsyncWrite for GuardedConnection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        self.stream(context)?.poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -164,19 +186,19 @@ impl AsyncWrite for GuardedConnection {
         context: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, bytes)
+        self.stream(context)?.poll_write_vectored(context, bytes)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        self.stream(context)?.poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        self.stream(context)?.poll_shutdown(context)
     }
 }
 
@@ -184,10 +206,7 @@ impl Connected for GuardedConnection {
     type ConnectInfo = Caller;
 
     fn connect_info(&self) -> Caller {
-        Caller {
-            tcp: self.stream.connect_info(),
-            refusal: self.refusal.clone(),
-        }
+        self.caller.clone()
     }
 }
 
@@ -203,8 +222,12 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let refusals = RefusalCounter::default();
-        let mut connections =
-            Box::pin(admit(listener, refusals.clone(), AllowedUsers::CurrentUser));
+        let mut connections = Box::pin(admit(
+            listener,
+            refusals.clone(),
+            AllowedUsers::CurrentUser,
+            None,
+        ));
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(bytes).await.unwrap();
         client.shutdown().await.unwrap();
@@ -254,6 +277,7 @@ mod tests {
             listener,
             RefusalCounter::default(),
             AllowedUsers::CurrentUser,
+            None,
             4,
             sender,
         );

@@ -12,6 +12,7 @@
 //!   threads report to it through `background_report`.
 //! - `http2_guard` admits connections to the gRPC services: `workers`, `clients` (with its reply
 //!   messages in `replies`), `peers` and `operators` (with `backup`).
+//! - `access` identifies and authorizes the callers of a secure cluster, and issues certificates.
 //! - `event_files` stores job events, `snapshots` stores the state, and `logs` stores rank output.
 //! - `machines` samples the workers' resource usage into the metrics store.
 //! - `traces` exports job traces to an OpenTelemetry collector, and `hooks` sends notifications.
@@ -22,6 +23,7 @@
 //! - Each event appears exactly once.
 //! - Corrupt data causes a descriptive error, never a panic.
 
+mod access;
 mod background_report;
 mod backup;
 mod bootstrap;
@@ -47,6 +49,7 @@ mod system;
 mod traces;
 mod workers;
 
+pub use access::{Security, admin_marker, last_listen_address, local_address};
 pub use backup::{BackupError, receive as receive_backup, restore};
 pub use bootstrap::{BootstrapError, stored_listen_address};
 pub use driver::DriverError;
@@ -55,7 +58,7 @@ pub use hooks::{Hook, Trigger};
 pub use http2_guard::{AllowedUsers, check_user};
 pub use identity::IdentityError;
 pub use options::{Group, Options};
-pub use serve::{Error, serve, serve_users};
+pub use serve::{Error, serve, serve_users, serve_with};
 pub use snapshots::SnapshotError;
 
 /// Deprecated name of [`Trigger`].

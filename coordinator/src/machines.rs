@@ -8,9 +8,9 @@ use muster_coordinator_core::Coordinator;
 use muster_history::{Error, MetricsStore, SAMPLE_INTERVAL_S};
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::{address, v1};
+use muster_security::{Channel, Connector};
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
-use tonic::transport::Channel;
 
 use crate::driver_handle::Handle;
 use crate::hooks::DeliveredUntil;
@@ -33,6 +33,7 @@ pub(crate) async fn sample(
     metrics_store: LazyMetricsStore,
     driver: Handle,
     delivered: DeliveredUntil,
+    connector: Connector,
 ) {
     let mut ticks = tokio::time::interval(Duration::from_secs(SAMPLE_INTERVAL_S));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -43,7 +44,7 @@ pub(crate) async fn sample(
             continue;
         };
         // There is nothing to sample without a leader; the next sample backfills the gap.
-        if let Err(status) = sample_once(&metrics_store, &driver, &delivered).await {
+        if let Err(status) = sample_once(&metrics_store, &driver, &delivered, &connector).await {
             tracing::debug!("cannot sample the worker machines: {}", status.message());
         }
         num_samples += 1;
@@ -57,6 +58,7 @@ async fn sample_once(
     metrics_store: &Arc<MetricsStore>,
     driver: &Handle,
     delivered: &DeliveredUntil,
+    connector: &Connector,
 ) -> Result<(), Status> {
     let leadership = driver.leadership().borrow().clone();
     let samples = if leadership.is_leader {
@@ -66,7 +68,7 @@ async fn sample_once(
         let Some(leader) = leadership.leader_address else {
             return Ok(());
         };
-        let mut leader = connect(&leader).await?;
+        let mut leader = connect(connector, &leader).await?;
         let nodes = leader
             .list_nodes(v1::ListNodesRequest {})
             .await?
@@ -99,9 +101,9 @@ fn recent_samples(nodes: Vec<v1::NodeView>, now_ms: u64) -> Vec<(String, u64, v1
         .collect()
 }
 
-async fn connect(leader: &str) -> Result<ClientsClient<Channel>, Status> {
+async fn connect(connector: &Connector, leader: &str) -> Result<ClientsClient<Channel>, Status> {
     let endpoint = address::endpoint(leader).map_err(Status::unavailable)?;
-    let channel = endpoint.timeout(REQUEST_TIMEOUT).connect().await;
+    let channel = connector.connect(&endpoint.timeout(REQUEST_TIMEOUT)).await;
     let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
     Ok(ClientsClient::new(channel))
 }

@@ -16,6 +16,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use crate::access::Principal;
 use crate::backup;
 use crate::driver_handle::{Call, Handle};
 use crate::event_files::EventFiles;
@@ -81,7 +82,8 @@ impl Operators for OperatorsService {
         &self,
         request: Request<v1::ChangeGroupRequest>,
     ) -> Result<Response<v1::ChangeGroupReply>, Status> {
-        let reply = change_group(&self.driver, request.into_inner()).await?;
+        let caller = Principal::of(&request)?;
+        let reply = change_group(&self.driver, &caller, request.into_inner()).await?;
         Ok(Response::new(reply))
     }
 
@@ -89,22 +91,35 @@ impl Operators for OperatorsService {
         &self,
         request: Request<v1::TransferRequest>,
     ) -> Result<Response<v1::TransferReply>, Status> {
-        let reply = transfer_leadership(&self.driver, request.into_inner().to).await?;
+        let (caller, to) = (Principal::of(&request)?, request.get_ref().to);
+        let target = if to == 0 {
+            String::new()
+        } else {
+            format!("member {to}")
+        };
+        caller.audit(&self.driver, "transfer", target).await?;
+        let reply = transfer_leadership(&self.driver, to).await?;
         Ok(Response::new(reply))
     }
 
     async fn test_hooks(
         &self,
-        _: Request<v1::TestHooksRequest>,
+        request: Request<v1::TestHooksRequest>,
     ) -> Result<Response<v1::TestHooksReply>, Status> {
         self.driver.leadership().borrow().require_leader()?;
+        let caller = Principal::of(&request)?;
+        caller
+            .audit(&self.driver, "test-hooks", String::new())
+            .await?;
         Ok(Response::new(hooks::test(&self.hooks).await))
     }
 
     async fn backup(
         &self,
-        _: Request<v1::BackupRequest>,
+        request: Request<v1::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
+        let caller = Principal::of(&request)?;
+        caller.audit(&self.driver, "backup", String::new()).await?;
         let snapshot_with_meta = self
             .driver
             .read(false, |coordinator, _| coordinator.snapshot_with_meta());
@@ -226,6 +241,7 @@ fn directory_size(folder: &Path) -> u64 {
 /// Adds a member to the group, or removes one.
 async fn change_group(
     driver: &Handle,
+    caller: &Principal,
     request: v1::ChangeGroupRequest,
 ) -> Result<v1::ChangeGroupReply, Status> {
     use v1::change_group_request::Change as RequestedChange;
@@ -240,6 +256,15 @@ async fn change_group(
                 "the request does not specify a change",
             ));
         }
+    };
+    let (action, target) = match change {
+        Change::Remove(id) => ("remove-member", id.0.to_string()),
+        _ => ("add-member", address.clone()),
+    };
+    caller.audit(driver, action, target).await?;
+    let token_hint = match caller.identity() {
+        Some(_) => " --token TOKEN, with a token from `muster token create --role coordinator`",
+        None => "",
     };
     let new_address = address.clone();
     let call = |responder| Call::Change {
@@ -262,7 +287,7 @@ async fn change_group(
         _ => format!(
             "member {new_id} was added to the group and will vote once it has caught up \
              ({voters} voters, {learners} learners); start it: muster coordinator --id \
-             {new_id} --listen {new_address} --data FOLDER --join ADDRESS-OF-A-MEMBER"
+             {new_id} --listen {new_address} --data FOLDER --join ADDRESS-OF-A-MEMBER{token_hint}"
         ),
     };
     Ok(v1::ChangeGroupReply { message })

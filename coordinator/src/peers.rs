@@ -13,10 +13,10 @@ use muster_coordinator_core::Members;
 use muster_coordinator_core::consensus::ReplicaId;
 use muster_proto::v1::coordinators_client::CoordinatorsClient;
 use muster_proto::{address, v1};
+use muster_security::{Channel, Connector};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use crate::background_report::{BackgroundReport, PeerRefusal};
@@ -28,7 +28,7 @@ use crate::options::MAX_MESSAGE_BYTES;
 mod receive;
 mod send;
 
-pub(crate) use receive::CoordinatorsService;
+pub(crate) use receive::{CoordinatorsService, refusal_status};
 pub(crate) use send::{CHUNK_BYTES, FileChunks};
 
 /// Maximum number of messages queued for a connection. Further messages are dropped.
@@ -63,6 +63,7 @@ pub(crate) struct Peers {
     snapshots: PathBuf,
     /// Parses the jobs in snapshots written by older builds.
     resolve_job: ResolveJob,
+    connector: Connector,
     peers: BTreeMap<ReplicaId, Peer>,
     /// The addresses of all members, this one included.
     addresses: BTreeMap<ReplicaId, String>,
@@ -89,6 +90,7 @@ impl Peers {
         logs: Logs,
         snapshots: PathBuf,
         resolve_job: ResolveJob,
+        connector: Connector,
     ) -> Self {
         Self {
             reports,
@@ -96,6 +98,7 @@ impl Peers {
             logs,
             snapshots,
             resolve_job,
+            connector,
             peers: BTreeMap::new(),
             addresses: BTreeMap::new(),
             handle: None,
@@ -129,6 +132,7 @@ impl Peers {
                 let connection = Connection {
                     to: *id,
                     address: address.clone(),
+                    connector: self.connector.clone(),
                     handle: handle.clone(),
                     reports: self.reports.clone(),
                     logs: self.logs.clone(),
@@ -160,6 +164,7 @@ impl Peers {
     ) {
         let transfer = send::SnapshotTransfer {
             address: self.member_address(to).unwrap_or_default(),
+            connector: self.connector.clone(),
             hello,
             index,
             message,
@@ -185,6 +190,7 @@ impl Peers {
 struct Connection {
     to: ReplicaId,
     address: String,
+    connector: Connector,
     handle: Handle,
     reports: mpsc::UnboundedSender<BackgroundReport>,
     logs: Logs,
@@ -229,7 +235,7 @@ impl Connection {
         else {
             return Ok(());
         };
-        let mut client = connect(&self.address).await?;
+        let mut client = connect(&self.connector, &self.address).await?;
         let (frames, receiver) = mpsc::channel(4);
         let first = v1::PeerFrame {
             frame: Some(v1::peer_frame::Frame::Hello(hello)),
@@ -300,12 +306,12 @@ fn pack_frames(messages: impl Iterator<Item = Vec<u8>>) -> Vec<v1::PeerFrame> {
     frames.into_iter().map(frame).collect()
 }
 
-async fn connect(to: &str) -> Result<CoordinatorsClient<Channel>, String> {
+async fn connect(connector: &Connector, to: &str) -> Result<CoordinatorsClient<Channel>, String> {
     let endpoint = address::endpoint(to)?
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
-    let channel = endpoint.connect().await;
+    let channel = connector.connect(&endpoint).await;
     let channel = channel.map_err(|error| error_chain(&error))?;
     Ok(CoordinatorsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }

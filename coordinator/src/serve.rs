@@ -10,10 +10,12 @@ use std::time::Duration;
 use muster_coordinator_core::Coordinator;
 use muster_coordinator_core::consensus::{Recovered, ReplicaId};
 use muster_coordinator_core::coordinator::{GENESIS_INDEX, Options as CoreOptions};
+use muster_proto::v1::access_server::AccessServer;
 use muster_proto::v1::clients_server::ClientsServer;
 use muster_proto::v1::coordinators_server::CoordinatorsServer;
 use muster_proto::v1::operators_server::OperatorsServer;
 use muster_proto::v1::workers_server::WorkersServer;
+use muster_security::{Acceptor, Connector, Keyring};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -22,6 +24,7 @@ use tonic::transport::Server;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
+use crate::access::{self, AccessService, FoundingToken, Gate, Security, WithPath};
 use crate::background_report::BackgroundReport;
 use crate::bootstrap::{self, BootstrapError};
 use crate::clients::ClientsService;
@@ -74,6 +77,9 @@ pub enum Error {
     /// The options do not match the Raft group or the data directory.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
+    /// The keys cannot be read, created or fetched.
+    #[error(transparent)]
+    Security(#[from] muster_security::Error),
     /// The log is inconsistent.
     #[error("{}: {reason}; {}", .folder.display(), RECOVERY_HINT)]
     Recover {
@@ -124,6 +130,22 @@ pub async fn serve_users(
     shutdown: CancellationToken,
     ready: impl FnOnce(SocketAddr),
 ) -> Result<(), Error> {
+    let ready = |address, _| ready(address);
+    serve_with(users, Security::default(), options, shutdown, ready).await
+}
+
+/// Like [`serve_users`], with security options. A secure coordinator serves every local user who
+/// has a login. `ready` also receives the coordinator's keys, if it is secure.
+///
+/// # Errors
+/// Returns an error in the same cases as [`serve`], and if the keys cannot be set up.
+pub async fn serve_with(
+    users: AllowedUsers,
+    security: Security,
+    options: Options,
+    shutdown: CancellationToken,
+    ready: impl FnOnce(SocketAddr, Option<Arc<Keyring>>),
+) -> Result<(), Error> {
     let listen_error = |source| Error::Listen {
         address: options.listen,
         source,
@@ -132,6 +154,23 @@ pub async fn serve_users(
         .await
         .map_err(listen_error)?;
     let address = listener.local_addr().map_err(listen_error)?;
+    let preparing = access::setup::prepare(&options, &security, address);
+    let Some(keyring) = shutdown.run_until_cancelled(Box::pin(preparing)).await else {
+        return Ok(());
+    };
+    let keyring = keyring?;
+    let allows_plaintext = security.allows_plaintext;
+    let connector = keyring
+        .clone()
+        .map(Connector::with_keyring)
+        .unwrap_or_default();
+    let connector = connector.allowing_plaintext(allows_plaintext);
+    let acceptor = keyring.clone().map(Acceptor::for_grpc).transpose()?;
+    // Without plaintext callers, the gate's refusal is the more useful one.
+    let users = match keyring {
+        Some(_) if !allows_plaintext => AllowedUsers::All,
+        _ => users,
+    };
 
     let Resources {
         components,
@@ -139,7 +178,7 @@ pub async fn serve_users(
         storage,
         metrics_store,
         initial_outputs,
-    } = open(&options, address).await?;
+    } = open(&options, address, keyring.clone(), &connector).await?;
     let event_files = components.event_files.clone();
     let (finished_sender, finished_receiver) = mpsc::unbounded_channel();
     let (driver, handle) = Driver::new(components, finished_sender);
@@ -157,6 +196,16 @@ pub async fn serve_users(
         AbortOnDrop(tokio::spawn(hooks))
     });
     let refusals = RefusalCounter::default();
+    let gate = keyring.clone().map(|keyring| Gate {
+        keyring,
+        driver: handle.clone(),
+        allows_plaintext,
+    });
+    let founding = FoundingToken::in_data(&storage.data);
+    let _keys = gate
+        .clone()
+        .map(|gate| AbortOnDrop(tokio::spawn(access::sync::run(gate, founding.clone()))));
+    let access = AccessService::new(gate.clone(), founding, refusals.clone());
     let members = CoordinatorsService::new(
         handle.clone(),
         event_files.clone(),
@@ -164,7 +213,7 @@ pub async fn serve_users(
         storage.snapshots.clone(),
         Arc::clone(&options.resolve_job),
     );
-    let workers = WorkersService::new(handle.clone(), logs.clone(), refusals.clone());
+    let workers = WorkersService::new(handle.clone(), logs.clone(), refusals.clone(), gate.clone());
     let resolve_job = Arc::clone(&options.resolve_job);
     let clients = ClientsService::new(
         handle.clone(),
@@ -173,8 +222,9 @@ pub async fn serve_users(
         resolve_job,
         metrics_store.clone(),
         delivered.clone(),
+        gate.clone(),
     );
-    let sampler = machines::sample(metrics_store, handle.clone(), delivered);
+    let sampler = machines::sample(metrics_store, handle.clone(), delivered, connector);
     let _sampler = AbortOnDrop(tokio::spawn(sampler));
     let operators =
         OperatorsService::new(handle.clone(), event_files, storage, options.hooks.clone());
@@ -195,10 +245,16 @@ pub async fn serve_users(
     let reflection_v1alpha = reflection_builder()
         .build_v1alpha()
         .map_err(reflection_error)?;
+    let incoming = http2_guard::admit(listener, refusals.clone(), users, acceptor);
+    let intercept = move |request| access::intercept(gate.as_ref(), &refusals, request);
     let server = Server::builder()
         .http2_keepalive_interval(Some(PING_INTERVAL))
         .http2_keepalive_timeout(Some(PING_TIMEOUT))
-        .layer(InterceptorLayer::new(http2_guard::reject_refused_calls))
+        .layer(tower_layer::layer_fn(WithPath))
+        .layer(InterceptorLayer::new(intercept))
+        .add_service(
+            AccessServer::new(access).max_decoding_message_size(AccessService::MAX_REQUEST_BYTES),
+        )
         .add_service(CoordinatorsServer::new(members).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(WorkersServer::new(workers).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ClientsServer::new(clients).max_decoding_message_size(MAX_MESSAGE_BYTES))
@@ -206,10 +262,10 @@ pub async fn serve_users(
         .add_service(health_service)
         .add_service(reflection)
         .add_service(reflection_v1alpha)
-        .serve_with_incoming(http2_guard::admit(listener, refusals.clone(), users));
+        .serve_with_incoming(incoming);
     let data = options.data.display();
     tracing::info!("the coordinator is listening on {address} and stores its data in {data}");
-    ready(address);
+    ready(address, keyring);
     // Run the driver (the state machine's task) on the same thread pool as the services. When a
     // service wakes the driver, the driver then usually runs on that service's thread.
     let mut driver = AbortOnDrop(tokio::spawn(driver.run(initial_outputs, handle, shutdown)));
@@ -266,13 +322,18 @@ struct Resources {
 }
 
 /// Opens the data directory and builds the state machine from its contents.
-async fn open(options: &Options, address: SocketAddr) -> Result<Resources, Error> {
+async fn open(
+    options: &Options,
+    address: SocketAddr,
+    keyring: Option<Arc<Keyring>>,
+    connector: &Connector,
+) -> Result<Resources, Error> {
     let io_error = |path: &Path| {
         let path = path.to_owned();
         move |source| Error::Io { path, source }
     };
     let data = std::path::absolute(&options.data).map_err(io_error(&options.data))?;
-    bootstrap::check_first_start(options, address, &data).await?;
+    bootstrap::check_first_start(options, connector, address, &data).await?;
     std::fs::create_dir_all(&data).map_err(io_error(&data))?;
     let checkpoints = options.checkpoints.clone();
     let checkpoints = checkpoints.unwrap_or_else(|| data.join("checkpoints"));
@@ -281,8 +342,15 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Resources, Error
     // Open the store first: its lock stops a second coordinator from touching anything else.
     let folder = data.join("log");
     let (mut store, recovered, meta) = Store::open(&folder)?;
-    let member =
-        bootstrap::member_options(options, address, &data, meta.cluster_id, &recovered).await?;
+    let member = bootstrap::member_options(
+        options,
+        connector,
+        address,
+        &data,
+        meta.cluster_id,
+        &recovered,
+    )
+    .await?;
     let snapshot_folder = data.join("snapshots");
     std::fs::create_dir_all(&snapshot_folder).map_err(io_error(&snapshot_folder))?;
     snapshots::remove_unfinished(&snapshot_folder).map_err(io_error(&snapshot_folder))?;
@@ -337,6 +405,7 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Resources, Error
         logs.clone(),
         snapshot_folder,
         Arc::clone(&options.resolve_job),
+        connector.clone(),
     );
     let components = Components {
         coordinator,
@@ -344,6 +413,7 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Resources, Error
         event_files,
         snapshotter,
         peers,
+        keyring,
         reports: receiver,
     };
     Ok(Resources {

@@ -2,6 +2,7 @@
 //! service only forwards messages. The driver (the task that owns the state machine) tracks which
 //! workers are connected.
 
+mod allowed_jobs;
 mod registration;
 
 use std::collections::BTreeSet;
@@ -21,6 +22,8 @@ use tonic::{Request, Response, Status, Streaming};
 use v1::from_worker::Message as FromWorker;
 use v1::to_worker::Message as ToWorker;
 
+use self::allowed_jobs::AllowedJobs;
+use crate::access::{Gate, Principal, secrets};
 use crate::driver_handle::{Call, DirectiveSender, Handle, directive_queue};
 use crate::http2_guard::RefusalCounter;
 use crate::logs::Logs;
@@ -42,17 +45,25 @@ pub(crate) struct WorkersService {
     driver: Handle,
     logs: Logs,
     refusals: RefusalCounter,
+    /// `None` on an open cluster.
+    gate: Option<Gate>,
     num_sessions: AtomicU64,
     /// Warnings already logged, so that they are not repeated each time a worker reconnects.
     warnings: Mutex<BTreeSet<String>>,
 }
 
 impl WorkersService {
-    pub(crate) fn new(driver: Handle, logs: Logs, refusals: RefusalCounter) -> Self {
+    pub(crate) fn new(
+        driver: Handle,
+        logs: Logs,
+        refusals: RefusalCounter,
+        gate: Option<Gate>,
+    ) -> Self {
         Self {
             driver,
             logs,
             refusals,
+            gate,
             num_sessions: AtomicU64::new(0),
             warnings: Mutex::default(),
         }
@@ -119,6 +130,7 @@ impl Workers for WorkersService {
         &self,
         request: Request<Streaming<v1::FromWorker>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
+        let caller = Principal::of(&request)?;
         let from = request.remote_addr();
         let local_address = request.extensions().get::<TcpConnectInfo>();
         let local_address = local_address.and_then(TcpConnectInfo::local_addr);
@@ -139,6 +151,7 @@ impl Workers for WorkersService {
         self.driver.leadership().borrow().require_leader()?;
         let (directives, receiver) = directive_queue();
         let worker = hello.worker.clone().unwrap_or_default();
+        caller.check_name(&worker.worker)?;
         let control = ControlSession {
             driver: self.driver.clone(),
             session: Session(self.num_sessions.fetch_add(1, Ordering::Relaxed) + 1),
@@ -184,7 +197,11 @@ impl Workers for WorkersService {
             control.register(hello, directives).await?;
             tokio::spawn(control.forward());
         }
-        let replies = ReceiverStream::new(receiver).map(|message| {
+        let gate = self.gate.clone();
+        let replies = ReceiverStream::new(receiver).map(move |mut message| {
+            if let ToWorker::Assignment(assignment) = &mut message {
+                secrets::open(gate.as_ref(), &caller, assignment);
+            }
             Ok(v1::ToWorker {
                 message: Some(message),
             })
@@ -207,6 +224,7 @@ impl Workers for WorkersService {
             leadership.require_leader()?;
             leadership.epoch
         };
+        let jobs = AllowedJobs::of(&Principal::of(&request)?);
         let items = request.into_inner();
         let (driver, logs) = (self.driver.clone(), self.logs.clone());
         let mut acks = self.driver.acks.subscribe();
@@ -244,7 +262,7 @@ impl Workers for WorkersService {
             }
         });
         tokio::spawn(async move {
-            read_bulk(items, &driver, &logs, epoch).await;
+            read_bulk(items, jobs, &driver, &logs, epoch).await;
             drop(reader_guard);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
@@ -252,7 +270,13 @@ impl Workers for WorkersService {
 }
 
 /// Forwards a worker's step records and stores its log lines until the stream ends.
-async fn read_bulk(mut items: Streaming<v1::BulkItem>, driver: &Handle, logs: &Logs, epoch: u64) {
+async fn read_bulk(
+    mut items: Streaming<v1::BulkItem>,
+    mut jobs: AllowedJobs,
+    driver: &Handle,
+    logs: &Logs,
+    epoch: u64,
+) {
     let mut lines = Vec::new();
     loop {
         // Batch the lines that have already arrived, because each write costs two thread switches.
@@ -265,6 +289,9 @@ async fn read_bulk(mut items: Streaming<v1::BulkItem>, driver: &Handle, logs: &L
             }
         };
         let Ok(Some(item)) = item else { break };
+        if !jobs.allow(driver, &item).await {
+            continue;
+        }
         match item.item {
             Some(v1::bulk_item::Item::Record(record)) => {
                 let call = Call::Record { epoch, record };

@@ -26,6 +26,7 @@ const CONCURRENCY: usize = 64;
 async fn submit_and_cancel(mut client: ClientsClient<Channel>, number: usize) {
     let name = format!("job-{number:06}");
     let request = v1::SubmitRequest {
+        secrets: Default::default(),
         request_id: Vec::new(),
         submit: Some(common::submit(&name)),
     };

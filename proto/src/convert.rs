@@ -8,6 +8,7 @@
 //! An incarnation is one lifetime of a worker daemon. The trace is a running hash of the samples
 //! that a job has read. A job's identity is a fingerprint of the settings that affect its results.
 
+mod access;
 mod error;
 mod layout;
 mod legacy;
@@ -21,6 +22,7 @@ mod world;
 use std::path::PathBuf;
 
 use muster_cluster::Device;
+use muster_cluster::access::JobSecrets;
 use muster_cluster::command::{Command, StampedCommand, Submission};
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, Step};
 use muster_cluster::state::{DeviceLocation, FileRef, FoundCheckpoints, Manifest};
@@ -28,6 +30,7 @@ use prost::Message;
 
 use crate::v1;
 
+pub use access::{actor, revoke_target};
 pub use error::BadMessage;
 pub use layout::{decode_layout, encode_layout};
 pub use peers::{addresses, peers};
@@ -86,10 +89,11 @@ impl LogEntry {
 
 fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
     use v1::stamped_command::Command as Wire;
-    let mut job_spec = None;
+    let (mut job_spec, mut secrets) = (None, None);
     let command = match &stamped.command {
         Command::Submit { submission, spec } => {
             job_spec = spec.as_deref().map(job_to_proto);
+            secrets = access::secrets_to_proto(&submission.secrets);
             Wire::Submit(match spec {
                 Some(_) => without_text(submission),
                 None => submission.into(),
@@ -179,6 +183,7 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
             generation,
             outcome,
         } => Wire::Finish(finish(job, *generation, outcome)),
+        Command::Access(command) => Wire::Access(command.into()),
     };
     let request_id = stamped
         .request
@@ -190,6 +195,8 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
         command: Some(command),
         spec: job_spec.as_ref().map(|_| v1::StoredJobSpec::default()),
         job_spec,
+        actor: stamped.actor.as_ref().map(Into::into),
+        secrets,
     }
 }
 
@@ -198,7 +205,10 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
     let request = request_id(&message.request_id)?;
     let command = match message.command.ok_or(BadMessage::Missing("command"))? {
         Wire::Submit(submit) => {
-            let submission = Submission::from(submit);
+            let submission = Submission {
+                secrets: access::secrets_from_proto(message.secrets),
+                ..Submission::from(submit)
+            };
             // Entries from older builds have no `job_spec`, only the text of the job file.
             let spec = message
                 .job_spec
@@ -274,10 +284,12 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
             generation: Generation(finish.generation),
             outcome: outcome(finish)?,
         },
+        Wire::Access(command) => Command::Access(command.try_into()?),
     };
     Ok(StampedCommand {
         stamp_ms: message.stamp_ms,
         request,
+        actor: message.actor.map(Some).map(actor).transpose()?,
         command,
     })
 }
@@ -317,6 +329,7 @@ impl From<v1::Submit> for Submission {
             has_no_processes: message.alone,
             found: message.found.map(|found| Box::new(found.into())),
             rules_version: message.rules,
+            secrets: JobSecrets::default(),
         }
     }
 }

@@ -214,6 +214,7 @@ impl Client {
         match op {
             Op::Submit { max } => {
                 let request = v1::SubmitRequest {
+                    secrets: Default::default(),
                     request_id,
                     submit: Some(submission(&job, max)),
                 };

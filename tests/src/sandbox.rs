@@ -69,6 +69,7 @@ impl Sandbox {
         }
         command
             .env(STATE_ENV_VAR, self.state_dir())
+            .env("XDG_CONFIG_HOME", self.path().join("config"))
             .current_dir(self.path());
         command
     }

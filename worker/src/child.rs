@@ -228,6 +228,7 @@ fn spawn(
         // Keep the program's name, so that users can find the ranks with `ps` or `pgrep`.
         .arg0(invoked_name())
         .arg("rank")
+        .env_remove("MUSTER_TOKEN")
         .env("MUSTER_RANK_DOOR", &launch.rank_listener)
         .env(
             "MUSTER_RANK_ORPHAN_MS",

@@ -10,11 +10,11 @@ use muster_cluster::error_chain;
 use muster_proto::leader::{self, LeaderResolver, Retry};
 use muster_proto::v1;
 use muster_proto::v1::workers_client::WorkersClient;
+use muster_security::{Channel, Connector, Mismatch, status};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::host::{self, HostOptions};
@@ -41,6 +41,7 @@ const MAX_MESSAGE_BYTES: usize = 16 << 20;
 /// Stays connected to the leader until `cancel` is cancelled.
 pub(crate) async fn maintain_connection(
     mut resolver: LeaderResolver,
+    connector: Connector,
     host: HostOptions,
     events: EventSender,
     cancel: CancellationToken,
@@ -48,12 +49,13 @@ pub(crate) async fn maintain_connection(
     let mut backoff = MIN_BACKOFF;
     let mut disconnected_since = Instant::now();
     let mut last_warning = None::<Instant>;
+    let mut has_renewed = false;
     loop {
         let address = resolver.current().to_owned();
         let start = Instant::now();
         let outcome = tokio::select! {
             () = cancel.cancelled() => return,
-            outcome = connect(&resolver, &host, &events) => outcome,
+            outcome = connect(&resolver, &connector, &host, &events) => outcome,
         };
         let status = match outcome {
             // The worker was connected, so retry soon.
@@ -71,11 +73,23 @@ pub(crate) async fn maintain_connection(
             }
             Err(status) => status,
         };
-        if status.code() == Code::PermissionDenied {
+        if status::is_stale(&status) {
+            // The delay below keeps a coordinator whose clock is wrong from causing a busy loop.
+            if connector.renew(&address).await.is_ok() && !std::mem::replace(&mut has_renewed, true)
+            {
+                continue;
+            }
+        } else if status::is_revoked(&status) {
+            let _ = events.send(TaskEvent::Revoked(status.message().to_owned()));
+        } else if matches!(
+            status.code(),
+            Code::PermissionDenied | Code::Unauthenticated
+        ) {
             // A worker with running ranks keeps retrying. Another user's coordinator may have taken
             // the port while this worker's coordinator was down.
             let _ = events.send(TaskEvent::PermissionDenied(status.message().to_owned()));
         }
+        has_renewed = false;
         if resolver.record_error(&status) == Retry::Immediately {
             tracing::info!(
                 "connecting to {}, which {address} reports as the leader",
@@ -104,13 +118,13 @@ pub(crate) async fn maintain_connection(
 /// opened. In both cases the status contains the reason.
 async fn connect(
     resolver: &LeaderResolver,
+    connector: &Connector,
     host: &HostOptions,
     events: &EventSender,
 ) -> Result<Status, Status> {
-    let endpoint = resolver.endpoint().map_err(Status::unavailable)?;
     let clients = Clients {
-        control: client(&endpoint).await?,
-        bulk: client(&endpoint).await?,
+        control: client(resolver, connector).await?,
+        bulk: client(resolver, connector).await?,
         accept_timeout: if resolver.has_fallback() {
             leader::ATTEMPT_TIMEOUT
         } else {
@@ -153,9 +167,28 @@ struct Clients {
     accept_timeout: Duration,
 }
 
-async fn client(endpoint: &Endpoint) -> Result<WorkersClient<Channel>, Status> {
-    let channel = endpoint.connect().await;
-    let channel = channel.map_err(|error| Status::unavailable(error_chain(&error)))?;
+async fn client(
+    resolver: &LeaderResolver,
+    connector: &Connector,
+) -> Result<WorkersClient<Channel>, Status> {
+    let endpoint = resolver.endpoint().map_err(Status::unavailable)?;
+    let channel = connector.connect(&endpoint).await.map_err(|error| {
+        let identity = connector.login().and_then(|login| login.path());
+        match (Mismatch::find(&error), identity) {
+            // A wrong clock often corrects itself after a boot, so it is not a reason to exit.
+            (Some(mismatch @ (Mismatch::Plaintext | Mismatch::ForeignCluster)), Some(identity))
+                if !resolver.has_fallback() =>
+            {
+                Status::unauthenticated(format!(
+                    "cannot trust the coordinator at {}: {mismatch}. To leave the worker's \
+                     previous cluster, remove {}",
+                    resolver.current(),
+                    identity.display()
+                ))
+            }
+            _ => Status::unavailable(error_chain(&error)),
+        }
+    })?;
     Ok(WorkersClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 

@@ -275,6 +275,7 @@ impl EventLoop {
                 self.handle_input(Input::Disconnected);
             }
             TaskEvent::ProbeFinished(probe_result) => self.on_probe_finished(*probe_result),
+            TaskEvent::Revoked(reason) => self.rejection_reason = Some(reason),
             TaskEvent::PermissionDenied(reason) => {
                 if self.processes.is_empty() {
                     self.rejection_reason = Some(reason);

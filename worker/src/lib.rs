@@ -5,7 +5,8 @@
 //!
 //! 1. [`Options`]: the worker's configuration; [`run()`]: its entry point.
 //! 2. Internals: `event_loop` owns the agent and receives events (`task_event`) from the other
-//!    tasks; `coordinator_link` connects to the coordinator; `rank_listener` accepts connections
+//!    tasks; `coordinator_link` connects to the coordinator, with the certificate
+//!    from `identity`; `rank_listener` accepts connections
 //!    from ranks; `child` supervises a rank's process, `tail` reads its log, `log_forwarder`
 //!    sends the lines, and `stacks` dumps its stacks.
 //! 3. [`devices`]: the machine's GPUs, and which of them the worker offers.
@@ -32,6 +33,7 @@ pub mod devices;
 mod error;
 mod event_loop;
 mod host;
+mod identity;
 mod log_forwarder;
 mod machine;
 pub mod memory;

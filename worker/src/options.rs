@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use muster_proto::v1::MachineUse;
+use muster_security::JoinToken;
 use tokio::sync::watch;
 
 use crate::devices;
@@ -13,6 +14,8 @@ use crate::devices;
 pub struct Options {
     /// Coordinator addresses, each `host:port`. Any of them is enough to find the leader.
     pub join: Vec<String>,
+    /// The token with which the worker joins a secure cluster. It is needed only once.
+    pub token: Option<JoinToken>,
     /// The worker's name, unique in the cluster.
     pub name: String,
     /// The number of ranks that the worker can run concurrently on its CPUs.

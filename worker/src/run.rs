@@ -17,6 +17,7 @@ use crate::devices::{self, Claims, Driver, Gpu, Inventory};
 use crate::error::Error;
 use crate::event_loop::EventLoop;
 use crate::host::HostOptions;
+use crate::identity::IdentitySource;
 use crate::machine::UsageReporter;
 use crate::options::Options;
 use crate::probe::{ProbeResult, probe};
@@ -150,15 +151,15 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     folder
         .publish_rank_listener(address)
         .map_err(io_error(&format!("cannot use {state}")))?;
-    tokio::spawn(async move {
-        tokio::select! {
-            () = cancel.cancelled() => {}
-            () = ready_to_register.cancelled() => {
-                coordinator_link::maintain_connection(resolver, host_options, events, cancel.clone())
-                    .await;
-            }
-        }
-    });
+    let (identity, join) = (IdentitySource::new(&options), options.join.clone());
+    tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
+        let connector = identity.connector(&events).await;
+        let renewing = connector.clone().keep_renewing(join);
+        tokio::spawn(cancel.clone().run_until_cancelled_owned(renewing));
+        ready_to_register.cancelled().await;
+        coordinator_link::maintain_connection(resolver, connector, host_options, events, cancel)
+            .await;
+    }));
     event_loop.run(receiver, shutdown).await
 }
 

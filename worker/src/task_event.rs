@@ -33,6 +33,8 @@ pub(crate) enum TaskEvent {
     Disconnected,
     /// The coordinator denied this worker access for the given reason.
     PermissionDenied(String),
+    /// An admin revoked this worker. Its ranks no longer belong to their jobs.
+    Revoked(String),
     FromCoordinator(FromCoordinator),
     Ack(v1::RecordAck),
     /// A process has connected to the rank listener and is waiting to be admitted.

@@ -98,6 +98,7 @@ impl Client {
         submission: v1::Submit,
     ) -> Result<(), Status> {
         let request = v1::SubmitRequest {
+            secrets: Default::default(),
             request_id: id.to_vec(),
             submit: Some(submission),
         };

@@ -1,6 +1,7 @@
 //! Commands that start, operate and test a cluster.
 
 pub(crate) mod chaos;
+pub(crate) mod coordinator;
 pub(crate) mod daemons;
 pub(crate) mod doctor;
 pub(crate) mod drain;

@@ -4,7 +4,7 @@
 use clap::Command;
 
 /// The headings of the list, each with its commands in display order.
-const GROUPS: [(&str, &[&str]); 6] = [
+const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Train",
         &["init", "train", "run", "plan", "data", "job-reference"],
@@ -41,6 +41,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "chaos",
         ],
     ),
+    ("Access", &["login", "logout", "whoami", "token", "audit"]),
     ("Other", &["completions", "help"]),
 ];
 

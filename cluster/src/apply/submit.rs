@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{CommandResult, Effect, Refusal};
+use crate::access::JobSecrets;
 use crate::command::Submission;
 use crate::ids::{Generation, History, ProcessId, Step};
 use crate::job::JobSpec;
@@ -24,9 +25,23 @@ const FOREIGN_HISTORY: History = History(0);
 impl ClusterState {
     pub(super) fn submit(
         &mut self,
-        submission: Submission,
+        mut submission: Submission,
         spec: Option<Box<JobSpec>>,
     ) -> CommandResult {
+        let secrets = std::mem::take(&mut submission.secrets);
+        let effect = self.submit_spec(submission, spec)?;
+        match &effect {
+            Effect::Queued { job, .. } => self.job_mut(job)?.secrets = secrets,
+            // The running ranks keep their key. Processes that start later get the new values.
+            Effect::AlreadyRunning { job } => {
+                self.job_mut(job)?.secrets.sealed.extend(secrets.sealed);
+            }
+            _ => {}
+        }
+        Ok(effect)
+    }
+
+    fn submit_spec(&mut self, submission: Submission, spec: Option<Box<JobSpec>>) -> CommandResult {
         let Some(spec) = spec.map(|spec| *spec) else {
             let message = "no coordinator has parsed the submitted job; submit it again";
             return Err(Refusal::BadJob(message.to_owned()));
@@ -148,6 +163,7 @@ fn new_job(spec: JobSpec, submitted_ms: u64) -> Job {
         num_worlds_without_progress: 0,
         num_submissions: 1,
         submitted_ms,
+        secrets: JobSecrets::default(),
     }
 }
 

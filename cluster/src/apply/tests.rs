@@ -24,6 +24,7 @@ use crate::tree::IndexRange;
 
 fn apply(state: &mut ClusterState, command: Command) -> CommandResult {
     state.apply(StampedCommand {
+        actor: None,
         stamp_ms: 0,
         request: None,
         command,

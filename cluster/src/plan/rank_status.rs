@@ -95,6 +95,9 @@ impl<'a> RunningJob<'a> {
         if let Some(reason) = self.job.excluded_workers.get(worker) {
             return RankStatus::Gone(format!("its worker is excluded because {reason}"));
         }
+        if self.state.access.is_worker_revoked(worker.as_str()) {
+            return RankStatus::Gone("its worker was revoked".to_owned());
+        }
         let any_rank_closed =
             observed_world.is_some_and(|observations| !observations.close_reports.is_empty());
         let report = observed_world.and_then(|observations| observations.close_reports.get(&rank));

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use muster_cluster::access::Actor;
 use muster_cluster::command::{Command, RequestId, StampedCommand};
 use muster_cluster::ids::{Generation, JobName, ProcessId, WorkerName};
 use muster_cluster::plan::{CloseDirective, Observed, Timeouts, Wait};
@@ -356,8 +357,9 @@ impl Coordinator {
             Input::Request {
                 reply_to,
                 request,
+                actor,
                 command,
-            } => self.handle_request(reply_to, request, command, outputs),
+            } => self.handle_request(reply_to, request, actor, command, outputs),
             Input::Read { reply_to } => self.handle_read(reply_to, outputs),
             Input::Change {
                 reply_to,
@@ -402,11 +404,13 @@ impl Coordinator {
         &mut self,
         reply_to: ReplyTo,
         request: Option<RequestId>,
+        actor: Option<Actor>,
         mut command: Command,
         outputs: &mut Vec<Output>,
     ) {
         let cached_response = request.and_then(|request| self.state.response_to(request));
-        let response = cached_response.or_else(|| self.precheck(&mut command, self.now).map(Err));
+        let response =
+            cached_response.or_else(|| self.precheck(actor.as_ref(), &mut command).map(Err));
         if let Some(response) = response {
             self.send_response(reply_to, response, outputs);
             return;
@@ -414,7 +418,7 @@ impl Coordinator {
         let proposal = self.next_proposal();
         self.pending_replies
             .insert(proposal, PendingReply::Command(reply_to));
-        self.propose(proposal, request, command, outputs);
+        self.propose(proposal, request, actor, command, outputs);
     }
 
     fn next_proposal(&mut self) -> u64 {
@@ -426,12 +430,14 @@ impl Coordinator {
         &mut self,
         proposal: u64,
         request: Option<RequestId>,
+        actor: Option<Actor>,
         command: Command,
         outputs: &mut Vec<Output>,
     ) {
         let stamped = StampedCommand {
             stamp_ms: self.now.wall_ms,
             request,
+            actor,
             command,
         };
         self.propose_entry(proposal, LogEntry::Command(stamped), outputs);

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use muster_cluster::access::Access;
 use muster_cluster::command::ResolveJob;
 use muster_cluster::ids::JobName;
 use muster_cluster::state::ClusterState;
@@ -60,11 +61,15 @@ impl Snapshot {
             ended: vec![job],
             ..v1::Snapshot::default()
         });
-        let parts = header.chain(open_jobs).chain(ended_jobs);
+        let audit = self.state.audit.after(0).map(|record| v1::Snapshot {
+            audit: vec![record.into()],
+            ..v1::Snapshot::default()
+        });
+        let parts = header.chain(open_jobs).chain(ended_jobs).chain(audit);
         parts.map(|part| convert::encode_snapshot(&part))
     }
 
-    /// Returns the snapshot message without its jobs.
+    /// Returns the snapshot message without its jobs and its audit log.
     fn header(&self) -> v1::Snapshot {
         let nodes = self.state.nodes.iter();
         let responses = self.state.responses.iter();
@@ -85,6 +90,8 @@ impl Snapshot {
                 .collect(),
             jobs: Vec::new(),
             ended: Vec::new(),
+            access: self.is_secure().then(|| self.state.access.as_ref().into()),
+            audit: Vec::new(),
         }
     }
 
@@ -123,6 +130,10 @@ impl Snapshot {
             let (stamp_ms, request, response) = convert::response_from_proto(response)?;
             state.responses.restore(stamp_ms, request, response);
         }
+        state.access = Arc::new(message.access.unwrap_or_default().try_into()?);
+        for record in message.audit {
+            state.audit.push(record.try_into()?);
+        }
         for mut job in message.jobs {
             let job_progress = JobProgress::from_proto(job.progress.take().unwrap_or_default());
             let (name, job) =
@@ -145,15 +156,22 @@ impl Snapshot {
     /// kept, and the members are recorded as not yet connected.
     #[must_use]
     pub fn for_new_group(
-        self,
+        mut self,
         cluster_id: [u8; 16],
         addresses: &BTreeMap<ReplicaId, String>,
     ) -> Self {
+        self.state.access = Arc::new(self.state.access.for_new_group());
         Self {
             cluster_id,
             members: Members::from_addresses(addresses),
             ..self
         }
+    }
+
+    /// Whether this is the state of a secure cluster.
+    #[must_use]
+    pub fn is_secure(&self) -> bool {
+        *self.state.access != Access::default()
     }
 
     /// Returns the size of each job's event file.

@@ -230,6 +230,20 @@ impl Coordinator {
         self.jobs_by_worker().remove(worker).unwrap_or_default()
     }
 
+    /// Whether a worker runs a process of a job, or has run one of its ranks.
+    #[must_use]
+    pub fn was_placed_on(&self, job: &str, worker: &str) -> bool {
+        let job = JobName::new(job).ok().and_then(|name| self.job(&name));
+        job.is_some_and(|job| {
+            let ranks = job.ledger.iter().rev().flat_map(|world| &world.ranks);
+            let mut locations = job
+                .standbys
+                .values()
+                .chain(ranks.map(|rank| &rank.location));
+            locations.any(|location| location.worker.as_str() == worker)
+        })
+    }
+
     fn jobs_by_worker(&self) -> BTreeMap<&WorkerName, Vec<String>> {
         let mut jobs: BTreeMap<&WorkerName, Vec<String>> = BTreeMap::new();
         for (name, job) in self.state().open_jobs() {

@@ -6,10 +6,12 @@ use muster_proto::v1;
 use tonic::Status;
 
 use super::ClientsService;
+use crate::access::Principal;
 
 impl ClientsService {
     pub(super) async fn read_curves(
         &self,
+        caller: &Principal,
         request: v1::CurvesRequest,
         allow_stale: bool,
     ) -> Result<v1::CurvesReply, Status> {
@@ -17,7 +19,7 @@ impl ClientsService {
         let read: Box<dyn FnOnce() -> Result<v1::CurvesReply, Error> + Send> =
             match (request.job.as_str(), request.worker.as_str()) {
                 (job, "") => {
-                    self.existing_job(allow_stale, job).await?;
+                    self.existing_job(caller, allow_stale, job).await?;
                     // Wait until the file contains the events of all applied entries.
                     self.event_files.wait_written().await;
                     let (path, length) = self.event_files.stream(job);

@@ -6,6 +6,7 @@ use muster_proto::v1;
 use prost::Message as _;
 use tonic::Status;
 
+use crate::access::Principal;
 use crate::driver_handle::Handle;
 
 /// Maximum number of jobs read at a time, so that a long list does not delay the state machine's
@@ -19,8 +20,10 @@ const MAX_PAGE_BYTES: usize = 3 << 20;
 const MAX_LEGACY_REPLY_BYTES: usize = 60 << 20;
 
 /// Returns one page of the job list, or the whole list for an older build that does not paginate.
+/// The list has only the jobs that `caller` may access.
 pub(super) async fn jobs(
     driver: &Handle,
+    caller: &Principal,
     allow_stale: bool,
     request: v1::ListJobsRequest,
 ) -> Result<v1::ListJobsReply, Status> {
@@ -30,8 +33,14 @@ pub(super) async fn jobs(
         limit => limit as usize,
     };
     let after = request.behind;
+    // The owners are not known yet, so a submitter's page may need any number of names.
+    let num_names = if caller.can_access_job_of("") {
+        limit
+    } else {
+        usize::MAX
+    };
     let names = driver.read(allow_stale, move |coordinator, _| {
-        coordinator.jobs_after(&after, limit)
+        coordinator.jobs_after(&after, num_names)
     });
     let (names, mut more) = names.await?;
     let mut jobs: Vec<v1::JobView> = Vec::new();
@@ -43,7 +52,10 @@ pub(super) async fn jobs(
             views.collect()
         };
         for job in driver.read(true, views).await? {
-            if !is_legacy && num_bytes > MAX_PAGE_BYTES {
+            if !caller.can_access_job_of(&job.owner) {
+                continue;
+            }
+            if !is_legacy && (num_bytes > MAX_PAGE_BYTES || jobs.len() == limit) {
                 more = true;
                 break 'list;
             }

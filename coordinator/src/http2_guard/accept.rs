@@ -6,21 +6,28 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use muster_security::Acceptor;
 use rustix::io::Errno;
 use rustix::net::sockopt;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tonic::transport::server::{Connected as _, TcpConnectInfo};
 use tonic::{Code, Status};
 
+use super::session::{Probation, Session};
 use super::socket_owner::{self, Owner};
-use super::{AllowedUsers, GuardedConnection, RefusalCounter};
+use super::{AllowedUsers, Caller, GuardedConnection, RefusalCounter, Transport, handshake};
 
 /// File descriptors reserved for events, rank logs, the replicated log and snapshots.
 const RESERVED_FILES: u64 = 320;
 
 /// Maximum number of refused connections kept open at once to deliver their error.
 const MAX_REFUSED: usize = 16;
+
+/// Maximum number of connections to a secure coordinator that have not identified themselves. They
+/// also get at most a quarter of the file descriptors.
+const MAX_UNIDENTIFIED: usize = 4096;
 
 /// Time that a refused connection stays open: long enough for one request and its reply.
 const REFUSED_LINGER: Duration = Duration::from_secs(1);
@@ -37,6 +44,8 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 3;
 
+pub(super) type ConnectionSender = mpsc::Sender<io::Result<GuardedConnection>>;
+
 /// Returns the process's open file limit.
 pub(super) fn max_files() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
@@ -47,21 +56,23 @@ pub(super) async fn run(
     listener: TcpListener,
     refusals: RefusalCounter,
     users: AllowedUsers,
+    acceptor: Option<Acceptor>,
     max_files: u64,
-    sender: mpsc::Sender<io::Result<GuardedConnection>>,
+    sender: ConnectionSender,
 ) {
     let max = max_files - RESERVED_FILES.min(max_files / 2);
     let max = usize::try_from(max).unwrap_or(usize::MAX);
     let permits = Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS)));
     let refused_permits = Arc::new(Semaphore::new(MAX_REFUSED));
+    let probation = Probation::new((max / 4).clamp(1, MAX_UNIDENTIFIED));
     let mut last_warning = None::<Instant>;
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             () = sender.closed() => return,
         };
-        let stream = match accepted {
-            Ok((stream, _)) => stream,
+        let (stream, from) = match accepted {
+            Ok(accepted) => accepted,
             Err(error) if is_out_of_resources(&error) => {
                 if last_warning.is_none_or(|time| time.elapsed() > WARN_INTERVAL) {
                     last_warning = Some(Instant::now());
@@ -81,6 +92,8 @@ pub(super) async fn run(
             continue;
         }
         let (permit, refusal) = match Arc::clone(&permits).try_acquire_owned() {
+            // A secure coordinator checks the user only if the caller does not use TLS.
+            Ok(permit) if acceptor.is_some() => (Ok(permit), None),
             Ok(permit) => (Ok(permit), refusal_for(&stream, users)),
             Err(_) => {
                 let at_capacity = Status::unavailable(format!(
@@ -93,13 +106,24 @@ pub(super) async fn run(
             }
         };
         let Ok(permit) = permit else { return };
-        // A caller that has already disconnected is not counted, but the bytes it sent are still
-        // checked.
-        let counted = refusal.as_ref();
-        if let Some(refusal) = counted.filter(|refusal| refusal.code() != Code::Cancelled) {
-            refusals.count(stream.peer_addr().ok(), refusal.message());
+        let accepted = Accepted {
+            tcp: stream.connect_info(),
+            refusals: refusals.clone(),
+            refusal,
+            permit,
+        };
+        if let Some(acceptor) = &acceptor {
+            let (slot, policy) = (probation.enter(from.ip()), (acceptor.clone(), users));
+            tokio::spawn(handshake::run(
+                stream,
+                accepted,
+                policy,
+                slot,
+                sender.clone(),
+            ));
+            continue;
         }
-        let connection = guard(stream, &refusals, refusal, permit);
+        let connection = accepted.guard(Transport::Plaintext(stream), None);
         if sender.send(Ok(connection)).await.is_err() {
             return;
         }
@@ -108,26 +132,63 @@ pub(super) async fn run(
 
 /// Creates the connection queue between the accept task and the server.
 pub(super) fn queue() -> (
-    mpsc::Sender<io::Result<GuardedConnection>>,
+    ConnectionSender,
     mpsc::Receiver<io::Result<GuardedConnection>>,
 ) {
     mpsc::channel(MAX_QUEUED_CONNECTIONS)
 }
 
-fn guard(
-    stream: TcpStream,
-    refusals: &RefusalCounter,
-    refusal: Option<Status>,
+/// A connection that the server has not received yet.
+pub(super) struct Accepted {
+    pub(super) tcp: TcpConnectInfo,
+    pub(super) refusals: RefusalCounter,
+    /// The status to return for every call, if the connection is refused.
+    pub(super) refusal: Option<Status>,
     permit: OwnedSemaphorePermit,
-) -> GuardedConnection {
-    let is_refused = refusal.is_some();
-    GuardedConnection {
-        stream,
-        preface_len: 0,
-        refusals: refusals.clone(),
-        refusal,
-        close_timer: is_refused.then(|| Box::pin(tokio::time::sleep(REFUSED_LINGER))),
-        _permit: permit,
+}
+
+impl Accepted {
+    pub(super) fn guard(
+        self,
+        transport: Transport,
+        session: Option<Arc<Session>>,
+    ) -> GuardedConnection {
+        let Self {
+            tcp,
+            refusals,
+            refusal,
+            permit,
+        } = self;
+        // A caller that has already disconnected is not counted, but the bytes it sent are still
+        // checked.
+        if let Some(refusal) = refusal
+            .as_ref()
+            .filter(|refusal| refusal.code() != Code::Cancelled)
+        {
+            refusals.count(tcp.remote_addr(), refusal.message());
+        }
+        let closed = session.as_ref().map(|session| {
+            let closed = session.closed.clone();
+            (
+                Box::pin(closed.clone().cancelled_owned()),
+                closed.drop_guard(),
+            )
+        });
+        GuardedConnection {
+            transport,
+            preface_len: 0,
+            refusals,
+            closed,
+            close_timer: refusal
+                .is_some()
+                .then(|| Box::pin(tokio::time::sleep(REFUSED_LINGER))),
+            caller: Caller {
+                tcp,
+                refusal,
+                session,
+            },
+            _permit: permit,
+        }
     }
 }
 

@@ -19,6 +19,7 @@ use v1::peer_frame::Frame;
 use v1::snapshot_piece::Piece;
 
 use super::REFUSAL_METADATA_KEY;
+use crate::access::Principal;
 use crate::driver_handle::{DriverStopped, Handle, PeerCall};
 use crate::event_files::{EventFiles, StagedFile, event_lengths, staging_folder};
 use crate::identity::write_durably;
@@ -56,13 +57,18 @@ impl CoordinatorsService {
     }
 
     /// Checks a member's hello, and returns its id or the reason for refusing it.
-    async fn admit(&self, hello: Option<v1::PeerHello>) -> Result<ReplicaId, Status> {
+    async fn admit(
+        &self,
+        caller: &Principal,
+        hello: Option<v1::PeerHello>,
+    ) -> Result<ReplicaId, Status> {
         let Some(hello) = hello else {
             return Err(Status::invalid_argument(
                 "the first message from a member must be a hello",
             ));
         };
         let sender_id = hello.from.as_ref().map_or(0, |from| from.id);
+        caller.check_name(&sender_id.to_string())?;
         let (responder, receiver) = oneshot::channel();
         self.driver
             .peer_call(PeerCall::Hello { hello, responder })
@@ -78,7 +84,7 @@ impl CoordinatorsService {
 }
 
 /// Builds the status returned to a member that is refused.
-fn refusal_status(sender_id: u64, rejection: &AdmissionError) -> Status {
+pub(crate) fn refusal_status(sender_id: u64, rejection: &AdmissionError) -> Status {
     let is_fatal = match rejection {
         AdmissionError::DiskMismatch { id } | AdmissionError::NotAMember(id) => *id == sender_id,
         AdmissionError::ClusterMismatch { .. }
@@ -99,13 +105,14 @@ impl Coordinators for CoordinatorsService {
         &self,
         request: Request<Streaming<v1::PeerFrame>>,
     ) -> Result<Response<v1::PeerReply>, Status> {
+        let caller = Principal::of(&request)?;
         let mut frames = request.into_inner();
         let first = frames.message().await?.and_then(|first| first.frame);
         let hello = match first {
             Some(Frame::Hello(hello)) => Some(hello),
             _ => None,
         };
-        let from = self.admit(hello).await?;
+        let from = self.admit(&caller, hello).await?;
         while let Some(frame) = frames.message().await? {
             match frame.frame {
                 Some(Frame::Messages(v1::PeerMessages { messages })) => {
@@ -123,8 +130,9 @@ impl Coordinators for CoordinatorsService {
         &self,
         request: Request<v1::SnapshotOffer>,
     ) -> Result<Response<v1::SnapshotOfferReply>, Status> {
+        let caller = Principal::of(&request)?;
         let offer = request.into_inner();
-        self.admit(offer.hello).await?;
+        self.admit(&caller, offer.hello).await?;
         self.event_files.wait_written().await;
         let local_lengths = self.event_files.lengths();
         let missing_events = offer.events.into_iter().filter_map(|offered| {
@@ -140,6 +148,7 @@ impl Coordinators for CoordinatorsService {
         &self,
         request: Request<Streaming<v1::SnapshotChunk>>,
     ) -> Result<Response<v1::PeerReply>, Status> {
+        let caller = Principal::of(&request)?;
         let mut pieces = request.into_inner();
         let first = pieces.message().await?.and_then(|first| first.piece);
         let Some(Piece::Head(head)) = first else {
@@ -148,7 +157,7 @@ impl Coordinators for CoordinatorsService {
             ));
         };
         let index = head.index;
-        let from = self.admit(head.hello).await?;
+        let from = self.admit(&caller, head.hello).await?;
         let Ok(_receiving) = self.receiving.try_lock() else {
             return Err(Status::unavailable("another snapshot is being received"));
         };

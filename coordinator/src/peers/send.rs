@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use muster_cluster::command::ResolveJob;
 use muster_proto::v1;
+use muster_security::Connector;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, Take};
 use tokio::sync::mpsc;
@@ -27,6 +28,7 @@ const MAX_QUEUED_CHUNKS: usize = 4;
 /// The transfer of one snapshot to one member.
 pub(super) struct SnapshotTransfer {
     pub(super) address: String,
+    pub(super) connector: Connector,
     pub(super) hello: v1::PeerHello,
     /// The index of the last log entry that the snapshot covers.
     pub(super) index: u64,
@@ -50,7 +52,7 @@ impl SnapshotTransfer {
         let snapshot = snapshot.map_err(|error| muster_cluster::error_chain(&error))?;
         let lengths = event_lengths(&snapshot);
         drop(snapshot);
-        let mut client = connect(&self.address).await?;
+        let mut client = connect(&self.connector, &self.address).await?;
         let events = lengths.iter().map(|(job, bytes)| v1::EventBytes {
             job: job.clone(),
             bytes: *bytes,

@@ -306,6 +306,7 @@ impl Cluster {
         let mut request_id = name.as_bytes().to_vec();
         request_id.resize(16, 0);
         let request = v1::SubmitRequest {
+            secrets: Default::default(),
             request_id,
             submit: Some(submit(name)),
         };

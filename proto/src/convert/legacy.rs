@@ -74,6 +74,7 @@ mod tests {
     fn submit(submission: Submission, spec: Option<JobSpec>) -> StampedCommand {
         let spec = spec.map(Box::new);
         StampedCommand {
+            actor: None,
             stamp_ms: 5,
             request: None,
             command: Command::Submit { submission, spec },
@@ -156,6 +157,7 @@ mod tests {
         let length = u8::try_from(bytes.len()).unwrap();
         let entry = [&[0x0a, length][..], &bytes[..]].concat();
         let expected = StampedCommand {
+            actor: None,
             stamp_ms: 0,
             ..submit(submission(), None)
         };

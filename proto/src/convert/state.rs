@@ -21,6 +21,7 @@ use muster_cluster::state::{DeviceLocation, Job, LedgerEntry, Phase, StopReason}
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message as _};
 
+use super::access::{secrets_from_proto, secrets_to_proto};
 use super::error::{BadMessage, invalid};
 use super::legacy;
 use super::spec::{job_from_proto, job_to_proto, table_from_proto, table_to_proto};
@@ -154,6 +155,7 @@ pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
         previous_checkpoints: job.previous_checkpoints.as_ref().map(Into::into),
         previous_settings: job.previous_settings.as_ref().map(table_to_proto),
         job_spec: Some(job_to_proto(&job.spec)),
+        secrets: secrets_to_proto(&job.secrets),
     }
 }
 
@@ -219,6 +221,7 @@ pub fn job_from_snapshot(
         num_worlds_without_progress: message.num_worlds_without_progress,
         num_submissions: message.num_submissions,
         submitted_ms: message.submitted_ms,
+        secrets: secrets_from_proto(message.secrets),
     };
     Ok((name, job))
 }

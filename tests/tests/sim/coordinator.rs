@@ -283,6 +283,7 @@ impl CoordinatorProcess {
     /// Handles a client request.
     pub(crate) fn handle_request(&mut self, number: u64, command: Command, env: &mut Env) {
         let input = Input::Request {
+            actor: None,
             reply_to: ReplyTo(number),
             request: Some(u128::from(number).to_le_bytes()),
             command,

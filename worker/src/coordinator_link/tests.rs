@@ -116,6 +116,7 @@ impl Group {
         let resolver = LeaderResolver::new(addresses).unwrap();
         tokio::spawn(maintain_connection(
             resolver,
+            Connector::default(),
             HostOptions::default(),
             events,
             self.cancel.clone(),

@@ -21,6 +21,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::links::Partition;
 use self::rng::Rng;
 use self::victims::{ProcessKind, Victim, WorkerProcesses};
+use crate::arguments::parse_duration;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::render::output::{eprint_line, print_lines};
@@ -315,27 +316,6 @@ async fn wait_for_time_limit(time_limit: Option<Duration>) {
         Some(time_limit) => tokio::time::sleep(time_limit).await,
         None => std::future::pending().await,
     }
-}
-
-/// Parses a time such as `500ms`, `2s` or `1m`.
-fn parse_duration(text: &str) -> Result<Duration, String> {
-    let expected = || "expected a positive duration, such as 500ms, 2s or 1m".to_owned();
-    let unit_start = text
-        .find(|c: char| c.is_ascii_alphabetic())
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(unit_start);
-    let factor = match unit {
-        "ms" => 0.001,
-        "s" => 1.0,
-        "m" => 60.0,
-        "h" => 3600.0,
-        _ => return Err(expected()),
-    };
-    let number: f64 = number.parse().map_err(|_| expected())?;
-    Duration::try_from_secs_f64(number * factor)
-        .ok()
-        .filter(|duration| *duration >= Duration::from_millis(1))
-        .ok_or_else(expected)
 }
 
 #[cfg(test)]

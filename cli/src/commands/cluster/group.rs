@@ -7,13 +7,14 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
-use muster_client::group::{GroupStatus, ask_member};
+use muster_client::group::{GroupStatus, ask_member_with};
 use muster_client::json;
 use muster_cluster::error_chain;
 use muster_proto::v1;
 use v1::change_group_request::Change;
 
 use crate::arguments::{DEFAULT_PORT, parse_member, peer_map};
+use crate::commands::access::ca::{RotateCa, ShowCa};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::render::output::print_lines;
@@ -29,6 +30,8 @@ pub(crate) enum GroupCommand {
     Remove(Remove),
     Transfer(Transfer),
     TestHooks(TestHooks),
+    Ca(ShowCa),
+    RotateCa(RotateCa),
     Backup(Backup),
     Restore(Restore),
 }
@@ -41,6 +44,8 @@ impl GroupCommand {
             GroupCommand::Remove(remove) => remove.run().await,
             GroupCommand::Transfer(transfer) => transfer.run().await,
             GroupCommand::TestHooks(test) => test.run().await,
+            GroupCommand::Ca(ca) => ca.run().await,
+            GroupCommand::RotateCa(rotate) => rotate.run().await,
             GroupCommand::Backup(backup) => backup.run().await,
             GroupCommand::Restore(restore) => restore.run(),
         }
@@ -341,7 +346,7 @@ impl Remove {
         // remaining members whether the removal took effect.
         let others = before.members.iter().filter(|member| member.id != self.id);
         let others: Vec<_> = others
-            .map(|member| tokio::spawn(ask_member(member.address.clone())))
+            .map(|member| tokio::spawn(ask_member_with(client.connector(), member.address.clone())))
             .collect();
         for reply in others {
             let reply = reply.await.unwrap_or_default();

@@ -1,5 +1,7 @@
 //! `muster submit`: submits a job, or every job of a sweep, to a cluster.
 
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStringExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -21,6 +23,10 @@ use crate::render::output::print_lines;
 pub(crate) struct Submit {
     #[command(flatten)]
     job: JobArguments,
+    /// Pass this variable of your environment to the job's ranks only, encrypted and masked in
+    /// their output; may be repeated. Requires a secure cluster
+    #[arg(long, value_name = "NAME")]
+    secret: Vec<String>,
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Print the response as JSON
@@ -49,9 +55,32 @@ impl Submit {
         Ok(ExitCode::SUCCESS)
     }
 
+    /// Reads the values of `--secret` from the environment.
+    fn secrets(&self) -> Result<BTreeMap<String, Vec<u8>>, Failure> {
+        let secrets = self.secret.iter().map(|name| {
+            if let Some((name, _)) = name.split_once('=') {
+                return Err(Failure::bad_input(format!(
+                    "--secret {name}=...: other users can see a command line; export {name}, and \
+                     pass only its name"
+                )));
+            }
+            let value = std::env::var_os(name).filter(|value| !value.is_empty());
+            let value = value.ok_or_else(|| {
+                Failure::bad_input(format!(
+                    "--secret {name}: this variable is not set, or is empty; export it first"
+                ))
+            })?;
+            Ok((name.clone(), value.into_vec()))
+        });
+        secrets.collect()
+    }
+
     async fn submit(&self, request: &JobRequest) -> Outcome {
+        let secrets = self.secrets()?;
         let client = self.cluster.client_for_persistent_cluster()?;
-        let reply = client.submit(request.to_proto()).await?;
+        let reply = client
+            .submit_with_secrets(request.to_proto(), secrets)
+            .await?;
         let status = json::submitted(reply.status());
         let (job, step) = (&reply.job, reply.step);
         if self.json {

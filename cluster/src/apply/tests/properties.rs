@@ -176,6 +176,7 @@ impl Action {
 
     fn stamped(&self, state: &ClusterState) -> StampedCommand {
         StampedCommand {
+            actor: None,
             stamp_ms: self.stamp_ms,
             request: self.request.map(|number| [number; 16]),
             command: self.command(state),

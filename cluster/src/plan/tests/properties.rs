@@ -42,6 +42,7 @@ struct Cluster {
 impl Cluster {
     fn apply(&mut self, command: Command) -> bool {
         let stamped = StampedCommand {
+            actor: None,
             stamp_ms: self.now_ms,
             request: None,
             command,

@@ -348,6 +348,7 @@ impl Scenario {
 
     fn apply(&mut self, command: Command) -> crate::apply::CommandResult {
         self.state.apply(StampedCommand {
+            actor: None,
             stamp_ms: self.now_ms,
             request: None,
             command,

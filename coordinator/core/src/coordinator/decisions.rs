@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use muster_cluster::access::{Actor, Role};
 use muster_cluster::apply::{CommandResult, Refusal};
 use muster_cluster::command::{Command, Outcome, OutcomeKind, StopReason};
 use muster_cluster::ids::{Incarnation, RankId, Step, WorkerName};
@@ -95,7 +96,21 @@ impl Coordinator {
     ///   command, so that all replicas and ranks use the same spec.
     /// - `AbandonState` is refused if it would not change the plan. Only the leader has the
     ///   observations needed to check this.
-    pub(super) fn precheck(&mut self, command: &mut Command, now: Now) -> Option<Refusal> {
+    ///
+    /// A command for another user's job is not checked, because a refusal could reveal the job's
+    /// settings. It is refused and audited when it is applied.
+    pub(super) fn precheck(
+        &mut self,
+        actor: Option<&Actor>,
+        command: &mut Command,
+    ) -> Option<Refusal> {
+        if let Some(actor) = actor.filter(|actor| actor.role == Role::Submitter)
+            && let Some(job) = command.job().and_then(|name| self.job(&name))
+            && !actor.can_access_job_of(&job.spec.owner)
+        {
+            return None;
+        }
+        let now = self.now;
         let job = match command {
             Command::AbandonState { job } => job,
             Command::Submit { submission, spec } => {
@@ -172,7 +187,10 @@ impl Coordinator {
             now.monotonic_ms.saturating_sub(last_seen_ms) <= self.timeouts.detect_ms
         };
         let links = self.links.iter().map(|(_, link)| link);
-        let responsive = links.filter(|link| is_responsive(link.last_seen_ms));
+        let responsive = links.filter(|link| {
+            is_responsive(link.last_seen_ms)
+                && !self.state.access.is_worker_revoked(link.worker.as_str())
+        });
         let connected: BTreeMap<WorkerName, Incarnation> = responsive
             .map(|link| (link.worker.clone(), link.node.incarnation))
             .collect();
@@ -305,7 +323,7 @@ impl Coordinator {
         }
         let proposal = self.next_proposal();
         self.in_flight.insert(kind, proposal);
-        self.propose(proposal, None, command, outputs);
+        self.propose(proposal, None, None, command, outputs);
     }
 }
 

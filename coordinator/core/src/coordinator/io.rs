@@ -1,5 +1,6 @@
 //! The coordinator's inputs, outputs and replies to clients.
 
+use muster_cluster::access::Actor;
 use muster_cluster::apply::CommandResult;
 use muster_cluster::command::{Command, RequestId};
 use muster_consensus::{Change, Entry, HardState, Membership, ReplicaId, SnapshotMeta};
@@ -35,6 +36,8 @@ pub enum Input {
         /// The client's idempotency key, if any. A retry with the same key gets the original
         /// response.
         request: Option<RequestId>,
+        /// The client's identity on a secure cluster; otherwise `None`.
+        actor: Option<Actor>,
         /// The command, which is proposed to the log unless it is refused immediately.
         command: Command,
     },

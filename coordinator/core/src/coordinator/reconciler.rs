@@ -364,6 +364,7 @@ impl Reconciler<'_> {
             Generation(0)
         };
         let name = self.name.as_str();
+        let key = job.secrets.key.as_ref().map_or(&cluster_id[..], |key| key);
         v1::Assignment {
             job: name.to_owned(),
             history: history.0,
@@ -379,8 +380,10 @@ impl Reconciler<'_> {
             job_spec: Some(convert::job_to_proto(&job.spec)),
             class: class.map(Into::into),
             checkpoint_folder: folder,
-            world_token: derive_token(cluster_id, &generation.0.to_le_bytes(), name),
-            replication_token: derive_token(cluster_id, b"feed", name),
+            world_token: derive_token(key, &generation.0.to_le_bytes(), name),
+            replication_token: derive_token(key, b"feed", name),
+            secrets: job.secrets.sealed.clone(),
+            secrets_error: String::new(),
             trace: trace_id(cluster_id, name, job.submitted_ms),
             collective_timeout_ms: self.collective_timeout_ms,
             detect_ms: self.detect_ms,
@@ -482,12 +485,12 @@ impl Coordinator {
     }
 }
 
-/// Derives a token that a job's processes use to recognize each other. Each `purpose` gives a
-/// different token. The token is not secret: it only rejects accidental connections from other
-/// worlds, jobs and clusters.
-fn derive_token(cluster_id: &[u8; 16], purpose: &[u8], job: &str) -> Vec<u8> {
+/// Derives a token that a job's processes use to authenticate each other. Each `purpose` gives a
+/// different token. `key` is the job's random key. A job that an older build accepted has none, and
+/// uses the cluster ID, which is not secret.
+fn derive_token(key: &[u8], purpose: &[u8], job: &str) -> Vec<u8> {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(cluster_id);
+    hasher.update(key);
     hasher.update(purpose);
     hasher.update(job.as_bytes());
     hasher.finalize().as_bytes()[..16].to_vec()

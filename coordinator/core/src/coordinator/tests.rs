@@ -423,6 +423,7 @@ fn request_retried_before_its_response_publishes_one_event() {
     };
     for (request, command) in [(1, submit()), (2, stop)] {
         let duplicates = [(); 2].map(|()| Input::Request {
+            actor: None,
             reply_to: ReplyTo(9),
             request: Some([request; 16]),
             command: command.clone(),

@@ -170,6 +170,7 @@ impl Harness {
     pub(super) fn request(&mut self, request: u8, command: Command) -> Reply {
         let request = Some([request; 16]);
         self.input(Input::Request {
+            actor: None,
             reply_to: ReplyTo(9),
             request,
             command,

@@ -119,6 +119,7 @@ fn entry_without_a_spec_produces_the_same_state() {
     let state_after = |submission: Command, last: Command| {
         let command = |command| {
             LogEntry::Command(StampedCommand {
+                actor: None,
                 stamp_ms: 5,
                 request: None,
                 command,

@@ -1,0 +1,53 @@
+//! The callers that may use each RPC. An RPC without a rule is refused.
+
+use muster_cluster::access::Role::{self, Admin, Coordinator, Submitter, Viewer, Worker};
+
+/// The callers that may use an RPC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rule {
+    /// Everyone, even over plaintext.
+    Public,
+    /// Everyone who uses TLS. The request carries its own proof.
+    Tls,
+    /// The holder of any registered key, even if its certificate must be renewed.
+    Registered,
+    /// These roles. The services further limit a submitter to their own jobs, and a worker or
+    /// coordinator to its own name.
+    Roles(&'static [Role]),
+}
+
+/// Returns the rule for a gRPC path, such as `/muster.v1.Clients/ListJobs`.
+pub(super) fn rule(path: &str) -> Option<Rule> {
+    let (service, method) = path.strip_prefix('/')?.split_once('/')?;
+    let service = service.strip_prefix("muster.v1.").unwrap_or(service);
+    Some(Rule::Roles(match (service, method) {
+        ("grpc.health.v1.Health", "Check" | "Watch") => return Some(Rule::Public),
+        ("Access", "Join") => return Some(Rule::Tls),
+        ("Access", "Renew") => return Some(Rule::Registered),
+        ("Access", "WhoAmI")
+        | (
+            "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
+            "ServerReflectionInfo",
+        ) => &Role::ALL,
+        // Coordinators read metrics from the leader.
+        ("Clients", "ListNodes" | "Curves") | ("Operators", "Group") => {
+            &[Viewer, Submitter, Admin, Coordinator]
+        }
+        ("Clients", "ListJobs" | "ShowJob" | "ShowLedger" | "Events" | "Logs") => {
+            &[Viewer, Submitter, Admin]
+        }
+        ("Clients", "SubmitJob" | "StopJob" | "ScaleJob" | "AbandonState" | "TellStacks") => {
+            &[Submitter, Admin]
+        }
+        // A coordinator's key creates the first admin, and replaces a lost one.
+        ("Access", "CreateToken") => &[Admin, Coordinator],
+        ("Clients", "DrainNode")
+        | ("Operators", "ChangeGroup" | "Transfer" | "TestHooks" | "Backup")
+        | ("Access", "ListTokens" | "Revoke" | "RotateCa" | "Audit") => &[Admin],
+        ("Workers", "Control" | "Bulk") => &[Worker],
+        ("Coordinators", "Exchange" | "Offer" | "Send") | ("Access", "SyncAuthority") => {
+            &[Coordinator]
+        }
+        _ => return None,
+    }))
+}

@@ -1,0 +1,54 @@
+//! Publishes the parts of the state that the services read without calling the driver.
+
+use std::sync::Arc;
+
+use super::Driver;
+use crate::driver_handle::{AccessView, Leadership};
+use crate::system::wall_ms;
+
+impl Driver {
+    /// Notifies the services if the credentials or the members of a secure cluster have changed.
+    pub(super) fn publish_access(&self) {
+        let Some(keyring) = &self.components.keyring else {
+            return;
+        };
+        let coordinator = &self.components.coordinator;
+        let (access, members) = (&coordinator.state().access, coordinator.members());
+        self.access.send_if_modified(|view| {
+            // The view shares the state's copy, so any change replaces that copy.
+            let has_changed = !Arc::ptr_eq(&view.access, access) || view.members != *members;
+            if has_changed {
+                keyring.set_active_root(access.active_root().copied());
+                let (access, members) = (Arc::clone(access), members.clone());
+                *view = Arc::new(AccessView { access, members });
+            }
+            has_changed
+        });
+    }
+
+    /// Notifies the services if leadership has changed.
+    pub(super) fn publish_leadership(&mut self) {
+        let coordinator = &self.components.coordinator;
+        let is_leader = coordinator.is_leader();
+        let remote_leader = coordinator.leader();
+        let remote_leader = remote_leader.filter(|leader| *leader != coordinator.options().id);
+        let leader_address =
+            remote_leader.and_then(|leader| self.components.peers.member_address(leader));
+        let epoch = self.epoch;
+        self.leadership.send_if_modified(|published| {
+            let current = Leadership {
+                is_leader,
+                epoch,
+                leader_address,
+            };
+            let has_changed = *published != current;
+            *published = current;
+            has_changed
+        });
+        let leader = self.components.coordinator.leader();
+        let term = self.components.coordinator.term();
+        if self.last_leader_change.update(leader, term, wall_ms()) {
+            tracing::info!("{}", self.last_leader_change.reason);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The client's side of a TLS handshake. A server is identified by its root and its role, not by
+//! its host name, so a coordinator can change its address.
+
+use std::error::Error as StdError;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_cluster::access::{Digest, Role};
+use rustls::client::Resumption;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, DigitallySignedStruct, OtherError, SignatureScheme};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use webpki::KeyUsage;
+
+use crate::chain::{Chain, PROVIDER, server_name};
+use crate::error::Mismatch;
+
+pub(crate) type BoxError = Box<dyn StdError + Send + Sync>;
+
+/// The time that [`speaks_tls`] waits for a response.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether a TLS server responds at `address`, regardless of its cluster.
+pub async fn speaks_tls(address: &str) -> bool {
+    let probe = async { handshake(TcpStream::connect(address).await?, [0; 32], None).await };
+    let result = tokio::time::timeout(PROBE_TIMEOUT, probe).await;
+    matches!(result, Ok(Err(error)) if error.downcast_ref() == Some(&Mismatch::ForeignCluster))
+}
+
+/// Performs the handshake with a coordinator under `root`. The error is a [`Mismatch`] if the
+/// server is not one.
+pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    root: Digest,
+    certified: Option<Arc<CertifiedKey>>,
+) -> Result<TlsStream<S>, BoxError> {
+    let builder = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(PinnedRoot(root)));
+    let mut config = match certified {
+        Some(key) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))),
+        None => builder.with_no_client_auth(),
+    };
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    config.resumption = Resumption::disabled();
+    let name = ServerName::try_from(server_name(&root))?;
+    let connecting = TlsConnector::from(Arc::new(config)).connect(name, stream);
+    connecting.await.map_err(|error| match mismatch(&error) {
+        Some(mismatch) => mismatch.into(),
+        None => error.into(),
+    })
+}
+
+fn mismatch(error: &io::Error) -> Option<Mismatch> {
+    match error.get_ref()?.downcast_ref()? {
+        // An open coordinator starts with an HTTP/2 frame.
+        rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
+            Some(Mismatch::Plaintext)
+        }
+        rustls::Error::Other(OtherError(error)) => error.downcast_ref().cloned(),
+        _ => None,
+    }
+}
+
+/// Verifies that a chain is a coordinator's, and that it leads to `root`.
+pub(crate) fn verify_server(chain: &Chain, root: &Digest, now: UnixTime) -> Result<(), Mismatch> {
+    if chain.root() != *root {
+        return Err(Mismatch::ForeignCluster);
+    }
+    let distance = |time: UnixTime| match time.as_secs().abs_diff(now.as_secs()) {
+        seconds @ ..7200 => format!("{seconds} s"),
+        seconds => format!("{} h", seconds / 3600),
+    };
+    let verified = chain.verify(KeyUsage::server_auth(), now);
+    verified.map_err(|error| match error {
+        webpki::Error::CertExpired { not_after, .. } => {
+            Mismatch::Clock(format!("expired {} ago", distance(not_after)))
+        }
+        webpki::Error::CertNotValidYet { not_before, .. } => {
+            Mismatch::Clock(format!("becomes valid only in {}", distance(not_before)))
+        }
+        error => Mismatch::Invalid(error.to_string()),
+    })?;
+    match chain.subject() {
+        Ok((actor, _)) if actor.role == Role::Coordinator => Ok(()),
+        _ => Err(Mismatch::Invalid("it is not a coordinator's".to_owned())),
+    }
+}
+
+/// Accepts only coordinators under one root.
+#[derive(Debug)]
+struct PinnedRoot(Digest);
+
+impl ServerCertVerifier for PinnedRoot {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let certificates = std::iter::once(leaf).chain(issuers);
+        Chain::new(certificates.map(|der| der.to_vec()))
+            .map_err(|error| Mismatch::Invalid(error.to_string()))
+            .and_then(|chain| verify_server(&chain, &self.0, now))
+            .map(|()| ServerCertVerified::assertion())
+            .map_err(|mismatch| rustls::Error::Other(OtherError(Arc::new(mismatch))))
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let algorithms = &PROVIDER.signature_verification_algorithms;
+        rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        let algorithms = &PROVIDER.signature_verification_algorithms;
+        algorithms.supported_schemes()
+    }
+}

@@ -1,0 +1,56 @@
+//! Files that only their owner can read.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::Path;
+
+use crate::error::Error;
+
+/// Creates a folder and its missing parents with mode 0700.
+///
+/// # Errors
+/// Returns an error if a folder cannot be created.
+pub fn create_private_folder(folder: &Path) -> Result<(), Error> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(folder);
+    created.map_err(Error::io(folder))
+}
+
+/// Replaces a file atomically and durably. The file has mode 0600 from its creation.
+///
+/// # Errors
+/// Returns an error if the file cannot be written.
+pub fn write_private(path: &Path, text: &str) -> Result<(), Error> {
+    let folder = path.parent().filter(|parent| *parent != Path::new(""));
+    let folder = folder.unwrap_or(Path::new("."));
+    create_private_folder(folder)?;
+    let write = || {
+        let mut file = tempfile::NamedTempFile::new_in(folder)?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        File::open(folder)?.sync_all()
+    };
+    write().map_err(Error::io(path))
+}
+
+/// Reads a file that holds a key. Returns `None` if it does not exist.
+///
+/// # Errors
+/// Returns an error if the file cannot be read, or if other users have access to it.
+pub fn read_private(path: &Path) -> Result<Option<String>, Error> {
+    let metadata = match fs::metadata(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        metadata => metadata.map_err(Error::io(path))?,
+    };
+    let mode = metadata.permissions().mode() & 0o777;
+    if metadata.is_file() && mode & 0o077 != 0 {
+        return Err(Error::BadFile {
+            path: path.to_owned(),
+            reason: format!(
+                "other users have access to this key (mode {mode:o}); run `chmod 600` on it"
+            ),
+        });
+    }
+    fs::read_to_string(path).map(Some).map_err(Error::io(path))
+}

@@ -1,0 +1,76 @@
+//! The worker's key and certificate on a secure cluster. They are stored in its state directory, so
+//! a token is needed only once.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use muster_security::{Actor, Connector, Error, JoinToken, Login, Role};
+
+use crate::options::Options;
+use crate::task_event::{EventSender, TaskEvent};
+
+/// The delay before a worker that still has ranks tries to join again.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The time limit for joining with a new token if the worker has an identity to fall back on.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The inputs from which a worker gets its identity.
+#[derive(Debug)]
+pub(crate) struct IdentitySource {
+    path: PathBuf,
+    actor: Actor,
+    join: Vec<String>,
+    token: Option<JoinToken>,
+}
+
+impl IdentitySource {
+    pub(crate) fn new(options: &Options) -> Self {
+        Self {
+            path: options.state.join("identity.pem"),
+            actor: Actor::new(Role::Worker, &options.name),
+            join: options.join.clone(),
+            token: options.token.clone(),
+        }
+    }
+
+    /// Returns the worker's connector, after joining if necessary. Failures are reported to the
+    /// event loop, which exits unless it has ranks to supervise.
+    pub(crate) async fn connector(&self, events: &EventSender) -> Connector {
+        loop {
+            match self.login().await {
+                Ok(login) => return login.map(Connector::with_login).unwrap_or_default(),
+                Err(error) => {
+                    let _ = events.send(TaskEvent::PermissionDenied(error.to_string()));
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    tracing::warn!("{error}; retrying");
+                }
+            }
+        }
+    }
+
+    async fn login(&self) -> Result<Option<Login>, Error> {
+        let stored = Login::load(&self.path)?;
+        let is_used = |token: &&JoinToken| {
+            stored.as_ref().is_some_and(|stored| {
+                stored.token_id() == token.id() && *stored.actor() == self.actor
+            })
+        };
+        let Some(token) = self.token.as_ref().filter(|token| !is_used(token)) else {
+            return Ok(stored);
+        };
+        let timeout = stored.as_ref().map_or(Duration::MAX, |_| REJOIN_TIMEOUT);
+        match muster_security::join(&self.join, token, Some(&self.actor), timeout).await {
+            Ok(login) => {
+                tracing::info!("joined the cluster as {}", self.actor);
+                login.save_as(&self.path).map(Some)
+            }
+            // A fleet's token is often replaced while its workers keep their identities.
+            Err(error) if stored.is_some() => {
+                tracing::warn!("{error}; using the identity in {}", self.path.display());
+                Ok(stored)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
