@@ -51,7 +51,7 @@ mod takeover;
 mod task_event;
 
 pub use error::Error;
-pub use options::Options;
+pub use options::{Options, RunAs};
 pub use run::run;
 pub use shutdown::{SHUTDOWN_SIGNAL, Shutdown};
 pub use state_folder::worker_state_folder;

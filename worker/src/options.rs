@@ -16,6 +16,9 @@ pub struct Options {
     pub join: Vec<String>,
     /// The token with which the worker joins a secure cluster. It is needed only once.
     pub token: Option<JoinToken>,
+    /// The account that runs the jobs. `None` selects [`RunAs::Owner`] on a secure cluster, and
+    /// [`RunAs::Worker`] on an open one.
+    pub run_as: Option<RunAs>,
     /// The worker's name, unique in the cluster.
     pub name: String,
     /// The number of ranks that the worker can run concurrently on its CPUs.
@@ -43,4 +46,26 @@ pub struct Options {
     pub orphan_timeout: Duration,
     /// Receives the machine's resource utilization every few seconds.
     pub machine: watch::Sender<MachineUse>,
+}
+
+/// The Unix account under which a worker starts jobs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RunAs {
+    /// The account with the name of the job's owner. A worker that is not root accepts only the
+    /// jobs of its own user.
+    Owner,
+    /// The worker's own account, for all users' jobs.
+    Worker,
+    /// One shared account, for all users' jobs.
+    Account(String),
+}
+
+impl From<&str> for RunAs {
+    fn from(text: &str) -> Self {
+        match text {
+            "owner" => Self::Owner,
+            "worker" => Self::Worker,
+            name => Self::Account(name.to_owned()),
+        }
+    }
 }

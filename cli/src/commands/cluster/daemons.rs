@@ -35,6 +35,10 @@ pub(crate) struct Worker {
     pub(crate) join: Vec<String>,
     #[command(flatten)]
     token: TokenArguments,
+    /// Unix account that runs the jobs: each job's owner, the worker's own account, or one shared
+    /// account [default: owner on a secure cluster, else worker]
+    #[arg(long, value_name = "owner|worker|ACCOUNT")]
+    run_as: Option<String>,
     /// Worker name, unique in the cluster [default: SLURMD_NODENAME, or the host name]
     #[arg(long)]
     name: Option<String>,
@@ -97,6 +101,7 @@ impl Worker {
         let options = muster_worker::Options {
             join: self.join,
             token: self.token.read(!self.tree)?,
+            run_as: self.run_as.as_deref().map(muster_worker::RunAs::from),
             name,
             devices: self.devices,
             gpus: self.gpus,
