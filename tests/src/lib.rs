@@ -4,7 +4,7 @@
 //! 1. [`Sandbox`]: a temporary directory with job files and state, and the processes that use it.
 //! 2. [`TrainProcess`]: a running `muster train --json` and its output so far.
 //! 3. [`Cluster`]: a coordinator and workers that are started as separate commands.
-//! 4. [`Group`]: several coordinators that form one Raft group.
+//! 4. [`Group`]: several coordinators that form one Raft group. Both can be secure.
 //! 5. [`Failpoints`]: pauses ranks at known points.
 //! 6. [`Network`]: simulated machines in network namespaces, with links that can be cut.
 //! 7. [`linearizable`]: checks a history of client operations for linearizability.
@@ -22,6 +22,7 @@ mod linearizability;
 mod network;
 mod outcome;
 mod sandbox;
+mod secure;
 mod train;
 mod wait;
 

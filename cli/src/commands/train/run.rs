@@ -154,10 +154,8 @@ impl Run {
                 .await
             }
             Launchers::Nodes(nodes) => {
-                Launch::new(&options, &torchrun, None)
-                    .await?
-                    .run_on_nodes(nodes)
-                    .await
+                let launch = Launch::new(&options, &torchrun, None).await?;
+                Box::pin(launch.run_on_nodes(nodes)).await
             }
         }
     }
