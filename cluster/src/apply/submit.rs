@@ -14,7 +14,8 @@ use crate::access::JobSecrets;
 use crate::command::Submission;
 use crate::ids::{Generation, History, ProcessId, Step};
 use crate::job::JobSpec;
-use crate::job::spec::{StopSpec, WorkersSpec};
+use crate::job::spec::{ENCRYPT_PATH, StopSpec, WorkersSpec};
+use crate::job::table::{Change, Table};
 use crate::state::{ClusterState, FoundCheckpoints, Job, OutcomeKind, Phase};
 
 /// The history id for imported checkpoints, such as those that another cluster committed. A job's
@@ -94,6 +95,11 @@ impl ClusterState {
                 if job.spec.work.identity != spec.work.identity {
                     return Err(Refusal::SettingsMismatch { job: name, changes });
                 }
+                // Running ranks cannot start to encrypt, and the submitter must not assume they do.
+                if spec.is_encrypted() && !job.spec.is_encrypted() {
+                    let changes = vec![encryption_change(spec.table())];
+                    return Err(Refusal::SettingsMismatch { job: name, changes });
+                }
                 // Running ranks keep the state layout and the device kind that they started with.
                 let WorkersSpec {
                     redundancy,
@@ -141,6 +147,16 @@ impl ClusterState {
         let from = job.committed_step();
         self.open.insert(name.clone());
         Ok(Effect::Queued { job: name, from })
+    }
+}
+
+/// Returns the change from an unencrypted job to one with the table `new`.
+fn encryption_change(new: &Table) -> Change {
+    let entry = new.iter().find(|(key, _)| *key == ENCRYPT_PATH);
+    Change {
+        key: ENCRYPT_PATH.to_owned(),
+        old: None,
+        new: entry.map(|(_, entry)| entry.clone()),
     }
 }
 

@@ -20,6 +20,9 @@ pub const MAX_SHARDS: u32 = 1 << 16;
 pub const MAX_STAGES: u32 = 64;
 /// The maximum number of steps in a job, chosen so that sums of steps cannot overflow.
 pub const MAX_STEPS: u64 = 1_000_000_000_000;
+/// The key that encrypts the connections between ranks. Only the ranks interpret it, so it stays in
+/// the job's table if it is set.
+pub const ENCRYPT_PATH: &str = "workers.encrypt";
 
 /// A validated job.
 #[derive(Clone, Debug, PartialEq)]
@@ -55,6 +58,12 @@ impl JobSpec {
     #[must_use]
     pub fn is_program(&self) -> bool {
         self.table().get("program.command").is_some()
+    }
+
+    /// Returns whether the job's ranks encrypt their TCP connections.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.table().get(ENCRYPT_PATH) == Some("true")
     }
 }
 
@@ -139,7 +148,7 @@ pub struct CheckpointSpec {
     pub keep: u32,
 }
 
-const WORKERS_KEYS: [Key; 7] = [
+const WORKERS_KEYS: [Key; 8] = [
     Key::integer("min", 1, MAX_SHARDS as u64, "1")
         .default_to_example()
         .about("Minimum number of ranks; the job is elastic between min and max."),
@@ -175,6 +184,12 @@ const WORKERS_KEYS: [Key; 7] = [
         .about(
             "Device of each rank: \"cpu\", \"cuda\" (any GPU), \"cuda:N\" (GPU N of each \
          worker) or \"auto\" (GPUs if the cluster has enough).",
+        ),
+    Key::of("encrypt", Kind::Flag, "false")
+        .default_to_example()
+        .about(
+            "Encrypt the TCP connections between ranks, and avoid NCCL between machines; a \
+             torchrun-style script's own connections stay unencrypted.",
         ),
 ];
 
@@ -279,11 +294,15 @@ impl JobSpec {
             workers,
             checkpoint,
         } = settings.map_err(|error| invalid(&error))?;
+        let is_encrypted = table.get(ENCRYPT_PATH) == Some("true");
         table.remove("name");
         for section in sections() {
             for key in &section.keys {
                 table.remove(&section.path(key.name));
             }
+        }
+        if is_encrypted {
+            table.set(ENCRYPT_PATH, true, Affects::Nothing);
         }
         Ok(Self {
             name: name.map_err(|error| invalid(&error))?,

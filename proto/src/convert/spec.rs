@@ -39,7 +39,8 @@ pub fn job_to_proto(spec: &JobSpec) -> v1::Job {
             StopSpec::Steps(steps) => Stop::Steps(steps),
             StopSpec::Epochs(epochs) => Stop::Epochs(epochs),
         }),
-        workers: Some(workers_to_proto(*workers)),
+        workers: (!spec.is_encrypted()).then(|| workers_to_proto(*workers)),
+        encrypted_workers: spec.is_encrypted().then(|| workers_to_proto(*workers)),
         checkpoint: Some(checkpoint_to_proto(checkpoint)),
         identity: identity.clone(),
         table: Some(table_to_proto(table)),
@@ -63,7 +64,7 @@ pub fn job_from_proto(message: v1::Job) -> Result<JobSpec, BadMessage> {
             Stop::Steps(steps) => StopSpec::Steps(steps),
             Stop::Epochs(epochs) => StopSpec::Epochs(epochs),
         },
-        workers: workers_from_proto(message.workers)?,
+        workers: workers_from_proto(message.workers.or(message.encrypted_workers))?,
         checkpoint: checkpoint_from_proto(message.checkpoint)?,
         restarts: message.restarts,
         work: TrainingSettings {

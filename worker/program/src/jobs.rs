@@ -302,6 +302,15 @@ fn resolve_state_location(resolved: &mut Resolved<'_>, has_shards: bool, num_ran
         };
         resolved.refuse(path, format!("{key} {problem}, or remove {key}"));
     }
+    // Programs reduce a state on the device over NCCL or gloo, which Muster cannot encrypt.
+    if has_shards && resolved.table.get("workers.encrypt") == Some("true") {
+        if needs_device {
+            let message = "a state on the device is reduced over NCCL or gloo, which are not \
+                 encrypted; remove encrypt, or remove state_location, redundancy and reduction";
+            resolved.refuse("workers.encrypt", message);
+        }
+        return;
+    }
     let may_have_gpus = resolved.table.get("workers.device") != Some("cpu");
     let may_use_device = location != Some("host") && may_have_gpus && num_ranks > Some(1);
     if has_shards && (needs_device || may_use_device) {

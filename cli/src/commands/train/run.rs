@@ -93,6 +93,10 @@ pub(crate) struct Run {
     /// result depends on the number of ranks [default: canonical]
     #[arg(long, value_name = "KIND", value_parser = ["canonical", "fast"])]
     reduction: Option<String>,
+    /// For a program that trains with muster.Run: encrypt the TCP connections between ranks. A
+    /// script's own connections (NCCL, gloo, TCPStore) stay unencrypted
+    #[arg(long)]
+    encrypt: bool,
     /// Also set this framework's environment variables for each rank
     #[arg(long, value_name = "FRAMEWORK", value_parser = clap::builder::PossibleValuesParser::new(Framework::NAMES))]
     env: Option<String>,
@@ -134,6 +138,7 @@ impl Run {
             state_location: self.state_location,
             shards_optimizer: self.shard_optimizer,
             reduction: self.reduction,
+            is_encrypted: self.encrypt,
             framework: self.env,
             visible_ranks: self.ranks,
             local: self.local,

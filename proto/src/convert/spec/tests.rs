@@ -55,6 +55,19 @@ fn job_round_trips() {
 }
 
 #[test]
+fn encrypted_job_is_rejected_by_builds_that_cannot_encrypt() {
+    let mut spec = spec();
+    (spec.work.table).set("workers.encrypt", true, Affects::Nothing);
+    let message = job_to_proto(&spec);
+    assert_eq!(job_from_proto(message.clone()), Ok(spec));
+    let without_unknown_field = v1::Job {
+        encrypted_workers: None,
+        ..message
+    };
+    assert!(job_from_proto(without_unknown_field).is_err());
+}
+
+#[test]
 fn errors_name_the_invalid_field() {
     let error_for = |corrupt: fn(&mut v1::Job)| {
         let mut job = job_to_proto(&spec());

@@ -95,6 +95,7 @@ fn state_stays_on_the_device_on_several_gpus_or_if_a_setting_needs_it() {
         ("workers = { min = 1, max = 2 }", "host"),
         ("workers = { min = 1, max = 1, device = \"cuda\" }", "host"),
         (gpus, "auto"),
+        (&gpus.replace(" }", ", encrypt = true }"), "host"),
         (&format!("{host}\n{gpus}"), "host"),
         ("program.state_location = \"device\"", "device"),
         ("workers.redundancy = \"shadow\"", "device"),
@@ -104,4 +105,6 @@ fn state_stays_on_the_device_on_several_gpus_or_if_a_setting_needs_it() {
     }
     let error = location(&format!("{host}\nworkers.redundancy = \"shadow\"")).unwrap_err();
     assert!(error.contains("needs the state on the device"), "{error}");
+    let error = location("workers = { redundancy = \"shadow\", encrypt = true }").unwrap_err();
+    assert!(error.contains("not encrypted"), "{error}");
 }

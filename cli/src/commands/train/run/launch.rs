@@ -42,6 +42,7 @@ pub(super) struct JobOptions {
     pub(super) state_location: Option<String>,
     pub(super) shards_optimizer: bool,
     pub(super) reduction: Option<String>,
+    pub(super) is_encrypted: bool,
     pub(super) framework: Option<String>,
     pub(super) visible_ranks: Vec<u32>,
     pub(super) local: LocalOptions,
@@ -278,6 +279,15 @@ impl<'a> Launch<'a> {
                     .into_iter()
                     .filter_map(|(key, value)| Some((key, quoted(value?)))),
             );
+        }
+        if options.is_encrypted {
+            keys.push(("workers.encrypt", true.to_string()));
+            if shards.is_none() {
+                eprint_line(
+                    "warning: --encrypt protects only a program that trains with muster.Run; a \
+                     script's own connections (NCCL, gloo, TCPStore) stay unencrypted",
+                );
+            }
         }
         if let Some(seconds) = self.torchrun.shutdown_timeout_s {
             keys.push(("program.shutdown_timeout_s", seconds.to_string()));
