@@ -8,7 +8,8 @@
 //! - `join`: how long a new rank takes to join.
 //! - `stop`: how long a job with a large state takes to stop.
 //! - `memory`: memory per rank with sharded optimizer state.
-//! - `control`: the coordinator group, compared with etcd if it is installed.
+//! - `control`: the coordinator group, compared with etcd if it is installed. With `--secure`, a
+//!   secure group compared with an open one.
 //! - `peers`: all-reduce compared with Open MPI, and step time compared with PyTorch.
 //! - `scale`: start-up, step time, recovery and shutdown on up to 64 ranks.
 //! - `scale-kills`: repeated failures on 32 ranks.
@@ -35,7 +36,8 @@ const USAGE: &str = "usage: cargo run --release -p muster-bench -- overhead [ROU
 | faults [STEPS=200] [\"0.3 s\" | \"2 s\"] | pause [KILLS=50] \
 | join [STATE_MB=100] | stop [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps | mlp | cnn | gpt | large | hosts] \
 | scale [ROUNDS=3] | scale-kills [KILLS=100] \
-| control [commits | failover | steps | submit | workers | jobs | pages] [NUMBER]";
+| control [commits | failover | steps | submit | workers | jobs | pages] [NUMBER] \
+| control --secure [commits | failover] [NUMBER]";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::group::Group;
 use super::load::{self, Round};
-use super::system::{self, Client, System, etcd, random_id};
+use super::system::{self, Client, random_id};
 use crate::run::median;
 
 const IN_FLIGHT: [usize; 4] = [1, 16, 64, 256];
@@ -25,12 +25,13 @@ impl Rounds {
 }
 
 /// Runs `num_rounds` rounds per row and returns the table.
-pub(crate) async fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
-    let mut groups = vec![Group::start(System::Muster, muster, 3).await?];
-    if let Some(etcd) = etcd() {
-        groups.push(Group::start(System::Etcd, &etcd, 3).await?);
-    }
-    let mut lines = header(groups.len() > 1);
+pub(crate) async fn run(
+    muster: &Path,
+    num_rounds: usize,
+    is_secure: bool,
+) -> Result<String, String> {
+    let groups = Group::start_with_baseline(muster, is_secure).await?;
+    let mut lines = header(&groups);
     let mut num_failed = 0;
     for in_flight in IN_FLIGHT {
         let mut results: Vec<Rounds> = groups.iter().map(|_| Rounds::default()).collect();
@@ -52,14 +53,18 @@ pub(crate) async fn run(muster: &Path, num_rounds: usize) -> Result<String, Stri
         num_failed += rounds.map(|round| round.num_failed).sum::<usize>();
         lines.push(row(in_flight, &results));
     }
+    let command = match is_secure {
+        true => "A secure group also records it in the audit log",
+        false => "An etcd command puts 256 bytes to one key",
+    };
     lines.push(String::new());
     lines.push(format!(
         "Each cell is the median of {num_rounds} alternating rounds of {} s, with all \
          members of both systems running. The ratio is the median over pairs of adjacent \
-         rounds. Clients share at most 8 connections to the leader. CPU time is per command, \
+         rounds, followed by their range. Clients share at most 8 connections to the leader. CPU time is per command, \
          summed over all three members. A Muster command resubmits a queued job with a new \
          request id ({} bytes; the log entry also stores the resolved job) and is answered \
-         with ALREADY_RUNNING. An etcd command puts 256 bytes to one key. {num_failed} \
+         with ALREADY_RUNNING. {command}. {num_failed} \
          rounds were repeated because a request failed. {}.",
         ROUND_DURATION.as_secs(),
         system::submission_bytes(),
@@ -68,15 +73,16 @@ pub(crate) async fn run(muster: &Path, num_rounds: usize) -> Result<String, Stri
     Ok(lines.join("\n"))
 }
 
-fn header(has_etcd: bool) -> Vec<String> {
-    let (mut header, mut separator) = (
-        "| in flight | Muster /s | p50 | p99 | CPU time |".to_owned(),
-        "|---|---|---|---|---|".to_owned(),
-    );
-    if has_etcd {
-        header += " etcd /s | p50 | p99 | CPU time | Muster / etcd |";
-        separator += "---|---|---|---|---|";
+fn header(groups: &[Group]) -> Vec<String> {
+    let names: Vec<&str> = groups.iter().map(|group| group.system.name()).collect();
+    let mut header = "| in flight |".to_owned();
+    for name in &names {
+        header += &format!(" {name} /s | p50 | p99 | CPU time |");
     }
+    if let [measured, baseline] = names[..] {
+        header += &format!(" {measured} / {baseline} |");
+    }
+    let separator = "|---".repeat(header.matches('|').count() - 1) + "|";
     vec![header, separator]
 }
 
@@ -91,10 +97,12 @@ fn row(in_flight: usize, results: &[Rounds]) -> String {
             result.median(|round| round.cpu_us),
         );
     }
-    if let [muster, etcd] = results {
-        let pairs = muster.rounds.iter().zip(&etcd.rounds);
-        let ratios = pairs.map(|(muster, etcd)| muster.per_s / etcd.per_s);
-        row += &format!(" **{:.2}** |", median(ratios));
+    if let [measured, baseline] = results {
+        let pairs = measured.rounds.iter().zip(&baseline.rounds);
+        let ratios = pairs.map(|(measured, baseline)| measured.per_s / baseline.per_s);
+        let lowest = ratios.clone().fold(f64::INFINITY, f64::min);
+        let highest = ratios.clone().fold(0.0, f64::max);
+        row += &format!(" **{:.2}** ({lowest:.2} to {highest:.2}) |", median(ratios));
     }
     row
 }

@@ -6,11 +6,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use muster_proto::leader::{self, LeaderResolver, Retry};
+use muster_security::Connector;
 use tonic::Status;
 
 use super::group::Group;
 use super::load;
-use super::system::{Client, System, etcd, random_id};
+use super::system::{Client, System, random_id};
 use crate::run::{Rng, median};
 
 /// The interval between new requests, which are sent whether or not earlier ones were answered.
@@ -26,12 +27,16 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// added.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
+/// The number of bootstrap samples behind a confidence interval.
+const NUM_RESAMPLES: usize = 2_000;
+
 /// Kills each system's leader `num_kills` times and returns the table.
-pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, String> {
-    let mut groups = vec![Group::start(System::Muster, muster, 3).await?];
-    if let Some(etcd) = etcd() {
-        groups.push(Group::start(System::Etcd, &etcd, 3).await?);
-    }
+pub(crate) async fn run(
+    muster: &Path,
+    num_kills: usize,
+    is_secure: bool,
+) -> Result<String, String> {
+    let mut groups = Group::start_with_baseline(muster, is_secure).await?;
     let mut downtimes: Vec<Vec<f64>> = groups.iter().map(|_| Vec::new()).collect();
     let mut rng = Rng(1);
     for number in 0..num_kills {
@@ -48,19 +53,19 @@ pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, Strin
         }
     }
     let mut lines = vec![
-        "| leader killed | median | worst | median relative to etcd |".to_owned(),
-        "|---|---|---|---|".to_owned(),
+        "| leader killed | median | quartiles | worst | median relative to the last row |"
+            .to_owned(),
+        "|---|---|---|---|---|".to_owned(),
     ];
-    let median_of = |downtimes: &Vec<f64>| median(downtimes.iter().copied());
-    for (group, system_downtimes) in groups.iter().zip(&downtimes) {
-        let worst = system_downtimes.iter().copied().fold(0.0, f64::max);
-        let ratio = match &downtimes[..] {
-            [_, etcd] => format!("**{:.2}**", median_of(system_downtimes) / median_of(etcd)),
-            _ => String::new(),
+    for (index, group) in groups.iter().enumerate() {
+        let [low, median, high, worst] = percentiles(&downtimes[index], [25, 50, 75, 100]);
+        let ratio = match downtimes.get(index + 1) {
+            Some(baseline) => ratio_of_medians(&downtimes[index], baseline, &mut rng),
+            None => String::new(),
         };
-        let (name, median) = (group.system.name(), median_of(system_downtimes));
         lines.push(format!(
-            "| {name} | {median:.0} ms | {worst:.0} ms | {ratio} |"
+            "| {} | {median:.0} ms | {low:.0} to {high:.0} ms | {worst:.0} ms | {ratio} |",
+            group.system.name()
         ));
     }
     lines.push(String::new());
@@ -68,12 +73,36 @@ pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, Strin
         "{num_kills} kills per system, alternating. Times run from SIGKILL to the first \
          acknowledgement of a request sent after it. A request is sent every {} ms and \
          retried as in the CLI: immediately if redirected to the leader, otherwise at the \
-         next member after {} ms. Both systems use their default settings. {}.",
+         next member after {} ms. Both systems use their default settings. A ratio is \
+         followed by its 95 % bootstrap confidence interval. {}.",
         REQUEST_INTERVAL.as_millis(),
         RETRY_WAIT.as_millis(),
         load::machine()
     ));
     Ok(lines.join("\n"))
+}
+
+/// Returns the given percentiles of `values`, which must not be empty.
+fn percentiles<const N: usize>(values: &[f64], percents: [usize; N]) -> [f64; N] {
+    let mut values = values.to_vec();
+    values.sort_by(f64::total_cmp);
+    percents.map(|percent| values[(values.len() * percent / 100).min(values.len() - 1)])
+}
+
+/// Formats the ratio of two medians with its 95 % confidence interval. Election timeouts are random,
+/// so the interval shows whether there were enough kills to resolve a difference.
+fn ratio_of_medians(measured: &[f64], baseline: &[f64], rng: &mut Rng) -> String {
+    let mut resample = |values: &[f64]| {
+        let len = values.len();
+        median((0..len).map(|_| values[(rng.uniform() * len as f64) as usize % len]))
+    };
+    let ratios = (0..NUM_RESAMPLES).map(|_| resample(measured) / resample(baseline));
+    let mut ratios: Vec<f64> = ratios.collect();
+    ratios.sort_by(f64::total_cmp);
+    let tail = NUM_RESAMPLES / 40;
+    let (low, high) = (ratios[tail], ratios[NUM_RESAMPLES - 1 - tail]);
+    let ratio = median(measured.iter().copied()) / median(baseline.iter().copied());
+    format!("**{ratio:.2}** ({low:.2} to {high:.2})")
 }
 
 /// Kills the leader of a healthy group and restarts it. Returns the downtime in milliseconds.
@@ -126,6 +155,7 @@ struct Caller {
 #[derive(Clone)]
 struct Connection {
     route: LeaderResolver,
+    connector: Connector,
     /// The address and client of the most recent connection.
     open: Option<(String, Client)>,
 }
@@ -141,7 +171,7 @@ impl Connection {
             return Ok(client.clone());
         }
         let endpoint = self.route.endpoint().map_err(Status::unavailable)?;
-        let client = Client::new(system, endpoint.connect_lazy());
+        let client = Client::new(system, self.connector.connect_lazy(&endpoint));
         self.open = Some((address.to_owned(), client.clone()));
         Ok(client)
     }
@@ -152,7 +182,11 @@ impl Caller {
         let route = LeaderResolver::new(group.addresses())?;
         Ok(Self {
             system: group.system,
-            connection: Arc::new(Mutex::new(Connection { route, open: None })),
+            connection: Arc::new(Mutex::new(Connection {
+                route,
+                connector: group.connector.clone(),
+                open: None,
+            })),
         })
     }
 

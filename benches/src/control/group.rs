@@ -9,14 +9,17 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use muster_proto::address;
+use muster_security::Connector;
+use muster_security::logins::LOGIN_ENV_VAR;
 
-use super::system::{Client, MemberStatus, System};
+use super::secure;
+use super::system::{Client, MemberStatus, System, etcd};
 
 /// The maximum time to wait until all members follow the same leader.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The interval between status checks while waiting for the group.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The timeout of one status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,6 +27,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A running group.
 pub(crate) struct Group {
     pub(crate) system: System,
+    /// Presents an admin's login to a secure group, and uses plaintext otherwise.
+    pub(crate) connector: Connector,
     folder: PathBuf,
     members: Vec<Member>,
 }
@@ -67,6 +72,11 @@ impl Group {
                 program: program.to_owned(),
                 arguments: match system {
                     System::Muster => muster_arguments(index, &data, clients, &peers[index]),
+                    System::SecureMuster => [
+                        muster_arguments(index, &data, clients, &peers[index]),
+                        secure::arguments(index, &folder),
+                    ]
+                    .concat(),
                     System::Etcd => etcd_arguments(index, &data, clients, peers),
                 },
                 log: folder.join(format!("{index}.log")),
@@ -78,14 +88,38 @@ impl Group {
         let members = members.collect();
         let mut group = Self {
             system,
+            connector: Connector::default(),
             folder,
             members,
         };
+        let is_secure = system == System::SecureMuster;
+        let founder_data = group.folder.join("0");
         for index in 0..size {
+            if is_secure && index == 1 {
+                secure::copy_founding_token(&founder_data, &group.folder).await?;
+            }
             group.start_member(index)?;
+        }
+        if is_secure {
+            group.connector = secure::log_in(program, &founder_data, clients).await?;
         }
         group.wait_until_healthy().await?;
         Ok(group)
+    }
+
+    /// Starts the group of three to measure, followed by its baseline: an open group for a secure
+    /// one, and otherwise etcd if it is installed.
+    pub(crate) async fn start_with_baseline(
+        muster: &Path,
+        is_secure: bool,
+    ) -> Result<Vec<Self>, String> {
+        let mut groups = vec![Self::start(System::Muster, muster, 3).await?];
+        if is_secure {
+            groups.insert(0, Self::start(System::SecureMuster, muster, 3).await?);
+        } else if let Some(etcd) = etcd() {
+            groups.push(Self::start(System::Etcd, &etcd, 3).await?);
+        }
+        Ok(groups)
     }
 
     pub(crate) fn addresses(&self) -> Vec<String> {
@@ -127,6 +161,8 @@ impl Group {
         let log = log.map_err(describe_error)?;
         let child = Command::new(&member.program)
             .args(&member.arguments)
+            // A secure coordinator stores its admin's login, which must not join the user's own.
+            .env(LOGIN_ENV_VAR, self.folder.join("login.pem"))
             // A coordinator exits when its standard input closes, so it cannot outlive this
             // process.
             .stdin(Stdio::piped())
@@ -141,7 +177,8 @@ impl Group {
     /// Returns a client of a member. The connection opens on first use.
     pub(crate) fn client(&self, index: usize) -> Result<Client, String> {
         let endpoint = address::failover_endpoint(self.address(index))?;
-        Ok(Client::new(self.system, endpoint.connect_lazy()))
+        let channel = self.connector.connect_lazy(&endpoint);
+        Ok(Client::new(self.system, channel))
     }
 
     /// Returns the status of each member, or `None` for a member that does not respond.

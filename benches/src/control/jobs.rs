@@ -68,7 +68,7 @@ pub(super) async fn submit_and_cancel_jobs(
 ) -> Result<(), String> {
     let next = Arc::new(AtomicUsize::new(0));
     let mut callers = Vec::new();
-    let clients = load::connect(group.system, group.address(leader), IN_FLIGHT).await?;
+    let clients = load::connect(group, leader, IN_FLIGHT).await?;
     for client in clients.iter().cycle().take(IN_FLIGHT) {
         let (mut client, next) = (client.clone(), Arc::clone(&next));
         callers.push(tokio::spawn(async move {

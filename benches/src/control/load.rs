@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tonic::Status;
 
 use super::group::Group;
-use super::system::{Client, System};
+use super::system::Client;
 
 /// The maximum number of connections that the callers share.
 const MAX_CONNECTIONS: usize = 8;
@@ -47,7 +47,7 @@ pub(crate) async fn run_against_leader<Reply: Future<Output = Result<(), Status>
     let mut num_failed = 0;
     loop {
         let leader = group.wait_until_healthy().await?;
-        let clients = connect(group.system, group.address(leader), in_flight).await?;
+        let clients = connect(group, leader, in_flight).await?;
         let pids = group.pids();
         let before = cpu(&pids);
         let round = run(&clients, in_flight, duration, call).await;
@@ -72,15 +72,16 @@ pub(crate) async fn run_against_leader<Reply: Future<Output = Result<(), Status>
 
 /// Opens connections to one member.
 pub(crate) async fn connect(
-    system: System,
-    target: &str,
+    group: &Group,
+    member: usize,
     in_flight: usize,
 ) -> Result<Vec<Client>, String> {
+    let target = group.address(member);
     let mut clients = Vec::new();
     for _ in 0..in_flight.clamp(1, MAX_CONNECTIONS) {
-        let channel = address::endpoint(target)?.connect().await;
+        let channel = group.connector.connect(&address::endpoint(target)?).await;
         let channel = channel.map_err(|error| format!("{target}: {error}"))?;
-        clients.push(Client::new(system, channel));
+        clients.push(Client::new(group.system, channel));
     }
     Ok(clients)
 }

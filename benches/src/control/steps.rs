@@ -266,7 +266,8 @@ impl LocalCluster {
             let Ok(endpoint) = address::failover_endpoint(address) else {
                 continue;
             };
-            let mut client = Client::new(System::Muster, endpoint.connect_lazy());
+            let channel = muster_security::Connector::default().connect_lazy(&endpoint);
+            let mut client = Client::new(System::Muster, channel);
             if let Ok(reply) = client.group().await
                 && reply.role == "leader"
             {

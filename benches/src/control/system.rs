@@ -8,9 +8,9 @@ use std::sync::LazyLock;
 use muster_proto::v1;
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::v1::operators_client::OperatorsClient;
+use muster_security::Channel;
 use prost::Message;
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
@@ -18,6 +18,8 @@ use tonic_prost::ProstCodec;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum System {
     Muster,
+    /// Muster with mutual TLS, roles and an audit log.
+    SecureMuster,
     Etcd,
 }
 
@@ -25,6 +27,7 @@ impl System {
     pub(crate) fn name(self) -> &'static str {
         match self {
             System::Muster => "Muster",
+            System::SecureMuster => "secure Muster",
             System::Etcd => "etcd",
         }
     }
@@ -62,7 +65,7 @@ pub(crate) enum Client {
 impl Client {
     pub(crate) fn new(system: System, channel: Channel) -> Self {
         match system {
-            System::Muster => Self::Muster(
+            System::Muster | System::SecureMuster => Self::Muster(
                 ClientsClient::new(channel.clone()),
                 OperatorsClient::new(channel),
             ),
