@@ -39,6 +39,7 @@ mod programs; // user programs under `muster run`
 mod redundancy; // sharding and replication of optimizer state
 mod released; // backward compatibility
 mod resume;
+mod secure; // mutual TLS, tokens and roles
 mod settings; // resuming with changed settings
 mod signals;
 mod stages; // pipeline parallelism
