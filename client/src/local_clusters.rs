@@ -112,7 +112,10 @@ fn write(folder: &Path, what: &str, coordinators: &[String]) -> io::Result<Annou
     let name = format!("{}{}.json", host_prefix(), std::process::id());
     let temp_path = folder.join(format!("{TEMP_PREFIX}{name}"));
     let path = folder.join(name);
-    let mut file = File::create(&temp_path)?;
+    // Users may share the folder, so only the file is private.
+    let mut file = muster_security::files::private_options()
+        .truncate(true)
+        .open(&temp_path)?;
     file.lock()?;
     file.write_all(&serde_json::to_vec(&cluster)?)?;
     // Rename last, so that no command sees the file unlocked.

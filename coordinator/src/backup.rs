@@ -7,7 +7,7 @@
 //! DIR/events/JOB.jsonl   the jobs' events
 //! ```
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -17,6 +17,7 @@ use muster_coordinator_core::consensus::{
 };
 use muster_coordinator_core::{Snapshot, SnapshotWithMeta};
 use muster_proto::v1;
+use muster_security::files::private_options;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
@@ -27,6 +28,7 @@ use crate::event_files::{self, EventFileLengths, EventFiles, event_lengths};
 use crate::identity::{IdentityError, write_durably};
 use crate::options::Group;
 use crate::peers::{CHUNK_BYTES, FileChunks};
+use crate::permissions;
 use crate::snapshots::{self, SnapshotError};
 use crate::store::{Store, StoreError};
 
@@ -157,10 +159,13 @@ pub async fn receive(
     require_empty(folder)?;
     let events = folder.join("events");
     fs::create_dir_all(&events).map_err(io_error(&events))?;
+    for folder in [folder, &events] {
+        permissions::restrict_or_warn(folder, 0o700);
+    }
     let mut info = None;
     let mut received = EventFileLengths::new();
     let path = folder.join("snapshot");
-    let mut snapshot = File::create(&path).map_err(io_error(&path))?;
+    let mut snapshot = private_options().open(&path).map_err(io_error(&path))?;
     loop {
         let piece = pieces.message().await;
         let piece = piece.map_err(|status| BackupError::Incomplete(status.message().to_owned()))?;
@@ -180,7 +185,7 @@ pub async fn receive(
                 muster_proto::convert::job_name(&piece.job)
                     .map_err(|error| BackupError::Incomplete(error.to_string()))?;
                 let path = event_files::file_path(&events, &piece.job);
-                let file = OpenOptions::new().create(true).append(true).open(&path);
+                let file = private_options().append(true).open(&path);
                 let result = file.and_then(|mut file| file.write_all(&piece.bytes));
                 result.map_err(io_error(&path))?;
                 *received.entry(piece.job).or_default() += piece.bytes.len() as u64;
@@ -244,9 +249,7 @@ pub fn restore(
         let created = muster_security::files::create_private_folder(&keys);
         created.map_err(|error| io_error(&keys)(io::Error::other(error)))?;
     }
-    for folder in [&events, &snapshots] {
-        fs::create_dir_all(folder).map_err(io_error(folder))?;
-    }
+    permissions::protect(data).map_err(io_error(data))?;
     for job in lengths.keys() {
         let from = event_files::file_path(&backup.join("events"), job);
         fs::copy(&from, event_files::file_path(&events, job)).map_err(io_error(&from))?;

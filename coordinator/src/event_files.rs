@@ -5,7 +5,7 @@
 //! the length tracked here. This module does not interpret or deduplicate events.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -262,8 +262,7 @@ impl Writer {
         }
         if !self.files.contains_key(job) {
             let path = file_path(&self.folder, job);
-            let mut options = OpenOptions::new();
-            options.create(true).truncate(false).write(true);
+            let options = muster_security::files::private_options();
             let file = options.open(&path).or_else(|error| {
                 // The process may be out of file descriptors. Close the cached files and retry.
                 if self.files.is_empty() {

@@ -9,6 +9,7 @@ mod deliver;
 mod hook;
 
 use std::fs;
+use std::io::Write as _;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -84,7 +85,10 @@ impl DeliveredUntil {
 
     fn write(&self) {
         let temporary = self.file.with_extension("new");
-        let written = fs::write(&temporary, self.get().to_string());
+        let file = muster_security::files::private_options()
+            .truncate(true)
+            .open(&temporary);
+        let written = file.and_then(|mut file| write!(file, "{}", self.get()));
         // A failed write only causes some notifications to be delivered twice.
         let _ = written.and_then(|()| fs::rename(&temporary, &self.file));
     }

@@ -15,7 +15,7 @@ use crate::store::RECOVERY_HINT;
 /// The file format version that this build reads and writes.
 const FORMAT_VERSION: u32 = 1;
 
-const FILE_NAME: &str = "identity.json";
+pub(crate) const FILE_NAME: &str = "identity.json";
 
 /// A coordinator's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,7 +148,9 @@ pub(crate) fn write_parts_durably<T>(
     write: impl FnOnce(&mut File) -> io::Result<T>,
 ) -> io::Result<T> {
     let temporary = path.with_extension("tmp");
-    let mut file = File::create(&temporary)?;
+    let mut file = muster_security::files::private_options()
+        .truncate(true)
+        .open(&temporary)?;
     let result = write(&mut file)?;
     file.sync_all()?;
     drop(file);

@@ -18,6 +18,8 @@ impl LazyMetricsStore {
         let shared = metrics_store.clone();
         tokio::task::spawn_blocking(move || {
             let result = MetricsStore::open(&folder).map(Arc::new);
+            // The store recreates its folder if it is corrupt.
+            crate::permissions::restrict_or_warn(&folder, 0o700);
             let result = result.map_err(|error| {
                 tracing::warn!("metric curves are unavailable: {error}");
                 error.to_string()

@@ -41,6 +41,7 @@ mod machines;
 mod operators;
 mod options;
 mod peers;
+mod permissions;
 mod replies;
 mod serve;
 mod snapshots;

@@ -182,6 +182,7 @@ impl Logs {
         let file = OpenOptions::new()
             .create(true)
             .append(true)
+            .mode(0o600)
             .open(self.path(job, "jsonl"))
             .await?;
         let num_bytes = file.metadata().await?.len();

@@ -351,8 +351,8 @@ async fn open(
         &recovered,
     )
     .await?;
+    crate::permissions::protect(&data).map_err(io_error(&data))?;
     let snapshot_folder = data.join("snapshots");
-    std::fs::create_dir_all(&snapshot_folder).map_err(io_error(&snapshot_folder))?;
     snapshots::remove_unfinished(&snapshot_folder).map_err(io_error(&snapshot_folder))?;
     let recovered = write_genesis(&mut store, recovered, &member)?;
     let start = recovered.start.index;

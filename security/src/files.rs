@@ -1,8 +1,8 @@
 //! Files that only their owner can read.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use crate::error::Error;
@@ -14,6 +14,28 @@ use crate::error::Error;
 pub fn create_private_folder(folder: &Path) -> Result<(), Error> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(folder);
     created.map_err(Error::io(folder))
+}
+
+/// Removes all permissions but `allowed` from a file or folder. A symbolic link is left unchanged,
+/// because its target may be shared.
+///
+/// # Errors
+/// Returns an error if the path does not exist, or if its mode cannot be changed.
+pub fn restrict(path: &Path, allowed: u32) -> std::io::Result<()> {
+    let metadata = fs::symlink_metadata(path)?;
+    let (mode, excess) = (metadata.permissions().mode() & 0o7777, 0o777 & !allowed);
+    if metadata.is_symlink() || mode & excess == 0 {
+        return Ok(());
+    }
+    fs::set_permissions(path, fs::Permissions::from_mode(mode & !excess))
+}
+
+/// Returns options that open a file for writing, and create it with mode 0600 if it is missing.
+#[must_use]
+pub fn private_options() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(false).mode(0o600);
+    options
 }
 
 /// Replaces a file atomically and durably. The file has mode 0600 from its creation.

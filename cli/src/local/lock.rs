@@ -2,17 +2,18 @@
 //! the lock when the holding process exits for any reason. The process id in the file is only
 //! informational.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 
+use muster_security::files;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use crate::failure::Failure;
 
-/// Creates a job or cluster directory and locks it until the returned file is closed. `extra_hint`
-/// is appended to the "in use" error as an additional remedy.
+/// Creates a job or cluster directory, makes it private to its owner, and locks it until the
+/// returned file is closed. `extra_hint` is appended to the "in use" error as an additional remedy.
 pub(crate) fn lock(folder: &Path, extra_hint: &str) -> Result<File, Failure> {
     let to_failure = |error: std::io::Error| {
         Failure::bad_input(format!(
@@ -21,9 +22,11 @@ pub(crate) fn lock(folder: &Path, extra_hint: &str) -> Result<File, Failure> {
         ))
     };
     std::fs::create_dir_all(folder).map_err(to_failure)?;
+    // Some file systems have no modes. That must not prevent a run.
+    let _ = files::restrict(folder, 0o700);
     // Do not truncate: the file may hold the process id of the current lock holder.
-    let mut options = OpenOptions::new();
-    options.read(true).write(true).create(true).truncate(false);
+    let mut options = files::private_options();
+    options.read(true);
     let mut file = options.open(folder.join("lock")).map_err(to_failure)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}

@@ -52,8 +52,7 @@ struct RunningChild {
 
 fn spawn(spec: &ChildSpec, lifeline: &PipeReader) -> Result<RunningChild, Failure> {
     let log_error = |error| Failure::failed(format!("{}: {error}", spec.log.display()));
-    let log = std::fs::OpenOptions::new()
-        .create(true)
+    let log = muster_security::files::private_options()
         .append(true)
         .open(&spec.log)
         .map_err(log_error)?;

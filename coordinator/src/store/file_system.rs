@@ -79,7 +79,10 @@ impl FileSystem for CheckedFileSystem {
     type Writer = <DefaultFileSystem as FileSystem>::Writer;
 
     fn create<P: AsRef<Path>>(&self, path: P) -> io::Result<CheckedFile> {
-        Ok(self.wrap(DefaultFileSystem.create(path)?))
+        let file = DefaultFileSystem.create(&path)?;
+        // The folder is private too, so a file system without modes is not an error.
+        let _ = muster_security::files::restrict(path.as_ref(), 0o600);
+        Ok(self.wrap(file))
     }
 
     fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> io::Result<CheckedFile> {

@@ -142,6 +142,8 @@ impl Follower {
             .and_then(|()| tempfile::Builder::new().prefix("job-").tempdir_in(&folder))
             .map(|unique| folder = unique.keep())
             .map_err(|error| Failure::failed(format!("{}: {error}", folder.display())))?;
+        // Some file systems have no modes. That must not prevent a run.
+        let _ = muster_security::files::restrict(&folder, 0o700);
         let node = self.node(settings)?;
         let local = self.local.as_ref();
         let mut output = None;
