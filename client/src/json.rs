@@ -5,6 +5,7 @@
 //! is a fixed slice of the global batch. The ledger is a job's record of which ranks ran which
 //! steps. A job's history is an id that increases at each rollback or resubmission.
 
+use muster_cluster::job::variables::mask_reason;
 use muster_proto::event::{Event, RankTime};
 use muster_proto::v1;
 use serde_json::{Value, json};
@@ -129,7 +130,7 @@ pub fn job(job: &v1::JobView) -> Value {
     let world = |entry: &v1::LedgerView| {
         json!({
             "history": entry.history, "generation": entry.generation, "first_step": entry.first_step,
-            "world_size": entry.world_size, "reason": entry.reason, "stamp_ms": entry.stamp_ms,
+            "world_size": entry.world_size, "reason": mask_reason(&entry.reason), "stamp_ms": entry.stamp_ms,
         })
     };
     let rank_time: RankTime = job.rank_time.unwrap_or_default().into();
@@ -207,7 +208,7 @@ fn world(world: &v1::WorldRecord, span: Span) -> Value {
         "void": discarded.filter(|_| span.is_void),
         "applied_again": discarded.filter(|_| !span.is_void),
         "ranks": world.ranks.iter().map(rank).collect::<Vec<_>>(),
-        "reason": world.reason,
+        "reason": mask_reason(&world.reason),
         "stamp_ms": world.stamp_ms,
         "hash": world.told_hash,
     })

@@ -162,15 +162,19 @@ fn hash_errors(worlds: &[v1::WorldRecord]) -> Vec<String> {
                 continue;
             }
         };
+        // A masked reason does not give the recorded hash, so only the coordinator can compute it.
+        let hash = match world.unmasked_hash.as_str() {
+            "" => entry.chained_hash(&previous_hash),
+            hash => hash.to_owned(),
+        };
         if entry.hash.is_empty() {
             errors.push(format!(
                 "generation {generation}: its start event is missing"
             ));
-        } else if entry.hash != entry.chained_hash(&previous_hash) {
+        } else if entry.hash != hash {
             errors.push(format!(
                 "generation {generation} or an earlier one does not match the event written \
-                 when it started: the ledger has hash {}, but the event has {}",
-                entry.chained_hash(&previous_hash),
+                 when it started: the ledger has hash {hash}, but the event has {}",
                 entry.hash
             ));
         }

@@ -107,7 +107,15 @@ impl ClusterState {
                 reason,
                 predecessor_progressed,
                 suspect_shards,
-            } => self.start_world(&job, world, reason, predecessor_progressed, suspect_shards),
+                digests_variables,
+            } => self.start_world(
+                &job,
+                world,
+                reason,
+                predecessor_progressed,
+                suspect_shards,
+                digests_variables,
+            ),
             Command::StartStandby {
                 job,
                 process,
@@ -220,6 +228,7 @@ impl ClusterState {
         reason: String,
         progressed: bool,
         suspect_shards: Option<SuspectShards>,
+        digests_variables: bool,
     ) -> CommandResult {
         let stamp_ms = self.stamp_ms;
         let class = self.class_of(&world).cloned();
@@ -265,6 +274,13 @@ impl ClusterState {
             job.phase = Phase::Running;
         }
         let reason = match job.previous_settings.take() {
+            Some(previous) if digests_variables => {
+                let current = job.spec.table().clone().with_digested_variables();
+                with_changes(
+                    reason,
+                    &previous.with_digested_variables().changed(&current),
+                )
+            }
             Some(previous) => with_changes(reason, &previous.changed(job.spec.table())),
             None => reason,
         };

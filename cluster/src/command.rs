@@ -70,6 +70,9 @@ pub enum Command {
         /// The logical shards (fixed slices of the global batch) suspected of crashing ranks
         /// repeatedly, if any.
         suspect_shards: Option<SuspectShards>,
+        /// Whether the ledger lists a change of `program.variables` as digests. Earlier builds
+        /// recorded the values, and their entries must replay to the same text.
+        digests_variables: bool,
     },
     /// Starts a standby: a process that will join a later world.
     StartStandby {

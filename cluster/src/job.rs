@@ -22,6 +22,7 @@ pub mod spec;
 pub mod table;
 #[cfg(test)]
 mod tests;
+pub mod variables;
 
 pub use draft::{JobDraft, Override};
 pub use error::Error;

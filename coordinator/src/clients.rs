@@ -125,6 +125,9 @@ impl Clients for ClientsService {
         let spec = (self.resolve_job)(&submission, None).map_err(|error| {
             Status::failed_precondition(Refusal::BadJob(error.to_string()).to_string())
         })?;
+        if let Some(found) = &mut submission.found {
+            found.settings.restore_variables(spec.table());
+        }
         submission.secrets =
             secrets::seal(self.gate.as_ref(), spec.name.as_str(), request.secrets)?;
         let command = Command::Submit {

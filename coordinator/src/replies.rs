@@ -4,6 +4,7 @@
 //! current state. In the messages, a world is a job's process group, and a standby is a process
 //! that waits to join it.
 
+use muster_cluster::job::variables::mask_reason;
 use muster_proto::event::EventKind;
 use muster_proto::v1;
 
@@ -22,8 +23,9 @@ pub(crate) fn event_summary(event: &EventKind) -> Option<String> {
             reason,
             ..
         } => format!(
-            "world {generation} starts with {} from step {from_step} ({reason})",
-            format_ranks(*world_size)
+            "world {generation} starts with {} from step {from_step} ({})",
+            format_ranks(*world_size),
+            mask_reason(reason)
         ),
         EventKind::Rank {
             rank, worker, pid, ..

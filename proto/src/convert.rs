@@ -110,13 +110,20 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
             reason,
             predecessor_progressed,
             suspect_shards,
-        } => Wire::StartWorld(v1::StartWorld {
-            job: job.to_string(),
-            world: Some(world.into()),
-            reason: reason.clone(),
-            predecessor_progressed: *predecessor_progressed,
-            suspect_shards: suspect_shards.as_ref().map(Into::into),
-        }),
+            digests_variables,
+        } => {
+            let start = v1::StartWorld {
+                job: job.to_string(),
+                world: Some(world.into()),
+                reason: reason.clone(),
+                predecessor_progressed: *predecessor_progressed,
+                suspect_shards: suspect_shards.as_ref().map(Into::into),
+            };
+            match digests_variables {
+                true => Wire::StartWorldWithDigests(start),
+                false => Wire::StartWorld(start),
+            }
+        }
         Command::StartStandby {
             job,
             process,
@@ -203,6 +210,7 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
 fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, BadMessage> {
     use v1::stamped_command::Command as Wire;
     let request = request_id(&message.request_id)?;
+    let digests_variables = matches!(message.command, Some(Wire::StartWorldWithDigests(_)));
     let command = match message.command.ok_or(BadMessage::Missing("command"))? {
         Wire::Submit(submit) => {
             let submission = Submission {
@@ -225,7 +233,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
             worker: worker_name(&worker.worker)?,
             node: node(worker)?,
         },
-        Wire::StartWorld(start) => Command::StartWorld {
+        Wire::StartWorld(start) | Wire::StartWorldWithDigests(start) => Command::StartWorld {
             job: job_name(&start.job)?,
             world: start
                 .world
@@ -234,6 +242,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
             reason: start.reason,
             predecessor_progressed: start.predecessor_progressed,
             suspect_shards: start.suspect_shards.map(TryInto::try_into).transpose()?,
+            digests_variables,
         },
         Wire::StartStandby(start) => Command::StartStandby {
             job: job_name(&start.job)?,

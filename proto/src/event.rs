@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use muster_cluster::job::variables::mask_reason;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::v1;
 
@@ -45,7 +46,9 @@ pub enum EventKind {
         world_size: u32,
         /// The step that the world starts from.
         from_step: u64,
-        /// The reason that the world was created.
+        /// The reason that the world was created. Secrets that an earlier build stored in it are
+        /// masked when the event is parsed.
+        #[serde(deserialize_with = "masked_reason")]
         reason: String,
         /// The BLAKE3 hash of the job's ledger (its list of worlds) up to this world, in hex.
         #[serde(default)]
@@ -339,6 +342,10 @@ mod number {
             .map(|(name, number)| (name, number.unwrap_or(f64::NAN)))
             .collect())
     }
+}
+
+fn masked_reason<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    String::deserialize(deserializer).map(|reason| mask_reason(&reason))
 }
 
 #[cfg(test)]

@@ -52,3 +52,4 @@ mod torchrun;
 mod transports;
 mod tutorial;
 mod up; // `muster up` and `muster train --coordinators`
+mod variables; // secrets in `program.variables`, and file modes

@@ -67,6 +67,7 @@ fn start_world(name: &str, world: World, progressed: bool) -> Command {
         reason: "a test".to_owned(),
         predecessor_progressed: progressed,
         suspect_shards: None,
+        digests_variables: false,
     }
 }
 
@@ -136,6 +137,7 @@ fn world_planned_before_a_resubmission_does_not_revert_the_history() {
         reason: "planned before the stop".to_owned(),
         predecessor_progressed: false,
         suspect_shards: None,
+        digests_variables: false,
     };
     apply(&mut state, late).unwrap_err();
     assert_eq!(state.jobs[&job("a")].history, History(2));
@@ -214,6 +216,7 @@ fn fallback_drops_standbys_and_keeps_suspected_shards() {
         reason: "a test".to_owned(),
         predecessor_progressed: true,
         suspect_shards: Some(suspect_shards.clone()),
+        digests_variables: false,
     };
     apply(&mut state, command).unwrap();
     let job_state = &state.jobs[&job("a")];

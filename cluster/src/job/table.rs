@@ -1,13 +1,14 @@
 //! The training settings of a job as one table: every applicable key, with its value and its
 //! effect. The table is built at submission. The control plane stores it, compares it with other
-//! tables and sends it to ranks, but does not interpret its values. The only exception is
-//! [`Change`], which has special messages for three keys.
+//! tables and sends it to ranks, but does not interpret its values. The exceptions are
+//! [`Change`], which has special messages for three keys, and [`variables`].
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use super::key::Affects;
+use super::variables;
 
 /// Values by key, such as `model.layers`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -175,6 +176,44 @@ impl Table {
     pub fn can_resume_with(&self, new: &Self) -> bool {
         self.changed(new).iter().all(Change::is_resumable)
     }
+
+    /// Returns the names of the job's variables that look like secrets.
+    #[must_use]
+    pub fn secret_variable_names(&self) -> Vec<String> {
+        let all = self.strings(variables::KEY).unwrap_or_default();
+        let pairs = all.iter().filter_map(|text| text.split_once('='));
+        let secrets = pairs.filter(|(name, value)| variables::is_secret(name, value));
+        secrets.map(|(name, _)| name.to_owned()).collect()
+    }
+
+    /// Returns the table as manifests and ledgers record it; see [`variables::digest`].
+    #[must_use]
+    pub fn with_digested_variables(self) -> Self {
+        self.with_variables(variables::digest)
+    }
+
+    /// Returns the table as output shows it; see [`variables::mask`].
+    #[must_use]
+    pub fn with_masked_variables(self) -> Self {
+        self.with_variables(variables::mask)
+    }
+
+    /// Replaces the digests of variables with the values in `job`, if they all match. Without this,
+    /// a job would differ from its own checkpoints.
+    pub fn restore_variables(&mut self, job: &Self) {
+        if let Some(values) = job.get(variables::KEY)
+            && self.get(variables::KEY) == Some(variables::digest(values).as_str())
+        {
+            *self = std::mem::take(self).with_variables(|_| values.to_owned());
+        }
+    }
+
+    fn with_variables(mut self, replace: impl FnOnce(&str) -> String) -> Self {
+        if let Some(entry) = self.remove(variables::KEY) {
+            self.set(variables::KEY, replace(&entry.text), entry.affects);
+        }
+        self
+    }
 }
 
 impl FromIterator<(String, Entry)> for Table {
@@ -206,9 +245,10 @@ impl fmt::Display for Change {
             }
             _ => {}
         }
-        let text = |side: &Option<Entry>| {
-            let text = side.as_ref().map(|entry| entry.text.clone());
-            text.unwrap_or_else(|| "unset".to_owned())
+        let text = |side: &Option<Entry>| match side {
+            Some(entry) if self.key == variables::KEY => variables::mask(&entry.text),
+            Some(entry) => entry.text.clone(),
+            None => "unset".to_owned(),
         };
         let (key, old, new) = (&self.key, text(&self.old), text(&self.new));
         write!(f, "{key} changed from {old} to {new}")

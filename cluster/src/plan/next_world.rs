@@ -118,6 +118,7 @@ impl<'a> NextWorld<'a> {
             reason: self.describe(&members),
             predecessor_progressed: self.progressed() || self.is_planned(),
             suspect_shards,
+            digests_variables: false,
         })
     }
 

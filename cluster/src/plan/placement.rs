@@ -18,6 +18,7 @@ use super::verdict::Wait;
 use crate::command::Command;
 use crate::device::{Device, NumericsClass};
 use crate::ids::{JobName, ProcessId, WorkerName};
+use crate::job::variables;
 use crate::state::{ClusterState, DeviceLocation, Job, Placement, SuspectShards, World};
 use crate::tree;
 
@@ -310,6 +311,10 @@ pub(super) fn place_world(
         reason,
         predecessor_progressed: observed_world.is_some_and(|observations| observations.progressed),
         suspect_shards,
+        // Earlier builds reject such an entry, so set this only if it makes a difference.
+        digests_variables: job.previous_settings.as_ref().is_some_and(|previous| {
+            previous.get(variables::KEY) != job.spec.table().get(variables::KEY)
+        }),
     })
 }
 

@@ -7,9 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_cluster::access::Access;
 use muster_cluster::command::Node;
 use muster_cluster::device::Gpu;
 use muster_cluster::ids::{JobName, ProcessId, RankId, WorkerName};
+use muster_cluster::job::variables::mask_reason;
 use muster_cluster::state::{Job, LedgerEntry, Phase};
 use muster_proto::{convert, v1};
 
@@ -83,7 +85,21 @@ impl Coordinator {
                 .get(&entry.generation.0)
                 .cloned()
                 .unwrap_or_default(),
+            unmasked_hash: String::new(),
         };
+        let mut worlds: Vec<_> = job.ledger.iter().map(world).collect();
+        // Clients of earlier builds need the stored text to verify the hashes. They reach only
+        // open clusters.
+        if *self.state().access != Access::default() {
+            for (world, entry) in worlds.iter_mut().zip(&job.ledger) {
+                world.reason = mask_reason(&entry.reason);
+                if world.reason != entry.reason {
+                    world.unmasked_hash.clone_from(&entry.hash);
+                }
+            }
+        }
+        let mut spec = job.spec.clone();
+        spec.work.table = spec.work.table.with_masked_variables();
         let committed = progress.manifest_hashes.iter();
         let committed = committed.map(|((history, step), hash)| v1::CommittedCheckpoint {
             history: *history,
@@ -91,9 +107,9 @@ impl Coordinator {
             manifest_hash: hash.clone(),
         });
         Some(v1::LedgerReply {
-            worlds: job.ledger.iter().map(world).collect(),
+            worlds,
             manifests: self.current_manifests(&name, &job),
-            job_spec: Some(convert::job_to_proto(&job.spec)),
+            job_spec: Some(convert::job_to_proto(&spec)),
             identity: job.spec.work.identity.clone(),
             history: job.history.0,
             step: applied_steps(&job, &progress),
@@ -445,7 +461,7 @@ fn ledger_view(entry: &LedgerEntry) -> v1::LedgerView {
         generation: entry.generation.0,
         first_step: entry.first_step.0,
         world_size: saturating_u32(entry.ranks.len()),
-        reason: entry.reason.clone(),
+        reason: mask_reason(&entry.reason),
         stamp_ms: entry.stamp_ms,
     }
 }

@@ -1,6 +1,7 @@
 //! Reads curves (metric time series) from the metrics store, which first ingests the job's latest
 //! events.
 
+use muster_cluster::job::variables::mask_reason;
 use muster_history::Error;
 use muster_proto::v1;
 use tonic::Status;
@@ -48,6 +49,11 @@ impl ClientsService {
         // The database library (sled) may panic if the disk fails.
         let read = tokio::task::spawn_blocking(read).await;
         let read = read.map_err(|_| Status::internal("cannot read the metrics store"))?;
-        read.map_err(|error| Status::internal(muster_cluster::error_chain(&error)))
+        let mut reply =
+            read.map_err(|error| Status::internal(muster_cluster::error_chain(&error)))?;
+        for mark in &mut reply.marks {
+            mark.text = mask_reason(&mark.text);
+        }
+        Ok(reply)
     }
 }

@@ -5,6 +5,7 @@
 use std::io::{self, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use muster_cluster::job::variables;
 use muster_proto::v1;
 use tokio::fs::File;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncSeekExt as _, BufReader};
@@ -42,7 +43,7 @@ pub(super) async fn send_events(
                 let is_wanted = seq >= request.from;
                 let record = v1::EventRecord {
                     seq,
-                    json: line.trim_end().to_owned(),
+                    json: mask_event(line.trim_end()),
                 };
                 seq += 1;
                 if is_wanted && sender.send(Ok(record)).await.is_err() {
@@ -58,6 +59,20 @@ pub(super) async fn send_events(
             changed = length.changed() => if changed.is_err() { return Ok(()) },
         }
     }
+}
+
+/// Masks the secrets that an earlier build stored in the reason of a world. The rest of the line is
+/// unchanged.
+fn mask_event(line: &str) -> String {
+    let event = line
+        .contains(variables::KEY)
+        .then(|| serde_json::from_str(line).ok());
+    let event: serde_json::Value = event.flatten().unwrap_or_default();
+    let Some(reason) = event["reason"].as_str() else {
+        return line.to_owned();
+    };
+    let masked = serde_json::Value::from(variables::mask_reason(reason));
+    line.replace(&event["reason"].to_string(), &masked.to_string())
 }
 
 /// Reads the next batch of lines between two offsets, with their line endings. Returns no lines if
@@ -84,6 +99,16 @@ async fn read_lines(path: &Path, from: u64, to: u64) -> io::Result<Vec<String>> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn old_event_is_sent_without_its_secret() {
+        let list = r#"["HF_TOKEN=hunter2"]"#;
+        let line = |list: &str| {
+            let reason = format!("r; program.variables was {list} and is not set now");
+            format!(r#"{{"time":1.50,"reason":{reason:?}}}"#)
+        };
+        assert_eq!(mask_event(&line(list)), line(&variables::mask(list)));
+    }
 
     #[tokio::test]
     async fn follower_gets_every_line_once_and_keeps_no_file_open() {

@@ -26,7 +26,7 @@ pub(crate) fn resumable_checkpoints(spec: &JobSpec, project: &Path) -> Option<v1
     let by_name = checkpoint::newest(folder, Some(&spec.name), is_compatible);
     let is_named_after_project =
         project.file_name().and_then(|name| name.to_str()) == Some(spec.name.as_str());
-    let found = by_name.or_else(|| {
+    let mut found = by_name.or_else(|| {
         if !is_named_after_project || !folder.starts_with(project) {
             return None;
         }
@@ -35,16 +35,17 @@ pub(crate) fn resumable_checkpoints(spec: &JobSpec, project: &Path) -> Option<v1
             description.manifest.identity == *identity
         })
     })?;
+    found.settings.restore_variables(spec.table());
     Some((&found).into())
 }
 
 /// Returns a job's settings by key, from its newest checkpoint in `folder`. The map is empty if
-/// there is no checkpoint.
+/// there is no checkpoint. Variables that look like secrets are masked.
 #[must_use]
 pub fn checkpoint_settings(folder: &Path, job: &JobName) -> BTreeMap<String, String> {
     let newest = checkpoint::newest(folder, Some(job), |description| description.job == *job);
     let settings = newest
-        .map(|description| description.settings)
+        .map(|description| description.settings.with_masked_variables())
         .unwrap_or_default();
     let entries = settings.iter();
     entries

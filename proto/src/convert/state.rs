@@ -237,6 +237,7 @@ fn world_record_to_proto(entry: &LedgerEntry) -> v1::WorldRecord {
         stamp_ms: entry.stamp_ms,
         class: entry.class.as_ref().map(Into::into),
         told_hash: entry.hash.clone(),
+        unmasked_hash: String::new(),
     }
 }
 

@@ -252,17 +252,17 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
                  arguments, e.g. command = [\"python\", \"train.py\"]";
             resolved.refuse("program.command", message);
         }
-        for variable in optional_strings(&table, "program.variables")
-            .ok()
-            .flatten()
-            .unwrap_or_default()
-        {
+        let variables = table.strings("program.variables").unwrap_or_default();
+        for (number, variable) in (1..).zip(variables) {
             if variable
                 .split_once('=')
                 .is_none_or(|(name, _)| name.is_empty())
                 || variable.contains('\0')
             {
-                let message = format!("{variable:?} is not a valid variable; write \"NAME=value\"");
+                // The entry is not quoted, because it may be a secret.
+                let message = format!(
+                    "entry {number} of variables is not a valid variable; write \"NAME=value\""
+                );
                 resolved.refuse("program.variables", message);
             }
         }

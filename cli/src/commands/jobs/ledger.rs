@@ -9,6 +9,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_client::ledger::{Span, faults, spans};
+use muster_cluster::job::variables::mask_reason;
 use muster_proto::v1;
 use muster_rank::Verified;
 use serde_json::{Value, json};
@@ -121,7 +122,7 @@ fn row(world: &v1::WorldRecord, span: Span) -> Vec<String> {
         world.generation.to_string(),
         steps,
         ranks.join(", "),
-        world.reason.clone(),
+        mask_reason(&world.reason),
     ]
 }
 

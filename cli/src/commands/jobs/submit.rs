@@ -13,7 +13,7 @@ use crate::commands::train::sweep;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::{JobArguments, JobRequest, prepare};
-use crate::render::output::print_lines;
+use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 
 /// Submit a job or a hyperparameter sweep to a cluster
 #[derive(Debug, Args)]
@@ -38,9 +38,14 @@ impl Submit {
     pub(crate) async fn run(mut self) -> Outcome {
         self.job.locator.cluster = self.cluster.clone().into();
         if !sweep::is_sweep(&self.job) {
-            return self.submit(&prepare(&self.job, |_| Ok(None))?).await;
+            let request = prepare(&self.job, |_| Ok(None))?;
+            recommend_secrets(&request);
+            return self.submit(&request).await;
         }
         let (_, jobs) = sweep::variants(&self.job, Path::new(""))?;
+        if let Some(first) = jobs.first() {
+            recommend_secrets(&first.request);
+        }
         for (index, job) in jobs.iter().enumerate() {
             // Once a job has been submitted, fail with exit code 1. Exit code 2 would wrongly imply
             // that nothing was changed.
@@ -100,5 +105,16 @@ impl Submit {
             }
         }]);
         Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Prints a notice for each entry of `program.variables` that looks like a secret.
+fn recommend_secrets(request: &JobRequest) {
+    for name in request.job.spec.table().secret_variable_names() {
+        let name = escape_control_chars(&name);
+        eprint_line(&format!(
+            "warning: {name} looks like a secret, but coordinators store program.variables \
+             unencrypted; on a secure cluster, pass it with --secret {name} instead"
+        ));
     }
 }

@@ -94,7 +94,7 @@ fn resolve_job(text: &str) -> Result<ParsedJob, String> {
         (min, max) if min == max => format!("{max} ranks"),
         (min, max) => format!("{min} to {max} ranks"),
     };
-    let settings = spec.table().settings();
+    let settings = spec.table().settings().with_masked_variables();
     let settings = settings.iter().filter(|(key, _)| *key != "data.digest");
     let settings = settings.map(|(key, entry)| format!("{key} = {}", entry.text));
     Ok(ParsedJob {

@@ -6,6 +6,7 @@ use std::num::NonZero;
 use std::process::ExitCode;
 
 use muster_cluster::job::spec::DeviceSpec;
+use muster_cluster::job::variables;
 use muster_worker::memory::Memory;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -82,15 +83,19 @@ impl Train {
     /// allowed.
     fn check_earlier_run(&self, job: &Variant) -> Result<(), Failure> {
         let spec = &job.request.job.spec;
-        let old = self
+        let mut old = self
             .job
             .locator
             .local_settings(spec.name.as_str())
             .filter(|_| !self.job.fresh)
             .unwrap_or_default();
+        if let Some(list) = old.get_mut(variables::KEY) {
+            *list = variables::digest(list);
+        }
         let new: Settings = spec
             .table()
             .settings()
+            .with_digested_variables()
             .iter()
             .map(|(key, entry)| (key.to_owned(), entry.text.clone()))
             .collect();

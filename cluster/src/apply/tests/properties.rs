@@ -99,6 +99,7 @@ impl Action {
                 reason: String::new(),
                 predecessor_progressed: self.fresh,
                 suspect_shards: None,
+                digests_variables: false,
             },
             7..=9 => Command::CommitManifest {
                 manifest: manifest(

@@ -347,3 +347,25 @@ fn resubmission_changes_the_owner_only_if_the_job_is_queued_again() {
     assert_eq!(apply(&mut state, submit_by("ben")), queued(0));
     assert_eq!(state.jobs[&job("a")].spec.owner, "ben");
 }
+
+#[test]
+fn ledger_records_digests_of_variables_unless_the_entry_is_old() {
+    let reason = |digests: bool| {
+        let mut state = stopped_job(&[r#"program.variables=["KEY=old"]"#], OutcomeKind::Failed);
+        let result = submit_as(&mut state, &[r#"program.variables=["KEY=new"]"#], |_| {});
+        assert_eq!(result, queued(40));
+        let mut command = start_world("a", world(find_job(&state, "a"), 0, 0, 0), true);
+        if let Command::StartWorld {
+            digests_variables, ..
+        } = &mut command
+        {
+            *digests_variables = digests;
+        }
+        apply(&mut state, command).unwrap();
+        state.jobs[&job("a")].ledger[1].reason.clone()
+    };
+    let old = r#"a test; program.variables was ["KEY=old"] and is ["KEY=new"] now"#;
+    assert_eq!(reason(false), old);
+    assert_eq!(reason(true), crate::job::variables::mask_reason(old));
+    assert!(!reason(true).contains("old") && !reason(true).contains("new"));
+}

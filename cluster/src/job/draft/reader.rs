@@ -10,6 +10,7 @@ use crate::job::closest_match::closest_match;
 use crate::job::error::{Error, escaped, quoted};
 use crate::job::key::{Key, Kind};
 use crate::job::schema::{Schema, Section};
+use crate::job::variables::mask_variable;
 
 /// A draft under construction.
 pub(super) struct DraftReader<'a> {
@@ -248,7 +249,7 @@ fn wrong_type(path: &str, keys: &[&Key], item: &Item) -> String {
 fn describe(item: &Item) -> String {
     match item {
         Item::Value(toml_edit::Value::String(text)) => {
-            format!("the string {}", quoted(text.value()))
+            format!("the string {}", quoted(&mask_variable(text.value())))
         }
         Item::Value(toml_edit::Value::Integer(value)) => {
             format!("the integer {}", value.value())

@@ -445,9 +445,10 @@ fn committed_directive(job: &Job, manifest: &Manifest) -> v1::CheckpointCommitte
 fn checkpoint_metadata(name: &JobName, job: &Job, manifest: &Manifest) -> v1::CheckpointMetadata {
     let mut worlds = job.ledger.iter().rev();
     let world = worlds.find(|world| world.generation == manifest.generation);
+    let settings = job.spec.table().settings().with_digested_variables();
     v1::CheckpointMetadata {
         job: name.to_string(),
-        settings: Some(convert::table_to_proto(&job.spec.table().settings())),
+        settings: Some(convert::table_to_proto(&settings)),
         manifest: Some(v1::Manifest {
             identity: job.spec.work.identity.clone(),
             ..manifest.into()

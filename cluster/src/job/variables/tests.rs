@@ -1,0 +1,73 @@
+//! Tests of masking variables and of their digests.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::job::{Affects, Table};
+
+fn list(variables: &[&str]) -> String {
+    variables.iter().copied().collect::<Array>().to_string()
+}
+
+#[test]
+fn secrets_are_recognized_by_name_or_url() {
+    let secrets = "HF_TOKEN=x WANDB_API_KEY=x AWS_SECRET_ACCESS_KEY=x PGPASSWORD=x MYSQL_PWD=x \
+        github_token2=x DB=postgres://me:x@host/db INDEX=https://x@host/simple";
+    let others = "TOKENIZERS_PARALLELISM=false MAX_TOKENS=9 HF_TOKEN_PATH=/x HF_TOKEN= PWD=/x \
+        MONKEY=x REPO=ssh://git@host/x URL=https://host:80/a@b";
+    for (variables, expected) in [(secrets, true), (others, false)] {
+        for variable in variables.split(' ') {
+            let (name, value) = variable.split_once('=').unwrap();
+            assert_eq!(is_secret(name, value), expected, "{variable}");
+        }
+    }
+}
+
+#[test]
+fn digests_keep_their_stored_form() {
+    assert_eq!(
+        digest(r#"["A=b"]"#),
+        r#"["A=blake3:65bf94c0bf16f0aa0782566e5ff3029f"]"#
+    );
+}
+
+#[test]
+fn masking_hides_only_secrets_and_keeps_lists_comparable() {
+    let real = list(&["HF_TOKEN=hunter2", "RATE=0.1"]);
+    let masked = mask(&real);
+    assert!(!masked.contains("hunter2") && masked.contains("RATE=0.1"));
+    assert_ne!(masked, mask(&real.replace("hunter2", "hunter3")));
+    assert_eq!(digest(&masked), digest(&real));
+    assert!(!digest(&real).contains("0.1"));
+    assert!(!mask("[\"HF_TOKEN=hunter2").contains("hunter2"));
+}
+
+#[test]
+fn job_matches_the_digests_of_its_own_variables_only() {
+    let table = |variable| {
+        let mut table = Table::default();
+        table.set(KEY, list(&[variable]), Affects::Steps);
+        table
+    };
+    let mut stored = table("A=1").with_digested_variables();
+    stored.restore_variables(&table("A=2"));
+    assert_eq!(stored, table("A=1").with_digested_variables());
+    assert!(stored.can_resume_with(&table("A=2")));
+    stored.restore_variables(&table("A=1"));
+    assert_eq!(stored, table("A=1"));
+}
+
+proptest! {
+    #[test]
+    fn old_reasons_are_masked_whatever_the_quoting(
+        old in proptest::option::of("[]\"'\\\\\n, aé]{0,8}"),
+        new in "[]\"'\\\\\n, aé]{0,8}",
+    ) {
+        let reason = |convert: fn(&str) -> String| {
+            let side = |value: &str| convert(&list(&[&format!("A={value}"), &format!("KEY={value}")]));
+            let (old, new) = (old.as_deref().map_or("not set".to_owned(), side), side(&new));
+            format!("r; program.variables was {old} and is {new} now, a was [1] and is [2] now")
+        };
+        prop_assert_eq!(mask_reason(&reason(str::to_owned)), reason(mask));
+    }
+}
