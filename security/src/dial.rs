@@ -23,14 +23,24 @@ use crate::error::Mismatch;
 
 pub(crate) type BoxError = Box<dyn StdError + Send + Sync>;
 
-/// The time that [`speaks_tls`] waits for a response.
+/// The time that [`probe`] waits for a response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether a TLS server responds at `address`, regardless of its cluster.
 pub async fn speaks_tls(address: &str) -> bool {
-    let probe = async { handshake(TcpStream::connect(address).await?, [0; 32], None).await };
-    let result = tokio::time::timeout(PROBE_TIMEOUT, probe).await;
-    matches!(result, Ok(Err(error)) if error.downcast_ref() == Some(&Mismatch::ForeignCluster))
+    probe(address, Some([0; 32])).await == Some(Mismatch::ForeignCluster)
+}
+
+/// Returns the reason why a client that pins `root` would not trust the server at `address`. Without
+/// a root, the server's own is assumed, which still reveals a wrong clock. Returns `None` if the
+/// handshake succeeds or the server does not respond. Nothing is sent after the handshake.
+pub async fn probe(address: &str, root: Option<Digest>) -> Option<Mismatch> {
+    let probe = async { connect(TcpStream::connect(address).await?, PinnedRoot(root), None).await };
+    let error = tokio::time::timeout(PROBE_TIMEOUT, probe)
+        .await
+        .ok()?
+        .err()?;
+    error.downcast_ref().cloned()
 }
 
 /// Performs the handshake with a coordinator under `root`. The error is a [`Mismatch`] if the
@@ -40,17 +50,25 @@ pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
     root: Digest,
     certified: Option<Arc<CertifiedKey>>,
 ) -> Result<TlsStream<S>, BoxError> {
+    connect(stream, PinnedRoot(Some(root)), certified).await
+}
+
+async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    verifier: PinnedRoot,
+    certified: Option<Arc<CertifiedKey>>,
+) -> Result<TlsStream<S>, BoxError> {
+    let name = ServerName::try_from(server_name(&verifier.0.unwrap_or_default()))?;
     let builder = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(PinnedRoot(root)));
+        .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match certified {
         Some(key) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))),
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
     config.resumption = Resumption::disabled();
-    let name = ServerName::try_from(server_name(&root))?;
     let connecting = TlsConnector::from(Arc::new(config)).connect(name, stream);
     connecting.await.map_err(|error| match mismatch(&error) {
         Some(mismatch) => mismatch.into(),
@@ -94,9 +112,9 @@ pub(crate) fn verify_server(chain: &Chain, root: &Digest, now: UnixTime) -> Resu
     }
 }
 
-/// Accepts only coordinators under one root.
+/// Accepts only coordinators under one root. Only [`probe`] omits the root.
 #[derive(Debug)]
-struct PinnedRoot(Digest);
+struct PinnedRoot(Option<Digest>);
 
 impl ServerCertVerifier for PinnedRoot {
     fn verify_server_cert(
@@ -110,7 +128,7 @@ impl ServerCertVerifier for PinnedRoot {
         let certificates = std::iter::once(leaf).chain(issuers);
         Chain::new(certificates.map(|der| der.to_vec()))
             .map_err(|error| Mismatch::Invalid(error.to_string()))
-            .and_then(|chain| verify_server(&chain, &self.0, now))
+            .and_then(|chain| verify_server(&chain, &self.0.unwrap_or_else(|| chain.root()), now))
             .map(|()| ServerCertVerified::assertion())
             .map_err(|mismatch| rustls::Error::Other(OtherError(Arc::new(mismatch))))
     }

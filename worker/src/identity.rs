@@ -15,6 +15,17 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The time limit for joining with a new token if the worker has an identity to fall back on.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The file in the state directory that holds the worker's key and certificate.
+const IDENTITY_FILE: &str = "identity.pem";
+
+impl Options {
+    /// Whether the worker belongs to a secure cluster: it has a token, or has joined with one before.
+    #[must_use]
+    pub fn is_secure(&self) -> bool {
+        self.token.is_some() || self.state.join(IDENTITY_FILE).exists()
+    }
+}
+
 /// The inputs from which a worker gets its identity.
 #[derive(Debug)]
 pub(crate) struct IdentitySource {
@@ -27,7 +38,7 @@ pub(crate) struct IdentitySource {
 impl IdentitySource {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
-            path: options.state.join("identity.pem"),
+            path: options.state.join(IDENTITY_FILE),
             actor: Actor::new(Role::Worker, &options.name),
             join: options.join.clone(),
             token: options.token.clone(),

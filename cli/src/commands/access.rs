@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod ca;
+pub(crate) mod exposure;
 pub(crate) mod login;
 pub(crate) mod token;
 

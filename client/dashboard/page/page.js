@@ -7,12 +7,19 @@ let source, view;
 // The cluster tells a page of all that changes, from the beginning on.
 function listen() {
   source?.close();
+  if (!view) return;
   source = new EventSource(view.query ? `api/updates?${view.query}` : "api/updates");
   source.addEventListener("open", () => {
     status.textContent = "";
     view.begin?.();
   });
-  source.addEventListener("error", () => { status.textContent = "this coordinator is not responding; reconnecting"; });
+  source.addEventListener("error", ({ target }) => {
+    status.textContent = "this coordinator is not responding; reconnecting";
+    // The browser does not reconnect after an error response, such as the one to a login that has ended.
+    if (target.readyState !== EventSource.CLOSED) return;
+    setTimeout(async () => { if (await checkSession() && source === target && !document.hidden) listen(); }, 1000);
+  });
+  source.addEventListener("refused", ({ data }) => showLogin(JSON.parse(data).error));
   const rows = { jobs: new Map(), workers: new Map() };
   const nameOf = { jobs: "job", workers: "worker" };
   const tell = (now) => {
@@ -36,6 +43,7 @@ function listen() {
 }
 
 function open() {
+  if (isLoggedOut) return;
   const [kind, name] = location.hash.slice(1).split("/").map(decodeURIComponent);
   view?.end?.();
   view = new (VIEWS[kind] ?? Cluster)(name);
@@ -45,12 +53,12 @@ function open() {
 }
 
 // Browsers have few connections for all tabs together.
-document.addEventListener("visibilitychange", () => (document.hidden ? source.close() : listen()));
+document.addEventListener("visibilitychange", () => (document.hidden ? source?.close() : listen()));
 addEventListener("hashchange", () => {
   if (takeKey()) location.reload();
   open();
   main.focus();
 });
-matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => view.redraw?.());
+matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => view?.redraw?.());
 document.getElementById("submit").hidden = !key;
-open();
+checkSession().then(open);

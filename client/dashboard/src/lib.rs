@@ -1,19 +1,27 @@
 //! The web dashboard and the Prometheus endpoint. The server queries the cluster like any other
 //! client, and modifies it only for requests that carry its access key.
 //!
-//! 1. [`serve`]: the HTTP server.
-//! 2. [`overview`]: the current jobs, workers and coordinators, polled once per second while a
-//!    browser is connected.
-//! 3. `updates`: live updates, as server-sent events.
-//! 4. [`metrics`]: metrics in the Prometheus text format.
-//! 5. `actions`: routes that modify the cluster.
+//! 1. [`serve()`] and [`serve_https`]: the servers. `https`: TLS, and the limits on connections.
+//! 2. [`routes()`]: every route with its [`Rule`]. `access` applies the rules, and `logins` keeps
+//!    the tokens and cookies of a secure coordinator's callers.
+//! 3. `queries` and `actions`: the routes that read and modify the cluster. `error`: their refusals.
+//! 4. [`overview`]: the current jobs, workers and coordinators, polled once per second while a
+//!    browser is connected. `updates`: live updates, as server-sent events.
+//! 5. [`metrics`]: metrics in the Prometheus text format.
 //! 6. `page/`: the browser code, which loads no external resources.
 
+mod access;
 mod actions;
+mod error;
+mod https;
+mod logins;
 pub mod metrics;
 pub mod overview;
+mod queries;
+mod routes;
 mod serve;
 mod updates;
 
-pub use actions::{JobParser, ParsedJob};
-pub use serve::{ConnectionFilter, WriteAccess, serve, serve_metrics};
+pub use access::{JobParser, ParsedJob, Rule, WriteAccess};
+pub use routes::{Route, routes};
+pub use serve::{ConnectionFilter, serve, serve_https, serve_metrics};

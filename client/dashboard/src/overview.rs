@@ -9,6 +9,7 @@ use muster_client::group::GroupStatus;
 use muster_client::{Client, Error, json, v1};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
 
 /// The interval between polls of the cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,23 +35,31 @@ impl Snapshot {
     }
 }
 
-/// The cluster state shared by all open dashboards. Polling pauses while no dashboard is open.
+/// The cluster state shared by the open dashboards of one identity. Polling pauses while no dashboard is open, and
+/// ends when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Overview {
     latest: watch::Sender<Snapshot>,
     has_subscriber: Arc<Notify>,
+    _poller: Arc<JoinSet<()>>,
 }
 
 impl Overview {
     /// Starts polling a cluster.
     #[must_use]
     pub fn start(client: Client) -> Self {
-        let overview = Self {
-            latest: watch::Sender::default(),
-            has_subscriber: Arc::default(),
-        };
-        tokio::spawn(overview.clone().poll(client));
-        overview
+        let (latest, has_subscriber) = (watch::Sender::default(), Arc::default());
+        let mut poller = JoinSet::new();
+        poller.spawn(Self::poll(
+            client,
+            latest.clone(),
+            Arc::clone(&has_subscriber),
+        ));
+        Self {
+            latest,
+            has_subscriber,
+            _poller: Arc::new(poller),
+        }
     }
 
     /// Subscribes to the current state and all later updates.
@@ -61,18 +70,18 @@ impl Overview {
         latest
     }
 
-    async fn poll(self, client: Client) {
+    async fn poll(client: Client, latest: watch::Sender<Snapshot>, has_subscriber: Arc<Notify>) {
         let (mut previous, mut sequence) = (json!({}), 0);
         loop {
-            if self.latest.is_closed() {
-                self.has_subscriber.notified().await;
+            if latest.is_closed() {
+                has_subscriber.notified().await;
             }
             let state = match current(&client).await {
                 Ok(state) => state,
                 Err(error) => json!({ "error": error.to_string() }),
             };
             sequence += 1;
-            self.latest.send_replace(Snapshot {
+            latest.send_replace(Snapshot {
                 sequence,
                 full: state.to_string().into(),
                 changes: changes(&previous, &state).to_string().into(),

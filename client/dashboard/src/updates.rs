@@ -1,21 +1,24 @@
 //! Server-sent events that keep the dashboard current: cluster state, and optionally one job or
-//! worker.
+//! worker. The stream ends with a `refused` event when the caller's token stops being valid.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::extract::{Query, State};
+use axum::Extension;
+use axum::extract::Query;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use muster_client::curves::{CurveSource, Curves};
 use muster_client::{Client, json, v1};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 
-use crate::serve::App;
+use crate::access::Caller;
+use crate::overview::Overview;
 
 /// The interval between job and curve updates.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,28 +40,40 @@ pub(crate) struct Subscription {
 type Closed = mpsc::error::SendError<Event>;
 
 pub(crate) async fn updates(
-    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
     Query(subscription): Query<Subscription>,
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
     let (sender, receiver) = mpsc::channel(8);
     let mut source = subscription.worker.map(CurveSource::Worker);
+    let session = &caller.session;
     // These tasks fail only if the browser disconnects, so their results are ignored.
+    let mut tasks = JoinSet::new();
     if let Some(job) = subscription.job {
-        let (client, browser) = (app.client.clone(), sender.clone());
+        let (client, browser) = (session.client.clone(), sender.clone());
         let request = v1::LogsRequest {
             job: job.clone(),
             ..v1::LogsRequest::default()
         };
-        tokio::spawn(async move { send_lines(&client, request, &browser).await });
-        let (client, browser, job_name) = (app.client.clone(), sender.clone(), job.clone());
-        tokio::spawn(async move { send_job(&client, &job_name, &browser).await });
+        tasks.spawn(async move { send_lines(&client, request, &browser).await });
+        let (client, browser, job_name) = (session.client.clone(), sender.clone(), job.clone());
+        tasks.spawn(async move { send_job(&client, &job_name, &browser).await });
         source = Some(CurveSource::Job(job));
     }
     if let Some(source) = source {
-        let (client, browser) = (app.client.clone(), sender.clone());
-        tokio::spawn(async move { send_curves(&client, &source, &browser).await });
+        let (client, browser) = (session.client.clone(), sender.clone());
+        tasks.spawn(async move { send_curves(&client, &source, &browser).await });
     }
-    tokio::spawn(async move { send_cluster(&app, &sender).await });
+    let (overview, browser) = (session.overview.clone(), sender.clone());
+    tasks.spawn(async move { send_cluster(&overview, &browser).await });
+    tokio::spawn(async move {
+        let reason = tokio::select! {
+            reason = caller.refused() => reason,
+            () = sender.closed() => return,
+        };
+        tasks.shutdown().await;
+        // If the queue is full, the browser learns the reason when it reconnects.
+        let _ = sender.try_send(event("refused", json!({ "error": reason }).to_string()));
+    });
     Sse::new(ReceiverStream::new(receiver).map(Ok)).keep_alive(KeepAlive::default())
 }
 
@@ -66,8 +81,8 @@ fn event(kind: &str, data: impl AsRef<str>) -> Event {
     Event::default().event(kind).data(data)
 }
 
-async fn send_cluster(app: &App, browser: &mpsc::Sender<Event>) -> Result<(), Closed> {
-    let mut cluster = app.overview.subscribe();
+async fn send_cluster(overview: &Overview, browser: &mpsc::Sender<Event>) -> Result<(), Closed> {
+    let mut cluster = overview.subscribe();
     let mut last = None;
     loop {
         tokio::select! {

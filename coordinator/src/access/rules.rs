@@ -29,13 +29,10 @@ pub(super) fn rule(path: &str) -> Option<Rule> {
             "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
             "ServerReflectionInfo",
         ) => &Role::ALL,
-        // Coordinators read metrics from the leader.
-        ("Clients", "ListNodes" | "Curves") | ("Operators", "Group") => {
-            &[Viewer, Submitter, Admin, Coordinator]
-        }
-        ("Clients", "ListJobs" | "ShowJob" | "ShowLedger" | "Events" | "Logs") => {
-            &[Viewer, Submitter, Admin]
-        }
+        // Coordinators read metrics from the leader, and jobs for a dashboard that has no login.
+        ("Clients", "ListNodes" | "Curves" | "ListJobs" | "ShowJob" | "Logs")
+        | ("Operators", "Group") => &[Viewer, Submitter, Admin, Coordinator],
+        ("Clients", "ShowLedger" | "Events") => &[Viewer, Submitter, Admin],
         ("Clients", "SubmitJob" | "StopJob" | "ScaleJob" | "AbandonState" | "TellStacks") => {
             &[Submitter, Admin]
         }

@@ -17,7 +17,7 @@ use crate::arguments::{DEFAULT_PORT, parse_address, parse_duration, parse_member
 use crate::commands::access::TokenArguments;
 use crate::commands::access::login::log_in_first_admin;
 use crate::commands::cluster::group::GroupCommand;
-use crate::commands::observe::dashboard::Dashboard;
+use crate::commands::observe::dashboard::{self, Dashboard};
 use crate::failure::{Failure, Outcome};
 use crate::local::signals;
 use crate::render::output::print_lines;
@@ -116,8 +116,8 @@ struct Coordinator {
     /// Accept requests from all users of this machine, not only the one who started the coordinator
     #[arg(long)]
     open: bool,
-    /// Address of the dashboard and of Prometheus metrics (/metrics); `none` disables both
-    /// [default: 127.0.0.1, at the coordinator's port plus 80]
+    /// Address of the dashboard and of Prometheus metrics (/metrics); `none` disables both. With
+    /// --secure, they require HTTPS and a user's token [default: 127.0.0.1, at the coordinator's port plus 80]
     #[arg(long, value_name = "HOST:PORT")]
     dashboard: Option<String>,
     /// Run a command or call a webhook on job-ended, job-failed, worker-gone, no-spare or disk; may
@@ -166,7 +166,9 @@ impl Coordinator {
             token: token.read(is_requested && !self.tree)?,
             allows_plaintext: self.allow_plaintext,
             certificate_lifetime: self.certificate_lifetime,
-            hosts: vec![startup::machine_name()],
+            hosts: std::iter::once(startup::machine_name())
+                .chain(dashboard::host(self.dashboard.as_deref()))
+                .collect(),
         };
         let is_single = peers.len() <= 1 && self.join.is_empty();
         let options = muster_coordinator::Options {
@@ -203,8 +205,13 @@ impl Coordinator {
             if !self.tree {
                 announcement = announce("coordinator", &[address.to_string()]);
             }
-            let url = dashboard.serve(address, users);
-            let url = url.map(|url| format!("http://{url}"));
+            let url = dashboard.serve(dashboard::Owner {
+                address,
+                users,
+                keyring: keyring.clone(),
+                allows_plaintext: self.allow_plaintext,
+                is_supervised: self.tree,
+            });
             let line = match (ready_json, url) {
                 (true, url) => {
                     let (address, pid) = (address.to_string(), std::process::id());

@@ -67,8 +67,8 @@ pub(crate) struct Worker {
     /// Compute threads per rank [default: an equal share of the cores]
     #[arg(long, value_name = "N", value_parser = parse_nonzero::<std::num::NonZero<usize>>)]
     threads: Option<std::num::NonZero<usize>>,
-    /// Serve this machine's Prometheus metrics at /metrics on this address; coordinators also serve
-    /// the metrics of all workers
+    /// Serve this machine's Prometheus metrics at /metrics on this address, which must be a loopback
+    /// address on a secure cluster; coordinators also serve the metrics of all workers
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     metrics: Option<String>,
     /// Time that ranks keep running after they lose their worker
@@ -95,9 +95,6 @@ impl Worker {
             None => muster_worker::worker_state_folder(&name, &state_folder(None)?)?,
         };
         let machine = tokio::sync::watch::Sender::default();
-        if let Some(address) = &self.metrics {
-            dashboard::serve_metrics(address, &name, machine.subscribe()).await?;
-        }
         let options = muster_worker::Options {
             join: self.join,
             token: self.token.read(!self.tree)?,
@@ -115,6 +112,9 @@ impl Worker {
             orphan_timeout: Duration::from_millis(self.orphan_ms),
             machine,
         };
+        if let Some(address) = &self.metrics {
+            dashboard::serve_metrics(address, &options).await?;
+        }
         let result = muster_worker::run(options, signals::shutdown(self.tree)?).await;
         result
             .map(|()| ExitCode::SUCCESS)

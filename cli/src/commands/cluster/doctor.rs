@@ -2,6 +2,7 @@
 //! the [`machine_info`], and [`checks`] evaluates it without any IO. With `--compute`, [`compute`]
 //! also compares GPU results with CPU results.
 
+mod access;
 mod checks;
 mod compute;
 mod finding;
@@ -38,7 +39,8 @@ use muster_cluster::Device;
      its nvvm.\n\nExit code: 0 if no check fails, 1 otherwise."
 )]
 pub(crate) struct Doctor {
-    /// Compare this machine's clock with the leading coordinator's
+    /// Check this cluster's security and your login, and compare this machine's clock with the
+    /// leading coordinator's
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     coordinator: Vec<String>,
     /// Test the connection to this address, such as a remote coordinator; may be repeated

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use muster_client::{Client, Options};
-use muster_coordinator::AllowedUsers;
+use muster_client::{Client, Connector, Options};
+use muster_coordinator::{AllowedUsers, local_address};
 use muster_dashboard::{ParsedJob, WriteAccess, metrics};
-use muster_proto::v1::MachineUse;
-use tokio::sync::watch;
+use muster_security::Keyring;
+use rustix::process::{Resource, getrlimit};
 
+use crate::commands::access::exposure::Exposure;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::{JobArguments, prepare_text};
@@ -37,7 +38,7 @@ const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 #[command(
     after_help = "Prints the dashboard's URL and serves it until Ctrl-C, only to your own processes on this \
      machine. The URL contains a key that allows cancelling and scaling jobs and draining \
-     workers on your behalf. Coordinators serve a read-only version of the same \
+     workers on your behalf, as far as your role allows. Coordinators serve a read-only version of the same \
      dashboard.\n\nExamples: muster dashboard\n          muster dashboard --coordinator \
      10.0.0.1:4600 --port 8080"
 )]
@@ -54,6 +55,7 @@ impl DashboardCommand {
         let client = self.cluster.client()?;
         // Report an unreachable cluster here rather than in the browser.
         client.nodes().await?;
+        let warning = Exposure::ask(&client).await?.banner();
         let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, self.port)).await;
         let listener = listener.map_err(|error| {
             let port = self.port;
@@ -72,7 +74,7 @@ impl DashboardCommand {
         });
         let mut signals = Signals::new()?;
         tokio::select! {
-            result = muster_dashboard::serve(listener, client, connection_filter, Some(write_access)) => result?,
+            result = muster_dashboard::serve(listener, client, connection_filter, Some(write_access), warning) => result?,
             _ = signals.next() => {}
         }
         Ok(ExitCode::SUCCESS)
@@ -108,6 +110,25 @@ fn resolve_job(text: &str) -> Result<ParsedJob, String> {
     })
 }
 
+/// Returns the host of a `--dashboard` address, which the coordinator's certificate must name.
+pub(crate) fn host(address: Option<&str>) -> Option<String> {
+    let (host, _) = address?.rsplit_once(':')?;
+    Some(host.trim_matches(['[', ']']).to_owned())
+}
+
+/// The coordinator that serves a dashboard.
+#[derive(Debug)]
+pub(crate) struct Owner {
+    pub(crate) address: SocketAddr,
+    /// The local users that may connect without TLS.
+    pub(crate) users: AllowedUsers,
+    /// `None` if the coordinator is open.
+    pub(crate) keyring: Option<Arc<Keyring>>,
+    pub(crate) allows_plaintext: bool,
+    /// Whether Muster started the coordinator itself.
+    pub(crate) is_supervised: bool,
+}
+
 /// The location at which a coordinator serves its dashboard.
 #[derive(Debug)]
 pub(crate) enum Dashboard {
@@ -139,13 +160,13 @@ impl Dashboard {
         }
     }
 
-    /// Starts serving the dashboard in the background and returns its address.
-    pub(crate) fn serve(self, coordinator: SocketAddr, users: AllowedUsers) -> Option<SocketAddr> {
+    /// Starts serving the dashboard in the background and returns its URL.
+    pub(crate) fn serve(self, owner: Owner) -> Option<String> {
         let listener = match self {
             Self::Disabled => return None,
             Self::Bound(listener) => Ok(listener),
             Self::DefaultPort => {
-                let preferred_port = coordinator.port().saturating_add(PORT_OFFSET);
+                let preferred_port = owner.address.port().saturating_add(PORT_OFFSET);
                 let preferred_port = if preferred_port < FIRST_EPHEMERAL_PORT {
                     preferred_port
                 } else {
@@ -167,60 +188,99 @@ impl Dashboard {
                 return None;
             }
         };
-        // The dashboard admits the same users as the coordinator.
-        let users = match coordinator.ip().is_loopback() {
-            true => users,
-            false => AllowedUsers::All,
-        };
-        let mut connect_address = coordinator;
-        if connect_address.ip().is_unspecified() {
-            connect_address.set_ip(Ipv4Addr::LOCALHOST.into());
-        }
+        let coordinator = local_address(owner.address).to_string();
         let options = Options {
             timeout: LEADER_TIMEOUT,
             ..Options::default()
         };
-        let client = Client::new(vec![connect_address.to_string()], options).ok()?;
-        let connection_filter =
-            Arc::new(move |stream: &_| muster_coordinator::check_user(users, stream));
-        tokio::spawn(async move {
-            if let Err(error) =
-                muster_dashboard::serve(listener, client, connection_filter, None).await
-            {
-                tracing::warn!("the dashboard server stopped: {error}");
+        // Without a login, the dashboard admits the same users as the coordinator.
+        let (users, open) = match owner.address.ip().is_loopback() {
+            true => (owner.users, Exposure::Loopback),
+            false => (AllowedUsers::All, Exposure::Open),
+        };
+        let (connector, users, exposure) = match owner.keyring {
+            None => (Connector::default(), users, open),
+            Some(keyring) if owner.allows_plaintext => {
+                tracing::warn!(
+                    "the dashboard and metrics at http://{address} need no login because of --allow-plaintext; without it, they require HTTPS and a token, also for Prometheus"
+                );
+                let connector = Connector::with_keyring(keyring).allowing_plaintext(true);
+                (connector, users, Exposure::AllowsPlaintext)
             }
-        });
-        Some(address)
+            Some(keyring) if owner.is_supervised && address.ip().is_loopback() => {
+                let connector = Connector::with_keyring(keyring);
+                (connector, AllowedUsers::CurrentUser, Exposure::Secure)
+            }
+            Some(keyring) => {
+                let limit = max_connections();
+                spawn(muster_dashboard::serve_https(
+                    listener,
+                    limit,
+                    keyring,
+                    coordinator,
+                    options,
+                ));
+                return Some(format!("https://{address}"));
+            }
+        };
+        let client = Client::with_connector(vec![coordinator], options, connector).ok()?;
+        let filter = Arc::new(move |stream: &_| muster_coordinator::check_user(users, stream));
+        spawn(muster_dashboard::serve(
+            listener,
+            client,
+            filter,
+            None,
+            exposure.banner(),
+        ));
+        Some(format!("http://{address}"))
     }
+}
+
+/// Returns the maximum number of HTTPS connections, which leaves most file descriptors to the
+/// coordinator.
+fn max_connections() -> usize {
+    let max_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (max_files / 8).clamp(8, 512) as usize
+}
+
+fn spawn(server: impl Future<Output = std::io::Result<()>> + Send + 'static) {
+    tokio::spawn(async move {
+        if let Err(error) = server.await {
+            tracing::warn!("the HTTP server stopped: {error}");
+        }
+    });
 }
 
 /// Starts serving a worker's machine metrics in the background.
 pub(crate) async fn serve_metrics(
     address: &str,
-    worker: &str,
-    machine: watch::Receiver<MachineUse>,
+    worker: &muster_worker::Options,
 ) -> Result<(), Failure> {
     let resolved = resolve_listen_address(address)
         .await
         .map_err(Failure::bad_input)?;
+    if worker.is_secure() && !resolved.ip().is_loopback() {
+        return Err(Failure::bad_input(format!(
+            "--metrics {address}: expected a loopback address, because the cluster is secure and \
+             these metrics need no login; scrape a coordinator, which serves the metrics of all workers"
+        )));
+    }
     let listener = tokio::net::TcpListener::bind(resolved).await;
     let listener = listener.map_err(|error| {
         Failure::bad_input(format!(
             "--metrics {address}: cannot listen on this address: {error}"
         ))
     })?;
-    let worker = worker.to_owned();
+    let (worker, machine) = (worker.name.clone(), worker.machine.subscribe());
     // The metric names are fixed and valid, so encoding is not expected to fail.
     let encode_metrics =
         move || metrics::render_worker(&worker, &machine.borrow()).unwrap_or_default();
     let connection_filter =
         Arc::new(|stream: &_| muster_coordinator::check_user(AllowedUsers::All, stream));
-    tokio::spawn(async move {
-        if let Err(error) =
-            muster_dashboard::serve_metrics(listener, connection_filter, encode_metrics).await
-        {
-            tracing::warn!("the metrics server stopped: {error}");
-        }
-    });
+    spawn(muster_dashboard::serve_metrics(
+        listener,
+        connection_filter,
+        encode_metrics,
+    ));
     Ok(())
 }

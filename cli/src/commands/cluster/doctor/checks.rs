@@ -4,6 +4,7 @@ mod gpus;
 
 use muster_worker::memory::Memory;
 
+use super::access::Access;
 use super::finding::{Finding, fail, format_size, ok, warn};
 use super::machine_info::{ClassError, Clock, Disk, Limits, MachineInfo, Peer, System};
 
@@ -13,6 +14,7 @@ pub(super) fn run_checks(info: &MachineInfo) -> Vec<Finding> {
     findings.extend(gpus::check_gpus(&info.gpus));
     findings.extend(check_disk(&info.disk));
     findings.extend(check_clock(&info.clock));
+    findings.extend(info.access.as_ref().map(Access::finding));
     findings.extend(info.peers.iter().map(check_peer));
     let uses_gpus = !info.gpus.inventory.usable().is_empty();
     findings.extend(check_limits(&info.limits, uses_gpus));
@@ -199,8 +201,7 @@ fn check_disk(disk: &Disk) -> Vec<Finding> {
 }
 
 fn check_clock(clock: &Clock) -> Vec<Finding> {
-    /// Muster never compares clocks across machines, but users compare timestamps in logs and
-    /// events.
+    /// Certificates tolerate far more, but users compare timestamps in logs and events.
     const MAX_OFFSET_MS: u64 = 500;
     let sync_hint = "run chrony or systemd-timesyncd (on the host, if this is a container)";
     let mut findings = vec![match clock.is_synchronized {

@@ -13,6 +13,7 @@ use muster_worker::devices::{self, Inventory};
 use muster_worker::memory::Memory;
 use rustix::process::{Resource, getrlimit};
 
+use super::access::Access;
 use super::machine_info::{
     ClassError, Clock, ClockOffset, Disk, Gpus, Limits, MachineInfo, Peer, PeerLink, System,
 };
@@ -36,9 +37,15 @@ pub(super) async fn gather(
     coordinators: &[String],
     peers: &[String],
 ) -> Result<MachineInfo, Failure> {
-    let coordinator = match coordinators {
-        [] => None,
-        addresses => Some(measure_clock_offset(addresses).await),
+    let (access, coordinator) = match coordinators {
+        [] => (None, None),
+        addresses => match connect_to_cluster(addresses).await {
+            Ok((client, access)) if access.can_read() => {
+                (Some(access), Some(measure_clock_offset(&client).await))
+            }
+            Ok((_, access)) => (Some(access), None),
+            Err(error) => (None, Some(Err(error.to_string()))),
+        },
     };
     let (folder, peers) = (folder.to_owned(), peers.to_vec());
     // Loading libraries and waiting for disks and connections would block a runtime thread.
@@ -55,6 +62,7 @@ pub(super) async fn gather(
             is_synchronized: is_synchronized(),
             coordinator,
         },
+        access,
         peers: peers.into_iter().map(probe_peer).collect(),
         limits: limits(),
     });
@@ -157,15 +165,20 @@ fn is_synchronized() -> Option<bool> {
     }
 }
 
-/// Measures how far this clock is ahead of the leading coordinator's.
-async fn measure_clock_offset(coordinators: &[String]) -> Result<ClockOffset, String> {
+async fn connect_to_cluster(coordinators: &[String]) -> Result<(Client, Access), Error> {
     let options = Options {
         timeout: TIMEOUT,
         advice: "check that this is a coordinator's address".to_owned(),
         ..Options::default()
     };
+    let client = Client::new(coordinators.to_vec(), options)?;
+    let access = Access::ask(&client, coordinators).await?;
+    Ok((client, access))
+}
+
+/// Measures how far this clock is ahead of the leading coordinator's.
+async fn measure_clock_offset(client: &Client) -> Result<ClockOffset, String> {
     let to_message = |error: Error| error.to_string();
-    let client = Client::new(coordinators.to_vec(), options).map_err(to_message)?;
     // The first request finds the leader and connects. Only the second is timed.
     client.nodes().await.map_err(to_message)?;
     let start = Instant::now();

@@ -6,6 +6,8 @@ use muster_cluster::command::NumericsClass;
 use muster_worker::devices::{Inventory, Libdevice, Library};
 use muster_worker::memory::Memory;
 
+use super::access::Access;
+
 /// Everything that is checked on one machine.
 #[derive(Clone, Debug)]
 pub(super) struct MachineInfo {
@@ -13,6 +15,8 @@ pub(super) struct MachineInfo {
     pub(super) gpus: Gpus,
     pub(super) disk: Disk,
     pub(super) clock: Clock,
+    /// This user's access to the cluster, if a coordinator was specified and responds.
+    pub(super) access: Option<Access>,
     pub(super) peers: Vec<Peer>,
     pub(super) limits: Limits,
 }
@@ -68,7 +72,7 @@ pub(super) struct Disk {
 pub(super) struct Clock {
     /// Whether a time service synchronizes the clock, or `None` if unknown.
     pub(super) is_synchronized: Option<bool>,
-    /// The offset from the coordinator's clock, if a coordinator was specified.
+    /// The offset from the coordinator's clock, if a coordinator was specified and admits this user.
     pub(super) coordinator: Option<Result<ClockOffset, String>>,
 }
 

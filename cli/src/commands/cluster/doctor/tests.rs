@@ -2,9 +2,11 @@
 
 use expect_test::expect;
 use muster_cluster::command::NumericsClass;
+use muster_security::Mismatch;
 use muster_worker::devices::{Driver, Gpu, Inventory, Libdevice, Library};
 use muster_worker::memory::{Limit, Memory};
 
+use super::access::Access;
 use super::checks::run_checks;
 use super::finding::{Finding, Status};
 use super::machine_info::{
@@ -60,6 +62,7 @@ fn cpu_machine() -> MachineInfo {
             is_synchronized: Some(true),
             coordinator: None,
         },
+        access: None,
         peers: Vec::new(),
         limits: Limits {
             open_files: Some(1 << 20),
@@ -276,6 +279,15 @@ fn state_directory_must_be_on_a_local_disk() {
         only_problem(&info, "give this user write access"),
         (Status::Fail, "disk sync")
     );
+}
+
+#[test]
+fn clock_that_invalidates_certificates_fails() {
+    let mut info = cpu_machine();
+    let mismatch = Mismatch::Clock("expired 30 h ago".to_owned());
+    info.access = Some(Access::Untrusted("10.0.0.1:4600".to_owned(), mismatch));
+    assert_eq!(only_problem(&info, "chrony"), (Status::Fail, "security"));
+    assert!(problems(&info)[0].summary.contains("expired 30 h ago"));
 }
 
 #[test]

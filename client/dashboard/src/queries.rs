@@ -1,0 +1,116 @@
+//! HTTP routes that read the cluster, with the caller's identity.
+
+use std::time::{Duration, Instant};
+
+use axum::extract::{Path, Query};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use muster_client::group::GroupStatus;
+use muster_client::{json, v1};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::access::Caller;
+use crate::error::ApiError;
+use crate::{metrics, overview};
+
+/// The lifetime of the cached timeline.
+const TIMELINE_TTL: Duration = Duration::from_secs(2);
+
+/// The content type of the Prometheus text format.
+pub(crate) const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+pub(crate) async fn cluster(Extension(caller): Extension<Caller>) -> Result<Json<Value>, ApiError> {
+    Ok(Json(overview::current(&caller.session.client).await?))
+}
+
+pub(crate) async fn job(
+    Extension(caller): Extension<Caller>,
+    Path(job): Path<String>,
+) -> Result<Json<Value>, ApiError> {
+    Ok(Json(json::job(&caller.session.client.job(&job).await?)))
+}
+
+pub(crate) async fn timeline(
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<Value>, ApiError> {
+    // The browsers of a session share one result. Holding the lock prevents concurrent queries.
+    let mut cached = caller.session.timeline.lock().await;
+    if let Some((fetched_at, timeline)) = &*cached
+        && fetched_at.elapsed() < TIMELINE_TTL
+    {
+        return Ok(Json(timeline.clone()));
+    }
+    let timeline = overview::timeline(&caller.session.client).await?;
+    *cached = Some((Instant::now(), timeline.clone()));
+    Ok(Json(timeline))
+}
+
+/// The requested range and resolution of curves.
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct CurveRange {
+    /// The start of the range: a step for a job, or seconds since the Unix epoch for a worker.
+    #[serde(default)]
+    from: u64,
+    #[serde(default)]
+    to: u64,
+    /// The approximate maximum number of points per curve.
+    #[serde(default)]
+    points: u32,
+}
+
+pub(crate) async fn job_curves(
+    Extension(caller): Extension<Caller>,
+    Path(job): Path<String>,
+    Query(range): Query<CurveRange>,
+) -> Result<Json<Value>, ApiError> {
+    let request = v1::CurvesRequest {
+        job,
+        ..v1::CurvesRequest::default()
+    };
+    curves(&caller, request, &range).await
+}
+
+pub(crate) async fn worker_curves(
+    Extension(caller): Extension<Caller>,
+    Path(worker): Path<String>,
+    Query(range): Query<CurveRange>,
+) -> Result<Json<Value>, ApiError> {
+    let request = v1::CurvesRequest {
+        worker,
+        ..v1::CurvesRequest::default()
+    };
+    curves(&caller, request, &range).await
+}
+
+async fn curves(
+    caller: &Caller,
+    base: v1::CurvesRequest,
+    range: &CurveRange,
+) -> Result<Json<Value>, ApiError> {
+    let request = v1::CurvesRequest {
+        from: range.from,
+        to: range.to,
+        max_points: range.points,
+        ..base
+    };
+    let reply = caller.session.client.curves(request).await?;
+    let curves = reply.curves.into_iter().map(|curve| {
+        let points: Vec<(u64, f32)> = curve.at.into_iter().zip(curve.mean).collect();
+        (curve.name, serde_json::json!(points))
+    });
+    Ok(Json(curves.collect::<serde_json::Map<_, _>>().into()))
+}
+
+pub(crate) async fn prometheus(Extension(caller): Extension<Caller>) -> Result<Response, ApiError> {
+    let client = &caller.session.client;
+    let (jobs, nodes, group) =
+        tokio::join!(client.jobs(), client.nodes(), GroupStatus::ask(client));
+    // Ignore these errors, so that the coordinator metrics are still served without a leader.
+    let (jobs, nodes) = (jobs.ok(), nodes.ok().map(|reply| reply.nodes));
+    let text = metrics::render(jobs.as_deref(), nodes.as_deref(), &group?);
+    let text =
+        text.map_err(|error| ApiError(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    Ok(([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], text).into_response())
+}
