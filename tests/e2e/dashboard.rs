@@ -2,9 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod curl;
 mod prometheus;
+mod roles;
+mod secure;
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{BufRead, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -38,11 +41,7 @@ pub(crate) fn http_get(url: &str, path: &str) -> String {
 }
 
 /// Returns the first result of `find` on the following server-sent events of this kind.
-fn next_event<T>(
-    updates: &mut BufReader<TcpStream>,
-    kind: &str,
-    find: impl Fn(&Value) -> Option<T>,
-) -> T {
+fn next_event<T>(updates: &mut impl BufRead, kind: &str, find: impl Fn(&Value) -> Option<T>) -> T {
     let mut is_wanted = false;
     for line in updates.lines() {
         let line = line.unwrap();

@@ -10,9 +10,11 @@ const MUSTER = process.env.MUSTER;
 const CHROMIUM = process.env.CHROMIUM ?? "/usr/bin/chromium";
 const ROOT = join(import.meta.dirname, "../..");
 
+const environment = (state) => ({ ...process.env, MUSTER_STATE: state, XDG_CONFIG_HOME: state });
+
 /** Starts a program that prints a line when it is ready, and returns it with that line. */
 async function start(args, state) {
-  const child = spawn(MUSTER, args, { cwd: ROOT, env: { ...process.env, MUSTER_STATE: state }, stdio: ["ignore", "pipe", "inherit"] });
+  const child = spawn(MUSTER, args, { cwd: ROOT, env: environment(state), stdio: ["ignore", "pipe", "inherit"] });
   process.on("exit", () => child.kill("SIGINT"));
   for await (const line of createInterface({ input: child.stdout })) {
     child.stdout.resume();
@@ -21,13 +23,26 @@ async function start(args, state) {
   throw new Error(`muster ${args.join(" ")} exited before it was ready`);
 }
 
+/** Starts one coordinator with these options, and returns the URL of its dashboard. */
+export async function coordinator(...options) {
+  const state = mkdtempSync(join(tmpdir(), "muster-page-"));
+  const [child, ready] = await start(["coordinator", "--data", join(state, "data"), "--listen", "127.0.0.1:0", "--ready-json", ...options], state);
+  const { addr, dashboard } = JSON.parse(ready);
+  const muster = (...args) => execFileSync(MUSTER, [...args, "--coordinator", addr], { cwd: ROOT, env: environment(state) }).toString().trim();
+  const end = async () => {
+    await new Promise((resolve) => child.on("exit", resolve).kill("SIGINT"));
+    rmSync(state, { recursive: true });
+  };
+  return { dashboard, muster, end };
+}
+
 export async function cluster() {
   const state = mkdtempSync(join(tmpdir(), "muster-page-"));
   const [up, ready] = await start(["up", "--workers", "3", "--coordinators", "3", "--json"], state);
   const { coordinators, dashboard } = JSON.parse(ready);
   const to = ["--coordinator", coordinators.map(({ addr }) => addr).join(",")];
   const [served, address] = await start(["dashboard", ...to], state);
-  const muster = (...args) => execFileSync(MUSTER, [...args, ...to], { cwd: ROOT, env: { ...process.env, MUSTER_STATE: state } }).toString();
+  const muster = (...args) => execFileSync(MUSTER, [...args, ...to], { cwd: ROOT, env: environment(state) }).toString();
   const browser = await chromium.launch({
     executablePath: CHROMIUM,
     args: ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"],

@@ -1,7 +1,7 @@
 // A person's way through the page: submit a job, see its curves move, lose a rank and the leader, and cancel the job.
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
-import { cluster } from "./cluster.js";
+import { cluster, coordinator } from "./cluster.js";
 
 const JOB = `
 name = "<b>digits</b>"
@@ -79,5 +79,40 @@ test("user input is rendered as text, and a dashboard without a key has no butto
   await other.goto(`${it.shown}/#`);
   await other.getByRole("heading", { name: "Cluster" }).waitFor();
   assert.equal(await other.locator("button").count(), 0);
+  await other.close();
+});
+
+test("a secure dashboard asks for a token, and asks again after logout and revocation", { timeout: 2 * MS }, async (t) => {
+  const { dashboard, muster, end } = await coordinator("--secure");
+  t.after(end);
+  const token = muster("token", "create", "--role", "viewer", "--user", "dana");
+  // The end-to-end tests verify the certificate.
+  const other = await it.browser.newPage({ ignoreHTTPSErrors: true });
+  other.on("pageerror", (error) => assert.fail(error));
+  other.on("request", (request) => assert.ok(!request.url().includes("muster1")));
+  const logIn = async (text, expected) => {
+    await other.getByLabel("Token").fill(text);
+    await other.getByRole("button", { name: "Log in" }).click();
+    await other.getByText(expected).waitFor();
+  };
+  await other.goto(dashboard);
+  await logIn(token.slice(0, 40), "the token is truncated");
+  await logIn(token, "dana (viewer)");
+  assert.equal(await other.evaluate(() => document.cookie), "");
+  assert.ok(await other.locator("#banner").isHidden());
+  await other.getByRole("button", { name: "Log out" }).click();
+  await logIn(token, "Workers online");
+  muster("token", "revoke", token);
+  await other.getByText("was revoked").waitFor();
+  assert.equal(await other.getByText("Workers online").count(), 0);
+  await other.close();
+});
+
+test("a cluster that still allows plaintext has a banner", { timeout: MS }, async (t) => {
+  const { dashboard, end } = await coordinator("--secure", "--allow-plaintext");
+  t.after(end);
+  const other = await it.browser.newPage();
+  await other.goto(dashboard);
+  await other.getByRole("alert").getByText("without --allow-plaintext").waitFor();
   await other.close();
 });
