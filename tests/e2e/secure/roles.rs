@@ -144,11 +144,11 @@ async fn every_rpc_admits_only_the_roles_of_its_rule() {
         /muster.v1.Clients/Curves: viewer submitter admin coordinator
         /muster.v1.Clients/DrainNode: admin
         /muster.v1.Clients/Events: viewer submitter admin
-        /muster.v1.Clients/ListJobs: viewer submitter admin
+        /muster.v1.Clients/ListJobs: viewer submitter admin coordinator
         /muster.v1.Clients/ListNodes: viewer submitter admin coordinator
-        /muster.v1.Clients/Logs: viewer submitter admin
+        /muster.v1.Clients/Logs: viewer submitter admin coordinator
         /muster.v1.Clients/ScaleJob: submitter admin
-        /muster.v1.Clients/ShowJob: viewer submitter admin
+        /muster.v1.Clients/ShowJob: viewer submitter admin coordinator
         /muster.v1.Clients/ShowLedger: viewer submitter admin
         /muster.v1.Clients/StopJob: submitter admin
         /muster.v1.Clients/SubmitJob: submitter admin
