@@ -127,18 +127,26 @@ impl Client {
         submit: v1::Submit,
         secrets: BTreeMap<String, Vec<u8>>,
     ) -> Result<v1::SubmitReply, Error> {
-        if !secrets.is_empty() && !self.connector().is_secure() {
-            // A secure cluster refuses this call, which selects the stored login for it.
-            self.who_am_i().await?;
-            if !self.connector().is_secure() {
-                return Err(Error::Refused {
-                    code: Code::FailedPrecondition,
-                    reason:
-                        "secrets are sent only to a secure cluster: start its coordinators with \
-                             --secure, or set the variable in the environment of its workers"
-                            .to_owned(),
-                });
+        let has_logins = || logins::all().is_ok_and(|logins| !logins.is_empty());
+        if !self.connector().is_secure() && (!secrets.is_empty() || has_logins()) {
+            // A secure cluster refuses this call, which selects the stored login for it before the
+            // job is sent. Older coordinators do not have the call.
+            match self.who_am_i().await {
+                Ok(_)
+                | Err(Error::Refused {
+                    code: Code::Unimplemented,
+                    ..
+                }) => {}
+                Err(error) => return Err(error),
             }
+        }
+        if !secrets.is_empty() && !self.connector().is_secure() {
+            return Err(Error::Refused {
+                code: Code::FailedPrecondition,
+                reason: "secrets are sent only to a secure cluster: start its coordinators with \
+                         --secure, or set the variable in the environment of its workers"
+                    .to_owned(),
+            });
         }
         let request = v1::SubmitRequest {
             request_id: random_id()?,

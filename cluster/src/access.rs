@@ -1,8 +1,8 @@
 //! The replicated record of who may use a secure cluster.
 //!
 //! A *token* lets a machine register a key. A *credential* is a registered key, with its role and
-//! name. A *root* is the hash of a root CA certificate. The state holds only hashes, so a copy of
-//! it grants no access.
+//! name. A *root* is the hash of a root CA certificate. Only hashes of tokens and keys are
+//! stored, so a copy of the state admits nobody to the coordinators.
 
 mod audit;
 mod change;
@@ -11,7 +11,7 @@ mod identity;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub use audit::{AuditLog, AuditRecord, MAX_AUDIT_RECORDS};
+pub use audit::{AuditLog, AuditRecord};
 pub use change::{AccessCommand, RevokeTarget};
 pub use identity::{Actor, Role, check_name};
 

@@ -37,8 +37,8 @@ impl ClusterState {
             return response;
         }
         let response = match stamped.actor {
-            Some(actor) => self.apply_as(actor, stamped.command),
-            None => self.apply_command(stamped.command),
+            Some(actor) => self.apply_as(actor, stamped.command, stamped.stamp_ms),
+            None => self.apply_command(stamped.command, stamped.stamp_ms),
         };
         if let Some(request) = stamped.request {
             self.responses.insert(request, &response, self.stamp_ms);
@@ -86,7 +86,9 @@ impl ClusterState {
         }
     }
 
-    fn apply_command(&mut self, command: Command) -> CommandResult {
+    /// Tokens expire by `entry_ms`, the entry's own time. The state's clock never moves backwards,
+    /// so one leader with a wrong clock would otherwise expire every later token.
+    fn apply_command(&mut self, command: Command, entry_ms: u64) -> CommandResult {
         match command {
             Command::Submit { submission, spec } => self.submit(submission, spec),
             Command::Stop { job, reason } => self.stop(&job, reason),
@@ -180,7 +182,7 @@ impl ClusterState {
             } => self.finish(&job, generation, outcome),
             Command::Access(AccessCommand::Record { .. }) => Ok(Effect::Registered),
             Command::Access(command) => Arc::make_mut(&mut self.access)
-                .apply(command, self.stamp_ms)
+                .apply(command, entry_ms)
                 .map(|()| Effect::Registered)
                 .map_err(Refusal::Access),
         }

@@ -354,7 +354,10 @@ async fn join(
     Err(join_error(reason))
 }
 
-async fn query_group(connector: &Connector, address: &str) -> Result<v1::GroupReply, String> {
+pub(crate) async fn query_group(
+    connector: &Connector,
+    address: &str,
+) -> Result<v1::GroupReply, String> {
     let endpoint = address::endpoint(address)?;
     let channel = connector
         .connect(&endpoint)

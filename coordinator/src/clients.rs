@@ -314,15 +314,19 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesReply>, Status> {
+        let caller = Principal::of(&request)?;
         let nodes = self
             .driver
-            .read(allows_stale(&request), |coordinator, now| {
+            .read(allows_stale(&request), move |coordinator, now| {
                 let mut nodes = coordinator.node_views(now);
                 for node in nodes.iter_mut().filter(|node| node.draining) {
                     let jobs = node.jobs.iter();
                     let views = jobs.filter_map(|job| coordinator.job_view(job));
                     let views: Vec<v1::JobView> = views.collect();
                     node.drains = replies::drain_reply(&node.worker, true, &views);
+                }
+                if !caller.can_access_job_of("") {
+                    lists::hide_other_jobs(&mut nodes, coordinator, &caller);
                 }
                 nodes
             })

@@ -10,7 +10,7 @@ use muster_coordinator_core::coordinator::{AdmissionError, TICK_MS};
 use muster_coordinator_core::{Coordinator, Input, Now, Output, ReplyTo, Session};
 use muster_proto::event::Event;
 use muster_proto::v1;
-use muster_security::Keyring;
+use muster_security::{Digest, Keyring};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -95,6 +95,7 @@ pub(crate) struct Driver {
     peer_calls: mpsc::Receiver<PeerCall>,
     leadership: watch::Sender<Leadership>,
     access: watch::Sender<Arc<AccessView>>,
+    revoked: watch::Sender<Vec<Digest>>,
     acks: broadcast::Sender<v1::RecordAck>,
     start: Instant,
     sessions: BTreeMap<Session, DirectiveSender>,
@@ -135,6 +136,7 @@ impl Driver {
             peer_calls,
             leadership,
             access,
+            revoked: handle.revoked.clone(),
             acks: handle.acks.clone(),
             start: Instant::now(),
             sessions: BTreeMap::new(),

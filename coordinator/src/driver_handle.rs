@@ -10,6 +10,7 @@ use muster_coordinator_core::consensus::{Change, ReplicaId};
 use muster_coordinator_core::coordinator::AdmissionError;
 use muster_coordinator_core::{Coordinator, Input, Members, Now, Reply, Session, Snapshot};
 use muster_proto::{leader, v1};
+use muster_security::Digest;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tonic::Status;
 
@@ -127,6 +128,14 @@ pub(crate) struct AccessView {
     pub(crate) members: Members,
 }
 
+impl AccessView {
+    /// Whether `actor` is a current member of the group.
+    pub(crate) fn has_member(&self, actor: &Actor) -> bool {
+        let mut members = self.members.iter();
+        members.any(|(id, _)| *actor == Actor::coordinator(id.0))
+    }
+}
+
 /// The handle that services use to call the driver. Clones refer to the same driver.
 #[derive(Clone, Debug)]
 pub(crate) struct Handle {
@@ -134,6 +143,8 @@ pub(crate) struct Handle {
     peers: mpsc::Sender<PeerCall>,
     leadership: watch::Receiver<Leadership>,
     pub(crate) access: watch::Receiver<Arc<AccessView>>,
+    /// The revoked keys. Connections watch this, because `access` changes at every join.
+    pub(crate) revoked: watch::Sender<Vec<Digest>>,
     pub(crate) acks: broadcast::Sender<v1::RecordAck>,
 }
 
@@ -169,6 +180,7 @@ impl Handle {
             peers,
             leadership,
             access,
+            revoked: watch::Sender::default(),
             acks,
         };
         (

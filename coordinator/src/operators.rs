@@ -262,9 +262,12 @@ async fn change_group(
         _ => ("add-member", address.clone()),
     };
     caller.audit(driver, action, target).await?;
-    let token_hint = match caller.identity() {
-        Some(_) => " --token TOKEN, with a token from `muster token create --role coordinator`",
-        None => "",
+    let (token_hint, rotation_hint) = match caller.identity() {
+        Some(_) => (
+            " --token TOKEN, with a token from `muster token create --role coordinator`",
+            "; its disk can sign certificates until you run `muster coordinator rotate-ca`",
+        ),
+        None => ("", ""),
     };
     let new_address = address.clone();
     let call = |responder| Call::Change {
@@ -281,7 +284,7 @@ async fn change_group(
     let new_id = membership.learners.iter().max().map_or(0, |id| id.0);
     let message = match change {
         Change::Remove(id) => format!(
-            "member {} was removed from the group, which now has {voters} voters",
+            "member {} was removed from the group, which now has {voters} voters{rotation_hint}",
             id.0
         ),
         _ => format!(

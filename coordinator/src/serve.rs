@@ -49,6 +49,9 @@ use crate::workers::WorkersService;
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The maximum size of a health check, which anyone may send.
+const MAX_HEALTH_REQUEST_BYTES: usize = 1024;
+
 /// The service name for gRPC health checks that succeed only on the leader.
 const LEADER_SERVICE: &str = "leader";
 
@@ -259,7 +262,7 @@ pub async fn serve_with(
         .add_service(WorkersServer::new(workers).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ClientsServer::new(clients).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(OperatorsServer::new(operators))
-        .add_service(health_service)
+        .add_service(health_service.max_decoding_message_size(MAX_HEALTH_REQUEST_BYTES))
         .add_service(reflection)
         .add_service(reflection_v1alpha)
         .serve_with_incoming(incoming);

@@ -75,7 +75,7 @@ impl Chain {
             return Err(webpki::Error::UnknownIssuer);
         };
         let anchors = [webpki::anchor_from_trusted_cert(root)?];
-        let algorithms = PROVIDER.signature_verification_algorithms.all;
+        let algorithms = &[webpki::ring::ECDSA_P256_SHA256];
         let leaf = EndEntityCert::try_from(leaf)?;
         leaf.verify_for_usage(algorithms, &anchors, intermediates, time, usage, None, None)?;
         Ok(())

@@ -36,7 +36,7 @@ pub fn random<const N: usize>() -> Result<[u8; N], Error> {
 
 /// An ECDSA P-256 private key. Browsers accept this kind of key, unlike Ed25519.
 #[derive(Clone)]
-pub struct Key(pub(crate) Arc<KeyPair>);
+pub struct Key(pub(crate) Arc<KeyPair>, Digest);
 
 impl Key {
     /// Generates a key.
@@ -45,7 +45,12 @@ impl Key {
     /// Returns an error if the random source is unavailable.
     pub fn generate() -> Result<Self, Error> {
         let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        Ok(Self(Arc::new(pair)))
+        Ok(Self::from_pair(pair))
+    }
+
+    fn from_pair(pair: KeyPair) -> Self {
+        let id = digest(&pair.subject_public_key_info());
+        Self(Arc::new(pair), id)
     }
 
     /// Returns the public key, as an uncompressed point.
@@ -57,7 +62,7 @@ impl Key {
     /// Returns the hash under which the cluster registers this key.
     #[must_use]
     pub fn id(&self) -> Digest {
-        digest(&self.0.subject_public_key_info())
+        self.1
     }
 
     /// Returns the hash under which the cluster registers a public key.
@@ -143,7 +148,7 @@ impl KeyFile {
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&key.into(), &PKCS_ECDSA_P256_SHA256)?;
         Ok(Self {
             fields: fields.collect(),
-            key: Key(Arc::new(key)),
+            key: Key::from_pair(key),
             certificates: blocks.collect(),
         })
     }

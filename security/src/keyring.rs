@@ -3,6 +3,7 @@
 //! ```text
 //! member.pem           the key that identifies this member
 //! authority-ROOT.pem   this member's CA under each root
+//! active-root          the hash of the root that the cluster uses
 //! secrets.key          the key that encrypts the secrets of jobs; the same on all members
 //! ```
 //!
@@ -31,6 +32,7 @@ pub const DEFAULT_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(24 * 60 *
 const MAX_SHARED_ROOTS: usize = 8;
 
 const MEMBER_FILE: &str = "member.pem";
+const ACTIVE_ROOT_FILE: &str = "active-root";
 const SECRETS_FILE: &str = "secrets.key";
 
 /// A coordinator's keys and CAs.
@@ -97,6 +99,9 @@ impl Keyring {
             }
         }
         inner.authorities.sort_by_key(|authority| authority.number);
+        // If the file is damaged, the replicated state provides the root again.
+        let active_root = files::read_private(&folder.join(ACTIVE_ROOT_FILE))?;
+        inner.active_root = active_root.and_then(|text| hex::decode(text).ok()?.try_into().ok());
         let path = folder.join(SECRETS_FILE);
         if let Some(text) = files::read_private(&path)? {
             let key = hex::decode(text.trim()).ok();
@@ -206,9 +211,16 @@ impl Keyring {
         Ok(to_pem("CERTIFICATE", root))
     }
 
-    /// Records the active root of the replicated state.
-    pub fn set_active_root(&self, root: Option<Digest>) {
-        self.inner().active_root = root;
+    /// Records the active root of the replicated state. It is stored for processes that have the
+    /// keys but not that state.
+    pub fn set_active_root(&self, root: Digest) {
+        let has_changed = self.inner().active_root.replace(root) != Some(root);
+        if has_changed
+            && let Err(error) =
+                files::write_private(&self.folder.join(ACTIVE_ROOT_FILE), &hex::encode(root))
+        {
+            tracing::warn!("cannot record the active CA: {error}");
+        }
     }
 
     /// Whether `root` is the signing root, or a newer one that this member holds.
@@ -261,11 +273,15 @@ impl Keyring {
     /// Answers the request of another member, which the caller has authenticated. The reply
     /// includes retired roots, so that the member can serve machines that missed a rotation.
     ///
+    /// Only the roots in `applied` are passed on, unless it is empty, as in a new group. A member
+    /// that has not applied a rotation may also not know of the removal that prompted it.
+    ///
     /// # Errors
     /// Returns an error if the member cannot get a CA under the signing root.
     pub fn grant(
         &self,
         request: &v1::SyncAuthorityRequest,
+        applied: &[Digest],
     ) -> Result<v1::SyncAuthorityReply, Error> {
         let (held, secrets_key) = {
             let inner = self.inner();
@@ -276,7 +292,8 @@ impl Keyring {
         for (age, authority) in held.iter().rev().enumerate() {
             let root = authority.root();
             let is_held = request.roots.iter().any(|held| *held == root);
-            if is_held || (age >= MAX_SHARED_ROOTS && root != signing_root) {
+            let is_applied = applied.is_empty() || applied.contains(&root);
+            if is_held || !is_applied || (age >= MAX_SHARED_ROOTS && root != signing_root) {
                 continue;
             }
             match authority.delegate(&request.public_key) {

@@ -93,6 +93,12 @@ impl Login {
         &self.actor
     }
 
+    /// Returns the login's key.
+    #[must_use]
+    pub fn key(&self) -> &Key {
+        &self.key
+    }
+
     /// Returns the id of the token that created the login.
     #[must_use]
     pub fn token_id(&self) -> &str {

@@ -27,7 +27,7 @@ fn member(sponsor: &Keyring, id: u64) -> Result<(TempDir, Arc<Keyring>), Error> 
     let data = tempfile::tempdir().unwrap();
     let keyring = Keyring::open_or_create(data.path(), id)?;
     let (request, key) = keyring.request()?;
-    keyring.install(&key, sponsor.grant(&request)?)?;
+    keyring.install(&key, sponsor.grant(&request, &[])?)?;
     let reopened = Keyring::open(data.path())?.unwrap();
     Ok((data, Arc::new(reopened)))
 }
@@ -73,7 +73,11 @@ async fn login_from_one_member_is_verified_by_another_but_not_by_another_cluster
 async fn login_from_before_a_rotation_still_verifies_a_member_that_joined_after_it() {
     let (_first_data, first) = founder();
     let login = login(&first);
-    first.set_active_root(Some(first.add_root().unwrap()));
+    let (old_root, new_root) = (login.root(), first.add_root().unwrap());
+    let (request, _) = founder().1.request().unwrap();
+    let before_the_entry = first.grant(&request, &[old_root]).unwrap();
+    assert_eq!(before_the_entry.authorities.len(), 1);
+    first.set_active_root(new_root);
     let (_second_data, second) = member(&first, 2).unwrap();
     let peer = connect(&second, &login).await.unwrap();
     assert!(!second.is_current(&peer.root));

@@ -71,7 +71,16 @@ impl IdentitySource {
             return Ok(stored);
         };
         let timeout = stored.as_ref().map_or(Duration::MAX, |_| REJOIN_TIMEOUT);
-        match muster_security::join(&self.join, token, Some(&self.actor), timeout).await {
+        let (join, actor) = (&self.join, Some(&self.actor));
+        let mut joined = muster_security::join(join, token, actor, timeout).await;
+        // A cluster that was restored with a new CA still lists the stored key under this name.
+        if let (Err(Error::Refused(_)), Some(stored)) = (&joined, &stored) {
+            let key = stored.key().clone();
+            joined = muster_security::join_with_key(join, token, actor, timeout, key)
+                .await
+                .or(joined);
+        }
+        match joined {
             Ok(login) => {
                 tracing::info!("joined the cluster as {}", self.actor);
                 login.save_as(&self.path).map(Some)

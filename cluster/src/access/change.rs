@@ -102,8 +102,8 @@ impl AccessCommand {
 }
 
 impl Access {
-    /// Checks that a token can register `key` for `actor`. Returns `false` if it already has, which
-    /// happens when a reply was lost.
+    /// Checks that a token can register `key` for `actor`. Returns `false` if the key is registered
+    /// already, as after a lost reply or a restore from a backup.
     ///
     /// # Errors
     /// Returns the reason for refusing the key.
@@ -116,12 +116,10 @@ impl Access {
     ) -> Result<bool, String> {
         let token = self.known_token(token)?;
         let id = short_id(&token.digest);
-        if let Some(known) = self.credential(key) {
-            if known.token == id && known.actor == *actor && known.revoked_ms.is_none() {
-                return Ok(false);
-            }
-            token.check(now_ms)?;
-            return Err("this key is already registered; join with a new key".to_owned());
+        let known = self.credential(key);
+        let same = known.filter(|known| known.actor == *actor && known.revoked_ms.is_none());
+        if same.is_some_and(|known| known.token == id) {
+            return Ok(false);
         }
         token.check(now_ms)?;
         let Actor { role, name } = &token.actor;
@@ -134,6 +132,10 @@ impl Access {
         }
         if !name.is_empty() && *name != actor.name {
             return Err(format!("token {id} is for {role} {name}, not for {actor}"));
+        }
+        if known.is_some() {
+            let reason = "this key is already registered; join with a new key";
+            return same.map(|_| false).ok_or_else(|| reason.to_owned());
         }
         // Otherwise any token could be used to take over a machine's name, and its ranks.
         if name.is_empty() && self.valid_credential(actor).is_some() {
@@ -174,15 +176,7 @@ impl Access {
             let has_token = matches!(target, RevokeTarget::Id(id) if *id == credential.token);
             !keeps_credentials && (has_token || target.matches(&credential.actor, &credential.key))
         });
-        let (coordinators, credentials): (Vec<&Credential>, Vec<&Credential>) =
-            credentials.partition(|credential| credential.actor.role == Role::Coordinator);
-        if let Some(coordinator) = coordinators.first() {
-            let id = &coordinator.actor.name;
-            return Err(format!(
-                "this would revoke coordinator {id}; use `muster coordinator remove {id}` and then \
-                 `muster coordinator rotate-ca`, or pass --keep-logins to revoke only a token"
-            ));
-        }
+        let credentials: Vec<&Credential> = credentials.collect();
         if tokens.is_empty() && credentials.is_empty() {
             return Err(format!(
                 "no token or login matches {}; run `muster token list`",
@@ -274,13 +268,20 @@ impl Access {
 
     fn prune(&mut self, now_ms: u64) {
         let is_recent = |ms: u64| ms.saturating_add(RETENTION_MS) > now_ms;
+        // A list that is nearly full keeps only its usable entries.
+        let has_room = self.tokens.len() < MAX_ENTRIES - 1;
         self.tokens.retain(|_, token| {
-            token.revoked_ms.is_none_or(is_recent)
-                && token.expires_ms.is_none_or(is_recent)
-                && (token.uses_left != Some(0) || is_recent(token.created_ms))
+            let used_ms = (token.uses_left == Some(0)).then_some(token.created_ms);
+            let expired_ms = token.expires_ms.filter(|ms| *ms <= now_ms);
+            let unusable_ms = token.revoked_ms.or(expired_ms).or(used_ms);
+            unusable_ms.is_none_or(|ms| has_room && is_recent(ms))
         });
-        self.credentials
-            .retain(|_, credential| credential.revoked_ms.is_none_or(is_recent));
+        let has_room = self.credentials.len() < MAX_ENTRIES - 1;
+        self.credentials.retain(|_, credential| {
+            credential
+                .revoked_ms
+                .is_none_or(|ms| has_room && is_recent(ms))
+        });
     }
 }
 
@@ -289,7 +290,6 @@ fn check_capacity(len: usize, kind: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the cluster has reached its limit of {MAX_ENTRIES} {kind}; revoke unused ones, which are \
-         removed after 30 days"
+        "the cluster has reached its limit of {MAX_ENTRIES} {kind}; revoke unused ones"
     ))
 }

@@ -85,14 +85,19 @@ fn revoking_a_token_revokes_its_credentials_unless_they_are_kept() {
 }
 
 #[test]
-fn coordinator_cannot_be_revoked() {
+fn restored_group_forgets_its_coordinators_and_admits_a_known_key_with_a_new_token() {
     let access = &mut Access::default();
-    let (key, actor) = ([7; 32], Actor::coordinator(2));
+    let (key, actor) = ([9; 32], Actor::coordinator(2));
     let register = AccessCommand::RegisterCoordinator { key, actor };
     access.apply(register, 0).unwrap();
-    let id = RevokeTarget::Id(short_id(&key));
-    assert_refused(revoke(access, id, false), "coordinator remove 2");
-    assert_eq!(access.for_new_group().credentials().count(), 0);
+    create(access, 1, worker(""), None);
+    join(access, 1, 7, worker("a"), 0).unwrap();
+    let restored = &mut access.for_new_group();
+    create(restored, 2, worker(""), None);
+    assert_refused(join(restored, 2, 7, worker("b"), 0), "already registered");
+    assert_refused(join(restored, 2, 7, worker("a"), 3000), "expired");
+    join(restored, 2, 7, worker("a"), 0).unwrap();
+    assert_eq!(restored.credentials().count(), 1);
 }
 
 #[test]
@@ -124,21 +129,35 @@ fn rotation_never_returns_to_an_earlier_root() {
 }
 
 #[test]
-fn full_audit_log_drops_its_oldest_records() {
+fn flood_displaces_only_its_own_audit_records_until_the_log_is_full() {
     let mut log = AuditLog::default();
-    for _ in 0..MAX_AUDIT_RECORDS + 2 {
+    let push = |log: &mut AuditLog, name: &str| {
         log.push(AuditRecord {
             seq: log.next_seq(),
             stamp_ms: 0,
-            actor: worker("a"),
+            actor: worker(name),
             action: String::new(),
             target: String::new(),
             is_refused: false,
         });
+    };
+    push(&mut log, "admin");
+    for _ in 0..audit::MAX_RECORDS_PER_NAME + 2 {
+        push(&mut log, "flood");
     }
-    let first_after = |seq| log.after(seq).next().map(|record| record.seq);
-    assert_eq!((first_after(0), first_after(10)), (Some(3), Some(11)));
-    assert_eq!(log.after(0).count(), MAX_AUDIT_RECORDS);
+    let first_after = |log: &AuditLog, seq| log.after(seq).next().map(|record| record.seq);
+    assert_eq!(
+        (first_after(&log, 0), first_after(&log, 1)),
+        (Some(1), Some(4))
+    );
+    for number in 0..audit::MAX_RECORDS {
+        push(&mut log, &(number % 20).to_string());
+    }
+    assert_eq!(log.after(0).count(), audit::MAX_RECORDS);
+    assert_eq!(
+        first_after(&log, 0),
+        Some(audit::MAX_RECORDS_PER_NAME as u64 + 4)
+    );
 }
 
 #[test]

@@ -9,19 +9,37 @@ use crate::state::{ClusterState, StopReason};
 impl ClusterState {
     /// Ownership is checked here, not by the service, because two users may submit the same name
     /// concurrently.
-    pub(super) fn apply_as(&mut self, actor: Actor, command: Command) -> CommandResult {
+    pub(super) fn apply_as(
+        &mut self,
+        actor: Actor,
+        command: Command,
+        entry_ms: u64,
+    ) -> CommandResult {
         let (action, target) = describe(&command);
+        // Not even an admin's submission may continue another user's job: the job would get the
+        // admin's secrets, or its checkpoint would be loaded under the admin's account.
+        let continues_for = match &command {
+            Command::Submit {
+                submission,
+                spec: Some(spec),
+            } if !submission.fresh => Some(&spec.owner),
+            _ => None,
+        };
         let is_foreign = |name: &_| {
-            let job = self.jobs.get(name);
-            job.is_some_and(|job| !actor.can_access_job_of(&job.spec.owner))
+            self.jobs.get(name).is_some_and(|job| {
+                let owner = &job.spec.owner;
+                !actor.can_access_job_of(owner)
+                    || continues_for
+                        .is_some_and(|submitter| submitter != owner && !owner.is_empty())
+            })
         };
         let response = match command.job().filter(is_foreign) {
             Some(job) => Err(Refusal::ForeignJob(job.to_string())),
-            None => self.apply_command(command),
+            None => self.apply_command(command, entry_ms),
         };
         self.audit.push(AuditRecord {
             seq: self.audit.next_seq(),
-            stamp_ms: self.stamp_ms,
+            stamp_ms: entry_ms,
             actor,
             action,
             target,

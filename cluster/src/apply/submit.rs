@@ -34,8 +34,8 @@ impl ClusterState {
         match &effect {
             Effect::Queued { job, .. } => self.job_mut(job)?.secrets = secrets,
             // The running ranks keep their key. Processes that start later get the new values.
-            Effect::AlreadyRunning { job } => {
-                self.job_mut(job)?.secrets.sealed.extend(secrets.sealed);
+            Effect::AlreadyRunning { job } if !secrets.sealed.is_empty() => {
+                self.job_mut(job)?.secrets.sealed = secrets.sealed;
             }
             _ => {}
         }

@@ -16,6 +16,8 @@ use crate::archive::{Archive, job_to_proto};
 use crate::job_progress::JobProgress;
 use crate::members::Members;
 
+const AUDIT_RECORDS_PER_PART: usize = 1_000;
+
 /// The replicated state after a given log entry.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
@@ -61,9 +63,17 @@ impl Snapshot {
             ended: vec![job],
             ..v1::Snapshot::default()
         });
-        let audit = self.state.audit.after(0).map(|record| v1::Snapshot {
-            audit: vec![record.into()],
-            ..v1::Snapshot::default()
+        let mut records = self.state.audit.after(0);
+        let audit = std::iter::from_fn(move || {
+            let audit: Vec<_> = records
+                .by_ref()
+                .take(AUDIT_RECORDS_PER_PART)
+                .map(Into::into)
+                .collect();
+            (!audit.is_empty()).then(|| v1::Snapshot {
+                audit,
+                ..v1::Snapshot::default()
+            })
         });
         let parts = header.chain(open_jobs).chain(ended_jobs).chain(audit);
         parts.map(|part| convert::encode_snapshot(&part))

@@ -16,14 +16,14 @@ use tonic::codegen::{Service, http};
 use tonic::{Code, Request, Status};
 
 use super::principal::Principal;
-use super::rules::{Rule, rule};
+use super::rules::{Rule, is_needed_to_register, rule};
 use crate::driver_handle::{AccessView, Handle};
 use crate::http2_guard::{self, Channel, RefusalCounter, Session};
 use crate::peers::refusal_status;
 use crate::system::wall_ms;
 
-/// The interval at which a connection's token is checked for expiry.
-const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the connections of tokens and of other members are checked again.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The access control of a secure coordinator.
 #[derive(Clone, Debug)]
@@ -87,13 +87,14 @@ impl Gate {
             }
             (Channel::Plaintext, _) => return Err(login_required()),
         };
-        let (proof, certificate) = match (bearer(request)?, certificate) {
-            (Some(token), _) if *session.token.get_or_init(|| token) != token => {
-                let message = "this connection has used another token; open one for each token";
-                return Err(Status::unauthenticated(message));
-            }
+        let token = bearer(request)?;
+        // A connection has one identity, which is then watched for revocation.
+        if *session.token.get_or_init(|| token) != token {
+            let message = "this connection has used another identity; open one for each token";
+            return Err(Status::unauthenticated(message));
+        }
+        let (proof, certificate) = match (token, certificate) {
             (Some(token), _) => (Proof::Token(token), None),
-            (None, Some(_)) if session.token.get().is_some() => return Err(login_required()),
             (None, Some(peer)) => (Proof::Certificate(Arc::clone(&peer)), Some(peer)),
             (None, None) => return Err(login_required()),
         };
@@ -110,6 +111,15 @@ impl Gate {
             if !roles.contains(&actor.role) {
                 return Err(wrong_role(&actor, path, roles));
             }
+        }
+        // A removed member can still sign certificates until the next rotation. An unregistered key
+        // therefore gets only the calls that a new member needs in order to register.
+        if let Some(peer) = &certificate
+            && peer.key != self.keyring.key().id()
+            && !is_needed_to_register(path)
+            && view.access.credential(&peer.key).is_none()
+        {
+            return Err(self.unknown(&format!("the key of {actor} is not registered")));
         }
         if session.admit() {
             tokio::spawn(self.clone().close_when_revoked(proof, Arc::clone(session)));
@@ -132,7 +142,7 @@ impl Gate {
                 return Ok(token.actor.clone());
             }
         };
-        if peer.public_key == self.keyring.key().public() {
+        if peer.key == self.keyring.key().id() {
             return Ok(Actor::coordinator(self.keyring.member()));
         }
         let actor = match view.access.credential(&peer.key) {
@@ -160,7 +170,9 @@ impl Gate {
         if actor.role == Role::Coordinator {
             let id = actor.name.parse().unwrap_or_default();
             // A higher id may belong to a member whose addition has not arrived here yet.
-            if view.members.get(ReplicaId(id)).is_none() && id <= view.members.highest_id() {
+            let is_removed =
+                view.members.get(ReplicaId(id)).is_none() && id <= view.members.highest_id();
+            if is_removed || *actor != Actor::coordinator(id) {
                 return Err(refusal_status(id, &AdmissionError::NotAMember(id)));
             }
         }
@@ -181,9 +193,14 @@ impl Gate {
     }
 
     async fn close_when_revoked(self, proof: Proof, session: Arc<Session>) {
-        let mut views = self.driver.access.clone();
+        let mut revoked = self.driver.revoked.subscribe();
+        // Tokens expire and members are removed without a revocation.
+        let is_polled = match &proof {
+            Proof::Certificate(peer) => peer.actor.role == Role::Coordinator,
+            Proof::Token(_) => true,
+        };
         loop {
-            let view = Arc::clone(&views.borrow_and_update());
+            let view = self.driver.access_view();
             if let Err(refusal) = self.identify(&proof, &view)
                 && refusal.code() != Code::Unavailable
             {
@@ -192,8 +209,8 @@ impl Gate {
             }
             tokio::select! {
                 () = session.closed.cancelled() => return,
-                changed = views.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(TOKEN_CHECK_INTERVAL), if matches!(proof, Proof::Token(_)) => {}
+                Ok(()) = revoked.changed() => {}
+                () = tokio::time::sleep(CHECK_INTERVAL), if is_polled => {}
             }
         }
     }

@@ -2,7 +2,6 @@
 
 use muster_cluster::access::{AccessCommand, Actor, Digest, Role, check_name};
 use muster_cluster::command::Command;
-use muster_coordinator_core::consensus::ReplicaId;
 use muster_coordinator_core::members::is_wildcard_address;
 use muster_proto::{convert, v1};
 use muster_security::{JoinToken, Key};
@@ -105,8 +104,7 @@ pub(super) fn check_other_member(
     actor: &Actor,
 ) -> Result<u64, Status> {
     let id = actor.name.parse().unwrap_or_default();
-    let is_member = view.members.get(ReplicaId(id)).is_some() && *actor == Actor::coordinator(id);
-    if is_member && id != gate.keyring.member() {
+    if view.has_member(actor) && id != gate.keyring.member() {
         return Ok(id);
     }
     Err(Status::failed_precondition(format!(

@@ -80,7 +80,7 @@ impl Rotation {
         if is_leader && view.access.credential(&peer.key).is_none() {
             register(gate, peer.key, actor.clone()).await?;
         }
-        let reply = gate.keyring.grant(&request);
+        let reply = gate.keyring.grant(&request, view.access.roots());
         self.0
             .send_modify(|holders| drop(holders.insert(id, request.roots)));
         reply.map_err(|error| Status::failed_precondition(error.to_string()))

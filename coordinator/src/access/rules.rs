@@ -48,3 +48,13 @@ pub(super) fn rule(path: &str) -> Option<Rule> {
         _ => return None,
     }))
 }
+
+/// Whether a coordinator may call `path` before its key is registered.
+pub(super) fn is_needed_to_register(path: &str) -> bool {
+    path.starts_with("/muster.v1.Coordinators/")
+        || [
+            "/muster.v1.Operators/Group",
+            "/muster.v1.Access/SyncAuthority",
+        ]
+        .contains(&path)
+}

@@ -11,7 +11,8 @@ use super::gate::Gate;
 use super::join::internal;
 use super::principal::Principal;
 
-/// The maximum total size of a job's secrets. They are part of every assignment.
+/// The maximum number and total size of a job's secrets. They are part of every assignment.
+const MAX_SECRETS: usize = 256;
 const MAX_BYTES: usize = 64 << 10;
 
 /// Returns a new key for `job`, together with its encrypted secrets.
@@ -46,10 +47,11 @@ fn check(values: &BTreeMap<String, Vec<u8>>) -> Result<(), String> {
         .iter()
         .map(|(name, value)| name.len() + value.len())
         .sum();
-    if num_bytes > MAX_BYTES {
+    if num_bytes > MAX_BYTES || values.len() > MAX_SECRETS {
         return Err(format!(
-            "the secrets have {num_bytes} bytes, and the limit is {MAX_BYTES}; pass large values \
-             as files that only you can read"
+            "a job can have {MAX_SECRETS} secrets of {MAX_BYTES} bytes in all, and this one has {} of \
+             {num_bytes} bytes; pass large values as files that only you can read",
+            values.len()
         ));
     }
     for (name, value) in values {

@@ -1,6 +1,6 @@
 //! The `Access` gRPC service: tokens, certificates, revocation, CA rotation and the audit log.
 
-use muster_cluster::access::{AccessCommand, Token, check_name};
+use muster_cluster::access::{AccessCommand, Role, Token, check_name};
 use muster_cluster::command::Command;
 use muster_proto::v1::access_server::Access;
 use muster_proto::{convert, v1};
@@ -129,7 +129,16 @@ impl Access for AccessService {
         let access = driver.read(allows_stale(&request), |coordinator, _| {
             coordinator.state().access.clone()
         });
-        Ok(Response::new(access.await?.as_ref().into()))
+        let access = access.await?;
+        let view = driver.access_view();
+        // A removed member's key is no longer accepted, although nobody has revoked it.
+        let credentials = access.credentials().filter(|credential| {
+            credential.actor.role != Role::Coordinator || view.has_member(&credential.actor)
+        });
+        Ok(Response::new(v1::AccessState {
+            credentials: credentials.map(Into::into).collect(),
+            ..access.as_ref().into()
+        }))
     }
 
     async fn revoke(
@@ -144,6 +153,17 @@ impl Access for AccessService {
         let access = access.await?;
         let selected = access.select(&target, keeps_credentials);
         let (tokens, credentials) = selected.map_err(Status::failed_precondition)?;
+        let view = driver.access_view();
+        if let Some(member) = credentials
+            .iter()
+            .find(|credential| view.has_member(&credential.actor))
+        {
+            let id = &member.actor.name;
+            return Err(Status::failed_precondition(format!(
+                "this would revoke coordinator {id}; use `muster coordinator remove {id}` and then \
+                 `muster coordinator rotate-ca`, or pass --keep-logins to revoke only a token"
+            )));
+        }
         let command = Command::Access(AccessCommand::Revoke {
             target,
             keeps_credentials,

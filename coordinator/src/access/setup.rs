@@ -11,7 +11,7 @@ use muster_security::{Connector, DEFAULT_CERTIFICATE_LIFETIME, Error, JoinToken,
 
 use super::founding::FoundingToken;
 use super::sync;
-use crate::bootstrap::initial_identity;
+use crate::bootstrap::{initial_identity, query_group};
 use crate::identity::Identity;
 use crate::options::Options;
 use crate::serve;
@@ -87,8 +87,6 @@ pub(crate) async fn prepare(
     }
     let group = &options.group;
     let stored = Identity::read(data).map_err(crate::BootstrapError::from)?;
-    // A directory that was restored from a secure cluster's backup has an empty folder.
-    let is_new_group = stored.is_none() || has_folder;
     let (id, founders) = match (stored, group.id) {
         (Some(identity), _) => (identity.id.0, identity.initial_members),
         (None, Some(id)) if !group.join.is_empty() => (id, Default::default()),
@@ -121,14 +119,20 @@ pub(crate) async fn prepare(
                 others.map(|(other, address)| group.peers.get(&other.0).unwrap_or(address));
             let others: Vec<String> = group.join.iter().chain(others).cloned().collect();
             let first = founders.keys().next().map(|first| first.0);
-            let may_found = first == Some(id) || (!is_new_group && group.join.is_empty());
             match &security.token {
-                Some(token) if !others.is_empty() => enroll(data, id, token, &others).await?,
+                Some(token) if !others.is_empty() => {
+                    let enrolled = enroll(data, id, token, &others).await;
+                    if !has_folder && matches!(enrolled, Err(Error::Refused(_))) {
+                        // A mistyped token must not keep an open member from starting as before.
+                        let _ = std::fs::remove_dir_all(Keyring::folder_in(data));
+                    }
+                    enrolled?
+                }
                 Some(_) if first != Some(id) => {
                     let reason = "--token needs --join, with the address of a secure member";
                     return Err(Error::Invalid(reason.to_owned()).into());
                 }
-                _ => found(data, id, may_found, &others).await?,
+                _ => found(data, id, first, others).await?,
             }
         }
     };
@@ -151,19 +155,37 @@ pub(crate) async fn prepare(
     Ok(Some(Arc::new(keyring)))
 }
 
-/// Creates the cluster's CA. Only one member of a group may do so.
-async fn found(data: &Path, id: u64, may_found: bool, others: &[String]) -> Result<Keyring, Error> {
-    let mut has_other_ca = false;
-    for address in others {
-        has_other_ca = has_other_ca || muster_security::speaks_tls(address).await;
+/// Creates the cluster's CA. Only the member with the lowest id may do so, and only if no other
+/// member has one. `first` is the lowest id among the founders.
+async fn found(
+    data: &Path,
+    id: u64,
+    mut first: Option<u64>,
+    mut others: Vec<String>,
+) -> Result<Keyring, Error> {
+    // An open group that is running knows its current members, which may not be the founders.
+    for address in others.clone() {
+        let asking = tokio::time::timeout(
+            ATTEMPT_TIMEOUT,
+            query_group(&Connector::default(), &address),
+        )
+        .await;
+        if let Ok(Ok(group)) = asking {
+            first = group.members.iter().map(|member| member.id).min();
+            let members = group.members.into_iter().filter(|member| member.id != id);
+            others = members.map(|member| member.address).collect();
+            break;
+        }
     }
-    if has_other_ca || !may_found {
+    let mut may_found = first == Some(id);
+    for address in &others {
+        may_found = may_found && !muster_security::speaks_tls(address).await;
+    }
+    if !may_found {
         return Err(Error::Invalid(format!(
-            "member {id} needs --token or --token-file, because only the first member of a group \
-             creates the CA. Use the file security/founding-token in that member's data directory, \
-             or a token from `muster token create --role coordinator`. If the group is open, \
-             remove --secure and {}",
-            Keyring::folder_in(data).display()
+            "member {id} needs --token or --token-file, because only the member with the lowest id \
+             creates the CA, and only once. Use the file security/founding-token in that member's \
+             data directory, or a token from `muster token create --role coordinator`"
         )));
     }
     let keyring = Keyring::open_or_create(data, id)?;
@@ -215,8 +237,11 @@ async fn enroll(
                 Err(error) => refusals.push(error.to_string()),
             }
         }
-        if failures.is_empty() || start.elapsed() > JOIN_TIMEOUT {
-            return Err(Error::Refused([refusals, failures].concat().join("\n")));
+        if failures.is_empty() {
+            return Err(Error::Refused(refusals.join("\n")));
+        }
+        if start.elapsed() > JOIN_TIMEOUT {
+            return Err(Error::Unreachable([refusals, failures].concat().join("\n")));
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Paginates the job list so that each page fits in a message. A job's details, such as its ranks
 //! and checkpoints, are included only if the client asks for them.
 
+use std::collections::BTreeSet;
+
 use muster_coordinator_core::Coordinator;
 use muster_proto::v1;
 use prost::Message as _;
@@ -80,6 +82,26 @@ pub(super) async fn jobs(
         }
     }
     Ok(v1::ListJobsReply { jobs, more })
+}
+
+/// Removes the names of the jobs that `caller` may not access from a list of nodes.
+pub(super) fn hide_other_jobs(
+    nodes: &mut [v1::NodeView],
+    coordinator: &Coordinator,
+    caller: &Principal,
+) {
+    let jobs = coordinator.state().open_jobs();
+    let own = jobs.filter(|(_, job)| caller.can_access_job_of(&job.spec.owner));
+    let own: BTreeSet<&str> = own.map(|(name, _)| name.as_str()).collect();
+    for node in nodes {
+        node.jobs.retain(|job| own.contains(job.as_str()));
+        node.drains.clear();
+        for gpu in &mut node.gpus {
+            if !gpu.job.is_empty() && !own.contains(gpu.job.as_str()) {
+                "(another user's)".clone_into(&mut gpu.job);
+            }
+        }
+    }
 }
 
 /// Removes the details that the job list omits.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use muster_security::Digest;
+
 use super::Driver;
 use crate::driver_handle::{AccessView, Leadership};
 use crate::system::wall_ms;
@@ -14,16 +16,26 @@ impl Driver {
         };
         let coordinator = &self.components.coordinator;
         let (access, members) = (&coordinator.state().access, coordinator.members());
-        self.access.send_if_modified(|view| {
+        let has_changed = self.access.send_if_modified(|view| {
             // The view shares the state's copy, so any change replaces that copy.
             let has_changed = !Arc::ptr_eq(&view.access, access) || view.members != *members;
             if has_changed {
-                keyring.set_active_root(access.active_root().copied());
+                if let Some(root) = access.active_root() {
+                    keyring.set_active_root(*root);
+                }
                 let (access, members) = (Arc::clone(access), members.clone());
                 *view = Arc::new(AccessView { access, members });
             }
             has_changed
         });
+        if has_changed {
+            let revoked = access
+                .credentials()
+                .filter(|entry| entry.revoked_ms.is_some());
+            let revoked: Vec<Digest> = revoked.map(|entry| entry.key).collect();
+            self.revoked
+                .send_if_modified(|published| std::mem::replace(published, revoked) != *published);
+        }
     }
 
     /// Notifies the services if leadership has changed.

@@ -20,8 +20,8 @@ pub(crate) enum Channel {
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) channel: Channel,
-    /// The hash of the token that the connection's calls carry, if any.
-    pub(crate) token: OnceLock<Digest>,
+    /// The hash of the token that the connection's calls carry, if any. The first call sets it.
+    pub(crate) token: OnceLock<Option<Digest>>,
     /// Cancelling this token closes the connection. It is also cancelled when the connection ends.
     pub(crate) closed: CancellationToken,
     slot: Mutex<Option<Slot>>,

@@ -195,6 +195,39 @@ async fn worker_registers_only_under_its_own_name() {
 }
 
 #[tokio::test]
+async fn certificate_from_the_ca_grants_nothing_without_a_registered_key() {
+    let cluster = Cluster::secure(BINARY, &[]);
+    // A copy of the CA with a new member key, as on the disk of a removed member.
+    let (keys, copy) = (
+        Keyring::folder_in(&cluster.data()),
+        cluster.sandbox.path().join("copy"),
+    );
+    for member in [1, 999] {
+        let data = copy.join(member.to_string());
+        Keyring::open_or_create(&data, member).unwrap();
+        for file in keys.read_dir().unwrap().map(Result::unwrap) {
+            if file.file_name() != "member.pem" {
+                std::fs::copy(
+                    file.path(),
+                    Keyring::folder_in(&data).join(file.file_name()),
+                )
+                .unwrap();
+            }
+        }
+        let connector = Connector::with_keyring(Arc::new(Keyring::open(&data).unwrap().unwrap()));
+        for method in ["CreateToken", "Renew"] {
+            let refusal = call(
+                &connector,
+                cluster.address(),
+                &format!("/muster.v1.Access/{method}"),
+            )
+            .await;
+            assert_eq!(refusal.unwrap_err().code(), Code::Unauthenticated);
+        }
+    }
+}
+
+#[tokio::test]
 async fn token_of_a_user_authorizes_calls_until_it_is_revoked() {
     let cluster = Cluster::secure(BINARY, &[]);
     let client = |role| {
@@ -257,6 +290,10 @@ fn submitter_reaches_only_their_own_jobs_and_the_audit_log_shows_the_attempts() 
     assert_refused(
         &run_as(&cluster, "eve", &["cancel", "digits"]),
         "viewer eve is not allowed to call StopJob, which requires the role submitter or admin",
+    );
+    assert_refused(
+        &cluster.run(&["submit", "small.toml"]),
+        "only they can resubmit it",
     );
     stdout("ada", &["cancel", "digits"]);
 

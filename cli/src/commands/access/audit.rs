@@ -15,8 +15,8 @@ use crate::render::show;
 /// Show who did what on a secure cluster, and when
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The cluster keeps the latest 100,000 records. To keep more, export them \
-     regularly.\n\nExamples: muster audit --user alice\n          muster audit --json --after 1200 \
+    after_help = "The cluster keeps the latest 10,000 records of each user or machine, and 100,000 in all. To \
+     keep more, export them regularly.\n\nExamples: muster audit --user alice\n          muster audit --json --after 1200 \
      >> audit.jsonl"
 )]
 pub(crate) struct Audit {
@@ -36,10 +36,12 @@ pub(crate) struct Audit {
 impl Audit {
     pub(crate) async fn run(self) -> Outcome {
         let mut records = self.cluster.client()?.audit(self.after).await?;
-        if let Some(first) = records.first().filter(|first| first.seq - 1 > self.after) {
+        let span = records
+            .last()
+            .map_or(0, |last| last.seq.saturating_sub(self.after));
+        if let num_dropped @ 1.. = span.saturating_sub(records.len() as u64) {
             eprint_line(&format!(
-                "warning: the records before {} are no longer stored",
-                first.seq
+                "warning: {num_dropped} older records are no longer stored"
             ));
         }
         if let Some(user) = &self.user {

@@ -17,7 +17,7 @@ use super::{format_time, role_and_name};
 use crate::arguments::{parse_duration, parse_nonzero};
 use crate::connect::{ClusterArguments, ReadArguments};
 use crate::failure::{Failure, Outcome};
-use crate::render::output::print_lines;
+use crate::render::output::{eprint_line, print_lines};
 use crate::render::show;
 
 /// Create, list and revoke the tokens and logins of a secure cluster
@@ -304,7 +304,24 @@ impl Revoke {
             target: id.transpose()?.map(Target::Id).or(by_name),
             keep_credentials: self.keep_logins,
         };
-        let reply = self.cluster.client()?.revoke(request).await?;
+        let client = self.cluster.client()?;
+        let reply = client.revoke(request).await?;
+        // The list is unavailable if admins revoke themselves.
+        let tokens = client.tokens().await.unwrap_or_default().tokens;
+        for token in Entry::all(tokens, Vec::new()) {
+            if token.state == "valid"
+                && reply
+                    .credentials
+                    .iter()
+                    .any(|login| login.token == token.id)
+            {
+                eprint_line(&format!(
+                    "warning: the revoked machine can join again with its token, which is still \
+                     valid; run `muster token revoke {} --keep-logins`",
+                    token.id
+                ));
+            }
+        }
         let entries = Entry::all(reply.tokens, reply.credentials).into_iter();
         print_lines(entries.map(|entry| {
             let Entry {
