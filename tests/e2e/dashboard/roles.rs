@@ -172,7 +172,7 @@ fn local_dashboard_has_the_role_of_its_login() {
         403 403 403 400 POST /api/hooks/test
         403 403 200 200 POST /api/jobs
         403 403 403 200 POST /api/jobs/{job}/cancel
-        403 403 403 400 POST /api/jobs/{job}/scale
+        403 403 403 200 POST /api/jobs/{job}/scale
         403 403 403 200 POST /api/workers/{worker}/drain
     "#]]
     .assert_eq(&statuses(&callers, &body, |rule| rule == Rule::Write));
