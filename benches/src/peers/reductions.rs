@@ -1,4 +1,5 @@
-//! The mean time of back-to-back f32 all-reduces between local processes, in Muster and Open MPI.
+//! The mean time of back-to-back f32 all-reduces between local processes, in Muster and Open MPI,
+//! and in Muster with and without encryption.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
@@ -16,6 +17,7 @@ use super::hosts;
 use super::measurements::{
     PEERS_DIR, error_string, format_comparison, format_median_ms, parse_numbers, run_and_parse,
 };
+use crate::run::median;
 
 /// The internal subcommand that makes this binary run as one of the ranks.
 pub(crate) const RANK: &str = "reducing-rank";
@@ -34,6 +36,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Transport {
     Tcp,
+    /// TCP with `workers.encrypt`.
+    EncryptedTcp,
     SharedMemory,
     /// Shared memory within each of the emulated [`hosts`], and TCP between them.
     Hosts,
@@ -59,10 +63,7 @@ impl Times {
                 .arg(&program),
         )
         .is_ok();
-        let words = sizes
-            .iter()
-            .flat_map(|(kib, times)| [kib.to_string(), times.to_string()]);
-        let words: Vec<String> = words.collect();
+        let words = arguments(sizes);
         let mut times = vec![[Vec::new(), Vec::new()]; sizes.len()];
         for _ in 0..num_rounds {
             let mut round = vec![time_muster(num_ranks, transport, &words)?];
@@ -106,6 +107,35 @@ pub(super) fn run(num_rounds: usize) -> Result<String, String> {
     Ok(table)
 }
 
+/// Compares encrypted with unencrypted TCP links, for all sizes on two and four ranks.
+pub(super) fn encryption(num_rounds: usize) -> Result<String, String> {
+    let mut table = "| ranks | KiB | TCP, ms | encrypted, ms | encrypted / plain (range) |\n\
+                     |---|---|---|---|---|"
+        .to_owned();
+    let words = arguments(&SIZES);
+    for num_ranks in [2, 4] {
+        let mut rounds = Vec::new();
+        for _ in 0..num_rounds {
+            let time = |transport| time_muster(num_ranks, transport, &words);
+            rounds.push([time(Transport::Tcp)?, time(Transport::EncryptedTcp)?]);
+        }
+        for (size, (kib, _)) in SIZES.iter().enumerate() {
+            let [plain, encrypted] = [0, 1].map(|variant| {
+                let times: Vec<f64> = rounds.iter().map(|round| round[variant][size]).collect();
+                format_median_ms(&times)
+            });
+            let ratios = || rounds.iter().map(|round| round[1][size] / round[0][size]);
+            table += &format!(
+                "\n| {num_ranks} | {kib} | {plain} | {encrypted} | {:.2} ({:.2}-{:.2}) |",
+                median(ratios()),
+                ratios().fold(f64::INFINITY, f64::min),
+                ratios().fold(0.0, f64::max),
+            );
+        }
+    }
+    Ok(table)
+}
+
 /// Compares a 4 KiB all-reduce over TCP in large worlds.
 pub(super) fn large_worlds(num_rounds: usize) -> Result<String, String> {
     let mut table = "| ranks | 4 KiB over TCP: Muster, ms | Open MPI |\n|---|---|---|".to_owned();
@@ -137,6 +167,12 @@ pub(super) fn across_hosts(num_rounds: usize) -> Result<String, String> {
     Ok(table)
 }
 
+/// Returns the command-line arguments that make a rank measure `sizes`.
+fn arguments(sizes: &[(usize, u32)]) -> Vec<String> {
+    let words = sizes.iter().flat_map(|(kib, times)| [kib.to_string(), times.to_string()]);
+    words.collect()
+}
+
 fn time_mpi(
     program: &Path,
     size: u32,
@@ -144,7 +180,7 @@ fn time_mpi(
     sizes: &[String],
 ) -> Result<Vec<f64>, String> {
     let (btl, interface) = match transport {
-        Transport::Tcp => ("tcp,self", "lo"),
+        Transport::Tcp | Transport::EncryptedTcp => ("tcp,self", "lo"),
         Transport::SharedMemory => ("vader,self", "lo"),
         Transport::Hosts => ("vader,tcp,self", hosts::SUBNET),
     };
@@ -171,10 +207,10 @@ fn time_muster(size: u32, transport: Transport, sizes: &[String]) -> Result<Vec<
             }
             _ => (Command::new(program), "127.0.0.1".to_owned()),
         };
-        let name = if transport == Transport::Tcp {
-            "tcp"
-        } else {
-            "shared"
+        let name = match transport {
+            Transport::Tcp => "tcp",
+            Transport::EncryptedTcp => "encrypted",
+            Transport::SharedMemory | Transport::Hosts => "shared",
         };
         command
             .args([RANK, &rank.to_string(), name, &ip])
@@ -213,8 +249,8 @@ pub(crate) fn rank(arguments: &[&str]) -> Result<String, String> {
     let rank = RankId(rank.parse().map_err(error_string)?);
     let mut listener =
         tcp::Listener::bind(ip.parse().map_err(error_string)?).map_err(error_string)?;
-    if *transport == "tcp" {
-        listener = listener.without_shared_memory();
+    if *transport != "shared" {
+        listener = listener.without_shared_memory().with_encryption(*transport == "encrypted");
     }
     println!("{}", listener.addr());
     let peers: Vec<_> = std::io::stdin()

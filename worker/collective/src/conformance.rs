@@ -6,6 +6,7 @@
 //! The generation is a number that increases whenever a job's set of ranks changes. A shard is a
 //! fixed slice of the global batch.
 
+mod authentication;
 mod borrowing;
 mod device;
 mod large_worlds;
@@ -71,6 +72,9 @@ macro_rules! conformance {
         }
         mod over_tcp {
             $(#[test] fn $behaviour() { super::$behaviour(super::tcp::tcp_world); })+
+        }
+        mod over_encrypted_tcp {
+            $(#[test] fn $behaviour() { super::$behaviour(super::authentication::encrypted_world); })+
         }
     };
 }

@@ -147,6 +147,9 @@ pub enum RejectReason {
     /// The checksum does not match.
     #[error("wrong checksum")]
     Checksum,
+    /// An encrypted record was changed, dropped or repeated in transit.
+    #[error("encrypted data failed authentication")]
+    Authentication,
     /// The history (rollback counter) or generation is stale, or the operation has already
     /// finished.
     #[error("older generation or operation")]
@@ -157,7 +160,7 @@ pub enum RejectReason {
     /// The claimed sender is not the rank at the other end of the connection.
     #[error("wrong sender")]
     Sender,
-    /// The handshake was signed with a different token.
+    /// The handshake was replayed, or signed with a different token or encryption setting.
     #[error("wrong token")]
     Token,
     /// The handshake is addressed to a different rank, or to a world of a different size.

@@ -61,6 +61,7 @@
 //!   links and frames per rank grows logarithmically with the world size.
 //! - Every operation returns a result or a typed error in bounded time.
 //! - Unknown peers and stale generations are rejected and counted.
+//! - On an encrypted link, data that was changed in transit fails the link and is never delivered.
 //! - Once an operation over device memory returns, nothing accesses its vectors, unless the error
 //!   states that the process must exit.
 //!
@@ -78,6 +79,7 @@ pub mod memory;
 #[cfg(feature = "nccl")]
 pub mod nccl;
 mod queue;
+mod records;
 pub mod reduction;
 mod slots;
 pub mod tcp;

@@ -5,8 +5,11 @@
 //! Streams belong to one world (a process group, identified by its generation number). A new world
 //! reconnects to the same port and repeats the [`handshake`]. Ranks on the same host use shared
 //! memory instead (`tcp/local.rs`). See `links.rs` for established connections and [`crate::frame`]
-//! for the wire format.
+//! for the wire format. TCP streams are encrypted if the listeners ask for it (`records.rs`).
+//! [`channel`] offers the same handshake and encryption to other protocols.
 
+pub mod channel;
+mod exchange;
 pub mod handshake;
 pub(crate) mod local;
 pub(crate) mod mesh;
@@ -25,7 +28,7 @@ use crate::group::{self, Counters, Group, Revoker};
 use crate::links::{Host, Links};
 use crate::topology::{Topology, TopologyOptions};
 
-pub use seal::Token;
+pub use seal::{Credentials, Token};
 
 /// The accept backlog, sized so that an entire world can connect at once.
 const BACKLOG: i32 = 1024;
@@ -38,6 +41,7 @@ pub struct Listener {
     local: Option<Socket>,
     addr: SocketAddr,
     num_streams: Option<NonZero<u8>>,
+    is_encrypted: bool,
     pub(crate) num_cpus: usize,
 }
 
@@ -58,6 +62,7 @@ impl Listener {
                 .ok(),
             num_cpus: std::thread::available_parallelism().map_or(1, usize::from),
             num_streams: None,
+            is_encrypted: false,
             socket,
             addr,
         })
@@ -79,6 +84,22 @@ impl Listener {
             num_streams: Some(num_streams),
             ..self
         }
+    }
+
+    /// Sets whether this rank's TCP streams are encrypted and authenticated. All ranks must use the
+    /// same value. Shared memory is not affected.
+    #[must_use]
+    pub fn with_encryption(self, is_encrypted: bool) -> Self {
+        Self {
+            is_encrypted,
+            ..self
+        }
+    }
+
+    /// Returns whether this rank's TCP streams are encrypted.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.is_encrypted
     }
 
     /// Returns the listener's address, including the port.
@@ -155,7 +176,10 @@ pub fn connect(
         linked_ranks: topology.peers(),
         membership,
         peers,
-        token,
+        credentials: Credentials {
+            token,
+            is_encrypted: listener.is_encrypted,
+        },
         detect_timeout,
     };
     let mut connections: Vec<_> = membership.ranks().map(|_| None).collect();

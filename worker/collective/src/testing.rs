@@ -1,4 +1,5 @@
-//! Test helpers: values whose sum depends on the order of additions, and reference sums.
+//! Test helpers: values whose sum depends on the order of additions, reference sums, and mutations
+//! for fuzzing.
 //!
 //! A shard is a fixed slice of the global batch.
 
@@ -7,6 +8,8 @@ use std::sync::Arc;
 
 use muster_cluster::tree::{self, IndexRange};
 use muster_cluster::{Generation, History, RankId};
+use proptest::prelude::*;
+use proptest::sample::Index;
 
 use crate::{DirectPeers, Membership, Topology, TopologyOptions};
 
@@ -69,6 +72,35 @@ pub(crate) fn tree_sum(node: IndexRange, num_elements: usize) -> Vec<f32> {
 /// Returns the bit patterns of `values`, for comparisons that distinguish -0.0 from 0.0.
 pub(crate) fn bits(values: &[f32]) -> Vec<u32> {
     values.iter().map(|value| value.to_bits()).collect()
+}
+
+/// A change to a byte string: its kind, its position, and a byte or length.
+pub(crate) type Mutation = (u8, Index, u8);
+
+/// Generates up to three mutations.
+pub(crate) fn mutations() -> impl Strategy<Value = Vec<Mutation>> {
+    prop::collection::vec((0..6u8, any::<Index>(), any::<u8>()), 0..4)
+}
+
+/// Flips, overwrites, inserts, removes, repeats or truncates bytes.
+pub(crate) fn mutate(bytes: &[u8], mutations: &[Mutation]) -> Vec<u8> {
+    let mut bytes = bytes.to_vec();
+    for &(kind, position, byte) in mutations {
+        if bytes.is_empty() {
+            break;
+        }
+        let start = position.index(bytes.len());
+        let end = bytes.len().min(start + usize::from(byte));
+        match kind {
+            0 => bytes[start] ^= 1 << (byte % 8),
+            1 => bytes[start] = byte,
+            2 => bytes.insert(start, byte),
+            3 => drop(bytes.drain(start..end)),
+            4 => bytes = [&bytes[..end], &bytes[start..]].concat(),
+            _ => bytes.truncate(start),
+        }
+    }
+    bytes
 }
 
 #[test]

@@ -1,8 +1,10 @@
 //! A server that gives ranks on other machines access to a checkpoint directory without a shared
-//! file system. It performs the file operations on their behalf.
+//! file system. It performs the file operations on their behalf. Each connection carries one
+//! request. Both sides prove that they know the token, and all data is encrypted
+//! ([`muster_collective::tcp::channel`]).
 //!
 //! ```text
-//! request:   token, operation (u8), a manifest that names the directory, the operation's message,
+//! request:   operation (u8), a manifest that names the directory, the operation's message,
 //!            and for a write the file's bytes
 //! response:  status (u8), length (u64), then the file's bytes or an error message
 //! ```
@@ -16,6 +18,9 @@ use std::time::Duration;
 
 use muster_cluster::error_chain;
 use muster_cluster::ids::Step;
+use muster_collective::tcp::channel::{Acceptor, Reader};
+use muster_collective::tcp::seal::Protocol;
+use muster_collective::tcp::{Credentials, Token};
 use muster_program::port::Port;
 use muster_proto::{frame, v1};
 use muster_trainer::checkpoint::{self, Bytes, CheckpointError, File, FileKind, FileRef};
@@ -27,6 +32,12 @@ pub(crate) use client::Client;
 /// The environment variable that tells a rank to use a server. Its value is the server's address,
 /// token and directory, separated by spaces.
 pub const CHECKPOINT_SERVER_ENV_VAR: &str = "MUSTER_RANK_CHECKPOINT_SERVER";
+
+const PROTOCOL: Protocol = Protocol {
+    magic: *b"MSTRCKPT",
+    version: 1,
+    context: "muster checkpoint server handshake v1",
+};
 
 /// The operation codes of a request.
 const WRITE: u8 = 0;
@@ -40,7 +51,7 @@ const FAILED: u8 = 1;
 const CORRUPT: u8 = 2;
 const DISK_FULL: u8 = 3;
 
-/// The time limit for connecting and for sending the token.
+/// The time limit for connecting and for the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time limit for an idle connection. The server sends nothing while it writes a file.
@@ -81,9 +92,10 @@ impl CheckpointServer {
     /// # Errors
     /// Returns an error if the port cannot be bound or the thread cannot be spawned.
     pub fn start(host: IpAddr, root: &Path, token: &str) -> io::Result<Self> {
-        let (owned_root, owned_token) = (root.to_owned(), token.to_owned());
+        let owned_root = root.to_owned();
+        let acceptor = Acceptor::new(PROTOCOL, credentials(token), CONNECT_TIMEOUT);
         let port = Port::open(host, move |_, stream| {
-            serve(stream, &owned_root, &owned_token)
+            serve(stream, &owned_root, &acceptor)
         })?;
         Ok(Self {
             access: format!("{} {token} {}", port.address(), root.display()),
@@ -98,23 +110,29 @@ impl CheckpointServer {
     }
 }
 
-fn serve(mut stream: TcpStream, root: &Path, token: &str) -> io::Result<()> {
-    stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
-    let mut header = vec![0; token.len() + 1];
-    stream.read_exact(&mut header)?;
-    let operation = header.pop().filter(|_| header == token.as_bytes());
-    let operation = operation.ok_or(io::ErrorKind::PermissionDenied)?;
-    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+fn credentials(token: &str) -> Credentials {
+    let key = blake3::derive_key("muster checkpoint server token v1", token.as_bytes());
+    Credentials {
+        token: Token(std::array::from_fn(|index| key[index])),
+        is_encrypted: true,
+    }
+}
+
+fn serve(stream: TcpStream, root: &Path, acceptor: &Acceptor) -> io::Result<()> {
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
-    let (status, bytes) = match perform(operation, &mut stream, root) {
+    let (mut channel, ()) = acceptor.accept(stream, |_| Some(()))?;
+    channel.stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    let mut operation = [0];
+    channel.reader.read_exact(&mut operation)?;
+    let (status, bytes) = match perform(operation[0], &mut channel.reader, root) {
         Ok(bytes) => (OK, bytes),
         Err(RequestError(status, message)) => (status, message.into()),
     };
-    stream.write_all(&[&[status], &(bytes.len() as u64).to_le_bytes()[..]].concat())?;
-    stream.write_all(&bytes)
+    channel.writer.write_all(&[&[status], &(bytes.len() as u64).to_le_bytes()[..]].concat())?;
+    channel.writer.write_all(&bytes)
 }
 
-fn perform(operation: u8, stream: &mut TcpStream, root: &Path) -> Result<Bytes, RequestError> {
+fn perform(operation: u8, stream: &mut Reader, root: &Path) -> Result<Bytes, RequestError> {
     let refuse = |message: &str| RequestError(FAILED, message.to_owned());
     let incomplete = || refuse("the request is incomplete");
     let manifest: v1::Manifest = frame::read(stream)?.ok_or_else(incomplete)?;

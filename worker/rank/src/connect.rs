@@ -79,10 +79,11 @@ impl Connector for WorldConnector {
     ) -> Result<WorldLinks, RankError> {
         let generation = self.membership.generation.0;
         let overlap = transport::overlap()?;
+        let addresses = parse(&addresses)?;
         let mut group = tcp::connect(
             &self.listener,
             TopologyOptions::new(self.membership, direct_peers),
-            &parse(&addresses)?,
+            &addresses,
             self.token,
             self.detect_timeout,
             &self.revoker,
@@ -108,8 +109,13 @@ impl Connector for WorldConnector {
             group.close_in_background();
             return Err(rank_error);
         }
-        let mut links = self
-            .device
+        // Device links are not encrypted, so an encrypted job uses them only within one machine.
+        let spans_machines = addresses.iter().any(|peer| peer.ip() != self.listener.addr().ip());
+        let device = match self.listener.is_encrypted() && spans_machines {
+            true => self.device.through_host(),
+            false => self.device,
+        };
+        let mut links = device
             .connect(group, has_state, &self.shared, self.timeout)?;
         if let Some(on_sent) = failpoints::after_frames(&self.shared) {
             links.group().set_on_sent(on_sent);

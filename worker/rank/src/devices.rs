@@ -126,6 +126,14 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
+    /// Makes vectors go through the host, whose links are encrypted.
+    pub(crate) fn through_host(mut self) -> Self {
+        if self.connect.take().is_some() {
+            tracing::info!("workers.encrypt is set, so vectors go through the host");
+        }
+        self
+    }
+
     /// Compares the kernels of a group's ranks and connects their devices. `has_state` is true if
     /// this rank already holds the training state that the job resumes from.
     ///

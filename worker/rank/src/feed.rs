@@ -6,7 +6,7 @@
 
 pub(crate) mod wire;
 
-use std::io::{self, Read as _, Write as _};
+use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -14,16 +14,16 @@ use std::thread;
 use std::time::Duration;
 
 use muster_cluster::ids::ProcessId;
-use muster_collective::tcp::Token;
-use muster_collective::tcp::seal::HANDSHAKE_BYTES;
+use muster_collective::tcp::Credentials;
+use muster_collective::tcp::channel::{Acceptor, Channel, Writer};
 use muster_rank_engine::OutgoingPart;
 use muster_rank_engine::applied_step::AppliedStep;
 use muster_rank_engine::feed::{Feed, Item};
 use muster_rank_engine::wire::{PartHeader, StepHeader};
 
-use wire::{Frame, Handshake, Kind, WireError};
+use wire::{Frame, Hello, PROTOCOL};
 
-/// The time limit for receiving a follower's hello message, which is sent right after connecting.
+/// The time limit for a follower's handshake.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A follower that reads nothing for this long is disconnected.
@@ -44,7 +44,7 @@ const MAX_QUEUED_BYTES: usize = 512 << 20;
 /// The identity that a process presents and checks in feed handshakes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FeedIdentity {
-    pub(crate) token: Token,
+    pub(crate) credentials: Credentials,
     pub(crate) history: u64,
     pub(crate) process: u64,
     /// The failure detection timeout. A follower receives at least four frames in this period.
@@ -56,6 +56,7 @@ pub(crate) struct FeedIdentity {
 pub(crate) struct FeedServer {
     feed: Mutex<Feed<OutgoingPart, Arc<AppliedStep>>>,
     changed: Condvar,
+    acceptor: Acceptor,
     num_connections: AtomicU64,
     num_refused: AtomicU64,
 }
@@ -74,6 +75,7 @@ impl FeedServer {
         let server = Arc::new(Self {
             feed: Mutex::new(Feed::new(max_queued)),
             changed: Condvar::new(),
+            acceptor: Acceptor::new(PROTOCOL, identity.credentials, HELLO_TIMEOUT),
             num_connections: AtomicU64::new(0),
             num_refused: AtomicU64::new(0),
         });
@@ -112,13 +114,13 @@ impl FeedServer {
                 && thread::Builder::new()
                     .name("follower".to_owned())
                     .spawn(move || {
-                        server.serve(connection, &stream, identity);
+                        server.serve(connection, stream, identity);
                         server.num_connections.fetch_sub(1, Ordering::SeqCst);
                     })
                     .is_ok();
             if !is_served {
                 self.num_connections.fetch_sub(1, Ordering::SeqCst);
-                self.refuse(&WireError::UnknownProtocol);
+                self.refuse(&io::Error::other("too many connections"));
             }
         }
     }
@@ -129,27 +131,23 @@ impl FeedServer {
     }
 
     /// Serves one follower until its connection ends.
-    fn serve(self: &Arc<Self>, connection: u64, stream: &TcpStream, identity: FeedIdentity) {
-        let follower = match accept_handshake(stream, identity) {
-            Ok(follower) => follower,
+    fn serve(self: &Arc<Self>, connection: u64, stream: TcpStream, identity: FeedIdentity) {
+        let (channel, follower) = match self.authenticate(stream, identity) {
+            Ok(accepted) => accepted,
             Err(error) => return self.refuse(&error),
         };
         self.lock().add_follower(connection);
-        let sender = stream.try_clone().and_then(|stream| {
-            let server = Arc::clone(self);
-            thread::Builder::new()
-                .name("feeding".to_owned())
-                .spawn(move || {
-                    if let Err(error) =
-                        server.send(connection, &stream, identity.detect_timeout / 4)
-                    {
-                        tracing::debug!(%error, "lost a follower");
-                    }
-                    let _ = stream.shutdown(Shutdown::Both);
-                })
-        });
+        let Channel { stream, mut reader, writer } = channel;
+        let (server, thread_stream) = (Arc::clone(self), Arc::clone(&stream));
+        let sender = thread::Builder::new()
+            .name("feeding".to_owned())
+            .spawn(move || {
+                if let Err(error) = server.send(connection, writer, identity.detect_timeout / 4) {
+                    tracing::debug!(%error, "lost a follower");
+                }
+                let _ = thread_stream.shutdown(Shutdown::Both);
+            });
         if sender.is_ok() {
-            let mut reader = stream;
             while let Ok(Frame::Request(request)) = Frame::read(&mut reader, follower) {
                 self.lock().on_request(connection, request);
                 self.changed.notify_all();
@@ -160,11 +158,20 @@ impl FeedServer {
         let _ = stream.shutdown(Shutdown::Both);
     }
 
+    /// Accepts a follower of the same job and history that addresses this process.
+    fn authenticate(&self, stream: TcpStream, identity: FeedIdentity) -> io::Result<(Channel, ProcessId)> {
+        stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
+        self.acceptor.accept(stream, |body| {
+            let Hello { history, from, to } = Hello::decode(body)?;
+            ((history, to) == (identity.history, identity.process)).then_some(ProcessId(from))
+        })
+    }
+
     /// Sends queued items, and a heartbeat whenever the queue stays empty for `heartbeat_interval`.
     fn send(
         &self,
         connection: u64,
-        mut stream: &TcpStream,
+        mut stream: Writer,
         heartbeat_interval: Duration,
     ) -> io::Result<()> {
         loop {
@@ -209,36 +216,8 @@ impl FeedServer {
                     wire::write_values(&mut stream, &vector)?;
                 }
             }
-            stream.flush()?;
         }
     }
-}
-
-/// Authenticates a follower of the same job and completes the handshake.
-fn accept_handshake(mut stream: &TcpStream, identity: FeedIdentity) -> io::Result<ProcessId> {
-    stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(HELLO_TIMEOUT))?;
-    stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
-    let mut limited = stream.take(HANDSHAKE_BYTES as u64);
-    let hello = Handshake::read(&mut limited, identity.token)?;
-    let expected = Handshake {
-        kind: Kind::Hello,
-        history: identity.history,
-        from: hello.from,
-        to: identity.process,
-    };
-    if hello != expected {
-        return Err(WireError::WrongPeer.into());
-    }
-    let welcome = Handshake {
-        kind: Kind::Welcome,
-        history: identity.history,
-        from: identity.process,
-        to: hello.from,
-    };
-    stream.write_all(&welcome.encode(identity.token))?;
-    stream.set_read_timeout(None)?;
-    Ok(ProcessId(hello.from))
 }
 
 #[cfg(test)]

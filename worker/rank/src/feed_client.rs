@@ -4,7 +4,7 @@
 //!
 //! The history id increases each time a job is rolled back or resubmitted.
 
-use std::io::{self, Write as _};
+use std::io;
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::str::FromStr as _;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -12,13 +12,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use muster_cluster::ids::ProcessId;
+use muster_collective::tcp::channel::{Channel, Reader, Writer};
 use muster_rank_engine::control::{Event, ReceivedPart};
 use muster_rank_engine::feed::FeedRequest;
 use muster_rank_engine::process::ExpectedLengths;
 use muster_rank_engine::wire::PartHeader;
 
 use crate::feed::FeedIdentity;
-use crate::feed::wire::{self, Frame, Handshake, Kind, WireError};
+use crate::feed::wire::{self, Frame, Hello, PROTOCOL, WireError};
 use crate::shared::Shared;
 
 /// The initial and maximum delay before reconnecting. The delay doubles after each attempt.
@@ -30,7 +31,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 struct ConnectionState {
-    stream: Option<TcpStream>,
+    stream: Option<(Arc<TcpStream>, Writer)>,
     is_closed: bool,
 }
 
@@ -70,8 +71,8 @@ impl FeedClient {
     /// Sends a request. If the connection is lost, the request is dropped and the loss is reported
     /// as an event.
     pub(crate) fn send_request(&self, request: FeedRequest) {
-        if let Some(stream) = &self.lock().stream
-            && Frame::Request(request).write(&mut &*stream).is_err()
+        if let Some((stream, writer)) = &mut self.lock().stream
+            && Frame::Request(request).write(writer).is_err()
         {
             let _ = stream.shutdown(Shutdown::Both);
         }
@@ -81,7 +82,7 @@ impl FeedClient {
     pub(crate) fn close(&self) {
         let mut state = self.lock();
         state.is_closed = true;
-        if let Some(stream) = &state.stream {
+        if let Some((stream, _)) = &state.stream {
             let _ = stream.shutdown(Shutdown::Both);
         }
         self.closed.notify_all();
@@ -143,42 +144,30 @@ impl FeedClient {
         state.is_closed
     }
 
-    fn connect(&self, address: &str, identity: FeedIdentity) -> io::Result<TcpStream> {
+    fn connect(&self, address: &str, identity: FeedIdentity) -> io::Result<Reader> {
         // Following is not urgent, so tolerate a brief stall of the other machine.
         let timeout = 2 * identity.detect_timeout;
         let address = SocketAddr::from_str(address).map_err(io::Error::other)?;
-        let mut stream = TcpStream::connect_timeout(&address, timeout)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(timeout))?;
+        let stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
-        let hello = Handshake {
-            kind: Kind::Hello,
+        let hello = Hello {
             history: identity.history,
             from: identity.process,
             to: self.process.0,
         };
-        stream.write_all(&hello.encode(identity.token))?;
-        let welcome = Handshake {
-            kind: Kind::Welcome,
-            history: identity.history,
-            from: self.process.0,
-            to: identity.process,
-        };
-        if Handshake::read(&mut stream, identity.token)? != welcome {
-            return Err(WireError::WrongPeer.into());
-        }
+        let channel = Channel::dial(stream, PROTOCOL, identity.credentials, hello.encode(), timeout)?;
         let mut state = self.lock();
         if state.is_closed {
             return Err(io::ErrorKind::Interrupted.into());
         }
-        state.stream = Some(stream.try_clone()?);
-        Ok(stream)
+        state.stream = Some((channel.stream, channel.writer));
+        Ok(channel.reader)
     }
 
     /// Forwards incoming frames as events until the connection ends or the mailbox is closed.
     fn forward_events(
         &self,
-        stream: &mut TcpStream,
+        stream: &mut Reader,
         follower: ProcessId,
         lengths: ExpectedLengths,
         shared: &Shared,

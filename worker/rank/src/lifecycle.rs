@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use muster_cluster::device::NumericsClass;
-use muster_collective::tcp::Token;
+use muster_collective::tcp::{Credentials, Token};
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 
@@ -42,8 +42,8 @@ pub(crate) fn run_lifecycle(
     }
     let device = PreparedDevice::new(assignment, build, class, host, (&spec, &job))?;
     let (train, trainer) = build_trainer(assignment, build, &spec, job, host)?;
-    let listener = listen(host)?;
-    let identity = identity(assignment)?;
+    let listener = listen(host, spec.is_encrypted())?;
+    let identity = identity(assignment, spec.is_encrypted())?;
     let feed = FeedServer::start(host, identity, trainer.num_elements());
     let (feed, feed_address) = feed.map_err(|error| cannot_listen(host, &error))?;
     let ready = v1::Ready {
@@ -73,12 +73,12 @@ pub(crate) fn run_lifecycle(
 
 /// Returns the credentials for the connections that replicate training state to standby processes.
 /// They are used both when sending and when receiving.
-fn identity(assignment: &v1::Assignment) -> Result<FeedIdentity, RankError> {
+fn identity(assignment: &v1::Assignment, is_encrypted: bool) -> Result<FeedIdentity, RankError> {
     let token: [u8; 16] = assignment.replication_token[..]
         .try_into()
         .map_err(|_| RankError::Failed("the job's token is not 16 bytes long".to_owned()))?;
     Ok(FeedIdentity {
-        token: Token(token),
+        credentials: Credentials { token: Token(token), is_encrypted },
         history: assignment.history,
         process: assignment.process,
         detect_timeout: Duration::from_millis(assignment.detect_ms.max(1)),

@@ -103,7 +103,12 @@ pub(crate) fn run_lifecycle(
     host: IpAddr,
 ) -> Result<(), RankError> {
     shared.update(|control| control.machine().on_prepared(SETTINGS, Some(0)));
-    let listener = listen(host)?;
+    if spec.is_encrypted() {
+        tracing::warn!(
+            "workers.encrypt does not cover a script's own connections (NCCL, gloo, TCPStore)"
+        );
+    }
+    let listener = listen(host, spec.is_encrypted())?;
     let address = listener.addr().to_string();
     let exit_slot = Arc::new(ExitSlot::default());
     let (thread_shared, thread_slot) = (Arc::clone(shared), Arc::clone(&exit_slot));

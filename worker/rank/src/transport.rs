@@ -7,8 +7,9 @@ use muster_collective::tcp::Listener;
 use muster_rank_engine::RankError;
 
 /// Binds the listener on which other ranks reach this one.
-pub(crate) fn listen(host: IpAddr) -> Result<Listener, RankError> {
-    let mut listener = Listener::bind(host).map_err(|error| cannot_listen(host, &error))?;
+pub(crate) fn listen(host: IpAddr, is_encrypted: bool) -> Result<Listener, RankError> {
+    let listener = Listener::bind(host).map_err(|error| cannot_listen(host, &error))?;
+    let mut listener = listener.with_encryption(is_encrypted);
     if env_flag("MUSTER_SHARED_MEMORY")? == Some(false) {
         listener = listener.without_shared_memory();
     }

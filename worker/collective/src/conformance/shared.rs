@@ -5,9 +5,8 @@ use std::num::NonZero;
 
 use socket2::Socket;
 
-use super::tcp::{
-    DETECT_TIMEOUT, connect_rank, connect_world, encode_hello, listen, listen_on_host, world,
-};
+use super::authentication::{answer_challenge, first_hello};
+use super::tcp::{DETECT_TIMEOUT, connect_rank, connect_world, listen, listen_on_host, world};
 use super::*;
 use crate::frame::{Cause, PART_BYTES, Part};
 use crate::slots::Writer;
@@ -50,15 +49,16 @@ pub(super) fn mixed_world(size: u32, generation: Generation) -> Vec<Group> {
 /// Returns rank 1 of two, plus the socket and slot writer of a scripted rank 0.
 fn with_raw_peer(detect_timeout: Duration) -> (Group, Socket, Writer) {
     let listener = listen_on_host();
-    let (socket, slots) = local::dial(listener.addr(), &encode_hello(0, 1, 2), 1)
-        .expect("the listener is on this host");
-    let group = connect_rank(
-        &listener,
-        world(1, 2, Generation(1)),
-        &[listener.addr(); 2],
-        detect_timeout,
-    );
-    (group, socket, slots.split().0)
+    let addrs = [listener.addr(); 2];
+    let mut socket = local::dial(addrs[1]).expect("the listener is on this host");
+    socket.set_nonblocking(false).expect("a valid socket");
+    thread::scope(|scope| {
+        let world = world(1, 2, Generation(1));
+        let group = scope.spawn(move || connect_rank(&listener, world, &addrs, detect_timeout));
+        let (_, hello) = answer_challenge(&mut socket, &first_hello(2));
+        let slots = local::send_with_memory(&socket, &hello, 1).expect("the socket is open");
+        (group.join().expect("no panic"), socket, slots.split().0)
+    })
 }
 
 fn message(byte: u8) -> Frame {

@@ -1,16 +1,15 @@
-//! Tests specific to the TCP transport: unknown peers, and malformed data on open connections.
+//! Tests specific to the TCP transport: idle connections, and malformed data on open connections.
 //!
 //! The generation is a number that increases whenever a job's set of ranks changes.
 
-use std::io::{Read, Write};
+use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 
+use super::authentication::{dial, first_hello};
 use super::*;
 use crate::error::Error;
 use crate::frame::MAX_PAYLOAD_BYTES;
-use crate::tcp::handshake::{Handshake, Kind};
-use crate::tcp::mesh::HELLO_TIMEOUT;
-use crate::tcp::seal::HANDSHAKE_BYTES;
+use crate::tcp::handshake::Kind;
 use crate::tcp::{Listener, Token, connect};
 use crate::values::{Pool, Values};
 use crate::{DirectPeers, TopologyOptions};
@@ -106,105 +105,6 @@ pub(super) fn connect_and_send(addr: SocketAddr, bytes: &[u8]) -> TcpStream {
         .write_all(bytes)
         .expect("a pending connection buffers the bytes");
     stream
-}
-
-fn hello(generation: u64, from: u32, to: u32, token: Token) -> [u8; HANDSHAKE_BYTES] {
-    let world = world(from, 2, Generation(generation));
-    Handshake::new(Kind::Hello, &world, RankId(to)).encode(token)
-}
-
-/// Encodes the opening handshake from `from` to `to`, for the first generation of `size` ranks.
-pub(super) fn encode_hello(from: u32, to: u32, size: u32) -> [u8; HANDSHAKE_BYTES] {
-    let world = world(from, size, Generation(1));
-    Handshake::new(Kind::Hello, &world, RankId(to)).encode(TOKEN)
-}
-
-#[test]
-fn unknown_peers_are_rejected_and_counted_without_affecting_ranks() {
-    let listeners = [listen(), listen()];
-    let addrs = [listeners[0].addr(), listeners[1].addr()];
-    let address = addrs[1];
-    let mut bad_length = hello(7, 0, 1, TOKEN);
-    bad_length[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
-    let mut bad_version = hello(7, 0, 1, TOKEN);
-    bad_version[8] = 9;
-    let payloads: Vec<&[u8]> = vec![
-        b"GET / HTTP/1.1\r\n\r\n",
-        &bad_length,
-        &bad_version,
-        b"",
-        b"MSTRHA",
-    ];
-    let bad_hellos = [
-        hello(7, 0, 1, Token([0; 16])),
-        hello(6, 0, 1, TOKEN),
-        hello(8, 0, 1, TOKEN),
-        hello(7, 0, 0, TOKEN),
-        hello(7, 1, 1, TOKEN),
-    ];
-    let mut unknown_peers: Vec<TcpStream> = payloads
-        .iter()
-        .map(|bytes| connect_and_send(address, bytes))
-        .collect();
-    unknown_peers.extend(
-        bad_hellos
-            .iter()
-            .map(|bytes| connect_and_send(address, bytes)),
-    );
-    // This client sends a partial hello and closes the connection.
-    drop(connect_and_send(address, b"MSTR"));
-
-    let start = Instant::now();
-    let groups = thread::scope(|scope| {
-        let connect_as = |rank: u32, listener| {
-            let world = world(rank, 2, Generation(7));
-            scope.spawn(move || connect_rank(&listener, world, &addrs, DETECT_TIMEOUT))
-        };
-        let [first, second] = listeners;
-        [connect_as(0, first), connect_as(1, second)].map(|thread| thread.join().expect("no panic"))
-    });
-    let refused = [
-        (RejectReason::Magic, 1),
-        (RejectReason::Length, 1),
-        (RejectReason::Version, 1),
-        (RejectReason::Token, 1),
-        (RejectReason::Stale, 1),
-        (RejectReason::Unknown, 1),
-        (RejectReason::Receiver, 1),
-        (RejectReason::Sender, 1),
-    ];
-    let mut counts = groups[1].counters().refused.clone();
-    // One client closed its connection. The other two silent clients are counted only if connecting
-    // took long enough for their handshakes to time out.
-    let max_count = if start.elapsed() < HELLO_TIMEOUT {
-        1
-    } else {
-        3
-    };
-    let silent = counts.remove(&RejectReason::Silent);
-    assert!(
-        silent.is_some_and(|num| (1..=max_count).contains(&num)),
-        "{silent:?} of at most {max_count}"
-    );
-    assert_eq!(counts, refused.into());
-    on_ranks(groups.into(), |mut group| {
-        group.barrier(TIMEOUT).expect("the ranks are unaffected");
-    });
-
-    // A rank of the same job receives a refusal. An unknown peer receives nothing.
-    let mut reply = Vec::new();
-    unknown_peers[6].read_to_end(&mut reply).expect("an answer");
-    let reply = Handshake::decode(&reply, TOKEN)
-        .expect("a valid signature")
-        .expect("a complete handshake");
-    assert_eq!(
-        (reply.kind, reply.generation),
-        (Kind::Refused, Generation(7))
-    );
-    let mut silence = Vec::new();
-    // Expect EOF or a reset, but no data.
-    let _ = unknown_peers[0].read_to_end(&mut silence);
-    assert_eq!(silence, b"");
 }
 
 #[test]
@@ -303,20 +203,16 @@ fn revocation_interrupts_connect() {
 pub(super) fn with_raw_peer(detect_timeout: Duration) -> (Group, TcpStream) {
     let listener = listen();
     let addrs = [listen().addr(), listener.addr()];
-    let mut raw = connect_and_send(addrs[1], &hello(1, 0, 1, TOKEN));
-    let group = connect_rank(
-        &listener,
-        world(1, 2, Generation(1)),
-        &addrs,
-        detect_timeout,
-    );
-    let mut welcome = [0; HANDSHAKE_BYTES];
-    raw.read_exact(&mut welcome).expect("a welcome");
-    let welcome = Handshake::decode(&welcome, TOKEN)
-        .expect("a valid signature")
-        .expect("a complete handshake");
-    assert_eq!((welcome.kind, welcome.from), (Kind::Welcome, RankId(1)));
-    (group, raw)
+    thread::scope(|scope| {
+        let raw = scope.spawn(|| dial(addrs[1], &first_hello(2), Kind::Welcome));
+        let group = connect_rank(
+            &listener,
+            world(1, 2, Generation(1)),
+            &addrs,
+            detect_timeout,
+        );
+        (group, raw.join().expect("no panic"))
+    })
 }
 
 fn valid_frame() -> Vec<u8> {

@@ -8,14 +8,14 @@ use std::net::{SocketAddr, TcpStream};
 
 use socket2::{Domain, Socket, Type};
 
+use super::authentication::{dial, first_hello};
 use super::tcp::{
-    DETECT_TIMEOUT, TOKEN, connect_and_send, connect_world, encode_hello, listen, listen_on_host,
-    with_raw_peer, world,
+    DETECT_TIMEOUT, TOKEN, connect_world, listen, listen_on_host, with_raw_peer, world,
 };
 use super::*;
 use crate::frame::Part;
 use crate::tcp::connect;
-use crate::tcp::seal::HANDSHAKE_BYTES;
+use crate::tcp::handshake::Kind;
 use crate::values::Pool;
 
 /// Reads frames as a scripted peer until a goodbye (disconnect notice) arrives, and returns its
@@ -164,7 +164,6 @@ fn connecting_rank_sends_heartbeats_to_connected_peers() {
     // The kernel accepts connections for the third listener, but its rank never joins.
     let (listener, third) = (listen(), listen());
     let addrs = [listen().addr(), listener.addr(), third.addr()];
-    let mut raw = connect_and_send(addrs[1], &encode_hello(0, 1, 3));
     let (membership, revoker) = (world(1, 3, Generation(1)), Revoker::default());
     let detect_timeout = Duration::from_millis(40);
     thread::scope(|scope| {
@@ -179,8 +178,7 @@ fn connecting_rank_sends_heartbeats_to_connected_peers() {
                 TIMEOUT,
             )
         });
-        let mut welcome = [0; HANDSHAKE_BYTES];
-        raw.read_exact(&mut welcome).expect("a welcome");
+        let mut raw = dial(addrs[1], &first_hello(3), Kind::Welcome);
         for _ in 0..5 {
             let frame = Frame::read(&mut raw, &Pool::default()).expect("the connection is open");
             assert_eq!((frame.from, frame.body), (RankId(1), Body::Heartbeat));
@@ -245,9 +243,13 @@ fn unreachable_peer_is_reported_well_before_the_deadline() {
 /// Uses three ranks. Rank 1 is connected to rank 0 but cannot reach rank 2.
 #[test]
 fn failed_connect_sends_goodbye_to_connected_peers() {
-    let (listener, closed_addr) = (listen(), listen().addr());
-    let addrs = [closed_addr, listener.addr(), closed_addr];
-    let mut raw = connect_and_send(addrs[1], &encode_hello(0, 1, 3));
+    let (listener, third) = (listen(), listen());
+    let addrs = [listen().addr(), listener.addr(), third.addr()];
+    let raw = thread::spawn(move || {
+        let raw = dial(addrs[1], &first_hello(3), Kind::Welcome);
+        drop(third);
+        raw
+    });
     let (membership, revoker) = (world(1, 3, Generation(1)), Revoker::default());
     let detect_timeout = Duration::from_millis(100);
     let error = connect(
@@ -261,8 +263,7 @@ fn failed_connect_sends_goodbye_to_connected_peers() {
     );
     let waiting_for = vec![RankId(2)];
     assert_eq!(error.map(|_| ()), Err(Error::TimedOut { waiting_for }));
-    let mut welcome = [0; HANDSHAKE_BYTES];
-    raw.read_exact(&mut welcome).expect("a welcome");
+    let mut raw = raw.join().expect("no panic");
     assert_eq!(read_goodbye(&mut raw), Cause::Failed);
     assert_eq!(raw.read(&mut [0]).expect("EOF"), 0);
 }

@@ -17,13 +17,16 @@ use crate::frame::{Body, Cause, Frame, ReadError};
 use crate::group::Event;
 use crate::membership::Membership;
 use crate::queue::WhenFull;
+use crate::records::Cipher;
 use crate::slots::Slots;
 
 /// The non-blocking sockets between two ranks, and their shared memory if they have any.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Connection {
     /// At least one socket, and exactly one if shared memory is used.
     pub(crate) sockets: Vec<Socket>,
+    /// The cipher of each socket. Empty unless the connection is encrypted.
+    pub(crate) ciphers: Vec<Cipher>,
     pub(crate) slots: Option<Slots>,
     /// Whether all of the connection's sockets are established.
     pub(crate) is_complete: bool,
@@ -85,7 +88,12 @@ impl Link {
                     .map_err(Error::system("set TCP_NODELAY"))?;
             }
             let heartbeat = Frame::new(&context.membership, 0, Step::default(), Body::Heartbeat);
-            stream::new_halves(&sockets, heartbeat, context.pool.clone())
+            stream::new_halves(
+                &sockets,
+                connection.ciphers,
+                heartbeat,
+                context.pool.clone(),
+            )
         };
         Ok(Self {
             context: Arc::clone(context),

@@ -1,4 +1,4 @@
-//! Sends and receives checksummed frames over TCP streams.
+//! Sends and receives checksummed frames over TCP streams, which may be encrypted.
 //!
 //! Vectors are sent in 256 KiB chunks called *pieces*. After each full piece, both ends switch to
 //! the next stream. This keeps frames in order while the kernel has pieces in flight on all
@@ -15,8 +15,9 @@ use socket2::Socket;
 
 use super::outbox::Outbox;
 use super::wire::{Halves, NO_SIGNAL, RecvHalf, SendHalf, SendStatus};
-use crate::frame::{Frame, FrameDecoder, HEADER_BYTES, PART_BYTES, ReadError};
+use crate::frame::{Frame, FrameDecoder, HEADER_BYTES, PART_BYTES, ReadError, RejectReason};
 use crate::queue::WhenFull;
+use crate::records::{Cipher, Opener, Sealer};
 use crate::values::Pool;
 
 /// The maximum number of frames per write (Linux accepts 1024 slices, and a frame uses two). A
@@ -27,11 +28,21 @@ const MAX_BATCH_FRAMES: usize = 64;
 /// The size of the read buffer for headers and small payloads. Larger payloads bypass it.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 
-pub(super) fn new_halves(sockets: &[Arc<Socket>], heartbeat: Frame, pool: Pool) -> Halves {
+/// Creates the halves of a link. `ciphers` is empty, or has one cipher for each socket.
+pub(super) fn new_halves(
+    sockets: &[Arc<Socket>],
+    ciphers: Vec<Cipher>,
+    heartbeat: Frame,
+    pool: Pool,
+) -> Halves {
+    let split = |cipher: Cipher| (cipher.sealer, cipher.opener);
+    let (sealers, openers): (Vec<_>, Vec<_>) = ciphers.into_iter().map(split).unzip();
     let writer = Writer {
         sockets: sockets.to_vec(),
         active_stream: 0,
         batch: Vec::new(),
+        sealers,
+        records: Vec::new(),
         num_written: 0,
         heartbeat,
     };
@@ -47,6 +58,7 @@ pub(super) fn new_halves(sockets: &[Arc<Socket>], heartbeat: Frame, pool: Pool) 
         Box::new(writer),
         Box::new(Reader {
             inputs,
+            openers,
             active_stream: 0,
             decoder: FrameDecoder::new(),
             pool,
@@ -65,6 +77,10 @@ struct Writer {
     active_stream: usize,
     /// The frames being written, with their headers. Only the last may be a full piece.
     batch: Vec<([u8; HEADER_BYTES], Frame)>,
+    /// The sealer of each stream, if the link is encrypted.
+    sealers: Vec<Sealer>,
+    /// The encrypted batch.
+    records: Vec<u8>,
     num_written: usize,
     heartbeat: Frame,
 }
@@ -80,10 +96,27 @@ impl Writer {
             num_bytes += frame.num_bytes();
             self.batch.push((frame.header(&frame.payload()), frame));
         }
+        if let Some(sealer) = self.sealers.get_mut(self.active_stream) {
+            let payloads: Vec<_> = self
+                .batch
+                .iter()
+                .map(|(_, frame)| frame.payload())
+                .collect();
+            let parts = self.batch.iter().zip(&payloads);
+            let parts = parts.flat_map(|((header, _), payload)| [&header[..], &payload[..]]);
+            self.records.clear();
+            sealer.seal(parts, &mut self.records);
+        }
     }
 
     /// Writes as much as the socket accepts. Returns whether the batch is complete.
     fn write(&mut self) -> io::Result<bool> {
+        if !self.sealers.is_empty() {
+            let rest = &self.records[self.num_written..];
+            self.num_written +=
+                self.sockets[self.active_stream].send_with_flags(rest, NO_SIGNAL)?;
+            return Ok(self.num_written == self.records.len());
+        }
         let parts: Vec<_> = self
             .batch
             .iter()
@@ -141,6 +174,8 @@ impl SendHalf for Writer {
 #[derive(Debug)]
 struct Reader {
     inputs: Vec<BufReader<Source>>,
+    /// The opener of each stream, if the link is encrypted. It replaces the input's buffer.
+    openers: Vec<Opener>,
     active_stream: usize,
     decoder: FrameDecoder,
     pool: Pool,
@@ -170,18 +205,39 @@ impl Read for Source {
     }
 }
 
+/// The decrypted data of a stream.
+struct Decrypted<'a>(&'a mut Opener, &'a mut Source);
+
+impl Read for Decrypted<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.0.read(self.1, into)
+    }
+}
+
 impl RecvHalf for Reader {
     fn receive(&mut self) -> Result<Option<Frame>, ReadError> {
-        let frame = self
-            .decoder
-            .read_more(&mut self.inputs[self.active_stream], &self.pool)?;
+        let input = &mut self.inputs[self.active_stream];
+        let frame = match self.openers.get_mut(self.active_stream) {
+            None => self.decoder.read_more(input, &self.pool)?,
+            Some(opener) => {
+                let mut decrypted = Decrypted(opener, input.get_mut());
+                let frame = self.decoder.read_more(&mut decrypted, &self.pool);
+                if opener.has_failed() {
+                    return Err(ReadError::Refused(RejectReason::Authentication));
+                }
+                frame?
+            }
+        };
         Ok(frame.inspect(|frame| {
             self.active_stream = next_stream(frame, self.active_stream, self.inputs.len());
         }))
     }
 
     fn has_buffered(&self) -> bool {
-        !self.inputs[self.active_stream].buffer().is_empty()
+        match self.openers.get(self.active_stream) {
+            Some(opener) => opener.has_buffered(),
+            None => !self.inputs[self.active_stream].buffer().is_empty(),
+        }
     }
 
     fn active_socket(&self) -> usize {
@@ -225,7 +281,7 @@ mod tests {
             step: Step(0),
             body: Body::Heartbeat,
         };
-        let (_, mut recv_half) = new_halves(&local, heartbeat, Pool::default());
+        let (_, mut recv_half) = new_halves(&local, Vec::new(), heartbeat, Pool::default());
         for _ in 0..2 {
             assert!(!recv_half.has_received());
             remote[1].send(b"MS").expect("the queue has space");

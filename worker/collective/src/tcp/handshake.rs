@@ -1,9 +1,9 @@
 //! The handshake that opens a connection between two ranks: its wire format and admission rules.
 //!
-//! The dialing rank sends `Hello`. The other rank replies with `Welcome` to accept it, or with
-//! `Refused` to reject a rank of the same job. An unknown peer's connection is closed without a
-//! reply. Each message is 80 bytes ([`super::seal`]), has the magic number `MSTRHAND`, and is
-//! signed with the job's secret token. The body has this layout, with little-endian integers:
+//! The dialing rank answers the challenge ([`super::seal`]) with `Hello`. The other rank replies
+//! with `Welcome` to accept it, or with `Refused` to reject a rank of the same job. An unknown
+//! peer's connection is closed without a reply. Each message has the magic number `MSTRHAND`. The
+//! body has this layout, with little-endian integers:
 //!
 //! | bytes | content |
 //! |---|---|
@@ -18,14 +18,14 @@
 
 use muster_cluster::{Generation, History, RankId};
 
-use super::seal::{BODY_BYTES, HANDSHAKE_BYTES, HandshakeCodec, Token};
+use super::seal::{BODY_BYTES, Protocol};
 use crate::frame::RejectReason;
 use crate::membership::Membership;
 
-const HANDSHAKE_CODEC: HandshakeCodec = HandshakeCodec {
+pub(crate) const PROTOCOL: Protocol = Protocol {
     magic: *b"MSTRHAND",
-    version: 1,
-    context: "muster collective handshake v1",
+    version: 2,
+    context: "muster collective handshake v2",
 };
 
 /// The kind of a handshake message.
@@ -70,7 +70,7 @@ impl Handshake {
         }
     }
 
-    pub(crate) fn encode(&self, token: Token) -> [u8; HANDSHAKE_BYTES] {
+    pub(crate) fn encode(&self) -> [u8; BODY_BYTES] {
         let mut body = [0; BODY_BYTES];
         body[0] = match self.kind {
             Kind::Hello => 1,
@@ -83,15 +83,10 @@ impl Handshake {
         for (offset, number) in [(20, self.from.0), (24, self.to.0), (28, self.size)] {
             body[offset..offset + 4].copy_from_slice(&number.to_le_bytes());
         }
-        HANDSHAKE_CODEC.sign(body, token)
+        body
     }
 
-    /// Decodes a possibly incomplete handshake. Returns `None` if `bytes` is a valid prefix, and
-    /// rejects invalid input as early as possible.
-    pub(crate) fn decode(bytes: &[u8], token: Token) -> Result<Option<Self>, RejectReason> {
-        let Some(body) = HANDSHAKE_CODEC.verify(bytes, token)? else {
-            return Ok(None);
-        };
+    pub(crate) fn decode(body: &[u8; BODY_BYTES]) -> Result<Self, RejectReason> {
         let u32_at = |offset: usize| {
             u32::from_le_bytes(
                 body[offset..offset + 4]
@@ -112,7 +107,7 @@ impl Handshake {
             [3, 0, 0, 0] => Kind::Refused,
             _ => return Err(RejectReason::Field),
         };
-        Ok(Some(Self {
+        Ok(Self {
             kind,
             history: History(u64_at(4)),
             generation: Generation(u64_at(12)),
@@ -121,7 +116,7 @@ impl Handshake {
             size: u32_at(28),
             stream: body[1],
             last_stream: body[2],
-        }))
+        })
     }
 
     /// Checks that the sender is in the same world (process group) as `membership` and is
@@ -148,8 +143,6 @@ impl Handshake {
 mod tests {
     use super::*;
 
-    const TOKEN: Token = Token(*b"sixteen letters.");
-
     fn world(history: u64, generation: u64, rank: u32, size: u32) -> Membership {
         let (history, generation) = (History(history), Generation(generation));
         Membership {
@@ -165,50 +158,11 @@ mod tests {
     }
 
     #[test]
-    fn version_1_handshake_matches_the_recorded_fixture() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/handshake-v1.bin");
-        let written = hello().encode(TOKEN);
-        if std::env::var_os("UPDATE_EXPECT").is_some() {
-            std::fs::write(path, written).expect("write the fixture");
-        }
-        let recorded = std::fs::read(path).expect("read the fixture");
-        assert_eq!(recorded, written);
-        assert_eq!(Handshake::decode(&recorded, TOKEN), Ok(Some(hello())));
-    }
-
-    #[test]
-    fn valid_prefix_is_pending_and_invalid_input_is_rejected_early() {
-        let bytes = hello().encode(TOKEN);
-        for len in 0..HANDSHAKE_BYTES {
-            assert_eq!(
-                Handshake::decode(&bytes[..len], TOKEN),
-                Ok(None),
-                "{len} bytes"
-            );
-        }
-        let decode_patched = |offset: usize, byte: u8, len: usize| {
-            let mut bytes = bytes;
-            bytes[offset] = byte;
-            Handshake::decode(&bytes[..len], TOKEN)
-        };
-        assert_eq!(
-            Handshake::decode(b"GET / HTTP/1.1", TOKEN),
-            Err(RejectReason::Magic)
-        );
-        assert_eq!(decode_patched(8, 2, 12), Err(RejectReason::Version));
-        assert_eq!(decode_patched(15, 0xff, 16), Err(RejectReason::Length));
-        assert_eq!(
-            decode_patched(16, 2, HANDSHAKE_BYTES),
-            Err(RejectReason::Token)
-        );
-        assert_eq!(
-            decode_patched(79, !bytes[79], HANDSHAKE_BYTES),
-            Err(RejectReason::Token)
-        );
-        assert_eq!(
-            Handshake::decode(&bytes, Token([0; 16])),
-            Err(RejectReason::Token)
-        );
+    fn body_has_the_documented_layout() {
+        let words = [1u32, 1, 0, 7, 0, 0, 2, 3];
+        let body = hello().encode();
+        assert_eq!(body, words.map(u32::to_le_bytes).as_flattened());
+        assert_eq!(Handshake::decode(&body), Ok(hello()));
     }
 
     #[test]

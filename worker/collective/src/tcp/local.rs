@@ -2,9 +2,9 @@
 //!
 //! In addition to its TCP port, a listener has a Unix socket in Linux's abstract namespace, named
 //! after the TCP address. The name is not a file, disappears with its process, and is visible in
-//! only one network namespace. A dialing rank first sends its handshake to that socket, with the
-//! shared memory's file descriptor attached. If that fails for any reason, the rank dials the TCP
-//! port.
+//! only one network namespace. A dialing rank first tries its handshake on that socket, and
+//! attaches the shared memory's file descriptor to its hello. If that fails for any reason, the rank
+//! dials the TCP port.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -29,12 +29,8 @@ pub(super) fn name(addr: SocketAddr) -> io::Result<SockAddr> {
     SockAddr::unix(format!("\0muster-link-1/{addr}"))
 }
 
-/// Sends `hello` and new shared memory to the rank that listens at `addr`, if it is on this host.
-pub(crate) fn dial(
-    addr: SocketAddr,
-    hello: &[u8],
-    num_local_peers: usize,
-) -> io::Result<(Socket, Slots)> {
+/// Connects to the rank that listens at `addr`, if it is on this host.
+pub(crate) fn dial(addr: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::UNIX, SOCKET_TYPE, None)?;
     socket.set_nonblocking(true)?;
     socket.connect(&name(addr)?)?;
@@ -43,18 +39,27 @@ pub(crate) fn dial(
     {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
+    Ok(socket)
+}
+
+/// Sends `hello` and new shared memory.
+pub(crate) fn send_with_memory(
+    socket: &Socket,
+    hello: &[u8],
+    num_local_peers: usize,
+) -> io::Result<Slots> {
     let (slots, file) = Slots::create(num_local_peers)?;
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let files = [file.as_fd()];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     ancillary.push(SendAncillaryMessage::ScmRights(&files));
     net::sendmsg(
-        &socket,
+        socket,
         &[IoSlice::new(hello)],
         &mut ancillary,
         SendFlags::NOSIGNAL,
     )?;
-    Ok((socket, slots))
+    Ok(slots)
 }
 
 /// Reads from any kind of socket. A file descriptor attached to the data is stored in `file`.

@@ -5,15 +5,15 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use muster_cluster::{RankId, Step};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use socket2::{Domain, Socket, Type};
+use socket2::Socket;
 
+use super::exchange::{Established, Exchange, start_dial};
 use super::handshake::{Handshake, Kind};
-use super::seal::{HANDSHAKE_BYTES, Token};
+use super::seal::{Credentials, Side};
 use super::{Listener, local};
 use crate::error::Error;
 use crate::frame::{Body, Frame, RejectReason};
@@ -21,17 +21,24 @@ use crate::group::{Counters, Revoker};
 use crate::links::silence::heartbeat_interval;
 use crate::links::{Connection, NO_SIGNAL};
 use crate::membership::Membership;
-use crate::slots::Slots;
 
-/// The time that an incoming connection has to send its handshake. A rank sends it immediately.
+/// The time that an incoming connection has to answer the challenge. A rank answers immediately.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before redialing a peer, and the maximum delay before a revocation is noticed.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The number of pending handshakes allowed in addition to one per rank. Beyond that, the oldest
-/// connection is closed.
+/// connection is closed, preferably one that does not come from the address of a rank.
 const MAX_EXTRA_INCOMING: usize = 64;
+
+/// The maximum number of connections accepted between two reads of the pending handshakes. A flood
+/// of connections therefore cannot stall the loop.
+const MAX_ACCEPTED_AT_ONCE: usize = 16;
+
+/// The number of failed handshakes on a peer's Unix socket after which a rank uses TCP. One failure
+/// is normal if the peer was leaving an earlier world.
+const MAX_LOCAL_ATTEMPTS: u8 = 2;
 
 /// The minimum total number of streams from a rank to other hosts, with at least one per remote
 /// peer. Networks often rate-limit a single stream or pin it to one path.
@@ -47,26 +54,17 @@ pub(super) struct Connector<'a> {
     pub(super) linked_ranks: &'a BTreeSet<RankId>,
     pub(super) membership: Membership,
     pub(super) peers: &'a [SocketAddr],
-    pub(super) token: Token,
+    pub(super) credentials: Credentials,
     pub(super) detect_timeout: Duration,
 }
 
 /// An incoming connection that has not sent a complete handshake yet.
 #[derive(Debug)]
 struct Incoming {
-    stream: Socket,
-    received: HandshakeBuffer,
+    exchange: Exchange,
     deadline: Instant,
-    /// Whether the connection arrived on the Unix socket, in which case it must include shared
-    /// memory.
-    is_local: bool,
-}
-
-/// The part of a handshake received so far.
-#[derive(Debug, Default)]
-struct HandshakeBuffer {
-    bytes: Vec<u8>,
-    memory: Option<OwnedFd>,
+    /// Whether the connection comes from this host or from the address of a rank.
+    is_expected: bool,
 }
 
 /// An outgoing connection attempt to a higher rank.
@@ -76,7 +74,7 @@ struct Dial {
     state: DialState,
     /// The time for which the peer's address has not responded.
     unanswered: Duration,
-    try_shared_memory: bool,
+    local_attempts_left: u8,
     /// The hello for the stream being dialed. Streams are dialed one at a time.
     hello: Handshake,
 }
@@ -84,27 +82,15 @@ struct Dial {
 /// The state of a dial. A dial on the same host skips `Connecting`.
 ///
 /// ```text
-/// Waiting --time--> Connecting --writable--> AwaitingReply --Welcome--> (done)
-///    ^----------------- any failure ---------------/
+/// Waiting --time--> Connecting --writable--> AwaitingChallenge --> AwaitingReply --> (done)
+///    ^------------------------------ any failure ----------------------/
 /// ```
 #[derive(Debug)]
 enum DialState {
-    Waiting {
-        deadline: Instant,
-    },
+    Waiting { deadline: Instant },
     Connecting(Socket),
-    AwaitingReply {
-        stream: Socket,
-        slots: Option<Slots>,
-        received: HandshakeBuffer,
-    },
-}
-
-/// The result of reading part of a handshake.
-enum HandshakeStatus {
-    Complete(Handshake),
-    Partial,
-    Refused(RejectReason),
+    AwaitingChallenge(Exchange),
+    AwaitingReply(Exchange),
 }
 
 impl Connector<'_> {
@@ -132,7 +118,10 @@ impl Connector<'_> {
                 peer,
                 state: DialState::Waiting { deadline: now },
                 unanswered: Duration::ZERO,
-                try_shared_memory: self.listener.local.is_some(),
+                local_attempts_left: match self.listener.local {
+                    Some(_) => MAX_LOCAL_ATTEMPTS,
+                    None => 0,
+                },
                 hello: Handshake {
                     last_stream: self.num_streams(peer) - 1,
                     ..self.handshake(Kind::Hello, peer)
@@ -165,16 +154,15 @@ impl Connector<'_> {
             self.accept(&mut incoming, counters);
             self.read_hellos(&mut incoming, streams, counters);
             dials.retain_mut(|dial| match self.advance(dial, counters) {
-                Some((stream, slots)) => {
+                Some(stream) => {
                     let is_complete = store_stream(
                         &mut streams[Membership::index(dial.peer)],
                         &dial.hello,
                         stream,
-                        slots,
                     );
                     dial.hello.stream += 1;
-                    (dial.try_shared_memory, dial.state) =
-                        (false, DialState::Waiting { deadline: now });
+                    (dial.local_attempts_left, dial.state) =
+                        (0, DialState::Waiting { deadline: now });
                     !is_complete
                 }
                 None => true,
@@ -192,9 +180,9 @@ impl Connector<'_> {
             if next_heartbeat.is_some_and(|due| due <= now) {
                 next_heartbeat = now.checked_add(heartbeat_interval(self.detect_timeout));
                 streams
-                    .iter()
+                    .iter_mut()
                     .flatten()
-                    .for_each(|s| self.send_heartbeat(&s.sockets[0]));
+                    .for_each(|connection| self.send_heartbeat(connection));
             }
         }
         Ok(())
@@ -209,7 +197,7 @@ impl Connector<'_> {
         for dial in &mut *dials {
             dial.unanswered = match dial.state {
                 DialState::Waiting { .. } | DialState::Connecting(_) => dial.unanswered + waited,
-                DialState::AwaitingReply { .. } => Duration::ZERO,
+                DialState::AwaitingChallenge(_) | DialState::AwaitingReply(_) => Duration::ZERO,
             };
         }
         let has_expired = |dial: &&Dial| dial.unanswered > self.detect_timeout.saturating_mul(2);
@@ -239,12 +227,14 @@ impl Connector<'_> {
         fds.extend(
             incoming
                 .iter()
-                .map(|s| PollFd::new(&s.stream, PollFlags::IN)),
+                .map(|s| PollFd::new(&s.exchange.socket, PollFlags::IN)),
         );
         fds.extend(dials.iter().filter_map(|dial| match &dial.state {
             DialState::Waiting { .. } => None,
             DialState::Connecting(stream) => Some(PollFd::new(stream, PollFlags::OUT)),
-            DialState::AwaitingReply { stream, .. } => Some(PollFd::new(stream, PollFlags::IN)),
+            DialState::AwaitingChallenge(exchange) | DialState::AwaitingReply(exchange) => {
+                Some(PollFd::new(&exchange.socket, PollFlags::IN))
+            }
         }));
         let tick = Timespec {
             tv_sec: 0,
@@ -260,25 +250,35 @@ impl Connector<'_> {
         // An error means that the backlog is empty, that a connection closed before it was
         // accepted, or that file descriptors ran out. The next poll retries in any case.
         let Listener { socket, local, .. } = self.listener;
-        while let Some((stream, from)) = local
-            .iter()
-            .chain([socket])
-            .find_map(|listener| listener.accept().ok())
-        {
+        let accept_one = || {
+            local
+                .iter()
+                .chain([socket])
+                .find_map(|listener| listener.accept().ok())
+        };
+        for (stream, from) in std::iter::from_fn(accept_one).take(MAX_ACCEPTED_AT_ONCE) {
             if stream.set_nonblocking(true).is_err() {
                 continue;
             }
-            let deadline = Instant::now() + HELLO_TIMEOUT;
-            incoming.push_back(Incoming {
-                stream,
-                received: HandshakeBuffer::default(),
-                deadline,
-                is_local: from.as_socket().is_none(),
-            });
-            if incoming.len() > self.membership.len() + MAX_EXTRA_INCOMING {
-                incoming.pop_front();
+            let from = from.as_socket();
+            let Some(mut exchange) = Exchange::new(stream, from.is_none(), self.credentials) else {
+                continue;
+            };
+            if !exchange.send_challenge() {
+                counters.record_rejection(RejectReason::Silent);
+                continue;
+            }
+            let is_rank = |from: SocketAddr| self.peers.iter().any(|peer| peer.ip() == from.ip());
+            if incoming.len() >= self.membership.len() + MAX_EXTRA_INCOMING {
+                let unexpected = incoming.iter().position(|pending| !pending.is_expected);
+                incoming.remove(unexpected.unwrap_or(0));
                 counters.record_rejection(RejectReason::TooManyPending);
             }
+            incoming.push_back(Incoming {
+                exchange,
+                deadline: Instant::now() + HELLO_TIMEOUT,
+                is_expected: from.is_none_or(is_rank),
+            });
         }
     }
 
@@ -289,14 +289,14 @@ impl Connector<'_> {
         counters: &mut Counters,
     ) {
         for mut pending in std::mem::take(incoming) {
-            let reject_reason = match self.read_handshake(&pending.stream, &mut pending.received) {
-                HandshakeStatus::Partial if pending.deadline > Instant::now() => {
+            let reject_reason = match pending.exchange.read_handshake() {
+                Ok(None) if pending.deadline > Instant::now() => {
                     incoming.push_back(pending);
                     continue;
                 }
-                HandshakeStatus::Partial => RejectReason::Silent,
-                HandshakeStatus::Refused(reject_reason) => reject_reason,
-                HandshakeStatus::Complete(hello) => match self.check(&hello, Kind::Hello) {
+                Ok(None) => RejectReason::Silent,
+                Err(reject_reason) => reject_reason,
+                Ok(Some(hello)) => match self.check(&hello, Kind::Hello) {
                     Ok(())
                         if self
                             .linked_ranks
@@ -305,12 +305,11 @@ impl Connector<'_> {
                     {
                         // A rank redials only after its previous connection failed, so keep the
                         // newest one.
-                        if let Some((stream, slots)) = self.welcome(pending, hello.from) {
+                        if let Some(stream) = self.welcome(pending.exchange, hello.from) {
                             store_stream(
                                 &mut streams[Membership::index(hello.from)],
                                 &hello,
                                 stream,
-                                slots,
                             );
                         }
                         continue;
@@ -318,7 +317,9 @@ impl Connector<'_> {
                     Ok(()) => RejectReason::Sender,
                     Err(reject_reason) => {
                         // Send an explicit refusal to a rank of this job, so that it retries.
-                        self.send(&pending.stream, &self.handshake(Kind::Refused, hello.from));
+                        pending
+                            .exchange
+                            .send(&self.handshake(Kind::Refused, hello.from));
                         reject_reason
                     }
                 },
@@ -329,78 +330,70 @@ impl Connector<'_> {
 
     /// Accepts a connection. If its memory cannot be mapped, closes it so that the peer falls back
     /// to TCP.
-    fn welcome(&self, pending: Incoming, peer: RankId) -> Option<(Socket, Option<Slots>)> {
-        let slots = if pending.is_local {
-            Some(Slots::open(&pending.received.memory?).ok()?)
-        } else {
-            None
-        };
-        let socket = pending.stream;
-        self.send(&socket, &self.handshake(Kind::Welcome, peer))
-            .then_some((socket, slots))
+    fn welcome(&self, mut exchange: Exchange, peer: RankId) -> Option<Established> {
+        exchange.map_memory().ok()?;
+        let is_sent = exchange.send(&self.handshake(Kind::Welcome, peer));
+        is_sent.then(|| exchange.finish(Side::Acceptor))
     }
 
     /// Advances a dial by one step. Returns its stream once the peer has accepted this rank.
-    fn advance(&self, dial: &mut Dial, counters: &mut Counters) -> Option<(Socket, Option<Slots>)> {
+    fn advance(&self, dial: &mut Dial, counters: &mut Counters) -> Option<Established> {
         let retry = DialState::Waiting {
             deadline: Instant::now() + POLL_INTERVAL,
         };
-        match std::mem::replace(&mut dial.state, retry) {
+        let await_challenge = |stream, is_local| {
+            Exchange::new(stream, is_local, self.credentials).map(DialState::AwaitingChallenge)
+        };
+        let next = match std::mem::replace(&mut dial.state, retry) {
             DialState::Waiting { deadline } if deadline > Instant::now() => {
-                dial.state = DialState::Waiting { deadline };
+                Ok(Some(DialState::Waiting { deadline }))
             }
             DialState::Waiting { .. } => {
                 let addr = self.peers[Membership::index(dial.peer)];
-                let hello = dial.hello.encode(self.token);
-                if dial.try_shared_memory
-                    && let Ok((stream, slots)) = local::dial(addr, &hello, self.num_local_peers)
-                {
-                    dial.state = DialState::AwaitingReply {
-                        stream,
-                        slots: Some(slots),
-                        received: HandshakeBuffer::default(),
-                    };
-                } else if let Some(stream) = start_dial(addr) {
-                    dial.state = DialState::Connecting(stream);
-                }
+                Ok(
+                    match (dial.local_attempts_left > 0).then(|| local::dial(addr)) {
+                        Some(Ok(stream)) => await_challenge(stream, true),
+                        _ => start_dial(addr).map(DialState::Connecting),
+                    },
+                )
             }
-            DialState::Connecting(stream) => match (stream.take_error(), stream.peer_addr()) {
-                (Ok(None), Ok(_)) if self.send(&stream, &dial.hello) => {
-                    dial.state = DialState::AwaitingReply {
-                        stream,
-                        slots: None,
-                        received: HandshakeBuffer::default(),
-                    };
-                }
+            DialState::Connecting(stream) => Ok(match (stream.take_error(), stream.peer_addr()) {
+                (Ok(None), Ok(_)) => await_challenge(stream, false),
                 (Ok(None), Err(error)) if error.kind() == ErrorKind::NotConnected => {
-                    dial.state = DialState::Connecting(stream);
+                    Some(DialState::Connecting(stream))
                 }
-                _ => {}
-            },
-            DialState::AwaitingReply {
-                stream,
-                slots,
-                mut received,
-            } => match self.read_handshake(&stream, &mut received) {
-                HandshakeStatus::Partial => {
-                    dial.state = DialState::AwaitingReply {
-                        stream,
-                        slots,
-                        received,
-                    }
-                }
-                // The peer closed the connection, because it refused or left. Try its TCP port
-                // next.
-                HandshakeStatus::Refused(RejectReason::Silent) => dial.try_shared_memory = false,
-                HandshakeStatus::Refused(reject_reason) => counters.record_rejection(reject_reason),
-                HandshakeStatus::Complete(reply) => match self.check(&reply, Kind::Welcome) {
-                    Ok(()) if reply.from == dial.peer => return Some((stream, slots)),
-                    Ok(()) => counters.record_rejection(RejectReason::Sender),
-                    // The peer has already counted this refusal and its reason.
-                    Err(_) if reply.kind == Kind::Refused => {}
-                    Err(reject_reason) => counters.record_rejection(reject_reason),
+                _ => None,
+            }),
+            DialState::AwaitingChallenge(mut exchange) => match exchange.read() {
+                Ok(None) => Ok(Some(DialState::AwaitingChallenge(exchange))),
+                Ok(Some(_)) => match exchange.send_hello(&dial.hello, self.num_local_peers) {
+                    true => Ok(Some(DialState::AwaitingReply(exchange))),
+                    false => Err(RejectReason::Silent),
                 },
+                Err(reject_reason) => Err(reject_reason),
             },
+            DialState::AwaitingReply(mut exchange) => match exchange.read_handshake() {
+                Ok(None) => Ok(Some(DialState::AwaitingReply(exchange))),
+                Ok(Some(reply)) => match self.check(&reply, Kind::Welcome) {
+                    Ok(()) if reply.from == dial.peer => {
+                        return Some(exchange.finish(Side::Dialer));
+                    }
+                    Ok(()) => Err(RejectReason::Sender),
+                    // The peer has already counted this refusal and its reason.
+                    Err(_) if reply.kind == Kind::Refused => Ok(None),
+                    Err(reject_reason) => Err(reject_reason),
+                },
+                Err(reject_reason) => Err(reject_reason),
+            },
+        };
+        match next {
+            Ok(Some(state)) => dial.state = state,
+            Ok(None) => {}
+            // The peer closed the connection, because it refused or left.
+            Err(RejectReason::Silent) => {
+                dial.local_attempts_left = dial.local_attempts_left.saturating_sub(1);
+            }
+            Err(reject_reason) => counters.record_rejection(reject_reason),
         }
         None
     }
@@ -427,51 +420,22 @@ impl Connector<'_> {
         }
     }
 
-    /// Sends a handshake, and returns whether all of it was written. It always fits in an empty
-    /// socket buffer.
-    fn send(&self, stream: &Socket, handshake: &Handshake) -> bool {
-        let bytes = handshake.encode(self.token);
-        matches!(
-            stream.send_with_flags(&bytes, NO_SIGNAL),
-            Ok(HANDSHAKE_BYTES)
-        )
-    }
-
     /// Sends a heartbeat, unless the socket buffer is so full that the peer already has data to
     /// read.
-    fn send_heartbeat(&self, stream: &Socket) {
+    fn send_heartbeat(&self, connection: &mut Connection) {
         // A socket is writable only while a third of its buffer is free (Linux,
-        // `sk_stream_is_writeable`), so the entire header fits in one write.
-        let mut fds = [PollFd::new(&stream, PollFlags::OUT)];
+        // `sk_stream_is_writeable`), so the entire heartbeat fits in one write.
+        let stream = &connection.sockets[0];
+        let mut fds = [PollFd::new(stream, PollFlags::OUT)];
         if poll(&mut fds, Some(&Timespec::default())) == Ok(1) {
             let heartbeat = Frame::new(&self.membership, 0, Step::default(), Body::Heartbeat);
+            let (header, mut bytes) = (heartbeat.header(&[]), Vec::new());
+            match connection.ciphers.first_mut() {
+                Some(cipher) => cipher.sealer.seal([&header[..]], &mut bytes),
+                None => bytes.extend(header),
+            }
             // A closed connection is detected as soon as its reader starts.
-            let _ = stream.send_with_flags(&heartbeat.header(&[]), NO_SIGNAL);
-        }
-    }
-
-    /// Reads the available bytes of a handshake, without reading past its end.
-    fn read_handshake(&self, stream: &Socket, partial: &mut HandshakeBuffer) -> HandshakeStatus {
-        let received = &mut partial.bytes;
-        let mut buffer = [0; HANDSHAKE_BYTES];
-        loop {
-            match Handshake::decode(received, self.token) {
-                Ok(Some(handshake)) => return HandshakeStatus::Complete(handshake),
-                Ok(None) => {}
-                Err(reject_reason) => return HandshakeStatus::Refused(reject_reason),
-            }
-            match local::read(stream, &mut buffer[received.len()..], &mut partial.memory) {
-                Ok(0) => return HandshakeStatus::Refused(RejectReason::Silent),
-                Ok(len) => {
-                    let start = received.len();
-                    received.extend_from_slice(&buffer[start..start + len]);
-                }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    return HandshakeStatus::Partial;
-                }
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(_) => return HandshakeStatus::Refused(RejectReason::Silent),
-            }
+            let _ = stream.send_with_flags(&bytes, NO_SIGNAL);
         }
     }
 }
@@ -481,33 +445,15 @@ impl Connector<'_> {
 fn store_stream(
     connection: &mut Option<Connection>,
     hello: &Handshake,
-    stream: Socket,
-    slots: Option<Slots>,
+    stream: Established,
 ) -> bool {
-    let mut sockets = connection
-        .take()
-        .map(|connection| connection.sockets)
-        .unwrap_or_default();
-    sockets.truncate(hello.stream.into());
-    sockets.push(stream);
-    let is_complete = slots.is_some() || sockets.len() > hello.last_stream.into();
-    *connection = Some(Connection {
-        sockets,
-        slots,
-        is_complete,
-    });
-    is_complete
-}
-
-/// Starts a non-blocking connect.
-fn start_dial(addr: SocketAddr) -> Option<Socket> {
-    let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None).ok()?;
-    socket.set_nonblocking(true).ok()?;
-    match socket.connect(&addr.into()) {
-        Ok(()) => {}
-        Err(error)
-            if error.raw_os_error() == Some(rustix::io::Errno::INPROGRESS.raw_os_error()) => {}
-        Err(_) => return None,
-    }
-    Some(socket)
+    let connection = connection.get_or_insert_default();
+    connection.sockets.truncate(hello.stream.into());
+    connection.sockets.push(stream.socket);
+    connection.ciphers.truncate(hello.stream.into());
+    connection.ciphers.extend(stream.cipher);
+    connection.slots = stream.slots;
+    connection.is_complete =
+        connection.slots.is_some() || connection.sockets.len() > hello.last_stream.into();
+    connection.is_complete
 }

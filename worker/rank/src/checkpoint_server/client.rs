@@ -5,20 +5,22 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
 use muster_cluster::ids::Step;
+use muster_collective::tcp::Credentials;
+use muster_collective::tcp::channel::{Channel, Writer};
+use muster_collective::tcp::seal::BODY_BYTES;
 use muster_proto::{frame, v1};
 use muster_rank_engine::RankError;
 use muster_trainer::checkpoint::{self, Bytes, CheckpointError, File, FileKind, FileRef};
 
 use super::{
-    CHECKPOINT_SERVER_ENV_VAR, CONNECT_TIMEOUT, CORRUPT, DESCRIBE, DISK_FULL, IO_TIMEOUT, OK, READ,
-    REMOVE_RETIRED, WRITE,
+    CHECKPOINT_SERVER_ENV_VAR, CONNECT_TIMEOUT, CORRUPT, DESCRIBE, DISK_FULL, IO_TIMEOUT, OK, PROTOCOL, READ, REMOVE_RETIRED, WRITE, credentials,
 };
 
 /// The address and token of a server.
 #[derive(Debug)]
 pub(crate) struct Client {
     address: SocketAddr,
-    token: String,
+    credentials: Credentials,
 }
 
 fn manifest_in(folder: &Path, step: u64) -> v1::Manifest {
@@ -40,7 +42,7 @@ impl Client {
         let (token, root) = rest.split_once(' ')?;
         Some(Self {
             address: address.parse().ok().filter(|_| folder.starts_with(root))?,
-            token: token.to_owned(),
+            credentials: credentials(token),
         })
     }
 
@@ -114,19 +116,19 @@ impl Client {
         &self,
         operation: u8,
         manifest: &v1::Manifest,
-        send: impl FnOnce(&mut TcpStream) -> io::Result<()>,
+        send: impl FnOnce(&mut Writer) -> io::Result<()>,
     ) -> io::Result<Vec<u8>> {
-        let mut stream = TcpStream::connect_timeout(&self.address, CONNECT_TIMEOUT)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(IO_TIMEOUT))?;
+        let stream = TcpStream::connect_timeout(&self.address, CONNECT_TIMEOUT)?;
         stream.set_write_timeout(Some(IO_TIMEOUT))?;
-        stream.write_all(&[self.token.as_bytes(), &[operation]].concat())?;
-        stream.write_all(&frame::encode(manifest))?;
-        send(&mut stream)?;
+        // The server may be stalled for a while, so its part of the handshake gets the long limit.
+        let Channel { mut reader, mut writer, .. } = Channel::dial(stream, PROTOCOL, self.credentials, [0; BODY_BYTES], IO_TIMEOUT)?;
+        writer.write_all(&[operation])?;
+        writer.write_all(&frame::encode(manifest))?;
+        send(&mut writer)?;
         let (mut header, mut bytes) = ([0; 9], Vec::new());
-        stream.read_exact(&mut header)?;
+        reader.read_exact(&mut header)?;
         let [status, length @ ..] = header;
-        stream
+        reader
             .take(u64::from_le_bytes(length))
             .read_to_end(&mut bytes)?;
         let kind = match status {

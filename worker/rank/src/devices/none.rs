@@ -44,6 +44,10 @@ impl PreparedDevice {
 pub(crate) struct Connector;
 
 impl Connector {
+    pub(crate) fn through_host(self) -> Self {
+        self
+    }
+
     pub(crate) fn connect(
         &self,
         group: Group,

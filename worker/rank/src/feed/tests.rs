@@ -4,15 +4,18 @@
 //! The history id increases each time a job is rolled back or resubmitted.
 
 use super::*;
+use std::io::Write as _;
 use std::net::Ipv4Addr;
 
+use muster_collective::tcp::Token;
+use muster_collective::tcp::channel::Reader;
 use muster_rank_engine::ReducedVector;
 use muster_rank_engine::applied_step::StepContext;
 use muster_rank_engine::feed::{FeedRequest, Ticket};
 use muster_trainer::{Metrics, ShardId, ShardMetadata};
 
 const IDENTITY: FeedIdentity = FeedIdentity {
-    token: Token(*b"sixteen letters."),
+    credentials: Credentials { token: Token(*b"sixteen letters."), is_encrypted: true },
     history: 3,
     process: 4,
     detect_timeout: Duration::from_millis(400),
@@ -38,18 +41,14 @@ fn applied_step(step: u64) -> Arc<AppliedStep> {
     })
 }
 
-fn hello(identity: FeedIdentity, to: u64) -> [u8; HANDSHAKE_BYTES] {
-    let hello = Handshake {
-        kind: Kind::Hello,
-        history: identity.history,
-        from: 9,
-        to,
-    };
-    hello.encode(identity.token)
+fn dial(address: SocketAddr, identity: FeedIdentity, to: u64) -> io::Result<Channel> {
+    let hello = Hello { history: identity.history, from: 9, to };
+    let (stream, timeout) = (TcpStream::connect(address)?, Duration::from_secs(60));
+    Channel::dial(stream, PROTOCOL, identity.credentials, hello.encode(), timeout)
 }
 
 /// Reads the next frame that is not a heartbeat.
-fn next_frame(stream: &mut TcpStream) -> Frame {
+fn next_frame(stream: &mut Reader) -> Frame {
     loop {
         let frame = Frame::read(stream, ProcessId(9)).unwrap();
         if frame != Frame::Heartbeat {
@@ -63,23 +62,17 @@ fn follower_receives_requested_data_or_a_refusal() {
     let (server, address) = FeedServer::start(Ipv4Addr::LOCALHOST.into(), IDENTITY, 2).unwrap();
     server.update(|feed| feed.reset_to(6));
     server.update(|feed| feed.push_step(6, &applied_step(6)));
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.write_all(&hello(IDENTITY, 4)).unwrap();
-    let welcome = Handshake::read(&mut stream, IDENTITY.token).unwrap();
-    assert_eq!(
-        (welcome.kind, welcome.from, welcome.to),
-        (Kind::Welcome, 4, 9)
-    );
+    let Channel { mut reader, mut writer, .. } = dial(address, IDENTITY, 4).unwrap();
     // An idle server sends heartbeats.
     assert_eq!(
-        Frame::read(&mut stream, ProcessId(9)).unwrap(),
+        Frame::read(&mut reader, ProcessId(9)).unwrap(),
         Frame::Heartbeat
     );
     let too_old = FeedRequest::Steps { from: 5 };
-    Frame::Request(too_old).write(&mut stream).unwrap();
-    assert_eq!(next_frame(&mut stream), Frame::Refused(too_old));
+    Frame::Request(too_old).write(&mut writer).unwrap();
+    assert_eq!(next_frame(&mut reader), Frame::Refused(too_old));
     Frame::Request(FeedRequest::Steps { from: 6 })
-        .write(&mut stream)
+        .write(&mut writer)
         .unwrap();
     for step in [6, 7] {
         let expected = Frame::Step(StepHeader {
@@ -88,10 +81,10 @@ fn follower_receives_requested_data_or_a_refusal() {
             context: applied_step(step).context.clone(),
             metadata: applied_step(step).metadata.clone(),
         });
-        assert_eq!(next_frame(&mut stream), expected);
-        let values = wire::read_values(&mut stream, 2, |_| {}).unwrap();
+        assert_eq!(next_frame(&mut reader), expected);
+        let values = wire::read_values(&mut reader, 2, |_| {}).unwrap();
         assert_eq!(values, [0.5, 1.5]);
-        assert_eq!(next_frame(&mut stream), Frame::CaughtUp { step: step + 1 });
+        assert_eq!(next_frame(&mut reader), Frame::CaughtUp { step: step + 1 });
         if step == 6 {
             server.update(|feed| feed.push_step(7, &applied_step(7)));
         }
@@ -105,41 +98,41 @@ fn follower_receives_requested_data_or_a_refusal() {
         parts: 2,
     };
     Frame::Request(FeedRequest::State(ticket))
-        .write(&mut stream)
+        .write(&mut writer)
         .unwrap();
     while server.update(|feed| feed.tickets()) != [ticket] {
         thread::yield_now();
     }
     server.update(Feed::on_new_world);
-    while next_frame(&mut stream) != Frame::Refused(FeedRequest::State(ticket)) {}
+    while next_frame(&mut reader) != Frame::Refused(FeedRequest::State(ticket)) {}
     // Invalid bytes close the connection.
-    stream.write_all(&[7; 400]).unwrap();
-    while Frame::read(&mut stream, ProcessId(9)).is_ok() {}
+    writer.write_all(&[7; 400]).unwrap();
+    while Frame::read(&mut reader, ProcessId(9)).is_ok() {}
 }
 
 #[test]
 fn unknown_peers_are_refused_and_counted() {
     let (server, address) = FeedServer::start(Ipv4Addr::LOCALHOST.into(), IDENTITY, 2).unwrap();
-    let foreign = FeedIdentity {
-        token: Token([0; 16]),
+    let with = |token, is_encrypted| FeedIdentity {
+        credentials: Credentials { token, is_encrypted },
         ..IDENTITY
     };
     let old_history = FeedIdentity {
         history: 2,
         ..IDENTITY
     };
-    for bytes in [
-        hello(foreign, 4),
-        hello(old_history, 4),
-        hello(IDENTITY, 5),
-        [b'G'; 80],
+    for (identity, to) in [
+        (with(Token([0; 16]), true), 4),
+        (with(IDENTITY.credentials.token, false), 4),
+        (old_history, 4),
+        (IDENTITY, 5),
     ] {
-        let mut stream = TcpStream::connect(address).unwrap();
-        stream.write_all(&bytes).unwrap();
-        assert!(Handshake::read(&mut stream, IDENTITY.token).is_err());
+        assert!(dial(address, identity, to).is_err());
     }
-    while server.num_refused.load(Ordering::SeqCst) < 4 {
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.write_all(&[b'G'; 80]).unwrap();
+    while server.num_refused.load(Ordering::SeqCst) < 5 {
         thread::yield_now();
     }
-    assert_eq!(server.num_refused.load(Ordering::SeqCst), 4);
+    assert_eq!(server.num_refused.load(Ordering::SeqCst), 5);
 }

@@ -1,13 +1,10 @@
 //! The wire protocol of the feed, a replication stream from a rank to a follower. A follower is a
 //! standby process that copies the training state before it joins the job.
 //!
-//! The follower connects and sends a hello message. The rank replies with a welcome message or
-//! closes the connection.
-//!
-//! Both handshake messages are 80 bytes long and start with the magic bytes `MSTRFEED`. They are
-//! signed with the job's secret token (see [`muster_collective::tcp::seal`]). The message body
-//! holds four little-endian u64 values: the kind (1 for hello, 2 for welcome), followed by the
-//! `history`, `from` and `to` fields of [`Handshake`].
+//! The follower connects, and both sides prove that they know the job's secret token
+//! ([`muster_collective::tcp::channel`]). The handshake has the magic bytes `MSTRFEED`. Its body
+//! holds four little-endian u64 values: the `history`, `from` and `to` fields of [`Hello`], and
+//! zero. With `workers.encrypt`, everything that follows is encrypted.
 //!
 //! After the handshake, both sides send frames. A frame is a 40-byte header followed by a payload.
 //! The header holds the kind (u8), three zero bytes, the payload length (u32) and a 32-byte BLAKE3
@@ -33,8 +30,7 @@
 use std::io::{self, Read, Write};
 
 use muster_cluster::ids::ProcessId;
-use muster_collective::tcp::Token;
-use muster_collective::tcp::seal::{BODY_BYTES, HANDSHAKE_BYTES, HandshakeCodec};
+use muster_collective::tcp::seal::{BODY_BYTES, Protocol};
 use muster_rank_engine::feed::{FeedRequest, MAX_PARTS, Ticket};
 use muster_rank_engine::wire::{PartHeader, StepHeader, read_array, read_u64};
 
@@ -44,43 +40,28 @@ const PIECE_VALUES: usize = 1 << 20;
 /// The maximum payload size of a frame.
 const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 
-const HANDSHAKE_CODEC: HandshakeCodec = HandshakeCodec {
+pub(crate) const PROTOCOL: Protocol = Protocol {
     magic: *b"MSTRFEED",
-    version: 3,
-    context: "muster feed handshake v1",
+    version: 4,
+    context: "muster feed handshake v2",
 };
-
-/// The length of the prefix that identifies a feed handshake.
-const PREFIX_BYTES: usize = 16;
 
 /// The length of a frame header.
 const HEADER_BYTES: usize = 40;
 const PIECE_KIND: u8 = 5;
 
-/// The type of a handshake message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Hello,
-    Welcome,
-}
-
-/// A handshake message. `from` and `to` are the process ids of the sender and the receiver.
+/// The body of a handshake. `from` and `to` are the process ids of the follower and the rank.
 /// `history` is an id that increases each time the job is rolled back or resubmitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Handshake {
-    pub(crate) kind: Kind,
+pub(crate) struct Hello {
     pub(crate) history: u64,
     pub(crate) from: u64,
     pub(crate) to: u64,
 }
 
-/// An error for input that is malformed or meant for another process.
+/// An error for input that is corrupted or malformed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WireError {
-    #[error("the peer uses a different protocol")]
-    UnknownProtocol,
-    #[error("the peer belongs to a different job, history or process")]
-    WrongPeer,
     #[error("a frame was corrupted in transit")]
     Corrupted,
     #[error("a frame is malformed")]
@@ -93,44 +74,20 @@ impl From<WireError> for io::Error {
     }
 }
 
-impl Handshake {
-    pub(crate) fn encode(&self, token: Token) -> [u8; HANDSHAKE_BYTES] {
+impl Hello {
+    pub(crate) fn encode(&self) -> [u8; BODY_BYTES] {
         let mut body = [0; BODY_BYTES];
-        body[0] = match self.kind {
-            Kind::Hello => 1,
-            Kind::Welcome => 2,
-        };
-        for (offset, number) in [(8, self.history), (16, self.from), (24, self.to)] {
+        for (offset, number) in [(0, self.history), (8, self.from), (16, self.to)] {
             body[offset..offset + 8].copy_from_slice(&number.to_le_bytes());
         }
-        HANDSHAKE_CODEC.sign(body, token)
+        body
     }
 
-    /// Reads a handshake. Other protocols are rejected as soon as the first bytes arrive.
-    pub(crate) fn read(stream: &mut impl Read, token: Token) -> io::Result<Self> {
-        let mut bytes = [0; HANDSHAKE_BYTES];
-        let (first, rest) = bytes.split_at_mut(PREFIX_BYTES);
-        stream.read_exact(first)?;
-        HANDSHAKE_CODEC
-            .verify(first, token)
-            .map_err(|_| WireError::UnknownProtocol)?;
-        stream.read_exact(rest)?;
-        let body = HANDSHAKE_CODEC
-            .verify(&bytes, token)
-            .map_err(|_| WireError::WrongPeer)?;
-        let body = body.ok_or(WireError::Malformed)?;
-        let mut rest = &body[..];
-        let kind = match read_u64(&mut rest) {
-            Some(1) => Kind::Hello,
-            Some(2) => Kind::Welcome,
-            _ => return Err(WireError::Malformed.into()),
-        };
-        let mut next = || read_u64(&mut rest).ok_or(WireError::Malformed);
-        Ok(Self {
-            kind,
-            history: next()?,
-            from: next()?,
-            to: next()?,
+    pub(crate) fn decode(mut body: &[u8]) -> Option<Self> {
+        Some(Self {
+            history: read_u64(&mut body)?,
+            from: read_u64(&mut body)?,
+            to: read_u64(&mut body)?,
         })
     }
 }

@@ -9,10 +9,7 @@ use muster_rank_engine::applied_step::StepContext;
 use muster_trainer::best::Score;
 use muster_trainer::{Metrics, Progress, ShardId, ShardMetadata, Step};
 
-const TOKEN: Token = Token(*b"sixteen letters.");
-
-const HELLO: Handshake = Handshake {
-    kind: Kind::Hello,
+const HELLO: Hello = Hello {
     history: 2,
     from: 9,
     to: 4,
@@ -79,9 +76,9 @@ fn frames() -> Vec<Frame> {
     ]
 }
 
-/// Encodes a handshake and one frame of every kind.
+/// Encodes a hello and one frame of every kind.
 fn encode_fixture() -> Vec<u8> {
-    let mut bytes = HELLO.encode(TOKEN).to_vec();
+    let mut bytes = HELLO.encode().to_vec();
     for frame in frames() {
         frame.write(&mut bytes).unwrap();
     }
@@ -90,15 +87,15 @@ fn encode_fixture() -> Vec<u8> {
 }
 
 #[test]
-fn recorded_version_3_feed_round_trips() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/feed-v3.bin");
+fn recorded_version_4_feed_round_trips() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/feed-v4.bin");
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(path, encode_fixture()).expect("write the fixture");
     }
     let recorded = std::fs::read(path).expect("read the fixture");
     assert_eq!(recorded, encode_fixture());
-    let mut rest = &recorded[..];
-    assert_eq!(Handshake::read(&mut rest, TOKEN).unwrap(), HELLO);
+    let (hello, mut rest) = recorded.split_at(BODY_BYTES);
+    assert_eq!(Hello::decode(hello), Some(HELLO));
     for frame in frames() {
         assert_eq!(Frame::read(&mut rest, ProcessId(9)).unwrap(), frame);
     }
@@ -126,17 +123,7 @@ fn best_evaluation_without_accuracy_round_trips() {
 }
 
 #[test]
-fn unknown_peers_and_corrupt_bytes_are_rejected() {
-    let bytes = HELLO.encode(TOKEN);
-    let read = |bytes: &[u8], token| Handshake::read(&mut &bytes[..], token);
-    assert!(read(&bytes, Token([0; 16])).is_err());
-    assert!(read(b"GET / HTTP/1.1\r\n", TOKEN).is_err());
-    assert!(read(&bytes[..79], TOKEN).is_err());
-    for offset in 0..HANDSHAKE_BYTES {
-        let mut bytes = bytes;
-        bytes[offset] ^= 1;
-        assert!(read(&bytes, TOKEN).is_err(), "byte {offset}");
-    }
+fn corrupt_bytes_are_rejected() {
     for frame in frames() {
         let mut bytes = Vec::new();
         frame.write(&mut bytes).unwrap();
