@@ -10,7 +10,8 @@
 //! - `memory`: memory per rank with sharded optimizer state.
 //! - `control`: the coordinator group, compared with etcd if it is installed. With `--secure`, a
 //!   secure group compared with an open one.
-//! - `peers`: all-reduce compared with Open MPI, and step time compared with PyTorch.
+//! - `peers`: all-reduce compared with Open MPI, and step time compared with PyTorch. Its table
+//!   `encryption` shows the cost of `workers.encrypt`.
 //! - `scale`: start-up, step time, recovery and shutdown on up to 64 ranks.
 //! - `scale-kills`: repeated failures on 32 ranks.
 //!
@@ -34,7 +35,7 @@ use crate::run::muster;
 
 const USAGE: &str = "usage: cargo run --release -p muster-bench -- overhead [ROUNDS=5] \
 | faults [STEPS=200] [\"0.3 s\" | \"2 s\"] | pause [KILLS=50] \
-| join [STATE_MB=100] | stop [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps | mlp | cnn | gpt | large | hosts] \
+| join [STATE_MB=100] | stop [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps | mlp | cnn | gpt | large | hosts | encryption] \
 | scale [ROUNDS=3] | scale-kills [KILLS=100] \
 | control [commits | failover | steps | submit | workers | jobs | pages] [NUMBER] \
 | control --secure [commits | failover] [NUMBER]";

@@ -23,6 +23,7 @@ pub(crate) fn run(num_rounds: usize, filter: Option<&str>) -> Option<Result<Stri
         Some("steps") => Some(steps(None)),
         Some("mlp" | "cnn" | "gpt") => Some(steps(filter)),
         Some("large") => Some(reductions::large_worlds(num_rounds)),
+        Some("encryption") => Some(reductions::encryption(num_rounds)),
         Some("hosts") => Some(hosts::measure(num_rounds)),
         Some(_) => None,
     }

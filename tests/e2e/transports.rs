@@ -1,6 +1,6 @@
 //! Shared memory and TCP transports, with and without overlapping the all-reduce with the backward
 //! pass. Results are bitwise identical, even if a rank is killed between two messages (frames) of
-//! an all-reduce.
+//! an all-reduce. The same holds with `workers.encrypt`.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -65,6 +65,30 @@ fn every_transport_gives_identical_results_despite_rank_failure() {
         assert_eq!(outcome.hashes(), expected, "{label}");
         assert_eq!(outcome.events_of_kind("step").count(), 8, "{label}");
     }
+}
+
+#[test]
+fn encrypted_job_replaces_a_killed_rank_with_identical_results() {
+    let (steps, timeout) = ("train.steps=400", Duration::from_secs(60));
+    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let pause = failpoints.pause_at(1, 20);
+    let train = sandbox.train("small.toml").workers(2).set(steps);
+    let train = train.set("workers.min=1").set("workers.encrypt=true");
+    let train = train.env("MUSTER_SHARED_MEMORY", "off");
+    let train = train.use_failpoints(&failpoints).start();
+    let paused_rank = pause.wait("some steps", timeout);
+    train.kill(paused_rank.point.pid, Signal::KILL);
+    // The replacement copies the state over the encrypted feed before it joins.
+    failpoints.step_until("a replacement", timeout, || {
+        let worlds = train.events().into_iter();
+        let mut later_worlds = worlds
+            .filter(|event| event["event"] == "generation")
+            .skip(1);
+        later_worlds.find(|world| world["world_size"] == 2)
+    });
+    drop((paused_rank, failpoints));
+    let expected = baseline_hashes(BINARY, "small.toml", &[steps]);
+    assert_eq!(train.finish().hashes(), expected);
 }
 
 #[test]

@@ -169,7 +169,9 @@ pub(super) fn across_hosts(num_rounds: usize) -> Result<String, String> {
 
 /// Returns the command-line arguments that make a rank measure `sizes`.
 fn arguments(sizes: &[(usize, u32)]) -> Vec<String> {
-    let words = sizes.iter().flat_map(|(kib, times)| [kib.to_string(), times.to_string()]);
+    let words = sizes
+        .iter()
+        .flat_map(|(kib, times)| [kib.to_string(), times.to_string()]);
     words.collect()
 }
 
@@ -250,7 +252,9 @@ pub(crate) fn rank(arguments: &[&str]) -> Result<String, String> {
     let mut listener =
         tcp::Listener::bind(ip.parse().map_err(error_string)?).map_err(error_string)?;
     if *transport != "shared" {
-        listener = listener.without_shared_memory().with_encryption(*transport == "encrypted");
+        listener = listener
+            .without_shared_memory()
+            .with_encryption(*transport == "encrypted");
     }
     println!("{}", listener.addr());
     let peers: Vec<_> = std::io::stdin()

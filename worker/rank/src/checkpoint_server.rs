@@ -94,9 +94,7 @@ impl CheckpointServer {
     pub fn start(host: IpAddr, root: &Path, token: &str) -> io::Result<Self> {
         let owned_root = root.to_owned();
         let acceptor = Acceptor::new(PROTOCOL, credentials(token), CONNECT_TIMEOUT);
-        let port = Port::open(host, move |_, stream| {
-            serve(stream, &owned_root, &acceptor)
-        })?;
+        let port = Port::open(host, move |_, stream| serve(stream, &owned_root, &acceptor))?;
         Ok(Self {
             access: format!("{} {token} {}", port.address(), root.display()),
             _port: port,
@@ -128,7 +126,9 @@ fn serve(stream: TcpStream, root: &Path, acceptor: &Acceptor) -> io::Result<()> 
         Ok(bytes) => (OK, bytes),
         Err(RequestError(status, message)) => (status, message.into()),
     };
-    channel.writer.write_all(&[&[status], &(bytes.len() as u64).to_le_bytes()[..]].concat())?;
+    channel
+        .writer
+        .write_all(&[&[status], &(bytes.len() as u64).to_le_bytes()[..]].concat())?;
     channel.writer.write_all(&bytes)
 }
 

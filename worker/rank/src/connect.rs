@@ -110,13 +110,14 @@ impl Connector for WorldConnector {
             return Err(rank_error);
         }
         // Device links are not encrypted, so an encrypted job uses them only within one machine.
-        let spans_machines = addresses.iter().any(|peer| peer.ip() != self.listener.addr().ip());
+        let spans_machines = addresses
+            .iter()
+            .any(|peer| peer.ip() != self.listener.addr().ip());
         let device = match self.listener.is_encrypted() && spans_machines {
             true => self.device.through_host(),
             false => self.device,
         };
-        let mut links = device
-            .connect(group, has_state, &self.shared, self.timeout)?;
+        let mut links = device.connect(group, has_state, &self.shared, self.timeout)?;
         if let Some(on_sent) = failpoints::after_frames(&self.shared) {
             links.group().set_on_sent(on_sent);
         }

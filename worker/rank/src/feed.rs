@@ -137,7 +137,11 @@ impl FeedServer {
             Err(error) => return self.refuse(&error),
         };
         self.lock().add_follower(connection);
-        let Channel { stream, mut reader, writer } = channel;
+        let Channel {
+            stream,
+            mut reader,
+            writer,
+        } = channel;
         let (server, thread_stream) = (Arc::clone(self), Arc::clone(&stream));
         let sender = thread::Builder::new()
             .name("feeding".to_owned())
@@ -159,7 +163,11 @@ impl FeedServer {
     }
 
     /// Accepts a follower of the same job and history that addresses this process.
-    fn authenticate(&self, stream: TcpStream, identity: FeedIdentity) -> io::Result<(Channel, ProcessId)> {
+    fn authenticate(
+        &self,
+        stream: TcpStream,
+        identity: FeedIdentity,
+    ) -> io::Result<(Channel, ProcessId)> {
         stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
         self.acceptor.accept(stream, |body| {
             let Hello { history, from, to } = Hello::decode(body)?;

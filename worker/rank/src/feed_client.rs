@@ -155,7 +155,13 @@ impl FeedClient {
             from: identity.process,
             to: self.process.0,
         };
-        let channel = Channel::dial(stream, PROTOCOL, identity.credentials, hello.encode(), timeout)?;
+        let channel = Channel::dial(
+            stream,
+            PROTOCOL,
+            identity.credentials,
+            hello.encode(),
+            timeout,
+        )?;
         let mut state = self.lock();
         if state.is_closed {
             return Err(io::ErrorKind::Interrupted.into());

@@ -78,7 +78,10 @@ fn identity(assignment: &v1::Assignment, is_encrypted: bool) -> Result<FeedIdent
         .try_into()
         .map_err(|_| RankError::Failed("the job's token is not 16 bytes long".to_owned()))?;
     Ok(FeedIdentity {
-        credentials: Credentials { token: Token(token), is_encrypted },
+        credentials: Credentials {
+            token: Token(token),
+            is_encrypted,
+        },
         history: assignment.history,
         process: assignment.process,
         detect_timeout: Duration::from_millis(assignment.detect_ms.max(1)),

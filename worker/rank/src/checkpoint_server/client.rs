@@ -13,7 +13,8 @@ use muster_rank_engine::RankError;
 use muster_trainer::checkpoint::{self, Bytes, CheckpointError, File, FileKind, FileRef};
 
 use super::{
-    CHECKPOINT_SERVER_ENV_VAR, CONNECT_TIMEOUT, CORRUPT, DESCRIBE, DISK_FULL, IO_TIMEOUT, OK, PROTOCOL, READ, REMOVE_RETIRED, WRITE, credentials,
+    CHECKPOINT_SERVER_ENV_VAR, CONNECT_TIMEOUT, CORRUPT, DESCRIBE, DISK_FULL, IO_TIMEOUT, OK,
+    PROTOCOL, READ, REMOVE_RETIRED, WRITE, credentials,
 };
 
 /// The address and token of a server.
@@ -121,7 +122,17 @@ impl Client {
         let stream = TcpStream::connect_timeout(&self.address, CONNECT_TIMEOUT)?;
         stream.set_write_timeout(Some(IO_TIMEOUT))?;
         // The server may be stalled for a while, so its part of the handshake gets the long limit.
-        let Channel { mut reader, mut writer, .. } = Channel::dial(stream, PROTOCOL, self.credentials, [0; BODY_BYTES], IO_TIMEOUT)?;
+        let Channel {
+            mut reader,
+            mut writer,
+            ..
+        } = Channel::dial(
+            stream,
+            PROTOCOL,
+            self.credentials,
+            [0; BODY_BYTES],
+            IO_TIMEOUT,
+        )?;
         writer.write_all(&[operation])?;
         writer.write_all(&frame::encode(manifest))?;
         send(&mut writer)?;

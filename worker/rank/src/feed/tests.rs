@@ -15,7 +15,10 @@ use muster_rank_engine::feed::{FeedRequest, Ticket};
 use muster_trainer::{Metrics, ShardId, ShardMetadata};
 
 const IDENTITY: FeedIdentity = FeedIdentity {
-    credentials: Credentials { token: Token(*b"sixteen letters."), is_encrypted: true },
+    credentials: Credentials {
+        token: Token(*b"sixteen letters."),
+        is_encrypted: true,
+    },
     history: 3,
     process: 4,
     detect_timeout: Duration::from_millis(400),
@@ -42,9 +45,19 @@ fn applied_step(step: u64) -> Arc<AppliedStep> {
 }
 
 fn dial(address: SocketAddr, identity: FeedIdentity, to: u64) -> io::Result<Channel> {
-    let hello = Hello { history: identity.history, from: 9, to };
+    let hello = Hello {
+        history: identity.history,
+        from: 9,
+        to,
+    };
     let (stream, timeout) = (TcpStream::connect(address)?, Duration::from_secs(60));
-    Channel::dial(stream, PROTOCOL, identity.credentials, hello.encode(), timeout)
+    Channel::dial(
+        stream,
+        PROTOCOL,
+        identity.credentials,
+        hello.encode(),
+        timeout,
+    )
 }
 
 /// Reads the next frame that is not a heartbeat.
@@ -62,7 +75,11 @@ fn follower_receives_requested_data_or_a_refusal() {
     let (server, address) = FeedServer::start(Ipv4Addr::LOCALHOST.into(), IDENTITY, 2).unwrap();
     server.update(|feed| feed.reset_to(6));
     server.update(|feed| feed.push_step(6, &applied_step(6)));
-    let Channel { mut reader, mut writer, .. } = dial(address, IDENTITY, 4).unwrap();
+    let Channel {
+        mut reader,
+        mut writer,
+        ..
+    } = dial(address, IDENTITY, 4).unwrap();
     // An idle server sends heartbeats.
     assert_eq!(
         Frame::read(&mut reader, ProcessId(9)).unwrap(),
@@ -114,7 +131,10 @@ fn follower_receives_requested_data_or_a_refusal() {
 fn unknown_peers_are_refused_and_counted() {
     let (server, address) = FeedServer::start(Ipv4Addr::LOCALHOST.into(), IDENTITY, 2).unwrap();
     let with = |token, is_encrypted| FeedIdentity {
-        credentials: Credentials { token, is_encrypted },
+        credentials: Credentials {
+            token,
+            is_encrypted,
+        },
         ..IDENTITY
     };
     let old_history = FeedIdentity {
