@@ -52,6 +52,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             "workers.partition" => spec.workers.partition = value.parse().unwrap(),
             "program.restarts" => spec.restarts = Some(value.parse().unwrap()),
             "workers.device" => spec.workers.device = value.parse().unwrap(),
+            "workers.encrypt" => spec.work.table.set(key, value, Affects::Nothing),
             "checkpoint.folder" => spec.checkpoint.folder = Some(value.into()),
             "model.width" | "train.seed" => spec.work.table.set(key, value, Affects::State),
             "train.steps" => {

@@ -369,3 +369,21 @@ fn ledger_records_digests_of_variables_unless_the_entry_is_old() {
     assert_eq!(reason(true), crate::job::variables::mask_reason(old));
     assert!(!reason(true).contains("old") && !reason(true).contains("new"));
 }
+
+#[test]
+fn running_job_keeps_its_encryption_and_a_stopped_job_may_change_it() {
+    let encrypt = ["workers.encrypt=true"];
+    let mut state = stopped_job(&[], OutcomeKind::Interrupted);
+    assert_eq!(submit_as(&mut state, &encrypt, |_| {}), queued(40));
+    start(&mut state, "a", true).unwrap();
+    let running = Ok(Effect::AlreadyRunning { job: job("a") });
+    assert_eq!(submit_as(&mut state, &[], |_| {}), running);
+    assert!(state.jobs[&job("a")].spec.is_encrypted());
+
+    let mut state = stopped_job(&encrypt, OutcomeKind::Interrupted);
+    assert_eq!(submit_as(&mut state, &[], |_| {}), queued(40));
+    start(&mut state, "a", true).unwrap();
+    let refusal = submit_as(&mut state, &encrypt, |_| {}).unwrap_err();
+    let message = "workers.encrypt changed from unset to true; run `muster cancel a`";
+    assert!(refusal.to_string().contains(message), "{refusal}");
+}
