@@ -70,7 +70,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
 /// affect the result of any step.
 fn table_identity(table: &Table) -> String {
     let keys = table.iter();
-    let keys = keys.filter(|(_, entry)| entry.affects != Affects::StopOrReports);
+    let keys = keys.filter(|(_, entry)| matches!(entry.affects, Affects::State | Affects::Steps));
     let texts = keys.map(|(key, entry)| (key, entry.text.as_str()));
     identity(&texts.collect())
 }

@@ -67,7 +67,7 @@ fn data_of_any_length_survives_fragmentation() {
 
 #[test]
 fn dropped_repeated_or_moved_record_fails() {
-    // The sixth record has the same nonces as the first, under a later key.
+    // The last record has the same nonces as the second, under a later key.
     let (data, records) = seal(&[10; 7]);
     for order in [[0, 2, 3], [0, 0, 1], [0, 2, 1], [0, 6, 2]] {
         let bytes = order.map(|index| &records[index][..]).concat();
