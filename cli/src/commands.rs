@@ -57,6 +57,9 @@ pub(crate) enum Command {
     /// Run the keeper, the process that supervises a rank's program (started by ranks)
     #[command(hide = true)]
     Keep,
+    /// Copy a rank's output to its log, with the job's secrets masked (started by workers)
+    #[command(hide = true)]
+    Mask,
     Token(token::TokenCommand),
     Login(login::LoginCommand),
     Logout(login::Logout),
@@ -113,6 +116,7 @@ pub(crate) fn run(command: Command) -> Outcome {
     match command {
         Command::Rank(rank) => return Ok(rank.run()),
         Command::Keep => return Ok(muster_program::keeper::keep()),
+        Command::Mask => return Ok(muster_worker::mask_output()),
         Command::Init(init) => return init.run(),
         Command::Predict(predict) => return predict.run(),
         Command::Evaluate(evaluate) => return evaluate.run(),

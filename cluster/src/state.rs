@@ -63,9 +63,17 @@ pub struct Node {
     pub class: NumericsClass,
     /// The host name or address, without a port, at which peers reach this worker's ranks.
     pub host: String,
+    /// The only user whose jobs the worker accepts, if it cannot isolate users from each other.
+    pub only_owner: Option<String>,
 }
 
 impl Node {
+    /// Whether the worker accepts the jobs of `owner`.
+    #[must_use]
+    pub fn accepts_jobs_of(&self, owner: &str) -> bool {
+        self.only_owner.as_deref().is_none_or(|only| only == owner)
+    }
+
     /// Returns the numerics class of one of the worker's devices, or `None` if it has no such GPU.
     #[must_use]
     pub fn numerics_class(&self, device: Device) -> Option<&NumericsClass> {
@@ -165,6 +173,12 @@ impl Phase {
 }
 
 impl Job {
+    /// Whether the job may start processes on a worker: the worker accepts its owner, and the job
+    /// has not excluded the worker.
+    pub(crate) fn can_run_on(&self, worker: &WorkerName, node: &Node) -> bool {
+        node.accepts_jobs_of(&self.spec.owner) && !self.excluded_workers.contains_key(worker)
+    }
+
     /// Returns the newest checkpoint. Without one, a world starts from the initial parameters.
     #[must_use]
     pub fn latest_manifest(&self) -> Option<&Manifest> {

@@ -132,6 +132,7 @@ pub(crate) fn node(incarnation: u64, num_devices: u32, build: &str) -> Node {
             ..NumericsClass::default()
         },
         host: "127.0.0.1".to_owned(),
+        only_owner: None,
     }
 }
 

@@ -23,6 +23,7 @@ mod group; // the coordinators' Raft group
 mod group_partitions;
 mod hooks;
 mod image_folders;
+mod isolation; // Unix accounts and secrets on secure clusters
 mod kills;
 mod ledger; // `muster ledger --verify`
 mod linearizable;

@@ -32,11 +32,16 @@ impl Cluster {
         self.run_ok(&arguments).trim().to_owned()
     }
 
-    /// Starts a worker with a new token and these arguments, and returns its process id.
+    /// Starts a worker with a new token and these arguments, and returns its process id. Unless
+    /// they include `--run-as`, the worker runs all users' jobs under its own account.
     #[track_caller]
     pub fn start_secure_worker(&mut self, name: &str, arguments: &[&str]) -> u32 {
         let token = self.token("worker", &[]);
-        self.start_worker_as(name, name, &[&["--token", &token], arguments].concat())
+        let mut arguments = [&["--token", &token], arguments].concat();
+        if !arguments.contains(&"--run-as") {
+            arguments.extend(["--run-as", "worker"]);
+        }
+        self.start_worker_as(name, name, &arguments)
     }
 
     /// Logs a user in with `role`. [`muster_as`](Self::muster_as) then runs commands as that user.

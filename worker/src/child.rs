@@ -2,31 +2,38 @@
 //! process can outlive the daemon that started it. The next daemon then adopts it.
 
 use std::io;
-use std::net::IpAddr;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::PathBuf;
-use std::process::{ExitStatus, Stdio};
-use std::sync::Arc;
+use std::process::ExitStatus;
 use std::time::{Duration, SystemTime};
 
-use muster_proto::{convert, v1};
+use muster_proto::v1;
 use muster_telemetry::{Attribute, Span, SpanKey, Trace};
 use muster_worker_core::agent::process_key;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::isolation::Refusal;
 use crate::log_forwarder::LogForwarder;
+use crate::masking::MASK_ENV_VAR;
 use crate::memory::OomDetector;
-use crate::probe::{Libraries, invoked_name};
 use crate::process_handle::{ProcessHandle, ProcessIdentity};
-use crate::registry::{Exit, ProcessRegistry, TOKEN_ENV_VAR};
+use crate::registry::Exit;
+use crate::secrets::JobInputs;
 use crate::shutdown::SHUTDOWN_SIGNAL;
 use crate::tail::{LogTail, open_log};
 use crate::task_event::{EventSender, LogSender, TaskEvent};
+
+mod spawn;
+
+pub(crate) use spawn::LaunchOptions;
+use spawn::{Request, Spawned, spawn};
+
+/// The time limit for the last output of an exited rank to pass through the masking process.
+const MASK_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The interval for polling a process's log and memory use.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -36,33 +43,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const EXIT_CODE_UNKNOWN: &str =
     "it exited with an unknown status, because the daemon that started it is gone";
 const EXITED_WHILE_DOWN: &str = "it exited while its worker daemon was down";
-
-/// The settings for launching rank processes.
-#[derive(Clone, Debug)]
-pub(crate) struct LaunchOptions {
-    pub(crate) program: PathBuf,
-    /// The file that contains the address of the rank listener.
-    pub(crate) rank_listener: PathBuf,
-    /// The address at which other machines reach the ranks.
-    pub(crate) host: IpAddr,
-    pub(crate) threads: usize,
-    /// Whether ranks inherit standard input. If so, closing it terminates the whole process tree.
-    pub(crate) inherits_stdin: bool,
-    /// The time that a rank keeps running after it loses its worker daemon.
-    pub(crate) orphan_timeout: Duration,
-    /// The UUIDs of the GPUs visible to this worker, by index; empty if it offers none.
-    pub(crate) gpus: Vec<String>,
-    /// A name for the set of GPUs that this worker can open.
-    pub(crate) gpu_set: String,
-    /// Whether several ranks may share one GPU.
-    pub(crate) shares_gpus: bool,
-    pub(crate) logs: PathBuf,
-    pub(crate) registry: Arc<ProcessRegistry>,
-    /// The worker's state directory.
-    pub(crate) state_folder: PathBuf,
-    /// The system libraries that affect numerical results, as of the worker's registration.
-    pub(crate) libraries: Libraries,
-}
 
 /// Supervises one process: starts or adopts it, reads its log and reports its exit to the event
 /// loop.
@@ -132,19 +112,50 @@ pub(crate) async fn run(
     supervisor: Supervisor,
     token: String,
     gpu_index: Option<u32>,
+    job: JobInputs,
     launch: LaunchOptions,
 ) -> Exit {
     let key = supervisor.key.borrow().clone();
-    let exit = match spawn(&key, &token, gpu_index, &launch) {
-        Ok((child, tail)) => {
-            if let Some(pid) = child.id() {
+    let account = match job.secrets_error {
+        Some(reason) => Err(Refusal::Permanent(reason)),
+        None => launch.isolation.account_for(&job.owner).await,
+    };
+    let spawned = account.and_then(|account| {
+        let request = Request {
+            key: &key,
+            token: &token,
+            gpu_index,
+            account: account.as_ref(),
+            secrets: &job.secrets,
+        };
+        spawn(&request, &launch).map_err(|error| match account {
+            Some(_) if error.kind() == io::ErrorKind::PermissionDenied => {
+                Refusal::Permanent(format!(
+                    "the worker cannot switch to the job's account: {error}; let all users \
+                     execute the muster binary, or start the worker with --run-as worker"
+                ))
+            }
+            _ => Refusal::Temporary(error.to_string()),
+        })
+    });
+    let exit = match spawned {
+        Ok(Spawned { rank, mask, tail }) => {
+            if let Some(pid) = rank.id() {
                 let key = key.clone();
                 let _ = supervisor.events.send(TaskEvent::Started { key, pid });
             }
-            supervisor.supervise(RankProcess::Child(child), tail).await
+            let mask = mask.map(RankProcess::Child);
+            supervisor
+                .supervise(RankProcess::Child(rank), mask, tail)
+                .await
         }
-        Err(error) => Exit {
-            reason: format!("failed to start: {error}"),
+        Err(Refusal::Temporary(reason)) => Exit {
+            reason: format!("failed to start: {reason}"),
+            ..Exit::default()
+        },
+        Err(Refusal::Permanent(reason)) => Exit {
+            reason: format!("failed to start: {reason}"),
+            permanent_failure_reason: reason,
             ..Exit::default()
         },
     };
@@ -180,6 +191,7 @@ pub(crate) async fn with_span(
 pub(crate) async fn adopt(
     supervisor: Supervisor,
     launch: LaunchOptions,
+    token: String,
     handle: Option<ProcessHandle>,
     recorded_exit: Option<Exit>,
 ) {
@@ -197,8 +209,10 @@ pub(crate) async fn adopt(
             ..Exit::default()
         },
         (None, Some(handle), Ok(tail)) => {
-            let process = RankProcess::Adopted(handle);
-            supervisor.supervise(process, tail).await
+            let mask = ProcessIdentity::find_by_env_var(MASK_ENV_VAR, &token);
+            let mask = mask.and_then(|mask| mask.open().ok().flatten());
+            let (process, mask) = (RankProcess::Adopted(handle), mask.map(RankProcess::Adopted));
+            supervisor.supervise(process, mask, tail).await
         }
         (None, Some(handle), Err(error)) => {
             handle.kill_and_wait().await;
@@ -211,84 +225,15 @@ pub(crate) async fn adopt(
     supervisor.report_exit(key, exit);
 }
 
-fn spawn(
-    key: &v1::RankKey,
-    token: &str,
-    gpu_index: Option<u32>,
-    launch: &LaunchOptions,
-) -> io::Result<(Child, LogTail)> {
-    // The job name is used as a directory name.
-    let job = convert::job_name(&key.job).map_err(io::Error::other)?;
-    // Record the process before starting it, so that the next daemon knows about every process.
-    launch.registry.add(key, token)?;
-    let process_key = process_key(key);
-    let log = open_log(&launch.logs.join(job.to_string()), key.process)?;
-    let mut command = Command::new(&launch.program);
-    command
-        // Keep the program's name, so that users can find the ranks with `ps` or `pgrep`.
-        .arg0(invoked_name())
-        .arg("rank")
-        .env_remove("MUSTER_TOKEN")
-        .env("MUSTER_RANK_DOOR", &launch.rank_listener)
-        .env(
-            "MUSTER_RANK_ORPHAN_MS",
-            launch.orphan_timeout.as_millis().to_string(),
-        )
-        .env("MUSTER_RANK_HOST", launch.host.to_string())
-        .env(TOKEN_ENV_VAR, token)
-        .env("MUSTER_RANK_JOB", &key.job)
-        .env("MUSTER_RANK_HISTORY", key.history.to_string())
-        .env("MUSTER_RANK_GENERATION", key.generation.to_string())
-        .env("MUSTER_RANK_RANK", key.rank.to_string())
-        .env("MUSTER_RANK_PROCESS", key.process.to_string())
-        .env("RAYON_NUM_THREADS", launch.threads.to_string())
-        .stdin(if launch.inherits_stdin {
-            Stdio::inherit()
-        } else {
-            Stdio::null()
-        })
-        .stdout(log.try_clone()?)
-        .stderr(log.try_clone()?)
-        // Use a separate process group, so that signals that a terminal or service manager sends to
-        // the daemon's group do not reach the rank.
-        .process_group(0)
-        .kill_on_drop(false);
-    if let Some(index) = gpu_index {
-        let uuid = launch.gpus.get(index as usize).ok_or_else(|| {
-            let num_gpus = launch.gpus.len();
-            io::Error::other(format!(
-                "it was assigned GPU {index}, but this worker sees {num_gpus} (indices start \
-                 at 0)"
-            ))
-        })?;
-        // Expose only the rank's own GPU, regardless of CUDA's device order. Every rank then sees
-        // its GPU at index 0, so kernel caches keyed by device index work for all GPUs.
-        command
-            .env("CUDA_VISIBLE_DEVICES", uuid)
-            .env("MUSTER_RANK_GPU_SET", &launch.gpu_set)
-            .env("MUSTER_RANK_CUDA", "0");
-    }
-    if launch.shares_gpus {
-        // NCCL rejects two ranks of one host on the same GPU, so give each rank its own host id.
-        command
-            .env("NCCL_HOSTID", format!("muster-{}-{}", key.job, key.process))
-            .env("NCCL_NET", "Socket")
-            .env("NCCL_SOCKET_IFNAME", "lo");
-    }
-    if launch.inherits_stdin {
-        command.env("MUSTER_TREE", "1");
-    }
-    let tail = LogTail::from_end(log, launch.registry.offset_file(&process_key))?;
-    let child = command.spawn()?;
-    if let Some(process) = child.id().and_then(ProcessIdentity::from_pid) {
-        launch.registry.record_start(&process_key, process);
-    }
-    Ok((child, tail))
-}
-
 impl Supervisor {
-    /// Waits for a process to exit, and forwards its output in the meantime.
-    async fn supervise(&self, mut process: RankProcess, tail: LogTail) -> Exit {
+    /// Waits for a process to exit, and forwards its output in the meantime. `mask` is the process
+    /// that writes the log, if the job has secrets.
+    async fn supervise(
+        &self,
+        mut process: RankProcess,
+        mut mask: Option<RankProcess>,
+        tail: LogTail,
+    ) -> Exit {
         let mut log = self.forwarder(tail);
         let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -306,6 +251,11 @@ impl Supervisor {
                     process.request_shutdown();
                 }
                 wait_result = process.wait() => break wait_result,
+                // Either the rank is exiting, or it has lost its output and must be replaced.
+                Some(_) = async { Some(mask.as_mut()?.wait().await) } => {
+                    mask = None;
+                    process.kill();
+                }
                 _ = poll_timer.tick() => {
                     process.pid().into_iter().for_each(|pid| detector.sample(pid));
                     log.read_new_lines();
@@ -313,6 +263,9 @@ impl Supervisor {
                 () = log.send_unsent(), if log.has_unsent() => {}
             }
         };
+        if let Some(mask) = &mut mask {
+            let _ = tokio::time::timeout(MASK_EXIT_TIMEOUT, mask.wait()).await;
+        }
         let log_tail = self.finish_log(log);
         let (reason, status, may_be_sigkill) = match wait_result {
             Some(Ok(status)) => (

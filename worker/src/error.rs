@@ -29,6 +29,9 @@ pub enum Error {
     /// The given interface has no address for ranks.
     #[error("--interface: {0}")]
     Interface(String),
+    /// Jobs cannot run under the requested account.
+    #[error("--run-as: {0}")]
+    RunAs(String),
     /// Another daemon holds the lock on the state directory.
     #[error(
         "{}: {reason}; give this worker a different name with --name, and a different \

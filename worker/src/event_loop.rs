@@ -23,15 +23,16 @@ use v1::to_worker::Message as FromCoordinator;
 use crate::child::{self, LaunchOptions, Supervisor};
 use crate::error::Error;
 use crate::host;
-use crate::log_forwarder::send_lines;
 use crate::machine::UsageReporter;
+use crate::masking::Masker;
 use crate::process_handle::ProcessHandle;
 use crate::registry::{Entry, Exit};
+use crate::secrets::{JobInputs, Secrets};
 use crate::shutdown::{GracefulShutdown, Shutdown};
-use crate::stacks;
 use crate::task_event::{EventSender, LogSender, TaskEvent};
 
 mod gpu_faults;
+mod job_output;
 mod registration;
 mod shutdown;
 mod start;
@@ -61,6 +62,8 @@ struct Process {
     /// The indices of the process's GPUs. A process has at most one. If that GPU is unknown, all of
     /// the worker's GPUs are listed.
     gpus: Vec<u32>,
+    /// Masks the secrets of the process's job.
+    masker: Masker,
 }
 
 impl Process {
@@ -75,6 +78,7 @@ impl Process {
             is_awaiting_reconnect: false,
             pid: None,
             gpus: Vec::new(),
+            masker: Masker::default(),
         }
     }
 }
@@ -163,10 +167,12 @@ impl EventLoop {
         let mut process = Process::new(key.clone(), token);
         process.is_awaiting_reconnect = true;
         process.pid = pid;
+        process.masker = Masker::new(&pid.map(Secrets::of_process).unwrap_or_default());
         process.gpus = (0..).take(self.launch.gpus.len()).collect();
         let adopted = child::adopt(
             self.supervisor(&process),
             self.launch.clone(),
+            process.token.clone(),
             handle,
             entry.exit,
         );
@@ -324,7 +330,7 @@ impl EventLoop {
                     });
                 }
             }
-            TaskEvent::FromRank(report) => self.handle_input(Input::FromRank(report)),
+            TaskEvent::FromRank(report) => self.on_report(report),
             TaskEvent::Record(record) => {
                 if self.unacked.insert(&record)
                     && let Some(records) = &self.records
@@ -372,7 +378,14 @@ impl EventLoop {
         }
     }
 
-    fn handle_input(&mut self, input: Input) {
+    fn handle_input(&mut self, mut input: Input) {
+        // The agent stores and forwards assignments, so it must never see a secret.
+        let job = match &mut input {
+            Input::FromCoordinator(FromCoordinator::Assignment(assignment)) => {
+                JobInputs::take_from(assignment)
+            }
+            _ => JobInputs::default(),
+        };
         let mut outputs = Vec::new();
         let num_rejected = self.agent.num_rejected();
         self.agent.handle(input, &mut outputs);
@@ -384,16 +397,17 @@ impl EventLoop {
             );
         }
         for output in outputs {
-            self.execute(output);
+            self.execute(output, &job);
         }
         self.launch
             .registry
             .retain(|key| self.agent.is_tracking(key));
     }
 
-    fn execute(&mut self, output: Output) {
+    /// Carries out an output. `job` comes from the assignment that caused it, if any.
+    fn execute(&mut self, output: Output, job: &JobInputs) {
         match output {
-            Output::Start(key, gpu_index) => self.start_rank(key, gpu_index),
+            Output::Start(key, gpu_index) => self.start_rank(key, gpu_index, job.clone()),
             Output::Kill(key) => {
                 if let Some(process) = self.processes.get(&process_key(&key)) {
                     process.kill.cancel();
@@ -427,22 +441,6 @@ impl EventLoop {
         }
     }
 
-    /// Writes stack dumps of a job's local processes to the job's log.
-    fn send_stacks(&self, job: &str) {
-        let Some(sender) = self.log_sender.borrow().clone() else {
-            return;
-        };
-        for process in self.processes.values() {
-            let (key, pid) = (process.key.borrow().clone(), process.pid);
-            if let Some(pid) = pid.filter(|_| key.job == job) {
-                let sender = sender.clone();
-                tokio::spawn(
-                    async move { send_lines(&sender, &key, stacks::dump(pid).await).await },
-                );
-            }
-        }
-    }
-
     fn authenticate(
         &mut self,
         key: &v1::RankKey,
@@ -451,7 +449,8 @@ impl EventLoop {
         sender: mpsc::UnboundedSender<v1::to_rank::Message>,
     ) -> bool {
         let process = self.processes.get_mut(&process_key(key));
-        let Some(process) = process.filter(|process| process.token.as_bytes() == token) else {
+        let Some(process) = process.filter(|process| is_same(process.token.as_bytes(), token))
+        else {
             return false;
         };
         // Only the process itself knows its token, and it reconnects only after its previous
@@ -484,6 +483,12 @@ impl EventLoop {
             }
         }
     }
+}
+
+/// Compares two tokens in constant time. Every local user can reach the rank listener.
+fn is_same(expected: &[u8], token: &[u8]) -> bool {
+    let differences = expected.iter().zip(token).map(|(a, b)| a ^ b);
+    expected.len() == token.len() && differences.fold(0, |all, bits| all | bits) == 0
 }
 
 /// Describes a process's role in its job, as a sentence fragment.

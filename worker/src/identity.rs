@@ -45,6 +45,11 @@ impl IdentitySource {
         }
     }
 
+    /// Whether the worker belongs to a secure cluster, or is about to join one.
+    pub(crate) fn is_secure(&self) -> bool {
+        self.token.is_some() || self.path.exists()
+    }
+
     /// Returns the worker's connector, after joining if necessary. Failures are reported to the
     /// event loop, which exits unless it has ranks to supervise.
     pub(crate) async fn connector(&self, events: &EventSender) -> Connector {

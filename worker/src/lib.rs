@@ -15,10 +15,13 @@
 //! 5. Daemon restarts: `state_folder` is the worker's directory, `registry` keeps one file per
 //!    process, `process_handle` checks whether a process is still running, and `takeover` decides
 //!    whether to adopt it.
+//! 6. Secure clusters: `isolation` chooses a job's Unix `account`; `secrets` reach only its
+//!    environment, and `masking` removes them from its output.
 //!
 //! Guarantees:
 //!
 //! - CUDA is never called if its library is missing.
+//! - No value of a job's secret is written to a file.
 //! - Ranks keep running while the coordinator or the daemon is down.
 //! - Before registering with a coordinator, a daemon adopts or kills each of its predecessor's
 //!   processes. The reason for a kill is logged.
@@ -27,6 +30,7 @@
 //! - On a graceful shutdown, the ranks leave first and no step is lost. The worker exits after the
 //!   coordinator has stored their output.
 
+mod account;
 mod child;
 mod coordinator_link;
 pub mod devices;
@@ -34,8 +38,10 @@ mod error;
 mod event_loop;
 mod host;
 mod identity;
+mod isolation;
 mod log_forwarder;
 mod machine;
+mod masking;
 pub mod memory;
 mod options;
 mod probe;
@@ -43,6 +49,7 @@ mod process_handle;
 mod rank_listener;
 mod registry;
 mod run;
+mod secrets;
 mod shutdown;
 mod stacks;
 mod state_folder;
@@ -51,6 +58,7 @@ mod takeover;
 mod task_event;
 
 pub use error::Error;
+pub use masking::mask_output;
 pub use options::{Options, RunAs};
 pub use run::run;
 pub use shutdown::{SHUTDOWN_SIGNAL, Shutdown};

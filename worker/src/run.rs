@@ -18,6 +18,7 @@ use crate::error::Error;
 use crate::event_loop::EventLoop;
 use crate::host::HostOptions;
 use crate::identity::IdentitySource;
+use crate::isolation::Isolation;
 use crate::machine::UsageReporter;
 use crate::options::Options;
 use crate::probe::{ProbeResult, probe};
@@ -51,6 +52,9 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
                 source: error,
             },
         })?;
+    let identity = IdentitySource::new(&options);
+    let isolation = Isolation::new(options.run_as.as_ref(), identity.is_secure(), folder.path());
+    let isolation = isolation.map_err(Error::RunAs)?;
     let ProbeResult { class, libraries } = probe(&options.program).await?;
     let offer = claim_gpus(&options)?;
     let io_error = |context: &str| {
@@ -98,6 +102,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         gpus: devices::gpus_to_proto(&offer.gpus, offer.driver.as_ref(), &class.build),
         class: Some(class),
         host: host.to_string(),
+        only_owner: isolation.only_owner(),
     };
     let launch = LaunchOptions {
         program: options.program.clone(),
@@ -115,6 +120,10 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         registry: inherited.registry,
         state_folder: folder.path().to_owned(),
         libraries,
+        // Every local user can write to the checkpoint directory of a secure cluster.
+        has_private_checkpoints: isolation != Isolation::None
+            || identity.is_secure() && !options.exits_on_stdin_close,
+        isolation,
     };
     tracing::info!(
         "worker {} offers {} and {} at {host}",
@@ -151,7 +160,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     folder
         .publish_rank_listener(address)
         .map_err(io_error(&format!("cannot use {state}")))?;
-    let (identity, join) = (IdentitySource::new(&options), options.join.clone());
+    let join = options.join.clone();
     tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
         let connector = identity.connector(&events).await;
         let renewing = connector.clone().keep_renewing(join);

@@ -4,13 +4,18 @@
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
+
+use crate::account::Account;
 
 /// The time limit for py-spy, which pauses the process while it runs.
 const DUMP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,6 +36,9 @@ const DUMP_FILE: &str = "/memfd:muster-stacks (deleted)";
 /// The time limit for such a dump, and the interval for checking whether it is complete.
 const SELF_DUMP_TIMEOUT: Duration = Duration::from_secs(1);
 const SELF_DUMP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The maximum size of such a dump.
+const MAX_SELF_DUMP_BYTES: u64 = 4 << 20;
 
 /// Substrings of the kernel wait channels that indicate an idle thread.
 const IDLE_WAIT_CHANNELS: [&str; 8] = [
@@ -63,14 +71,14 @@ struct ProcessSnapshot {
 pub(crate) async fn dump(pid: u32) -> Vec<String> {
     // Reading `/proc` can block if the process is stuck in the kernel.
     let scan = tokio::task::spawn_blocking(move || {
-        process_tree(pid)
-            .into_iter()
-            .map(snapshot)
-            .collect::<Vec<_>>()
+        let account = Account::of_process(pid)?;
+        let process_tree = process_tree(pid).into_iter();
+        let process_tree: Vec<_> = process_tree.map(|pid| snapshot(pid, &account)).collect();
+        Some((account, process_tree))
     });
     let mut lines = Vec::new();
     match timeout(DUMP_TIMEOUT, scan).await {
-        Ok(Ok(mut process_tree)) => {
+        Ok(Ok(Some((account, mut process_tree)))) => {
             // Omit the preloaded interpreter, which only waits for the program that it has forked.
             let mut preloaded = (0..)
                 .zip(&process_tree)
@@ -82,7 +90,7 @@ pub(crate) async fn dump(pid: u32) -> Vec<String> {
                 .into_iter()
                 .filter(|process| process.command != KEEPER_COMMAND)
             {
-                lines.extend(describe_process(process).await);
+                lines.extend(describe_process(process, &account).await);
             }
         }
         _ => lines.push(format!(
@@ -93,7 +101,7 @@ pub(crate) async fn dump(pid: u32) -> Vec<String> {
     lines.chain([END_MARKER.to_owned()]).collect()
 }
 
-fn snapshot(pid: u32) -> ProcessSnapshot {
+fn snapshot(pid: u32, account: &Account) -> ProcessSnapshot {
     let command = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let exe = fs::read_link(format!("/proc/{pid}/exe"));
     let mut words: Vec<&str> = command.split('\0').collect();
@@ -106,8 +114,8 @@ fn snapshot(pid: u32) -> ProcessSnapshot {
         .into_iter()
         .flatten();
     let dump_files = (descriptors.flatten().map(|entry| entry.path()))
-        .filter(|path| fs::read_link(path).is_ok_and(|target| target == Path::new(DUMP_FILE)))
-        .filter_map(|path| File::open(path).ok());
+        .filter(|path| is_dump_file(path))
+        .filter_map(|path| open_dump_file(&path, account));
     ProcessSnapshot {
         pid,
         command: words.join(" ").trim().to_owned(),
@@ -118,10 +126,25 @@ fn snapshot(pid: u32) -> ProcessSnapshot {
     }
 }
 
-async fn describe_process(process: ProcessSnapshot) -> Vec<String> {
+fn is_dump_file(descriptor: &Path) -> bool {
+    fs::read_link(descriptor).is_ok_and(|target| target == Path::new(DUMP_FILE))
+}
+
+/// Opens a dump file through a job's descriptor. The job can redirect the descriptor at any time,
+/// so the file is pinned and checked before the worker's privileges are used to read it.
+fn open_dump_file(descriptor: &Path, account: &Account) -> Option<File> {
+    let pinned =
+        rustix::fs::open(descriptor, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
+    let path = format!("/proc/self/fd/{}", pinned.as_raw_fd());
+    let metadata = fs::metadata(&path).ok()?;
+    let is_own = metadata.is_file() && (account.is_current() || metadata.uid() == account.uid);
+    (is_own && is_dump_file(Path::new(&path))).then(|| File::open(&path).ok())?
+}
+
+async fn describe_process(process: ProcessSnapshot, account: &Account) -> Vec<String> {
     let mut lines = vec![format!("process {}: {}", process.pid, process.command)];
     if process.is_python {
-        let frames = match python_frames(process.pid, &process.command).await {
+        let frames = match python_frames(process.pid, &process.command, account).await {
             Err(reason) => self_dump(process.pid, &process.dump_files)
                 .await
                 .ok_or(reason),
@@ -163,21 +186,26 @@ fn process_tree(pid: u32) -> Vec<u32> {
 }
 
 /// Returns a Python process's frames, using the py-spy next to its interpreter or else the one on
-/// this worker's `PATH`.
-async fn python_frames(pid: u32, command: &str) -> Result<Vec<String>, String> {
+/// this worker's `PATH`. The job chooses the former, so py-spy runs under the job's account.
+async fn python_frames(pid: u32, command: &str, account: &Account) -> Result<Vec<String>, String> {
     let interpreter = Path::new(command.split(' ').next().unwrap_or_default());
-    let sibling = interpreter.with_file_name("py-spy");
-    let has_sibling = interpreter.is_absolute() && sibling.exists();
-    let mut command = Command::new(if has_sibling {
-        &sibling
-    } else {
-        Path::new("py-spy")
-    });
-    command
-        .args(["dump", "--pid", &pid.to_string()])
-        .stdin(Stdio::null())
-        .kill_on_drop(true);
-    let output = match timeout(DUMP_TIMEOUT, command.output()).await {
+    let start = |program: &Path| {
+        let mut command = Command::new(program);
+        if !account.is_current() {
+            account.configure(&mut command, None);
+        }
+        command
+            .args(["dump", "--pid", &pid.to_string()])
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+    };
+    let sibling = Some(interpreter.with_file_name("py-spy")).filter(|path| path.is_absolute());
+    let child = sibling.and_then(|sibling| start(&sibling).ok());
+    let child = child.map_or_else(|| start(Path::new("py-spy")), Ok);
+    let output = match timeout(DUMP_TIMEOUT, async { child?.wait_with_output().await }).await {
         Err(_) => return Err("py-spy timed out".to_owned()),
         Ok(Err(_)) => {
             return Err("py-spy is not installed on this machine (pip install py-spy)".to_owned());
@@ -212,8 +240,9 @@ async fn self_dump(pid: u32, files: &[File]) -> Option<Vec<String>> {
         loop {
             sleep(SELF_DUMP_POLL_INTERVAL).await;
             let length = bytes.len();
-            for mut file in files {
-                file.read_to_end(&mut bytes).ok()?;
+            for file in files {
+                let room = MAX_SELF_DUMP_BYTES.saturating_sub(bytes.len() as u64);
+                file.take(room).read_to_end(&mut bytes).ok()?;
             }
             if length > 0 && bytes.len() == length {
                 return Some(bytes);

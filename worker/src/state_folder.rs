@@ -2,10 +2,10 @@
 //! connect to, and the current incarnation (numbered run of the worker). The worker's processes are
 //! recorded by [`crate::registry`].
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -120,6 +120,7 @@ fn open_lock(folder: &Path) -> io::Result<File> {
         .create(true)
         // The file may contain the pid of the daemon that holds the lock.
         .truncate(false)
+        .mode(0o600)
         .open(folder.join(LOCK_FILE))
 }
 
@@ -130,7 +131,9 @@ impl StateFolder {
     /// Returns an error if the directory cannot be created or another daemon holds the lock. The
     /// message identifies that daemon.
     pub(crate) async fn open(folder: &Path) -> io::Result<Self> {
-        fs::create_dir_all(folder)?;
+        fs::create_dir_all(folder.parent().unwrap_or(folder))?;
+        let mut builder = DirBuilder::new();
+        builder.recursive(true).mode(0o700).create(folder)?;
         let lock = open_lock(folder)?;
         let deadline = tokio::time::Instant::now() + LOCK_TIMEOUT;
         loop {
@@ -148,6 +151,14 @@ impl StateFolder {
         }
         lock.set_len(0)?;
         writeln!(&lock, "{}", std::process::id())?;
+        // The directory itself keeps its mode if it existed, because it may have other uses.
+        for private in [LOGS_DIR, REGISTRY_DIR].map(|name| folder.join(name)) {
+            builder.create(&private)?;
+            // Some file systems have fixed modes.
+            if let Err(error) = fs::set_permissions(&private, Permissions::from_mode(0o700)) {
+                tracing::warn!("cannot make {} private: {error}", private.display());
+            }
+        }
         Ok(Self {
             folder: folder.to_owned(),
             _lock: lock,
@@ -186,7 +197,12 @@ impl StateFolder {
             ));
         };
         let text = format!("{address} {} {}\n", identity.pid, identity.start_time);
-        replace_file(&self.rank_listener(), text.as_bytes())
+        // Write in place: a rank of another user cannot enter this directory, and reopens the file
+        // through an inherited descriptor. A rank that finds the file empty tries again.
+        let mut file = File::create(self.rank_listener())?;
+        // Some file systems have fixed modes.
+        let _ = file.set_permissions(Permissions::from_mode(0o644));
+        file.write_all(text.as_bytes())
     }
 
     /// Returns the worker's latest incarnation, or `None` if none is recorded.

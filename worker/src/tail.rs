@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -46,9 +46,14 @@ pub(crate) struct LogTail {
 /// Returns an error if the file cannot be created.
 pub(crate) fn open_log(folder: &Path, process: u64) -> io::Result<File> {
     std::fs::create_dir_all(folder)?;
-    let path = folder.join(format!("p{process}.log"));
     let mut options = OpenOptions::new();
-    options.create(true).append(true).read(true).open(path)
+    options.create(true).append(true).read(true).mode(0o600);
+    options.open(log_path(folder, process))
+}
+
+/// Returns the path of a process's log in its job's folder.
+pub(crate) fn log_path(folder: &Path, process: u64) -> PathBuf {
+    folder.join(format!("p{process}.log"))
 }
 
 impl LogTail {

@@ -300,6 +300,7 @@ impl Worker {
                 }),
                 host: "127.0.0.1".to_owned(),
                 gpus: Vec::new(),
+                only_owner: None,
             }),
             ranks: Vec::new(),
         });

@@ -7,4 +7,5 @@ pub(crate) mod doctor;
 pub(crate) mod drain;
 mod group;
 pub(crate) mod nodes;
+mod shared_checkpoints;
 pub(crate) mod up;

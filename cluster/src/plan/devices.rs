@@ -252,8 +252,7 @@ pub(super) fn choose_kind(
     let mut slots: BTreeMap<&NumericsClass, u32> = BTreeMap::new();
     let mut gpus: BTreeMap<&NumericsClass, u32> = BTreeMap::new();
     for (worker, node) in &state.nodes {
-        let is_excluded =
-            state.draining.contains(worker) || job.excluded_workers.contains_key(worker);
+        let is_excluded = state.draining.contains(worker) || !job.can_run_on(worker, node);
         if is_excluded || !is_present(worker, node) {
             continue;
         }

@@ -110,8 +110,10 @@ pub(super) fn no_free_devices(
     position: QueuePosition<'_>,
     is_reserved: bool,
 ) -> Wait {
-    let details =
-        devices::unusable_gpus(state, kind) + &clause(kind_reason) + &excluded_workers(job);
+    let details = devices::unusable_gpus(state, kind)
+        + &clause(kind_reason)
+        + &excluded_workers(job)
+        + &restricted_workers(state, job);
     let explanation = match position.reserved_for {
         Some(earlier_job) if is_reserved && position.capacity >= job.spec.workers.min => {
             format!("waiting for job {earlier_job}, which was submitted earlier{details}")
@@ -212,7 +214,8 @@ pub(super) fn place_world(
         let others = devices::unusable_gpus(state, kind)
             + &clause(kind_reason.as_deref())
             + &unused_workers(&pools, best)
-            + &excluded_workers(job);
+            + &excluded_workers(job)
+            + &restricted_workers(state, job);
         // A job that already has a world may use all free devices, even reserved ones.
         let earlier_job = position.reserved_for.filter(|_| !job.has_world());
         let reservation_note = earlier_job.map(|earlier_job| {
@@ -341,7 +344,7 @@ fn candidates<'a>(
         let Some((worker, node)) = state.nodes.get_key_value(worker) else {
             continue;
         };
-        if job.excluded_workers.contains_key(worker) {
+        if !job.can_run_on(worker, node) {
             continue;
         }
         let mut add = |class, slots, gpus| {
@@ -389,6 +392,20 @@ fn excluded_workers(job: &Job) -> String {
         .map(WorkerName::as_str)
         .collect();
     format!("; excluded for incorrect results: {}", names.join(", "))
+}
+
+/// Lists the workers that accept only another user's jobs, as a trailing clause; empty if there
+/// are none.
+fn restricted_workers(state: &ClusterState, job: &Job) -> String {
+    let names = state.nodes.iter().filter_map(|(worker, node)| {
+        let only = node.only_owner.as_ref()?;
+        (*only != job.spec.owner).then(|| format!("{worker} (only for {})", only.escape_debug()))
+    });
+    summarize_workers(
+        "because a worker that is not root runs only its own user's jobs (see `muster worker \
+         --run-as`)",
+        names,
+    )
 }
 
 /// Lists the workers that are unused only because of their class or address, as a trailing clause;

@@ -2,7 +2,7 @@
 //! more, so that later, smaller jobs cannot starve them. `placement` picks the devices that a job
 //! gets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use super::devices::{Devices, Kind, Pool};
@@ -19,6 +19,9 @@ const GRACE_PERIODS: u64 = 30;
 /// The number of devices in each pool (devices that one job can use together), including busy ones.
 type Capacity<'a> = Rc<BTreeMap<Pool<'a>, u32>>;
 
+/// A job's kind of device, and its owner if some worker accepts only that user.
+type CapacityKey<'a> = (Kind, Option<&'a str>);
+
 /// The free devices, and the jobs that some of them are reserved for.
 pub(super) struct Reservations<'a> {
     state: &'a ClusterState,
@@ -31,8 +34,10 @@ pub(super) struct Reservations<'a> {
     unreserved: Option<Devices>,
     /// The jobs that have reservations, in submission order.
     waiting: Vec<(Kind, &'a JobName)>,
+    /// The users who have a worker that accepts only their jobs.
+    only_owners: BTreeSet<&'a str>,
     /// The cached capacities for jobs that exclude no workers.
-    capacity_cache: Vec<(Kind, Capacity<'a>)>,
+    capacity_cache: Vec<(CapacityKey<'a>, Capacity<'a>)>,
 }
 
 /// The queue position of a job that finds too few devices, used to explain the wait.
@@ -58,6 +63,9 @@ impl<'a> Reservations<'a> {
             free: Devices::free(state, observed),
             unreserved: None,
             waiting: Vec::new(),
+            only_owners: (state.nodes.values())
+                .filter_map(|node| node.only_owner.as_deref())
+                .collect(),
             capacity_cache: Vec::new(),
         }
     }
@@ -95,9 +103,7 @@ impl<'a> Reservations<'a> {
         let mut unreserved = self.unreserved.take().unwrap_or_else(|| self.free.clone());
         let nodes = self.state.nodes.iter();
         let mut reserves_any = false;
-        for (worker, node) in
-            nodes.filter(|(worker, _)| !job.excluded_workers.contains_key(*worker))
-        {
+        for (worker, node) in nodes.filter(|(worker, node)| job.can_run_on(worker, node)) {
             reserves_any |= unreserved.reserve(worker, node, kind, fits);
         }
         self.unreserved = Some(unreserved);
@@ -164,10 +170,12 @@ impl<'a> Reservations<'a> {
 
     fn capacity(&mut self, job: &Job, kind: Kind) -> Capacity<'a> {
         let is_cacheable = job.excluded_workers.is_empty();
+        // Jobs of users who have no worker of their own all see the same workers.
+        let owner = self.only_owners.get(job.spec.owner.as_str()).copied();
         let cached = self
             .capacity_cache
             .iter()
-            .find(|(cached, _)| *cached == kind);
+            .find(|(cached, _)| *cached == (kind, owner));
         if let Some((_, cached)) = cached.filter(|_| is_cacheable) {
             return Rc::clone(cached);
         }
@@ -176,7 +184,7 @@ impl<'a> Reservations<'a> {
         for (worker, node) in &state.nodes {
             let is_excluded = state.draining.contains(worker)
                 || self.observed.leaving.contains(worker)
-                || job.excluded_workers.contains_key(worker);
+                || !job.can_run_on(worker, node);
             if is_excluded || !self.is_expected(worker, node) {
                 continue;
             }
@@ -190,7 +198,8 @@ impl<'a> Reservations<'a> {
         }
         let counts = Rc::new(counts);
         if is_cacheable {
-            self.capacity_cache.push((kind, Rc::clone(&counts)));
+            self.capacity_cache
+                .push(((kind, owner), Rc::clone(&counts)));
         }
         counts
     }

@@ -145,7 +145,8 @@ fn best_location(
     let is_world_local = is_local(nodes.get(&world.ranks.first()?.location.worker)?);
     let scores = free.workers().filter_map(|worker| {
         let node = nodes.get(worker);
-        let node = node.filter(|node| is_local(node) == is_world_local)?;
+        let node = node.filter(|node| is_local(node) == is_world_local);
+        let node = node.filter(|node| running.job.can_run_on(worker, node))?;
         let (num_free, device) = freed.available_on(free, worker, node, class, kind)?;
         let failures = running
             .observed_world

@@ -26,6 +26,7 @@ scenarios! {
     queueing_across_devices
     queueing_across_classes
     addresses
+    single_user_workers
     gpus
     gpus_wait
     gpus_auto

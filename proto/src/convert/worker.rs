@@ -21,6 +21,7 @@ pub fn register(worker: &WorkerName, node: &Node) -> v1::RegisterWorker {
         class: Some((&node.class).into()),
         host: node.host.clone(),
         gpus: node.gpus.iter().map(Into::into).collect(),
+        only_owner: node.only_owner.clone(),
     }
 }
 
@@ -50,6 +51,7 @@ pub fn node(message: v1::RegisterWorker) -> Result<Node, BadMessage> {
             .into(),
         gpus,
         host: message.host,
+        only_owner: message.only_owner,
     })
 }
 
@@ -152,6 +154,7 @@ mod tests {
             class: class(""),
             gpus: indices.iter().map(gpu).collect(),
             host: "10.0.0.2".to_owned(),
+            only_owner: None,
         }
     }
 

@@ -75,6 +75,7 @@ impl Worker {
             class: Some(v1::NumericsClass::default()),
             host: "127.0.0.1".to_owned(),
             gpus: Vec::new(),
+            only_owner: None,
         };
         let node = Node::Worker { host, incarnation };
         env.net

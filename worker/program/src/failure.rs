@@ -3,14 +3,23 @@
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use muster_cluster::device::GpuError;
+use rustix::fs::{FlockOperation, flock};
 use rustix::process::Signal;
 
 use crate::keeper::ExitReason;
 
 /// The maximum number of bytes read from the end of a log.
 const MAX_LOG_TAIL_BYTES: u64 = 256 << 10;
+
+/// The variable that names the log of a job with secrets. Standard error is then a pipe to the
+/// process that masks them.
+const MASKED_LOG_ENV_VAR: &str = "MUSTER_RANK_LOG";
+
+/// The time limit for output to pass through the process that masks secrets.
+const MASKING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum length of an error message; longer ones are truncated.
 const MAX_MESSAGE_CHARS: usize = 400;
@@ -95,7 +104,7 @@ fn describe_exit(exit_reason: &ExitReason, log: &str) -> String {
 /// # Errors
 /// Returns an error if standard error is not a file.
 pub fn log_since(start: u64) -> io::Result<String> {
-    let mut log = File::open("/proc/self/fd/2")?;
+    let mut log = open_log()?;
     let end = log.metadata()?.len();
     log.seek(SeekFrom::Start(
         start.max(end.saturating_sub(MAX_LOG_TAIL_BYTES)),
@@ -108,8 +117,29 @@ pub fn log_since(start: u64) -> io::Result<String> {
 /// Returns the number of bytes that this process and its program have printed so far.
 #[must_use]
 pub fn log_length() -> u64 {
-    let metadata = std::fs::metadata("/proc/self/fd/2");
+    let metadata = match std::env::var_os(MASKED_LOG_ENV_VAR) {
+        Some(_) => open_log().and_then(|log| log.metadata()),
+        None => std::fs::metadata("/proc/self/fd/2"),
+    };
     metadata.map_or(0, |metadata| metadata.len())
+}
+
+/// Opens the log once it contains the output so far.
+fn open_log() -> io::Result<File> {
+    let Some(path) = std::env::var_os(MASKED_LOG_ENV_VAR) else {
+        return File::open("/proc/self/fd/2");
+    };
+    let (log, deadline) = (File::open(path)?, Instant::now() + MASKING_TIMEOUT);
+    // The masking process locks the log from before it reads the pipe until it has written.
+    let is_written = || {
+        rustix::io::ioctl_fionread(io::stderr()) == Ok(0)
+            && flock(&log, FlockOperation::NonBlockingLockShared).is_ok()
+    };
+    while !is_written() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    let _ = flock(&log, FlockOperation::Unlock);
+    Ok(log)
 }
 
 /// Returns the error and source location of the last traceback in a log, or else the last line.

@@ -83,7 +83,12 @@ impl DaemonEndpoint {
     }
 
     fn connect(&self, key: &v1::RankKey, channel: Channel) -> io::Result<TcpStream> {
-        let mut stream = TcpStream::connect(self.address()?)?;
+        let daemon = self.running_daemon()?;
+        let mut stream = TcpStream::connect(daemon.0)?;
+        // If the same daemon is still running, no other user can have taken its port in between.
+        if self.running_daemon()? != daemon {
+            return Err(io::Error::other("the daemon was replaced"));
+        }
         stream.set_nodelay(true)?;
         let hello = v1::RankHello {
             token: self.token.clone(),
@@ -98,9 +103,9 @@ impl DaemonEndpoint {
         Ok(stream)
     }
 
-    /// Returns the daemon's address after checking that the daemon is alive. An unrelated process
-    /// may have reused the port of a dead daemon.
-    fn address(&self) -> io::Result<SocketAddr> {
+    /// Returns the daemon's address and pid after checking that the daemon is alive. An unrelated
+    /// process may have reused the port of a dead daemon.
+    fn running_daemon(&self) -> io::Result<(SocketAddr, u32)> {
         let text = fs::read_to_string(&self.file)?;
         let Some((address, pid, started)) = parse(&text) else {
             return Err(io::Error::other(format!(
@@ -113,7 +118,10 @@ impl DaemonEndpoint {
                 "pid {pid} now belongs to a different process"
             )));
         }
-        Ok(address)
+        if is_exiting(&stat) {
+            return Err(io::Error::other(format!("pid {pid} has exited")));
+        }
+        Ok((address, pid))
     }
 }
 
@@ -171,12 +179,25 @@ fn parse(text: &str) -> Option<(SocketAddr, u32, &str)> {
     Some((address, pid, words.next()?))
 }
 
-/// Returns the process start time, field 22 of `/proc/PID/stat`. The process name in field 2 may
-/// contain any bytes, including a truncated UTF-8 character (see proc(5)).
+/// Returns the process start time from `/proc/PID/stat`.
 fn start_time(stat: &[u8]) -> Option<&str> {
+    stat_field(stat, 22)
+}
+
+/// Whether a process is exiting or is a zombie. The kernel sets this flag before it closes the
+/// process's sockets.
+fn is_exiting(stat: &[u8]) -> bool {
+    const PF_EXITING: u64 = 4;
+    let flags = stat_field(stat, 9).and_then(|flags| flags.parse::<u64>().ok());
+    flags.is_some_and(|flags| flags & PF_EXITING != 0)
+}
+
+/// Returns a field of `/proc/PID/stat` by its number in proc(5), from 3. The process name in field
+/// 2 may contain any bytes, including a truncated UTF-8 character.
+fn stat_field(stat: &[u8], number: usize) -> Option<&str> {
     let after_name = stat.rsplit(|byte| *byte == b')').next()?;
     let fields = std::str::from_utf8(after_name).ok()?;
-    fields.split_ascii_whitespace().nth(19)
+    fields.split_ascii_whitespace().nth(number - 3)
 }
 
 #[cfg(test)]
@@ -273,6 +294,27 @@ mod tests {
         let fields: Vec<String> = (3..30).map(|field| field.to_string()).collect();
         let stat = [b"7 (\xd0) x\xd0) ", fields.join(" ").as_bytes()].concat();
         assert_eq!(start_time(&stat), Some("22"));
+    }
+
+    #[test]
+    fn port_of_a_zombie_daemon_is_not_trusted() {
+        let (file, listener) = daemon("zombie");
+        let mut child = std::process::Command::new("true").spawn().unwrap();
+        let (pid, address) = (child.id(), listener.local_addr().unwrap());
+        let stat = loop {
+            let stat = fs::read(format!("/proc/{pid}/stat")).unwrap();
+            if stat_field(&stat, 3) == Some("Z") {
+                break stat;
+            }
+            thread::yield_now();
+        };
+        let started = start_time(&stat).unwrap();
+        fs::write(&file, format!("{address} {pid} {started}\n")).unwrap();
+        let connected =
+            endpoint(&file, Duration::ZERO).connect(&v1::RankKey::default(), Channel::Bulk);
+        assert!(connected.unwrap_err().to_string().ends_with("has exited"));
+        child.wait().unwrap();
+        fs::remove_file(&file).unwrap();
     }
 
     #[test]

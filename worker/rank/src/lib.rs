@@ -37,6 +37,7 @@ mod lifecycle;
 mod memory;
 mod parent_watch;
 mod prepare;
+mod private_folder;
 mod process;
 mod program;
 mod program_fingerprint;

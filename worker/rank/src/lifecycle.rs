@@ -13,6 +13,7 @@ use crate::devices::PreparedDevice;
 use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
 use crate::prepare::{Build, Job, build_trainer, parse_job};
+use crate::private_folder;
 use crate::program;
 use crate::rank_process::{ProcessResources, RankProcess, block_on};
 use crate::resources::Heap;
@@ -36,6 +37,7 @@ pub(crate) fn run_lifecycle(
         }
         job => job,
     };
+    private_folder::claim(&assignment.checkpoint_folder).map_err(RankError::HostUnusable)?;
     if assignment.cuda.is_some() && spec.workers.partition.is_partitioned() {
         // The first measurement must precede this process's own allocations on the GPU.
         (heap.free_memory)(true);

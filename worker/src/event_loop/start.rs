@@ -13,7 +13,9 @@ use muster_worker_core::agent::{Input, process_key};
 use super::{EventLoop, Process};
 use crate::child;
 use crate::error::Error;
+use crate::masking::Masker;
 use crate::probe::{ProbeResult, probe};
+use crate::secrets::JobInputs;
 use crate::task_event::TaskEvent;
 
 /// Exponential backoff for failed probes of the rank executable. A probe can fail while a system
@@ -39,7 +41,7 @@ impl ProbeBackoff {
 }
 
 impl EventLoop {
-    pub(super) fn start_rank(&mut self, key: v1::RankKey, gpu_index: Option<u32>) {
+    pub(super) fn start_rank(&mut self, key: v1::RankKey, gpu_index: Option<u32>, job: JobInputs) {
         if let Some(graceful_shutdown) = &mut self.graceful_shutdown {
             graceful_shutdown.unstarted.push(key);
             return;
@@ -68,12 +70,14 @@ impl EventLoop {
         };
         let mut process = Process::new(key.clone(), token);
         process.gpus.extend(gpu_index);
+        process.masker = Masker::new(&job.secrets);
         let supervisor = self.supervisor(&process);
         let trace = self.traces.get(&key.job).copied();
         let run = child::run(
             supervisor,
             process.token.clone(),
             gpu_index,
+            job,
             self.launch.clone(),
         );
         let run = child::with_span(run, key.clone(), trace);

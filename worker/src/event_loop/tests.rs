@@ -142,6 +142,8 @@ fn launch_options(folder: &Path) -> LaunchOptions {
         registry: Arc::new(ProcessRegistry::load(&folder.join("ranks")).unwrap()),
         state_folder: folder.to_owned(),
         libraries: Libraries::default(),
+        isolation: crate::isolation::Isolation::None,
+        has_private_checkpoints: false,
     }
 }
 
@@ -216,11 +218,11 @@ fn worker_that_cannot_start_ranks_offers_nothing_until_its_ranks_exit() {
         process: 8,
         ..key(1, 0)
     };
-    event_loop.start_rank(other.clone(), None);
+    event_loop.start_rank(other.clone(), None, JobInputs::default());
     assert_eq!(event_loop.processes.len(), 1, "the rank is not started");
     assert!(event_loop.control.is_none(), "the worker registers again");
     assert_eq!(registration(&mut event_loop).num_devices, 0);
-    event_loop.start_rank(other, None);
+    event_loop.start_rank(other, None, JobInputs::default());
     assert!(
         event_loop.control.is_some(),
         "an unchanged offer is not registered again"

@@ -13,6 +13,7 @@ use muster_cluster::plan::Timeouts;
 use muster_coordinator::{AllowedUsers, Hook, Security, local_address};
 use muster_security::Keyring;
 
+use super::shared_checkpoints;
 use crate::arguments::{DEFAULT_PORT, parse_address, parse_duration, parse_member, peer_map};
 use crate::commands::access::TokenArguments;
 use crate::commands::access::login::log_in_first_admin;
@@ -180,7 +181,7 @@ impl Coordinator {
                 join: self.join,
                 replaces_addresses: self.moved,
             },
-            checkpoints: self.checkpoints,
+            checkpoints: self.checkpoints.clone(),
             timeouts: Timeouts {
                 detect_ms: self.detect_ms,
                 gather_ms: self.gather_ms,
@@ -201,6 +202,9 @@ impl Coordinator {
                 tracing::warn!(
                     "this cluster is open: anyone who can reach {address} can run commands on its workers; start the coordinator with --secure"
                 );
+            }
+            if keyring.is_some() && !self.tree {
+                shared_checkpoints::prepare(&self.data, self.checkpoints.as_deref());
             }
             if !self.tree {
                 announcement = announce("coordinator", &[address.to_string()]);

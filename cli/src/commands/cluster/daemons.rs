@@ -123,6 +123,7 @@ impl Worker {
                 | muster_worker::Error::Host(_)
                 | muster_worker::Error::Interface(_)
                 | muster_worker::Error::Gpus(_)
+                | muster_worker::Error::RunAs(_)
                 | muster_worker::Error::InUse { .. } => Failure::bad_input(error_chain(&error)),
                 _ => Failure::failed(error_chain(&error)),
             })

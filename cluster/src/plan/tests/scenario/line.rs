@@ -56,6 +56,7 @@ impl<'a> Line<'a> {
         if let Some(host) = self.find("host") {
             host.clone_into(&mut node.host);
         }
+        node.only_owner = self.find("only").map(str::to_owned);
         let model = self.find("gpu").unwrap_or("a");
         node.gpus = gpus(number("gpus").unwrap_or(0), model, build);
         for gpu in &mut node.gpus {

@@ -214,6 +214,7 @@ impl Harness {
             class: Some(v1::NumericsClass::default()),
             host: "127.0.0.1".to_owned(),
             gpus,
+            only_owner: None,
         };
         let hello = v1::WorkerHello {
             reads_job_spec: true,

@@ -10,6 +10,7 @@ fn worker_a_on(incarnation: u64, host: &str) -> v1::RegisterWorker {
         class: Some(v1::NumericsClass::default()),
         host: host.to_owned(),
         gpus: Vec::new(),
+        only_owner: None,
     }
 }
 

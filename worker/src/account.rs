@@ -1,0 +1,267 @@
+//! Unix accounts: looks them up through NSS, and starts processes under them.
+
+#![allow(unsafe_code, reason = "calls into the C library")]
+
+use std::ffi::{CStr, CString, OsStr, OsString, c_char, c_int};
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt as _;
+use std::ptr;
+
+use rustix::fs::Mode;
+use rustix::io::{FdFlags, fcntl_setfd};
+use tokio::process::Command;
+
+/// The worker's variables that other accounts inherit. A trailing `*` matches any suffix.
+const INHERITED: &[&str] = &[
+    "PATH",
+    "LD_LIBRARY_PATH",
+    "LANG",
+    "LC_*",
+    "TZ",
+    "MUSTER_*",
+    "OTEL_*",
+    "CUDA_*",
+    "NVIDIA_*",
+    "NCCL_*",
+    "GLOO_*",
+    "UCX_*",
+    "FI_*",
+    "OMP_*",
+    "MKL_*",
+    "PYTORCH_*",
+    "TORCH_NCCL_*",
+];
+
+/// The exceptions among those: credentials, and the worker's own folders.
+const WITHHELD: &[&str] = &[
+    "MUSTER_TOKEN*",
+    "MUSTER_LOGIN",
+    "MUSTER_STATE",
+    "MUSTER_CACHE",
+    "MUSTER_KERNELS",
+    "CUDA_CACHE_PATH",
+    "PYTORCH_KERNEL_CACHE_PATH",
+    "OTEL_EXPORTER_OTLP_HEADERS",
+    "OTEL_EXPORTER_OTLP_TRACES_HEADERS",
+    "OTEL_EXPORTER_OTLP_METRICS_HEADERS",
+    "OTEL_EXPORTER_OTLP_LOGS_HEADERS",
+];
+
+/// The room for the strings of one password entry.
+const ENTRY_BYTES: usize = 64 << 10;
+
+/// Linux's limit on supplementary groups.
+const MAX_GROUPS: c_int = 65_536;
+
+/// A Unix account.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Account {
+    pub(crate) name: String,
+    pub(crate) uid: u32,
+    gid: u32,
+    groups: Vec<u32>,
+    home: OsString,
+}
+
+/// The key of a password entry.
+#[derive(Clone, Copy)]
+enum Query<'a> {
+    Name(&'a CStr),
+    Uid(u32),
+}
+
+impl Account {
+    /// Returns the account with exactly this name, if any. May block on a directory service.
+    ///
+    /// # Errors
+    /// Returns an error if the user database cannot be read.
+    pub(crate) fn by_name(name: &str) -> io::Result<Option<Self>> {
+        let Ok(c_name) = CString::new(name) else {
+            return Ok(None);
+        };
+        // Some directories ignore case, which would give two of the cluster's users one account.
+        let account = look_up(Query::Name(&c_name))?;
+        let Some(mut account) = account.filter(|account| account.name == name) else {
+            return Ok(None);
+        };
+        let (mut groups, mut len) = (vec![0; MAX_GROUPS as usize], MAX_GROUPS);
+        // SAFETY: the name is NUL-terminated, and `groups` has room for `len` entries.
+        let result = unsafe {
+            libc::getgrouplist(c_name.as_ptr(), account.gid, groups.as_mut_ptr(), &mut len)
+        };
+        let len = usize::try_from(result.min(len));
+        account.groups = groups[..len.map_err(|_| io::Error::other("too many groups"))?].to_vec();
+        Ok(Some(account))
+    }
+
+    /// Returns the name of this process's account, if it has one.
+    ///
+    /// # Errors
+    /// Returns an error if the user database cannot be read.
+    pub(crate) fn current_name() -> io::Result<Option<String>> {
+        let account = look_up(Query::Uid(rustix::process::geteuid().as_raw()))?;
+        Ok(account.map(|account| account.name))
+    }
+
+    /// Returns the ids of a running process, without a name or supplementary groups.
+    pub(crate) fn of_process(pid: u32) -> Option<Self> {
+        let status = std::fs::read(format!("/proc/{pid}/status")).ok()?;
+        let status = String::from_utf8_lossy(&status);
+        let id = |label: &str| {
+            let ids = status.lines().find_map(|line| line.strip_prefix(label))?;
+            ids.split_whitespace().next()?.parse().ok()
+        };
+        Some(Self {
+            uid: id("Uid:")?,
+            gid: id("Gid:")?,
+            ..Self::default()
+        })
+    }
+
+    /// Whether this process runs under the account.
+    pub(crate) fn is_current(&self) -> bool {
+        self.uid == rustix::process::geteuid().as_raw()
+    }
+
+    /// Gives a file or pipe that the worker has created to the account. A process can then reopen
+    /// it, as `/dev/stderr` does.
+    ///
+    /// # Errors
+    /// Returns an error if the owner cannot be changed.
+    pub(crate) fn own(&self, file: &OwnedFd) -> io::Result<()> {
+        std::os::unix::fs::fchown(file, Some(self.uid), Some(self.gid))
+    }
+
+    /// Makes `command` run under the account, in a new session and with a minimal environment. The
+    /// process inherits no descriptor but its standard streams and `inherited`. Variables that are
+    /// set later take effect only after the switch.
+    pub(crate) fn configure(&self, command: &mut Command, inherited: Option<File>) {
+        let variables = std::env::vars_os();
+        command
+            .env_clear()
+            .envs(variables.filter(|(name, _)| name.to_str().is_some_and(is_inherited)))
+            .env("HOME", &self.home)
+            .env("USER", &self.name)
+            .env("LOGNAME", &self.name)
+            .current_dir("/");
+        let account = self.clone();
+        // SAFETY: between fork and exec, the closure only makes system calls. It does not allocate.
+        unsafe {
+            command.pre_exec(move || account.enter(inherited.as_ref()));
+        }
+    }
+
+    /// Switches a forked child to the account for good.
+    fn enter(&self, inherited: Option<&File>) -> io::Result<()> {
+        let check = |result: c_int| match result {
+            0 => Ok(()),
+            _ => Err(io::Error::last_os_error()),
+        };
+        // A job could type commands into the terminal of root's session.
+        rustix::process::setsid()?;
+        rustix::process::umask(Mode::RWXG | Mode::RWXO);
+        // Hide the descriptors that the worker itself inherited. Linux before 5.11 lacks this call.
+        // SAFETY: the call takes no pointers, and closes nothing before exec.
+        unsafe {
+            libc::syscall(
+                libc::SYS_close_range,
+                3,
+                u32::MAX,
+                libc::CLOSE_RANGE_CLOEXEC,
+            );
+        }
+        if let Some(file) = inherited {
+            fcntl_setfd(file, FdFlags::empty())?;
+        }
+        // SAFETY: the pointer and the length describe `groups`.
+        check(unsafe { libc::setgroups(self.groups.len(), self.groups.as_ptr()) })?;
+        // SAFETY: the call takes no pointers.
+        check(unsafe { libc::setgid(self.gid) })?;
+        // SAFETY: the call takes no pointers.
+        check(unsafe { libc::setuid(self.uid) })?;
+        // An account with passwordless sudo must not give its jobs root.
+        let (on, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+        // SAFETY: this option takes no pointers.
+        check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, on, unused, unused, unused) })
+    }
+}
+
+fn is_inherited(name: &str) -> bool {
+    let matches = |pattern: &&str| match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => name == *pattern,
+    };
+    INHERITED.iter().any(matches) && !WITHHELD.iter().any(matches)
+}
+
+/// Returns an account without its supplementary groups.
+fn look_up(query: Query<'_>) -> io::Result<Option<Account>> {
+    let mut entry = std::mem::MaybeUninit::<libc::passwd>::uninit();
+    let mut strings: Vec<c_char> = vec![0; ENTRY_BYTES];
+    let (entry, buffer) = (entry.as_mut_ptr(), strings.as_mut_ptr());
+    let mut found = ptr::null_mut();
+    let code = match query {
+        // SAFETY: the name is NUL-terminated, and the other pointers are valid for writing.
+        Query::Name(name) => unsafe {
+            libc::getpwnam_r(name.as_ptr(), entry, buffer, ENTRY_BYTES, &mut found)
+        },
+        // SAFETY: the pointers are valid for writing.
+        Query::Uid(uid) => unsafe { libc::getpwuid_r(uid, entry, buffer, ENTRY_BYTES, &mut found) },
+    };
+    // SAFETY: `found` is null, or points to `entry`, which the call has initialized.
+    let Some(found) = (unsafe { found.as_ref() }) else {
+        return match code {
+            0 | libc::ENOENT | libc::ESRCH => Ok(None),
+            code => Err(io::Error::from_raw_os_error(code)),
+        };
+    };
+    let text = |field: *const c_char| match field.is_null() {
+        true => OsString::new(),
+        // SAFETY: the entry's fields are NUL-terminated strings in `strings`.
+        false => OsStr::from_bytes(unsafe { CStr::from_ptr(field) }.to_bytes()).to_owned(),
+    };
+    Ok(Some(Account {
+        name: text(found.pw_name).to_string_lossy().into_owned(),
+        uid: found.pw_uid,
+        gid: found.pw_gid,
+        groups: Vec::new(),
+        home: text(found.pw_dir),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn accounts_are_found_by_their_exact_name() {
+        let root = Account::by_name("root").unwrap().unwrap();
+        assert!(root.uid == 0 && root.groups.contains(&root.gid), "{root:?}");
+        for unknown in ["", "ROOT", "0", "root\0", "no such user"] {
+            assert_eq!(Account::by_name(unknown).unwrap(), None, "{unknown:?}");
+        }
+    }
+
+    #[test]
+    fn tuning_variables_are_inherited_but_not_credentials_or_folders() {
+        for name in [
+            "PATH",
+            "NCCL_DEBUG",
+            "MUSTER_LOG",
+            "OTEL_EXPORTER_OTLP_ENDPOINT",
+        ] {
+            assert!(is_inherited(name), "{name}");
+        }
+        for name in [
+            "MUSTER_TOKEN",
+            "MUSTER_STATE",
+            "XDG_CACHE_HOME",
+            "HF_TOKEN",
+            "PATH_",
+        ] {
+            assert!(!is_inherited(name), "{name}");
+        }
+    }
+}
