@@ -9,6 +9,7 @@
 //! 4. [`Connector`]: opens gRPC channels, and renews certificates. [`join()`]: exchanges a token for
 //!    a login. [`Acceptor`]: the server's side of a handshake.
 //! 5. [`status`]: the refusals that clients act on. [`SealingKey`]: authenticated encryption.
+//!    [`Session`]: an encrypted exchange between peers that share a secret.
 //!
 //! Guarantees:
 //!
@@ -30,6 +31,7 @@ mod keyring;
 mod login;
 pub mod logins;
 mod sealing;
+mod session;
 pub mod status;
 mod token;
 
@@ -43,6 +45,7 @@ pub use keyring::{DEFAULT_CERTIFICATE_LIFETIME, Keyring};
 pub use login::Login;
 pub use muster_cluster::access::{Actor, Digest, Role};
 pub use sealing::SealingKey;
+pub use session::{KeyExchange, Session, SharedSecret};
 pub use token::JoinToken;
 
 #[cfg(test)]
