@@ -9,6 +9,9 @@ use crate::failure::Failure;
 /// The default port of a coordinator.
 pub(crate) const DEFAULT_PORT: u16 = 4600;
 
+/// The variable that holds a join token, or the shared secret of a run's launchers.
+pub(crate) const TOKEN_ENV_VAR: &str = "MUSTER_TOKEN";
+
 /// Parses a number whose type excludes zero.
 pub(crate) fn parse_nonzero<T: std::str::FromStr>(text: &str) -> Result<T, String> {
     let number = text.parse().ok();

@@ -116,7 +116,17 @@ impl ClusterArguments {
     fn client_for(&self, purpose: Purpose<'_>, allows_stale: bool) -> Result<Client, Failure> {
         let options = self.options(allows_stale);
         if !self.coordinator.is_empty() {
-            return Ok(Client::new(self.coordinator.clone(), options)?);
+            let addresses = self.coordinator.clone();
+            let mut clusters = local_clusters::find(Purpose::Any).into_iter();
+            let local = clusters.find(|local| {
+                addresses
+                    .iter()
+                    .all(|address| local.coordinators.contains(address))
+            });
+            return Ok(match local {
+                Some(local) => local.client(addresses, options),
+                None => Client::new(addresses, options),
+            }?);
         }
         let clusters = local_clusters::find(purpose);
         let Some((first, others)) = clusters.split_first() else {
@@ -137,7 +147,7 @@ impl ClusterArguments {
                 eprint_line(&line);
             }
         }
-        Ok(Client::new(first.coordinators.clone(), options)?)
+        Ok(first.client(first.coordinators.clone(), options)?)
     }
 }
 

@@ -2,6 +2,7 @@
 //! processes of one command, and exit when that command exits. This module starts the coordinators'
 //! Raft group and builds worker command lines.
 
+pub(crate) mod access;
 pub(crate) mod allocation;
 pub(crate) mod child_run;
 mod gpu_faults;
@@ -18,8 +19,12 @@ pub(crate) mod signals;
 mod supervisor;
 pub(crate) mod tasks;
 
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+
+use muster_client::{Client, Options};
+use muster_security::{Keyring, files};
+use socket2::{Domain, Socket, Type};
 
 use crate::failure::Failure;
 
@@ -40,6 +45,8 @@ pub(crate) struct CoordinatorGroup {
     /// The port of the first member. The other members use consecutive ports after it. Port 0 gives
     /// each member a free port.
     pub(crate) port: u16,
+    /// Whether the members require mutual TLS. A group that was secure once stays secure.
+    pub(crate) is_secure: bool,
     /// Additional command-line arguments for every member.
     pub(crate) arguments: Vec<String>,
 }
@@ -57,8 +64,9 @@ pub(crate) struct Member {
 /// The port that a member will listen on.
 struct Port {
     number: u16,
-    /// Reserves the port until the member is started.
-    _reserved: Option<TcpListener>,
+    /// Reserves the port until the member is started. The socket does not listen, because the first
+    /// member of a secure group would wait for it to respond.
+    _reserved: Option<Socket>,
 }
 
 impl Port {
@@ -70,10 +78,13 @@ impl Port {
     }
 
     fn free(host: IpAddr) -> std::io::Result<Self> {
-        let listener = TcpListener::bind((host, 0))?;
+        let any_port = SocketAddr::new(host, 0);
+        let socket = Socket::new(Domain::for_address(any_port), Type::STREAM, None)?;
+        socket.bind(&any_port.into())?;
+        let address = socket.local_addr()?.as_socket();
         Ok(Self {
-            number: listener.local_addr()?.port(),
-            _reserved: Some(listener),
+            number: address.ok_or(std::io::ErrorKind::AddrNotAvailable)?.port(),
+            _reserved: Some(socket),
         })
     }
 }
@@ -91,6 +102,7 @@ impl CoordinatorGroup {
         let mut members = Vec::new();
         for (id, port) in (1..).zip(ports) {
             let mut spec = self.child_spec(id, port.number, &peers);
+            spec.arguments.extend(self.security_arguments(id)?);
             drop(port);
             let ready = start_coordinator(&mut spec, supervisor).await?;
             members.push(Member {
@@ -101,6 +113,38 @@ impl CoordinatorGroup {
             });
         }
         Ok(members)
+    }
+
+    /// Returns a client for the running members. It is an admin's if the group is secure.
+    pub(crate) async fn connect(
+        &self,
+        members: &[Member],
+        options: Options,
+    ) -> Result<Client, Failure> {
+        access::connect(&self.folder, &self.data(1), &addresses(members), options).await
+    }
+
+    fn data(&self, id: u32) -> PathBuf {
+        self.folder.join(member_folder_name(id, self.num_members))
+    }
+
+    /// Returns the arguments that secure a member. The first member creates the CA, and must be
+    /// running before the others start.
+    fn security_arguments(&self, id: u32) -> Result<Vec<String>, Failure> {
+        let first = Keyring::folder_in(&self.data(1));
+        if !self.is_secure && !first.exists() {
+            return Ok(Vec::new());
+        }
+        let mut arguments = vec!["--secure".to_owned()];
+        if id > 1
+            && let Some(token) = files::read_private(&first.join("founding-token"))?
+        {
+            // The first member deletes its file once all have joined, but a restart needs one.
+            let copy = self.folder.join("founding-token");
+            files::write_private(&copy, &token)?;
+            arguments.extend(["--token-file".to_owned(), copy.display().to_string()]);
+        }
+        Ok(arguments)
     }
 
     /// Rejects a directory that was used by a group of a different size. The new group would start
@@ -158,7 +202,7 @@ impl CoordinatorGroup {
     fn child_spec(&self, id: u32, port: u16, peers: &str) -> ChildSpec {
         let name = member_folder_name(id, self.num_members);
         let listen = SocketAddr::new(self.host, port).to_string();
-        let data = self.folder.join(&name).display().to_string();
+        let data = self.data(id).display().to_string();
         // With `--tree`, the child exits when this process does.
         let mut arguments: Vec<String> = [
             "coordinator",
@@ -211,26 +255,37 @@ pub(crate) fn addresses(members: &[Member]) -> Vec<String> {
         .collect()
 }
 
-/// Returns the command line of a local worker, with `extra_arguments` as additional arguments.
+/// Returns the command line of a local worker, with `extra_arguments` as additional arguments. The
+/// worker of a secure cluster needs a `token`, which is stored in its state directory.
 pub(crate) fn worker_spec(
     folder: &Path,
     name: &str,
     join: &[String],
+    token: Option<&str>,
     extra_arguments: &[&str],
-) -> ChildSpec {
-    let state = folder.join(name).display().to_string();
+) -> Result<ChildSpec, Failure> {
+    let state = folder.join(name);
+    // The key of an earlier run may belong to another CA.
+    let _ = std::fs::remove_file(state.join("identity.pem"));
+    let token_file = state.join("token");
+    let (state, token_path) = (
+        state.display().to_string(),
+        token_file.display().to_string(),
+    );
     let join = join.join(",");
-    let arguments = [
+    let mut arguments = vec![
         "worker", "--tree", "--join", &join, "--name", name, "--state", &state,
     ];
-    ChildSpec {
-        arguments: arguments
-            .iter()
-            .chain(extra_arguments)
-            .map(|&text| text.to_owned())
-            .collect(),
+    if let Some(token) = token {
+        files::write_private(&token_file, token)?;
+        // The cluster has one user, so its jobs run as that user, even as root.
+        arguments.extend(["--token-file", &token_path, "--run-as", "worker"]);
+    }
+    arguments.extend(extra_arguments);
+    Ok(ChildSpec {
+        arguments: arguments.into_iter().map(str::to_owned).collect(),
         log: folder.join(format!("{name}.log")),
         name: name.to_owned(),
         variables: Vec::new(),
-    }
+    })
 }

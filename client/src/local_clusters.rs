@@ -8,8 +8,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use muster_security::{Connector, Login};
 use serde::{Deserialize, Serialize};
 
+use crate::client::{Client, Options};
+use crate::error::Error;
 use crate::user::state_folder;
 
 /// The subdirectory of the state directory that holds the files.
@@ -30,9 +33,41 @@ pub struct LocalCluster {
     pub coordinators: Vec<String>,
     /// The time at which the cluster wrote its file, in milliseconds since the Unix epoch.
     since_ms: u128,
+    #[serde(default)]
+    access: Access,
+}
+
+/// The way in which its user connects to a local cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Access {
+    /// With the user's stored login, if there is one.
+    #[default]
+    Stored,
+    Plaintext,
+    /// With the login in this file.
+    Login(PathBuf),
 }
 
 impl LocalCluster {
+    /// Returns a client that calls this cluster at `addresses`, with the cluster's own login if it has
+    /// one.
+    ///
+    /// # Errors
+    /// Returns an error if an address is invalid, or the login cannot be read.
+    pub fn client(&self, addresses: Vec<String>, options: Options) -> Result<Client, Error> {
+        let login = match &self.access {
+            Access::Stored => return Client::new(addresses, options),
+            Access::Plaintext => None,
+            Access::Login(path) => Login::load(path).map_err(|error| Error::Refused {
+                code: tonic::Code::Unauthenticated,
+                reason: error.to_string(),
+            })?,
+        };
+        let connector = login.map(Connector::with_login).unwrap_or_default();
+        Client::with_connector(addresses, options, connector)
+    }
+
     /// Whether the cluster keeps running after a job finishes.
     fn is_persistent(&self) -> bool {
         !self.what.starts_with(TRAIN_PREFIX)
@@ -89,8 +124,23 @@ impl Drop for Announcement {
 /// address.
 #[must_use]
 pub fn announce(what: &str, coordinators: &[String]) -> Option<Announcement> {
+    publish(what, coordinators, Access::Stored)
+}
+
+/// Like [`announce`], but other commands then connect as `client` does, regardless of the user's
+/// stored logins. Only the path of a login is published.
+#[must_use]
+pub fn announce_for(what: &str, coordinators: &[String], client: &Client) -> Option<Announcement> {
+    let access = match client.connector().login().and_then(Login::path) {
+        Some(path) => Access::Login(std::path::absolute(path).ok()?),
+        None => Access::Plaintext,
+    };
+    publish(what, coordinators, access)
+}
+
+fn publish(what: &str, coordinators: &[String], access: Access) -> Option<Announcement> {
     let folder = state_folder().ok()??.join(RUNNING_DIR);
-    let announcement = write(&folder, what, coordinators);
+    let announcement = write(&folder, what, coordinators, access);
     announcement
         .inspect_err(|error| {
             let folder = folder.display();
@@ -101,12 +151,18 @@ pub fn announce(what: &str, coordinators: &[String]) -> Option<Announcement> {
         .ok()
 }
 
-fn write(folder: &Path, what: &str, coordinators: &[String]) -> io::Result<Announcement> {
+fn write(
+    folder: &Path,
+    what: &str,
+    coordinators: &[String],
+    access: Access,
+) -> io::Result<Announcement> {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let cluster = LocalCluster {
         what: what.to_owned(),
         coordinators: coordinators.to_vec(),
         since_ms: since.unwrap_or_default().as_millis(),
+        access,
     };
     fs::create_dir_all(folder)?;
     let name = format!("{}{}.json", host_prefix(), std::process::id());
@@ -196,7 +252,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let addresses = ["127.0.0.1:4600".to_owned()];
         assert!(find_commands(folder.path(), Purpose::Any).is_empty());
-        let announcement = write(folder.path(), "up", &addresses).unwrap();
+        let announcement = write(folder.path(), "up", &addresses, Access::Stored).unwrap();
         let [cluster] = &find_in(folder.path(), Purpose::Any)[..] else {
             panic!("expected exactly one cluster");
         };
@@ -225,6 +281,7 @@ mod tests {
                 what: what.to_owned(),
                 coordinators: Vec::new(),
                 since_ms,
+                access: Access::Stored,
             };
             let path = folder
                 .path()

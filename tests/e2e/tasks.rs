@@ -8,25 +8,30 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use muster_tests::{Failpoints, Network, Sandbox, Signal, baseline_hashes};
+use muster_tests::{Failpoints, Network, Sandbox, Signal, baseline_hashes, eventually};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const STEPS_SETTING: &str = "train.steps=120";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the Slurm variables for a task, with a job id that is unique to this test process.
+/// Returns the Slurm variables for a task, with job and step ids that are unique to this test.
 fn slurm_env(task: u32, num_tasks: u32) -> Vec<(&'static str, String)> {
+    static NUM_STEPS: AtomicU32 = AtomicU32::new(0);
+    thread_local!(static STEP: u32 = NUM_STEPS.fetch_add(1, Ordering::Relaxed));
     vec![
         ("SLURM_STEP_NUM_TASKS", num_tasks.to_string()),
         ("SLURM_PROCID", task.to_string()),
         ("SLURM_LOCALID", "0".to_owned()),
         ("SLURM_JOB_ID", std::process::id().to_string()),
-        ("SLURM_STEP_ID", "0".to_owned()),
+        ("SLURM_STEP_ID", STEP.with(u32::to_string)),
         ("SLURM_STEP_NODELIST", String::new()),
         ("SLURM_LAUNCH_NODE_IPADDR", "127.0.0.1".to_owned()),
         ("SLURMD_NODENAME", format!("n{task}")),
+        // The tasks share only the state directory.
+        ("HOME", "/dev/null".to_owned()),
     ]
 }
 
@@ -36,6 +41,34 @@ fn task(sandbox: &Sandbox, task: u32, num_tasks: u32, setting: &str) -> Command 
     command.envs(slurm_env(task, num_tasks));
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
+}
+
+/// Checks that the coordinator of the sandbox's run refuses a plaintext client, and that the user's
+/// own commands reach it without a stored login. `place` moves a command to the run's first machine.
+pub(crate) fn assert_run_is_secure(sandbox: &Sandbox, place: impl Fn(Command) -> Command) {
+    let mut running = fs::read_dir(sandbox.state_dir().join("running")).unwrap();
+    let announcement = fs::read(running.next().unwrap().unwrap().path()).unwrap();
+    let announcement: serde_json::Value = serde_json::from_slice(&announcement).unwrap();
+    let address = announcement["coordinators"][0].as_str().unwrap();
+    let [mut stranger, mut by_address, mut by_default] = [(); 3].map(|()| sandbox.muster());
+    stranger.env("MUSTER_STATE", sandbox.path().join("other"));
+    stranger.args(["ps", "--coordinator", address]);
+    let output = place(stranger).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && stderr.contains("requires a login"),
+        "{output:?}"
+    );
+    by_address.args(["whoami", "--coordinator", address]);
+    by_default.arg("whoami");
+    for command in [by_address, by_default] {
+        let output = place(command).output().unwrap();
+        assert!(output.stdout.starts_with(b"admin "), "{output:?}");
+    }
+    assert!(
+        !sandbox.path().join("config").exists(),
+        "no login is stored"
+    );
 }
 
 #[test]
@@ -55,6 +88,11 @@ fn slurm_tasks_form_one_run_that_survives_a_task_failure() {
     let paused_rank = pause.wait("a step on all machines", TIMEOUT);
     let world = train.wait_for(|event| event["event"] == "generation", TIMEOUT);
     assert_eq!(world["world_size"], 3, "{world}");
+    assert_run_is_secure(&sandbox, |command| command);
+    let mut names = fs::read_dir(sandbox.state_dir())
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name());
+    assert!(!names.any(|name| name.to_string_lossy().starts_with(".muster-key")));
     sandbox.kill(others[0].id(), Signal::KILL);
     drop(paused_rank);
     let outcome = train.finish();
@@ -88,6 +126,11 @@ fn task_without_the_state_directory_stores_checkpoints_on_the_first_node() {
         second.env("MUSTER_STATE", sandbox.state_dir());
         let output = second.envs(slurm_env(1, 2)).output().unwrap();
         assert!(output.status.success(), "{output:?}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            stderr.contains("is not authenticated") && stderr.contains("set MUSTER_TOKEN"),
+            "{stderr}"
+        );
         let world = train.wait_for(|event| event["event"] == "generation", TIMEOUT);
         let outcome = train.finish();
         outcome.assert_completed(&sandbox, steps);
@@ -103,6 +146,46 @@ fn task_without_the_state_directory_stores_checkpoints_on_the_first_node() {
     let [_, single_node] = ["train.steps=60", STEPS_SETTING]
         .map(|steps| reference.train("small.toml").set(steps).start().finish());
     assert_eq!(outcome.hashes(), single_node.hashes());
+}
+
+#[test]
+fn state_resumes_from_open_to_secure_and_on_one_machine_again() {
+    let test = "state_resumes_from_open_to_secure_and_on_one_machine_again";
+    let Some(_namespaces) = Network::enter(test) else {
+        return;
+    };
+    let sandbox = Sandbox::new(BINARY);
+    let run = |steps: u32, num_tasks: u32| {
+        let setting = format!("train.steps={steps}");
+        let tasks = (0..num_tasks).map(|number| {
+            let mut command = task(&sandbox, number, num_tasks, &setting);
+            command.args(["--coordinators", "3", "--workers", "2"]);
+            command.env("MUSTER_TOKEN", "a secret of the batch script");
+            command.spawn().unwrap()
+        });
+        let tasks: Vec<_> = tasks.collect();
+        let outputs = tasks.into_iter().map(|task| {
+            let output = task.wait_with_output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            String::from_utf8(output.stderr).unwrap()
+        });
+        let stderr: String = outputs.collect();
+        assert!(!stderr.contains("warning"), "{stderr}");
+        stderr
+    };
+    let keys = sandbox
+        .state_dir()
+        .join("train/digits/coordinator-3/security");
+    run(30, 1);
+    assert!(!keys.exists(), "a run on one machine is open");
+    for (from, num_tasks) in [(30, 2), (40, 1)] {
+        let stderr = run(from + 10, num_tasks);
+        assert!(
+            stderr.contains(&format!("resuming from step {from}")),
+            "{stderr}"
+        );
+        assert!(keys.exists());
+    }
 }
 
 #[test]
@@ -123,21 +206,34 @@ fn listed_hosts_join_over_ssh() {
         command.args([
             "run", "--hosts", hosts, "--export", "DATA", "--nproc", "3", "--", "sh", "-c",
         ]);
-        command.arg("echo $RANK of $WORLD_SIZE, ${SSH_CONNECTION:-here}; echo \"<$NCCL_DEBUG,$DATA,$OTHER>\"");
+        command.arg(
+            "echo $RANK of $WORLD_SIZE, ${SSH_CONNECTION:-here}
+            echo \"<$NCCL_DEBUG,$DATA,$OTHER$MUSTER_LOGIN>\" \"($MUSTER_TOKEN)\"
+            touch started; until [ -e go ]; do sleep 0.02; done",
+        );
         command.envs([
             ("NCCL_DEBUG", "INFO"),
             ("DATA", "it's $x"),
             ("OTHER", "local"),
+            ("MUSTER_TOKEN", "for another cluster"),
+            ("MUSTER_LOGIN", "/for/another/cluster.pem"),
         ]);
-        command.env("PATH", &path).output().unwrap()
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.env("PATH", &path).spawn().unwrap()
     };
-    let output = run("a,b");
+    let launcher = run("a,b");
+    let has_started = || sandbox.path().join("started").exists().then_some(());
+    eventually(TIMEOUT, "a rank to start", has_started);
+    assert_run_is_secure(&sandbox, |command| command);
+    fs::write(sandbox.path().join("go"), "").unwrap();
+    let output = launcher.wait_with_output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{output:?}");
     assert_eq!(stdout.matches("of 3, 127.0.0.1 1").count(), 2, "{stdout}");
     assert_eq!(stdout.matches("of 3, here").count(), 1, "{stdout}");
     assert_eq!(stdout.matches("<INFO,it's $x,>").count(), 2, "{stdout}");
-    let output = run("a,nowhere");
+    assert_eq!(stdout.matches("> ()").count(), 3, "{stdout}");
+    let output = run("a,nowhere").wait_with_output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(stderr.contains("nowhere did not join"), "{stderr}");

@@ -12,10 +12,8 @@ use clap::Args;
 use muster_proto::v1;
 use muster_security::JoinToken;
 
+use crate::arguments::TOKEN_ENV_VAR;
 use crate::failure::Failure;
-
-/// The variable that holds a token.
-pub(crate) const TOKEN_ENV_VAR: &str = "MUSTER_TOKEN";
 
 /// The options that supply a join token. They are parsed here, because clap would print an invalid
 /// value.

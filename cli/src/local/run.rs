@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use muster_client::local_clusters::announce;
+use muster_client::local_clusters::announce_for;
 use muster_client::{Client, Events, Options, json};
 use muster_program::node::Node;
 use muster_proto::event::{Event, EventKind};
@@ -14,6 +14,7 @@ use muster_proto::v1;
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::access::worker_token;
 use super::gpu_faults::wait_for_gpu_shortage;
 use super::gpu_pool::GpusByTask;
 use super::output::{JobFailure, Output, WORKER_NAME_PREFIX};
@@ -22,7 +23,7 @@ use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
 use crate::jobfile::JobRequest;
 use crate::local::signals::{Signals, StopRequest};
 use crate::local::tasks::{Rendezvous, ServedCheckpoints, WorkerSettings};
-use crate::local::{CoordinatorGroup, Supervisor, addresses, worker_spec};
+use crate::local::{ChildSpec, CoordinatorGroup, Supervisor, addresses, worker_spec};
 use crate::render::output::eprint_line;
 use crate::render::report::Reporter;
 
@@ -78,29 +79,12 @@ impl Run<'_> {
         supervisor: &mut Supervisor,
         signals: &mut Signals,
     ) -> Outcome {
-        let start = async {
-            let host = match self.rendezvous {
-                Some(rendezvous) => rendezvous.host().await?,
-                None => Ipv4Addr::LOCALHOST.into(),
-            };
-            self.coordinators(host).start(supervisor).await
-        };
-        let members = tokio::select! {
-            members = start => members?,
+        let (join, client, mut workers) = tokio::select! {
+            started = self.start_coordinators(supervisor) => started?,
             _ = signals.next() => return Ok(self.report_early_interrupt()),
         };
-        let join = addresses(&members);
         let description = format!("train {}", self.request.job.spec.name);
-        let _announcement = announce(&description, &join);
-        let options = Options {
-            timeout: COORDINATOR_TIMEOUT,
-            advice: format!(
-                "its log is in {}; run the same command to resume from the last checkpoint",
-                self.folder.display()
-            ),
-            ..Options::default()
-        };
-        let client = Client::new(join.clone(), options)?;
+        let _announcement = announce_for(&description, &join, &client);
         let job = self.request.job.spec.name.to_string();
         if let Some((rendezvous, folder)) = self.rendezvous.zip(self.checkpoints) {
             self.served_checkpoints =
@@ -146,9 +130,11 @@ impl Run<'_> {
             }
             if !has_workers {
                 if let Some(rendezvous) = self.rendezvous {
-                    rendezvous.send_worker_settings(self.worker_settings(&join));
+                    rendezvous.send_worker_settings(self.worker_settings(&join), &client);
                 }
-                self.start_workers(&join, supervisor)?;
+                for worker in workers.drain(..) {
+                    supervisor.start_worker(worker)?;
+                }
                 has_workers = true;
             }
             let followed = FollowedJob {
@@ -170,7 +156,40 @@ impl Run<'_> {
         }
     }
 
-    fn start_workers(&self, join: &[String], supervisor: &mut Supervisor) -> Result<(), Failure> {
+    /// Starts the coordinators. Returns their addresses, a client, and the workers to start.
+    async fn start_coordinators(
+        &self,
+        supervisor: &mut Supervisor,
+    ) -> Result<(Vec<String>, Client, Vec<ChildSpec>), Failure> {
+        let host = match self.rendezvous {
+            Some(rendezvous) => rendezvous.host().await?,
+            None => Ipv4Addr::LOCALHOST.into(),
+        };
+        let group = self.coordinators(host);
+        let members = group.start(supervisor).await?;
+        let options = Options {
+            timeout: COORDINATOR_TIMEOUT,
+            advice: format!(
+                "its log is in {}; run the same command to resume from the last checkpoint",
+                self.folder.display()
+            ),
+            ..Options::default()
+        };
+        let client = tokio::select! {
+            client = group.connect(&members, options) => client?,
+            Some(failure) = supervisor.failure_rx.recv() => return Err(failure),
+        };
+        let join = addresses(&members);
+        let workers = self.worker_specs(&join, &client).await?;
+        Ok((join, client, workers))
+    }
+
+    async fn worker_specs(
+        &self,
+        join: &[String],
+        client: &Client,
+    ) -> Result<Vec<ChildSpec>, Failure> {
+        let mut specs = Vec::new();
         let prefix = self
             .rendezvous
             .map_or("", |rendezvous| &rendezvous.worker_prefix);
@@ -183,12 +202,14 @@ impl Run<'_> {
                 extra_arguments.push("--share-gpus");
             }
             let name = format!("{prefix}{WORKER_NAME_PREFIX}{index}");
-            let mut spec = worker_spec(self.folder, &name, join, &extra_arguments);
+            let token = worker_token(client, &name).await?;
+            let mut spec =
+                worker_spec(self.folder, &name, join, token.as_deref(), &extra_arguments)?;
             spec.variables
                 .extend(self.node.map(Node::to_variable).transpose()?);
-            supervisor.start_worker(spec)?;
+            specs.push(spec);
         }
-        Ok(())
+        Ok(specs)
     }
 
     /// Reports events until the job finishes. Returns its final state and whether this run
@@ -369,6 +390,9 @@ impl Run<'_> {
             host,
             num_members: self.coordinators,
             port: 0,
+            is_secure: self
+                .rendezvous
+                .is_some_and(|rendezvous| rendezvous.is_secure),
             arguments: arguments.map(str::to_owned).to_vec(),
         }
     }

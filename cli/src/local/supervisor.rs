@@ -21,6 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::restart_backoff::{RestartBackoff, restart_limit_message};
 use super::signals::PARENT_SIGNAL;
+use crate::arguments::TOKEN_ENV_VAR;
 use crate::failure::Failure;
 use crate::startup::CURRENT_EXE;
 
@@ -60,6 +61,8 @@ fn spawn(spec: &ChildSpec, lifeline: &PipeReader) -> Result<RunningChild, Failur
     let child = Command::new(CURRENT_EXE)
         .arg0("muster")
         .args(&spec.arguments)
+        // The secret of the launchers must not reach the user's program.
+        .env_remove(TOKEN_ENV_VAR)
         .envs(spec.variables.iter().cloned())
         .stdin(lifeline.try_clone()?)
         .stdout(Stdio::piped())

@@ -7,11 +7,17 @@
 //! task 0: coordinator, workers, the job's events     tasks 1, 2, ...: workers
 //!         |----------------- rendezvous: coordinator addresses, then the exit code -------->|
 //! ```
+//!
+//! The rendezvous is encrypted, and authenticated with a secret of the run (`handshake`). Through
+//! it, each task receives a token with which its worker joins the coordinator over TLS.
 
 mod checkpoints;
 mod connection;
 mod follower;
+mod handshake;
 mod hosts;
+mod key_files;
+mod listener;
 pub(crate) mod nodes;
 mod rendezvous;
 mod slurm;
@@ -21,6 +27,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use muster_security::SharedSecret;
 use muster_worker::devices::Inventory;
 use tokio::time::timeout;
 
@@ -28,8 +35,10 @@ use crate::arguments::state_folder;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::Signals;
 use crate::local::gpu_pool::TaskGpu;
-use crate::startup::machine_name;
+use crate::startup::{machine_name, secret};
 use follower::Follower;
+use handshake::Trust;
+use key_files::KeyFiles;
 use task::Task;
 
 pub(crate) use checkpoints::ServedCheckpoints;
@@ -63,10 +72,15 @@ pub(crate) async fn run_on_all_tasks(
     let Some(task) = task else {
         return run(None).await;
     };
+    let state = state_folder(options.state.as_deref())?;
+    let trust = match Trust::from_env(task.number == 0) {
+        Some(trust) => trust,
+        None => Trust::Files(KeyFiles::for_step(&state)?),
+    };
     if task.number > 0 {
-        return provide_worker(&task, &state_folder(options.state.as_deref())?).await;
+        return provide_worker(&task, &trust, &state).await;
     }
-    let rendezvous = Rendezvous::open(&task).await?;
+    let rendezvous = Rendezvous::open(&task, trust).await?;
     let outcome = run(Some(&rendezvous)).await;
     rendezvous.finish(&outcome).await;
     outcome
@@ -77,8 +91,10 @@ async fn run_on_hosts(
     run: impl AsyncFnOnce(Option<&Rendezvous>) -> Outcome,
 ) -> Outcome {
     let task = hosts::first_task(&options.hosts)?;
-    let rendezvous = Rendezvous::open(&task).await?;
-    let mut remote_tasks = hosts::start(&options.hosts, &options.exports, &task)?;
+    let token = secret()?;
+    let trust = Trust::Token(SharedSecret::stretch(token.as_bytes()));
+    let rendezvous = Rendezvous::open(&task, trust).await?;
+    let mut remote_tasks = hosts::start(&options.hosts, &options.exports, &task, &token)?;
     let mut signals = Signals::new()?;
     let early_outcome = tokio::select! {
         biased;
@@ -99,12 +115,12 @@ async fn run_on_hosts(
 }
 
 /// Runs a worker for the first task's run, and exits with that run's exit code.
-async fn provide_worker(task: &Task, state: &Path) -> Outcome {
+async fn provide_worker(task: &Task, trust: &Trust, state: &Path) -> Outcome {
     // Once the run has started, signals are handled by task 0, which also receives them.
     let mut signals = Signals::new()?;
     let gpus = TaskGpu::list(&Inventory::of_this_machine());
     let connection = tokio::select! {
-        connection = rendezvous::connect(task, &gpus) => connection?,
+        connection = rendezvous::connect(task, trust, &gpus) => connection?,
         _ = signals.next() => return Ok(ExitCode::from(INTERRUPTED)),
     };
     let machine = machine_name();

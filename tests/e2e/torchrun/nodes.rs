@@ -8,6 +8,7 @@ use std::time::Duration;
 use muster_tests::{Machine, Network, Sandbox, Signal, eventually};
 
 use super::{finish, launcher, sandbox_with, start};
+use crate::tasks::assert_run_is_secure;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -23,12 +24,14 @@ struct Node {
 
 impl Node {
     /// Starts a launcher that is configured only by `PET_*` variables, given as `NAME=value ...`.
+    /// `MUSTER_TOKEN` gets no prefix.
     fn start(network: &Network, machine: Machine, variables: &str) -> Self {
         let sandbox = sandbox_with("a.sh", SCRIPT);
         let mut command = launcher(&sandbox, "sh a.sh");
         for variable in variables.split(' ') {
             let (name, value) = variable.split_once('=').unwrap();
-            command.env(format!("PET_{name}"), value);
+            let prefix = if name == "MUSTER_TOKEN" { "" } else { "PET_" };
+            command.env(format!("{prefix}{name}"), value);
         }
         let launcher = start(&mut network.command_on(machine, &command));
         Self { sandbox, launcher }
@@ -57,12 +60,29 @@ fn launchers_configured_by_variables_survive_kills() {
     let node = |machine: usize, rank: u32| {
         let host = machines[0].ip();
         let variables = format!(
-            "NNODES=2 NPROC_PER_NODE=2 NODE_RANK={rank} MASTER_ADDR={host} MASTER_PORT=29500"
+            "NNODES=2 NPROC_PER_NODE=2 NODE_RANK={rank} MASTER_ADDR={host} MASTER_PORT=29500 \
+             MUSTER_TOKEN=0123456789abcdef"
         );
         Node::start(&network, machines[machine], &variables)
     };
     let (second, first) = (node(1, 1), node(0, 0));
     second.wait_for("0-3-of-4");
+    assert_run_is_secure(&first.sandbox, |command| {
+        network.command_on(machines[0], &command)
+    });
+    let options = format!("NNODES=2 NODE_RANK=1 MASTER_ADDR={}", machines[0].ip());
+    let strangers = [" MUSTER_TOKEN=guess", ""]
+        .map(|token| Node::start(&network, machines[2], &format!("{options}{token}")));
+    let [wrong, missing] = strangers.map(|node| finish(node.launcher, 2).1);
+    assert!(
+        wrong.contains("MUSTER_TOKEN differs between this node and the first node"),
+        "{wrong}"
+    );
+    assert!(wrong.contains("warning: MUSTER_TOKEN is short"), "{wrong}");
+    assert!(
+        missing.contains("is set on the first node, but not on this node"),
+        "{missing}"
+    );
     first.sandbox.kill(first.wait_for("0-0-of-4"), Signal::KILL);
     first.wait_for("1-0-of-4");
     second.wait_for("1-3-of-4");
@@ -79,6 +99,11 @@ fn launchers_configured_by_variables_survive_kills() {
         ["[0] node 0 local 0", "[1] node 0 local 1"],
         "{stderr}"
     );
+    assert!(
+        stderr.contains("MUSTER_TOKEN differs between that node"),
+        "{stderr}"
+    );
+    assert!(!stderr.contains("not authenticated"), "{stderr}");
     let (lines, stderr) = finish(replacement.launcher, 0);
     assert_eq!(
         lines,
@@ -125,6 +150,8 @@ fn elastic_job_resizes_with_its_nodes_and_all_get_its_exit_code() {
     finish(first.launcher, 7);
     let (_, stderr) = finish(third.launcher, 7);
     assert!(stderr.contains("exited with code 7"), "{stderr}");
+    let warning = "warning: this run is not authenticated";
+    assert_eq!(stderr.matches(warning).count(), 1, "{stderr}");
 }
 
 #[test]

@@ -226,7 +226,8 @@ impl Coordinator {
                 }
                 (false, None) => format!("coordinator listening on {address}"),
             };
-            let Some(keyring) = keyring else {
+            // The parent of a `--tree` coordinator logs in by itself, and keeps the login with the run.
+            let Some(keyring) = keyring.filter(|_| !self.tree) else {
                 print_lines([line]);
                 return;
             };

@@ -6,12 +6,13 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use muster_client::local_clusters::announce;
+use muster_client::local_clusters::announce_for;
 use muster_client::{Client, Options};
 use muster_worker::devices::Inventory;
 
 use crate::arguments::{parse_group_size, parse_nonzero, state_folder};
 use crate::failure::{Failure, Outcome};
+use crate::local::access::worker_token;
 use crate::local::{
     CoordinatorGroup, Member, Signals, Supervisor, addresses, lock, previous_group_size,
     worker_spec,
@@ -104,6 +105,7 @@ impl Up {
                 .coordinators
                 .unwrap_or_else(|| previous_group_size(folder)),
             port: self.port,
+            is_secure: false,
             arguments: vec![
                 "--checkpoints".to_owned(),
                 folder.join("checkpoints").display().to_string(),
@@ -111,7 +113,13 @@ impl Up {
         };
         let members = coordinators.start(supervisor).await?;
         let join = addresses(&members);
-        let _announcement = announce("up", &join);
+        let options = Options {
+            timeout: READY_TIMEOUT,
+            advice: format!("the coordinators' logs are in {}", folder.display()),
+            ..Options::default()
+        };
+        let client = coordinators.connect(&members, options).await?;
+        let _announcement = announce_for("up", &join, &client);
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let cores_per_worker = (cores / self.workers.max(1) as usize).max(1);
         let threads = self
@@ -122,17 +130,14 @@ impl Up {
         let mut workers = Vec::new();
         for index in 0..self.workers {
             let gpus = gpus_for_worker(num_gpus, index, self.workers);
-            let spec = worker_spec(
-                folder,
-                &format!("worker-{index}"),
-                &join,
-                &["--threads", &threads, "--gpus", &gpus],
-            );
-            let name = spec.name.clone();
+            let name = format!("worker-{index}");
+            let token = worker_token(&client, &name).await?;
+            let arguments = ["--threads", &threads, "--gpus", &gpus];
+            let spec = worker_spec(folder, &name, &join, token.as_deref(), &arguments)?;
             workers.push((name, supervisor.start_worker(spec)?));
         }
         let ready = tokio::select! {
-            ready = self.wait_until_ready(folder, &join) => ready,
+            ready = self.wait_until_ready(&client) => ready,
             Some(failure) = supervisor.failure_rx.recv() => Err(failure),
         };
         ready?;
@@ -144,13 +149,7 @@ impl Up {
     }
 
     /// Waits until a leader is elected and all workers are connected.
-    async fn wait_until_ready(&self, folder: &Path, join: &[String]) -> Result<(), Failure> {
-        let options = Options {
-            timeout: READY_TIMEOUT,
-            advice: format!("the coordinators' logs are in {}", folder.display()),
-            ..Options::default()
-        };
-        let client = Client::new(join.to_vec(), options)?;
+    async fn wait_until_ready(&self, client: &Client) -> Result<(), Failure> {
         let start = Instant::now();
         loop {
             let nodes = client.nodes().await?.nodes;

@@ -1,18 +1,18 @@
 //! The connection between the first task (task 0) of a multi-machine run and another task. A task
 //! is one `muster` process. After a handshake, the first task sends the [`RunState`] whenever it
-//! changes. Each message is one line of JSON.
+//! changes. Each message is one line of JSON, which is encrypted after the handshake.
 
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use muster_program::node::Node;
+use muster_security::Session;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
 
 use crate::local::gpu_pool::GpusByTask;
 
@@ -22,7 +22,10 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The maximum length of a message, which may contain a program's command line.
-const MAX_LINE_BYTES: usize = 1 << 20;
+const MAX_LINE_BYTES: usize = 2 << 20;
+
+/// The maximum length of a message of the handshake.
+const MAX_HANDSHAKE_BYTES: usize = 1 << 10;
 
 /// The time after which a machine that does not respond is considered lost.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,12 +35,29 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct RunState {
     /// The settings of the current job. New settings replace the workers of the previous job.
     pub(super) settings: Option<WorkerSettings>,
+    /// The tokens that go with the settings. Each task receives its own.
+    pub(super) tokens: Tokens,
     /// Whether the first task has received a stop signal.
     pub(super) is_stopping: bool,
     /// The reason that the run failed, if known.
     pub(super) error: Option<String>,
     /// The exit code, once the run has finished.
     pub(super) code: Option<u8>,
+}
+
+/// The tokens of one task. Both are `None` if the coordinator is open.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tokens {
+    /// The token of the task's worker.
+    pub(super) worker: Option<String>,
+    /// The token with which the task reads the output of its ranks, if it prints that.
+    pub(super) viewer: Option<String>,
+}
+
+impl std::fmt::Debug for Tokens {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Tokens").finish_non_exhaustive()
+    }
 }
 
 /// The settings with which the other tasks start their workers.
@@ -75,6 +95,8 @@ pub(super) struct Connection {
     stream: BufReader<TcpStream>,
     /// The bytes received so far of an incomplete line.
     pending: Vec<u8>,
+    /// The keys, once the handshake is complete.
+    session: Option<Session>,
 }
 
 impl Connection {
@@ -87,39 +109,43 @@ impl Connection {
         let socket = SockRef::from(&stream);
         let _ = socket.set_tcp_keepalive(&keepalive);
         let _ = socket.set_tcp_user_timeout(Some(SILENCE_TIMEOUT));
+        // The handshake consists of small messages that wait for each other.
+        let _ = stream.set_nodelay(true);
         Self {
             stream: BufReader::new(stream),
             pending: Vec::new(),
+            session: None,
         }
     }
 
+    /// Encrypts all further messages.
+    pub(super) fn encrypt(&mut self, session: Session) {
+        self.session = Some(session);
+    }
+
     pub(super) async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        let line = serde_json::to_string(message)? + "\n";
+        let mut line = serde_json::to_string(message)?;
+        if let Some(session) = &mut self.session {
+            line = session.seal(line.as_bytes()).map_err(io::Error::other)?;
+        }
+        line.push('\n');
         self.stream.write_all(line.as_bytes()).await
     }
 
     /// Returns the next message. This method is cancel safe.
     pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        let limit = MAX_LINE_BYTES.saturating_sub(self.pending.len());
+        let limit = match self.session {
+            Some(_) => MAX_LINE_BYTES,
+            None => MAX_HANDSHAKE_BYTES,
+        };
+        let limit = limit.saturating_sub(self.pending.len());
         let mut stream = (&mut self.stream).take(limit as u64);
         stream.read_until(b'\n', &mut self.pending).await?;
-        Ok(serde_json::from_slice(&std::mem::take(&mut self.pending))?)
-    }
-
-    /// Sends the run's state to another task until that task disconnects.
-    pub(super) async fn serve(mut self, mut states: watch::Receiver<RunState>) {
-        states.mark_changed();
-        loop {
-            tokio::select! {
-                changed = states.changed() => {
-                    let state = states.borrow_and_update().clone();
-                    if changed.is_err() || self.send(&state).await.is_err() {
-                        return;
-                    }
-                }
-                // The other task never sends a message, so this means that it has disconnected.
-                _ = self.receive::<()>() => return,
-            }
+        let mut line = std::mem::take(&mut self.pending);
+        if let Some(session) = &mut self.session {
+            let opened = session.open(line.trim_ascii_end());
+            line = opened.ok_or(io::ErrorKind::InvalidData)?;
         }
+        Ok(serde_json::from_slice(&line)?)
     }
 }

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use muster_client::{Client, Options};
+use muster_client::{Client, Connector, Options};
 use muster_program::node::Node;
 use muster_rank::CHECKPOINT_SERVER_ENV_VAR;
 use tokio::time::{Instant, sleep_until};
 
-use super::connection::{Connection, RunState, WorkerSettings};
+use super::connection::{Connection, RunState, Tokens, WorkerSettings};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::output::{Output, RankFilter};
 use crate::local::signals::StopRequest;
@@ -75,6 +75,8 @@ impl Follower {
         let folder = workers_dir.join(&self.run_name);
         let (mut current, mut worker) = (RunState::default(), None::<Worker>);
         let mut leave_at = None;
+        // If this write fails, the next read detects the broken connection.
+        let _ = self.connection.send(&self.name).await;
         let code = loop {
             let failure = async { worker.as_mut()?.supervisor.failure_rx.recv().await };
             let next: RunState = tokio::select! {
@@ -104,7 +106,10 @@ impl Follower {
             {
                 // The previous job was discarded, so its processes are killed.
                 drop(worker.take());
-                worker = Some(self.start_worker(settings, &folder).await?);
+                worker = Some(
+                    self.start_worker(settings, &current.tokens, &folder)
+                        .await?,
+                );
             }
         };
         if let Some(Worker { supervisor, output }) = worker {
@@ -134,6 +139,7 @@ impl Follower {
     async fn start_worker(
         &self,
         settings: &WorkerSettings,
+        tokens: &Tokens,
         folder: &Path,
     ) -> Result<Worker, Failure> {
         // A killed worker of the previous job may still hold the lock on its directory.
@@ -150,14 +156,22 @@ impl Follower {
         if let Some(filter) = local.and_then(|local| local.filter.clone()) {
             let node = Some(self.name.clone());
             let output = output.insert(Output::new(true, RankFilter { node, ..filter }));
-            let client = Client::new(settings.join.clone(), Options::default())?;
+            let connector = match &tokens.viewer {
+                Some(token) => {
+                    Connector::default().acting_as(&token.parse().map_err(Failure::failed)?)
+                }
+                None => Connector::default(),
+            };
+            let client =
+                Client::with_connector(settings.join.clone(), Options::default(), connector)?;
             output.follow(&client, &settings.job).await;
         }
         let slots = local.map_or(settings.slots, |local| local.num_ranks);
         let (slots, threads) = (slots.to_string(), settings.threads.to_string());
         let gpus = self.gpus(settings)?;
         let arguments = ["--devices", &slots, "--threads", &threads, "--gpus", &gpus];
-        let mut spec = worker_spec(&folder, &self.name, &settings.join, &arguments);
+        let token = tokens.worker.as_deref();
+        let mut spec = worker_spec(&folder, &self.name, &settings.join, token, &arguments)?;
         spec.variables
             .extend(node.as_ref().map(Node::to_variable).transpose()?);
         if let Some(access) = settings

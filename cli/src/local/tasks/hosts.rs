@@ -3,11 +3,13 @@
 
 use std::process::Stdio;
 
+use muster_security::logins::LOGIN_ENV_VAR;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 
 use super::task::{Task, ports};
+use crate::arguments::TOKEN_ENV_VAR;
 use crate::failure::Failure;
 use crate::startup::{machine_name, secret};
 
@@ -27,8 +29,11 @@ const FORWARDED_PREFIXES: [&str; 11] = [
     "OTEL_", "HF_",
 ];
 
-/// The prefixes of the variables that Muster sets for its own child processes.
-const INTERNAL_PREFIXES: [&str; 6] = [
+/// The prefixes of the variables that Muster sets for its own child processes, or that hold the
+/// user's credentials for a cluster.
+const INTERNAL_PREFIXES: [&str; 8] = [
+    LOGIN_ENV_VAR,
+    TOKEN_ENV_VAR,
     TASK_ENV_VAR,
     "MUSTER_RANK_",
     "MUSTER_TREE",
@@ -53,8 +58,7 @@ pub(super) fn first_task(hosts: &[String]) -> Result<Task, Failure> {
              gpu2,gpu3"
         )));
     }
-    // The step name identifies the run in the handshake. A random name prevents other processes
-    // from joining by accident or by guessing.
+    // The step name tells this run from others that use the same ports.
     let step = secret()?;
     Ok(Task {
         number: 0,
@@ -113,11 +117,13 @@ fn export_commands(
     Ok(commands.collect())
 }
 
-/// Starts one task on each host. `exports` names additional variables to forward.
+/// Starts one task on each host. `exports` names additional variables to forward. `token` is the
+/// run's secret, in hex.
 pub(super) fn start(
     hosts: &[String],
     exports: &[String],
     first: &Task,
+    token: &str,
 ) -> Result<JoinSet<Failure>, Failure> {
     let program = std::env::current_exe()?;
     let program = shell_quote(&program.display().to_string());
@@ -135,8 +141,9 @@ pub(super) fn start(
         let task = shell_quote(&serde_json::json!(task).to_string());
         // Send the script on standard input. The variables may contain access tokens, and other
         // users can read a command line.
-        let script =
-            format!("{variables}export {TASK_ENV_VAR}={task}\nexec {program} run -- true\n");
+        let script = format!(
+            "{variables}export {TASK_ENV_VAR}={task} {TOKEN_ENV_VAR}={token}\nexec {program} run -- true\n"
+        );
         let ssh = Command::new("ssh")
             // The rendezvous uses IPv4.
             .args([

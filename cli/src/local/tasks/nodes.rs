@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::{CONNECT_TIMEOUT, Connection, RETRY_DELAY};
 use super::follower::Follower;
+use super::handshake::{SET_TOKEN_HINT, Trust};
 use super::rendezvous::Rendezvous;
 use crate::arguments::state_folder;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
@@ -28,6 +29,9 @@ pub(crate) use super::follower::LocalNode;
 
 /// The time after which a node reports what it is waiting for.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
+
+/// The run's name in the handshake. Admission compares `--rdzv-id`, and explains a difference.
+const RUN_NAME: &str = "nodes";
 
 /// The options with which the nodes find each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,7 +74,7 @@ impl NodeOptions {
 enum Role {
     First(TcpListener),
     /// Any node other than node 0, with its node rank.
-    Follower(Connection, u32),
+    Follower(Box<Connection>, u32),
 }
 
 /// Calls `run` on the first node once enough nodes have joined, and passes it the number of ranks
@@ -100,16 +104,23 @@ pub(crate) async fn run_on_nodes(
         command: local.node.command.clone(),
     };
     let mut signals = Signals::new()?;
+    let trust = Trust::from_env(true).unwrap_or_else(|| {
+        eprint_line(&format!(
+            "warning: this run is not authenticated, so anyone who can reach its ports can run \
+             commands on its nodes; {SET_TOKEN_HINT}"
+        ));
+        Trust::Anyone
+    });
     let role = tokio::select! {
-        role = find_role(options, &hello) => role?,
+        role = find_role(options, &trust, &hello) => role?,
         _ = signals.next() => return Ok(ExitCode::from(INTERRUPTED)),
     };
     let (connection, index) = match role {
         Role::First(listener) => {
-            let first = FirstNode::new(options, hello, address).await;
-            return first.run(listener, signals, run).await;
+            let first = FirstNode::new(options, hello, address, &trust).await;
+            return first.run(listener, trust, signals, run).await;
         }
-        Role::Follower(connection, index) => (connection, index),
+        Role::Follower(connection, index) => (*connection, index),
     };
     local.node.index = Some(index);
     local.address = address;
@@ -141,7 +152,7 @@ async fn own_address(host: &str) -> Option<IpAddr> {
 }
 
 /// Listens if this is the first node, and otherwise joins the first node.
-async fn find_role(options: &NodeOptions, hello: &Hello) -> Result<Role, Failure> {
+async fn find_role(options: &NodeOptions, trust: &Trust, hello: &Hello) -> Result<Role, Failure> {
     let (start, endpoint) = (Instant::now(), options.endpoint());
     let is_first = options.rank.map(|rank| rank == 0).or(options.is_host);
     let mut notice = None;
@@ -171,9 +182,9 @@ async fn find_role(options: &NodeOptions, hello: &Hello) -> Result<Role, Failure
         }
         for address in addresses {
             let address = SocketAddr::new(address, options.port);
-            match timeout(CONNECT_TIMEOUT, request_admission(address, hello)).await {
+            match timeout(CONNECT_TIMEOUT, request_admission(address, trust, hello)).await {
                 Ok(Ok((connection, Reply::Admitted(index)))) => {
-                    return Ok(Role::Follower(connection, index));
+                    return Ok(Role::Follower(Box::new(connection), index));
                 }
                 Ok(Ok((_, Reply::Refused(reason)))) => {
                     return Err(Failure::bad_input(format!(
@@ -207,8 +218,15 @@ async fn listen(addresses: &[IpAddr], port: u16) -> io::Result<TcpListener> {
     }
 }
 
-async fn request_admission(address: SocketAddr, hello: &Hello) -> io::Result<(Connection, Reply)> {
+async fn request_admission(
+    address: SocketAddr,
+    trust: &Trust,
+    hello: &Hello,
+) -> io::Result<(Connection, Reply)> {
     let mut connection = Connection::new(TcpStream::connect(address).await?);
+    if let Err(refusal) = trust.greet(RUN_NAME, &mut connection).await? {
+        return Ok((connection, Reply::Refused(refusal.describe("this node"))));
+    }
     connection.send(hello).await?;
     let reply = connection.receive().await?;
     Ok((connection, reply))

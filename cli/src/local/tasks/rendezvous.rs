@@ -1,21 +1,28 @@
 //! The first task's handle to the other tasks (`muster` processes) of a multi-machine run, and the
 //! rendezvous of tasks that Slurm or ssh started. The first task (task 0) listens. Each other task
-//! connects and sends the step name, which identifies the run. The first task echoes the name back,
-//! and the other task then lists its GPUs.
+//! connects, completes the handshake for the step name, and sends its number and its GPUs.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use muster_client::Client;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::connection::{CONNECT_TIMEOUT, Connection, RETRY_DELAY, RunState, WorkerSettings};
+use super::connection::{
+    CONNECT_TIMEOUT, Connection, RETRY_DELAY, RunState, Tokens, WorkerSettings,
+};
+use super::handshake::{Refusal, SET_TOKEN_HINT, Trust};
+use super::key_files::KeyFiles;
+use super::listener::{Listener, Peer};
 use super::task::Task;
 use crate::failure::{Failure, Outcome, numeric_exit_code};
+use crate::local::access::{viewer_token, worker_token};
 use crate::local::gpu_pool::{GpuPool, TaskGpu};
+use crate::render::output::eprint_line;
 
 /// The rendezvous timeout. Slurm starts all tasks together, but a machine may be slow.
 const RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(120);
@@ -27,6 +34,12 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rendezvous {
     pub(crate) num_tasks: u32,
+    /// Whether the run's coordinators require mutual TLS.
+    pub(crate) is_secure: bool,
+    /// The key files that this task has written.
+    pub(super) key_files: Option<KeyFiles>,
+    /// The client of the current job's coordinators, which creates the other tasks' tokens.
+    pub(super) client: watch::Sender<Option<Client>>,
     /// The prefix of this machine's worker names, if each node has its own launcher.
     pub(crate) worker_prefix: String,
     /// The time that the job waits for more nodes once it has the minimum number. `None` selects
@@ -58,20 +71,13 @@ async fn listen(task: &Task) -> Result<TcpListener, Failure> {
     )))
 }
 
-/// Accepts the next connection, and returns it with the address that the peer connected to.
-pub(super) async fn accept(listener: &TcpListener) -> (Connection, Option<IpAddr>) {
-    loop {
-        if let Ok((stream, _)) = listener.accept().await {
-            let host = stream.local_addr().ok();
-            return (
-                Connection::new(stream),
-                host.map(|host| host.ip().to_canonical()),
-            );
-        }
-        // This usually means too many open files. There is no notification when one is closed, so
-        // poll.
-        sleep(RETRY_DELAY).await;
-    }
+/// Warns that the peer of a Slurm task is not authenticated.
+fn warn_unauthenticated(peer: &str) {
+    eprint_line(&format!(
+        "warning: {peer} is not authenticated, because it shares no state or home directory with \
+         this task; anyone who can reach this run's ports while it starts can take a task's place. \
+         In the batch script, {SET_TOKEN_HINT}"
+    ));
 }
 
 /// Waits until a channel has a value.
@@ -88,36 +94,119 @@ async fn wait_for_value<T: Clone>(channel: &watch::Sender<Option<T>>) -> T {
 
 impl Rendezvous {
     /// Listens for the other tasks.
-    pub(super) async fn open(task: &Task) -> Result<Self, Failure> {
-        let listener = listen(task).await?;
+    pub(super) async fn open(task: &Task, trust: Trust) -> Result<Self, Failure> {
+        let socket = listen(task).await?;
+        let key_files = match &trust {
+            Trust::Files(files) => Some(files.clone()),
+            Trust::Anyone | Trust::Token(_) => None,
+        };
         let rendezvous = Self {
             num_tasks: task.num_tasks,
+            is_secure: true,
+            key_files: key_files.inspect(KeyFiles::write),
             ..Self::default()
         };
-        let (shared, step) = (rendezvous.clone(), task.step.clone());
         // This receiver makes `finish` wait for the tasks that have not connected yet.
         let states = rendezvous.state.subscribe();
-        tokio::spawn(async move {
-            let mut num_connected = 1;
-            while num_connected < shared.num_tasks {
-                let (mut connection, host) = accept(&listener).await;
-                let name = timeout(CONNECT_TIMEOUT, connection.receive::<String>()).await;
-                if matches!(name, Ok(Ok(name)) if name == step)
-                    && connection.send(&step).await.is_ok()
-                    && let Ok(Ok((number, gpus))) =
-                        timeout(CONNECT_TIMEOUT, connection.receive()).await
-                {
-                    shared
-                        .gpus
-                        .send_modify(|all| drop(all.insert(number, gpus)));
-                    shared.host.send_replace(host);
-                    tokio::spawn(connection.serve(states.clone()));
-                    num_connected += 1;
+        let listener = Listener::new(socket, &task.step, trust);
+        tokio::spawn(rendezvous.clone().admit_tasks(listener, states));
+        Ok(rendezvous)
+    }
+
+    /// Admits tasks until all have connected, and then closes the port.
+    async fn admit_tasks(
+        self,
+        mut listener: Listener<(u32, Vec<TaskGpu>)>,
+        states: watch::Receiver<RunState>,
+    ) {
+        let mut has_warned = false;
+        while self.gpus.borrow().len() + 1 < self.num_tasks as usize {
+            let Some(Peer {
+                mut connection,
+                hello: (number, gpus),
+                host,
+                is_authenticated,
+            }) = listener.next().await
+            else {
+                return;
+            };
+            // A task connects again if its attempt has timed out.
+            let is_allowed = is_authenticated || !self.gpus.borrow().contains_key(&number);
+            if !is_allowed
+                || !(1..self.num_tasks).contains(&number)
+                || connection.send(&()).await.is_err()
+            {
+                continue;
+            }
+            if !is_authenticated && !std::mem::replace(&mut has_warned, true) {
+                warn_unauthenticated(&format!("task {number}"));
+            }
+            self.gpus.send_modify(|all| drop(all.insert(number, gpus)));
+            self.host.send_replace(host);
+            tokio::spawn(self.clone().serve(connection, states.clone()));
+        }
+        self.remove_key_files();
+        self.all_connected.send_replace(true);
+    }
+
+    fn remove_key_files(&self) {
+        if let Some(files) = &self.key_files {
+            files.remove();
+        }
+    }
+
+    /// Sends the run's state to another task until that task disconnects. The task first sends the
+    /// name of its worker.
+    pub(super) async fn serve(self, mut task: Connection, mut states: watch::Receiver<RunState>) {
+        let Ok(worker) = task.receive::<String>().await else {
+            return;
+        };
+        let mut sent = RunState::default();
+        states.mark_changed();
+        loop {
+            tokio::select! {
+                // The channel stays open, because `self` has a sender.
+                _ = states.changed() => {}
+                // The other task sends nothing more, so this means that it has disconnected.
+                _ = task.receive::<()>() => return,
+            }
+            let mut state = states.borrow_and_update().clone();
+            state.tokens = sent.tokens.clone();
+            if state.code.is_none() && state.settings != sent.settings {
+                let tokens = tokio::select! {
+                    tokens = self.create_tokens(&worker) => tokens,
+                    // The coordinators may have exited with their job.
+                    _ = states.changed() => {
+                        states.mark_changed();
+                        continue;
+                    }
+                };
+                match tokens {
+                    Ok(tokens) => state.tokens = tokens,
+                    Err(failure) => {
+                        let error = format!("cannot admit worker {worker:?}: {}", failure.text);
+                        eprint_line(&format!("warning: {error}"));
+                        (state.error, state.code) = (Some(error), Some(1));
+                    }
                 }
             }
-            shared.all_connected.send_replace(true);
-        });
-        Ok(rendezvous)
+            if task.send(&state).await.is_err() {
+                return;
+            }
+            sent = state;
+        }
+    }
+
+    async fn create_tokens(&self, worker: &str) -> Result<Tokens, Failure> {
+        let client = wait_for_value(&self.client).await;
+        Ok(Tokens {
+            worker: worker_token(&client, worker).await?,
+            // Only launchers that were started per node print their own ranks' output.
+            viewer: match self.worker_prefix.is_empty() {
+                true => None,
+                false => viewer_token(&client).await?,
+            },
+        })
     }
 
     /// Returns the address at which the other tasks reach this machine.
@@ -157,8 +246,9 @@ impl Rendezvous {
         number.div_ceil(self.num_tasks)
     }
 
-    /// Sends the worker settings to the other tasks.
-    pub(crate) fn send_worker_settings(&self, settings: WorkerSettings) {
+    /// Sends the worker settings to the other tasks, with tokens that `client` creates.
+    pub(crate) fn send_worker_settings(&self, settings: WorkerSettings, client: &Client) {
+        self.client.send_replace(Some(client.clone()));
         self.state
             .send_modify(|state| state.settings = Some(settings));
     }
@@ -182,6 +272,7 @@ impl Rendezvous {
         self.state.send_modify(|state| state.code = code);
         // A task whose machine has failed never disconnects.
         let _ = timeout(SHUTDOWN_TIMEOUT, self.state.closed()).await;
+        self.remove_key_files();
     }
 }
 
@@ -192,32 +283,53 @@ async fn resolve_ipv4(host: &str) -> Option<IpAddr> {
 }
 
 /// Connects to the first task if it listens on this address.
-async fn try_connect(address: (IpAddr, u16), task: &Task, gpus: &[TaskGpu]) -> Option<Connection> {
-    let mut connection = Connection::new(TcpStream::connect(address).await.ok()?);
-    connection.send(&task.step).await.ok()?;
-    let reply: String = connection.receive().await.ok()?;
-    if reply != task.step {
-        return None;
+async fn try_connect(
+    address: (IpAddr, u16),
+    task: &Task,
+    trust: &Trust,
+    gpus: &[TaskGpu],
+) -> io::Result<Result<Connection, Refusal>> {
+    let mut connection = Connection::new(TcpStream::connect(address).await?);
+    let is_authenticated = match trust.greet(&task.step, &mut connection).await? {
+        Ok(is_authenticated) => is_authenticated,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+    connection.send(&(task.number, gpus)).await?;
+    connection.receive::<()>().await?;
+    if !is_authenticated {
+        warn_unauthenticated("the first task");
     }
-    connection.send(&(task.number, gpus)).await.ok()?;
-    Some(connection)
+    Ok(Ok(connection))
 }
 
 /// Connects to the first task, trying each candidate host and port until the timeout.
-pub(super) async fn connect(task: &Task, gpus: &[TaskGpu]) -> Result<Connection, Failure> {
+pub(super) async fn connect(
+    task: &Task,
+    trust: &Trust,
+    gpus: &[TaskGpu],
+) -> Result<Connection, Failure> {
     let search = async {
         loop {
+            let mut refusal = None;
             for host in &task.hosts {
                 let Ok(Some(ip)) = timeout(CONNECT_TIMEOUT, resolve_ipv4(host)).await else {
                     continue;
                 };
                 for port in &task.ports {
-                    if let Ok(Some(connection)) =
-                        timeout(CONNECT_TIMEOUT, try_connect((ip, *port), task, gpus)).await
-                    {
-                        return connection;
+                    let attempt = try_connect((ip, *port), task, trust, gpus);
+                    match timeout(CONNECT_TIMEOUT, attempt).await {
+                        Ok(Ok(Ok(connection))) => return Ok(connection),
+                        Ok(Ok(Err(reason))) => refusal = Some(reason),
+                        Ok(Err(_)) | Err(_) => {}
                     }
                 }
+            }
+            // A refusal is not authenticated, so it counts only if no other port has the first task.
+            if let Some(refusal) = refusal {
+                let (step, reason) = (&task.step, refusal.describe("this node"));
+                return Err(Failure::bad_input(format!(
+                    "cannot join step {step}: {reason}"
+                )));
             }
             // There is no notification when the first task starts listening, so poll.
             sleep(RETRY_DELAY).await;
@@ -231,87 +343,8 @@ pub(super) async fn connect(task: &Task, gpus: &[TaskGpu]) -> Result<Connection,
             task.hosts.join(" or "),
             task.ports
         ))
-    })
+    })?
 }
 
 #[cfg(test)]
-mod tests {
-    use std::process::ExitCode;
-
-    use super::*;
-
-    fn task(number: u32, ports: &[u16]) -> Task {
-        Task {
-            number,
-            num_tasks: 3,
-            local_index: 0,
-            step: "7.0".to_owned(),
-            hosts: vec!["127.0.0.1".to_owned()],
-            ports: ports.to_vec(),
-        }
-    }
-
-    /// Returns ports that were free a moment ago.
-    async fn ports() -> Vec<u16> {
-        let listeners = [
-            TcpListener::bind("127.0.0.1:0").await.unwrap(),
-            TcpListener::bind("127.0.0.1:0").await.unwrap(),
-        ];
-        listeners
-            .map(|listener| listener.local_addr().unwrap().port())
-            .to_vec()
-    }
-
-    /// Joins the run, and returns its final state.
-    async fn final_state(task: Task) -> RunState {
-        let mut connection = connect(&task, &[]).await.unwrap();
-        loop {
-            let state: RunState = connection.receive().await.unwrap();
-            if state.code.is_some() {
-                return state;
-            }
-        }
-    }
-
-    #[tokio::test]
-    async fn rendezvous_succeeds_if_the_first_port_is_taken() {
-        let ports = ports().await;
-        let other_server = TcpListener::bind(("0.0.0.0", ports[0])).await.unwrap();
-        let other_task = tokio::spawn(async move {
-            // Accept connections and close them immediately.
-            while other_server.accept().await.is_ok() {}
-        });
-        let settings = WorkerSettings {
-            join: vec!["10.0.0.1:4600".to_owned()],
-            slots: 2,
-            threads: 4,
-            ..WorkerSettings::default()
-        };
-        let others = [1, 2].map(|number| tokio::spawn(final_state(task(number, &ports))));
-        let rendezvous = Rendezvous::open(&task(0, &ports)).await.unwrap();
-        assert!(rendezvous.host().await.unwrap().is_loopback());
-        rendezvous.send_worker_settings(settings.clone());
-        rendezvous.finish(&Ok(ExitCode::from(130))).await;
-        assert!(rendezvous.state.is_closed());
-        for other in others {
-            let state = other.await.unwrap();
-            assert_eq!(state.code, Some(130));
-            assert_eq!(state.settings.as_ref(), Some(&settings));
-        }
-        other_task.abort();
-    }
-
-    #[tokio::test]
-    async fn early_failure_stops_all_tasks() {
-        let ports = ports().await;
-        let rendezvous = Rendezvous::open(&task(0, &ports)).await.unwrap();
-        let others = [1, 2].map(|number| tokio::spawn(final_state(task(number, &ports))));
-        rendezvous
-            .finish(&Err(Failure::bad_input("a misspelt key")))
-            .await;
-        for other in others {
-            let state = other.await.unwrap();
-            assert_eq!((state.code, state.settings), (Some(2), None));
-        }
-    }
-}
+mod tests;

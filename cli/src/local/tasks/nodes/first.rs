@@ -14,11 +14,12 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::admission::{Hello, Reply, admit};
-use super::{NOTICE_DELAY, NodeOptions, own_address};
+use super::{NOTICE_DELAY, NodeOptions, RUN_NAME, own_address};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::Signals;
-use crate::local::tasks::connection::{CONNECT_TIMEOUT, Connection};
-use crate::local::tasks::rendezvous::{Rendezvous, accept};
+use crate::local::tasks::handshake::Trust;
+use crate::local::tasks::listener::{Listener, Peer};
+use crate::local::tasks::rendezvous::Rendezvous;
 use crate::render::output::eprint_line;
 
 /// The maximum `last_call_timeout`, which is the coordinator's limit for `--gather-ms`.
@@ -37,9 +38,15 @@ pub(super) struct FirstNode {
 
 impl FirstNode {
     /// Creates the first node. `address` is the value of `--local-addr`.
-    pub(super) async fn new(options: &NodeOptions, hello: Hello, address: Option<IpAddr>) -> Self {
+    pub(super) async fn new(
+        options: &NodeOptions,
+        hello: Hello,
+        address: Option<IpAddr>,
+        trust: &Trust,
+    ) -> Self {
         let rendezvous = Rendezvous {
             num_tasks: options.max,
+            is_secure: matches!(trust, Trust::Token(_)),
             worker_prefix: options.worker_prefix(0),
             last_call_timeout: Some(options.last_call_timeout.min(MAX_LAST_CALL_TIMEOUT)),
             ..Rendezvous::default()
@@ -62,16 +69,17 @@ impl FirstNode {
     /// Waits for enough nodes, calls `run`, and passes its result on to the other nodes.
     pub(super) async fn run(
         self,
-        listener: TcpListener,
+        socket: TcpListener,
+        trust: Trust,
         mut signals: Signals,
         run: impl AsyncFnOnce(&Rendezvous, &[u32]) -> Outcome,
     ) -> Outcome {
         let first = Arc::new(self);
         let shared = Arc::clone(&first);
+        let mut listener = Listener::new(socket, RUN_NAME, trust);
         let _admissions = AbortOnDropHandle::new(tokio::spawn(async move {
-            loop {
-                let (connection, host) = accept(&listener).await;
-                tokio::spawn(Arc::clone(&shared).serve(connection, host));
+            while let Some(peer) = listener.next().await {
+                tokio::spawn(Arc::clone(&shared).serve(peer));
             }
         }));
         let rendezvous = &first.rendezvous;
@@ -178,12 +186,9 @@ impl FirstNode {
         }
     }
 
-    /// Handles one node until it disconnects. `host` is the local address that the node connected
-    /// to.
-    async fn serve(self: Arc<Self>, mut connection: Connection, host: Option<IpAddr>) {
-        let Ok(Ok(hello)) = timeout(CONNECT_TIMEOUT, connection.receive::<Hello>()).await else {
-            return;
-        };
+    /// Handles one node until it disconnects.
+    async fn serve(self: Arc<Self>, peer: Peer<Hello>) {
+        let (mut connection, hello, host) = (peer.connection, peer.hello, peer.host);
         let (rendezvous, machine) = (&self.rendezvous, hello.machine.clone());
         let mut reply = Reply::Occupied(String::new());
         self.members.send_modify(|members| {
@@ -215,7 +220,7 @@ impl FirstNode {
                 if is_running() {
                     eprint_line(&format!("node {index} ({machine}) joined"));
                 }
-                connection.serve(states).await;
+                rendezvous.clone().serve(connection, states).await;
                 self.members
                     .send_modify(|members| drop(members.remove(&index)));
                 if is_running() {
