@@ -27,6 +27,7 @@ use muster_security::{Keyring, files};
 use socket2::{Domain, Socket, Type};
 
 use crate::failure::Failure;
+use crate::render::output::eprint_line;
 
 pub(crate) use lock::{is_in_use, lock};
 pub(crate) use signals::Signals;
@@ -133,6 +134,17 @@ impl CoordinatorGroup {
     fn security_arguments(&self, id: u32) -> Result<Vec<String>, Failure> {
         let first = Keyring::folder_in(&self.data(1));
         if !self.is_secure && !first.exists() {
+            return Ok(Vec::new());
+        }
+        files::create_private_folder(&self.folder)?;
+        if !first.exists() && !files::can_hold_key(&self.folder) {
+            if id == 1 {
+                eprint_line(&format!(
+                    "warning: this run is open to anyone who can reach its ports, because {} cannot \
+                     keep a key private; put --state on a file system with Unix permissions",
+                    self.folder.display()
+                ));
+            }
             return Ok(Vec::new());
         }
         let mut arguments = vec!["--secure".to_owned()];

@@ -2,7 +2,9 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::path::Path;
 
 use crate::error::Error;
@@ -75,4 +77,19 @@ pub fn read_private(path: &Path) -> Result<Option<String>, Error> {
         });
     }
     fs::read_to_string(path).map(Some).map_err(Error::io(path))
+}
+
+/// Whether a regular file belongs to this process's user alone.
+#[must_use]
+#[expect(clippy::verbose_bit_mask, reason = "a file mode is written in octal")]
+pub fn is_private(file: &fs::Metadata) -> bool {
+    file.is_file() && file.uid() == rustix::process::geteuid().as_raw() && file.mode() & 0o077 == 0
+}
+
+/// Whether a folder is writable, and its file system enforces owners and modes.
+#[must_use]
+pub fn can_hold_key(folder: &Path) -> bool {
+    let probe = tempfile::NamedTempFile::new_in(folder);
+    let metadata = probe.and_then(|probe| probe.as_file().metadata());
+    metadata.is_ok_and(|metadata| is_private(&metadata))
 }

@@ -2,7 +2,7 @@
 //! job, and records the command in the audit log.
 
 use super::{CommandResult, Refusal};
-use crate::access::{Actor, AuditRecord};
+use crate::access::{Actor, AuditRecord, check_name};
 use crate::command::Command;
 use crate::state::{ClusterState, StopReason};
 
@@ -17,20 +17,22 @@ impl ClusterState {
     ) -> CommandResult {
         let (action, target) = describe(&command);
         // Not even an admin's submission may continue another user's job: the job would get the
-        // admin's secrets, or its checkpoint would be loaded under the admin's account.
+        // admin's secrets, or its checkpoint would be loaded under the admin's account. The
+        // exception is the launcher of a run, whose private cluster has only one user.
         let continues_for = match &command {
             Command::Submit {
                 submission,
                 spec: Some(spec),
-            } if !submission.fresh => Some(&spec.owner),
+            } if !submission.fresh && !submission.has_no_processes => Some(&spec.owner),
             _ => None,
         };
         let is_foreign = |name: &_| {
             self.jobs.get(name).is_some_and(|job| {
+                // A job from before the cluster was secured may have an owner that no login can have.
                 let owner = &job.spec.owner;
                 !actor.can_access_job_of(owner)
                     || continues_for
-                        .is_some_and(|submitter| submitter != owner && !owner.is_empty())
+                        .is_some_and(|submitter| submitter != owner && check_name(owner).is_ok())
             })
         };
         let response = match command.job().filter(is_foreign) {

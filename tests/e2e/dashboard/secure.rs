@@ -1,12 +1,13 @@
 //! Logins, revocation and connection limits of a secure coordinator's dashboard, and the warnings of
-//! the dashboard and `muster doctor` about a cluster that is not secure.
+//! the dashboard and `muster doctor` about a cluster that is not secure. Tests that listen on all
+//! interfaces run in their own network namespace.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
-use muster_tests::Cluster;
+use muster_tests::{Cluster, Network, eventually};
 use serde_json::Value;
 
 use super::curl::{Site, bearer};
@@ -66,8 +67,12 @@ fn revocation_expiry_and_logout_end_streams_and_cached_data() {
     // The certificate must name a dashboard host that is not the coordinator's.
     let (cluster, site) = start("127.0.0.1:0", &["--secure", "--dashboard", "127.0.0.2:0"]);
     let (revoked, kept) = (cluster.token("viewer", &[]), cluster.token("viewer", &[]));
-    let expiring = cluster.token("viewer", &["--ttl", "4s"]);
-    let expiring_stream = site.get("/api/updates", &expiring);
+    // On a busy machine, the token may expire before its stream is open.
+    let (expiring, expiring_stream) = eventually(Duration::from_secs(60), "an open stream", || {
+        let token = cluster.token("viewer", &["--ttl", "4s"]);
+        let stream = site.get("/api/updates", &token);
+        (stream.status == 200).then_some((token, stream))
+    });
     let call = |method, path, header: &str| site.request(method, path, header, &Value::Null);
     let headers = [
         bearer(&revoked),
@@ -161,6 +166,9 @@ fn idle_connections_and_plain_http_do_not_disturb_a_scrape() {
 
 #[test]
 fn supervised_secure_coordinator_serves_plain_http_on_loopback() {
+    if Network::enter("supervised_secure_coordinator_serves_plain_http_on_loopback").is_none() {
+        return;
+    }
     let (_cluster, site) = start("0.0.0.0:0", &["--secure", "--tree"]);
     assert!(site.url.starts_with("http://127.0.0.1:"), "{}", site.url);
     assert_eq!(
@@ -172,7 +180,10 @@ fn supervised_secure_coordinator_serves_plain_http_on_loopback() {
 }
 
 #[test]
-fn cluster_that_admits_strangers_gets_a_banner_and_a_warning() {
+fn cluster_that_admits_anyone_gets_a_banner_and_a_warning() {
+    if Network::enter("cluster_that_admits_anyone_gets_a_banner_and_a_warning").is_none() {
+        return;
+    }
     let cases: [(&str, &[&str], Option<&str>); 3] = [
         ("127.0.0.1:0", &[], None),
         ("0.0.0.0:0", &[], Some("with --secure")),
@@ -184,7 +195,7 @@ fn cluster_that_admits_strangers_gets_a_banner_and_a_warning() {
     ];
     for (listen, arguments, remedy) in cases {
         let (mut cluster, site) = start(listen, arguments);
-        let (local, _) = Site::local(&mut cluster, "stranger");
+        let (local, _) = Site::local(&mut cluster, "nobody");
         for site in [site, local] {
             assert!(site.get("/metrics", "").text().contains("muster_jobs"));
             let session = site.get("/api/session", "").json();
@@ -193,7 +204,7 @@ fn cluster_that_admits_strangers_gets_a_banner_and_a_warning() {
                 None => assert_eq!(session["warning"], Value::Null),
             }
         }
-        for muster in [cluster.sandbox.muster(), cluster.muster_as("stranger")] {
+        for muster in [cluster.sandbox.muster(), cluster.muster_as("nobody")] {
             let (status, text) = remedy.map_or(("ok", "loopback"), |remedy| ("warn", remedy));
             assert_finding(&diagnose(muster, &cluster.address), status, text);
         }
@@ -222,6 +233,9 @@ fn doctor_explains_missing_foreign_and_revoked_logins() {
 
 #[test]
 fn secure_worker_serves_metrics_only_on_loopback() {
+    if Network::enter("secure_worker_serves_metrics_only_on_loopback").is_none() {
+        return;
+    }
     let cluster = Cluster::secure(BINARY, &[]);
     let mut worker = cluster.sandbox.muster();
     worker.args([

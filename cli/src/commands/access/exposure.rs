@@ -71,7 +71,7 @@ impl Exposure {
         Ok(Self::Secure)
     }
 
-    /// Returns the problem and its remedy, if strangers can use the cluster.
+    /// Returns the problem and its remedy, if unauthenticated callers can use the cluster.
     pub(crate) fn problem(self) -> Option<(&'static str, &'static str)> {
         match self {
             Self::Secure | Self::Loopback => None,

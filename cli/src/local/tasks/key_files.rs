@@ -6,10 +6,10 @@
 //! key of an earlier attempt of a requeued job, and NFS has not cached the name as missing.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use muster_security::{SharedSecret, files, random};
+use muster_security::files::{self, can_hold_key, is_private};
+use muster_security::{SharedSecret, random};
 
 use crate::failure::Failure;
 
@@ -96,18 +96,6 @@ impl std::fmt::Debug for KeyFiles {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_list().entries(self.paths(self.id)).finish()
     }
-}
-
-#[expect(clippy::verbose_bit_mask, reason = "a file mode is written in octal")]
-fn is_private(file: &fs::Metadata) -> bool {
-    file.is_file() && file.uid() == rustix::process::geteuid().as_raw() && file.mode() & 0o077 == 0
-}
-
-/// Whether a folder is writable, and its file system enforces owners and modes.
-fn can_hold_key(folder: &Path) -> bool {
-    let probe = tempfile::NamedTempFile::new_in(folder);
-    let metadata = probe.and_then(|probe| probe.as_file().metadata());
-    metadata.is_ok_and(|metadata| is_private(&metadata))
 }
 
 fn is_on_network(folder: &Path) -> bool {

@@ -185,11 +185,9 @@ fn read_message(
         if let Some(body) = session.verify(&bytes[..num_read]).map_err(rejected)? {
             return Ok(body);
         }
+        // Read even after the deadline: this process may have been stopped while the message arrived.
         let remaining = timeout.saturating_sub(start.elapsed());
-        if remaining.is_zero() {
-            return Err(ErrorKind::TimedOut.into());
-        }
-        stream.set_read_timeout(Some(remaining))?;
+        stream.set_read_timeout(Some(remaining.max(Duration::from_millis(1))))?;
         match stream.read(&mut bytes[num_read..]) {
             Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
             Ok(len) => num_read += len,

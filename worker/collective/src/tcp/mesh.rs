@@ -328,8 +328,8 @@ impl Connector<'_> {
         }
     }
 
-    /// Accepts a connection. If its memory cannot be mapped, closes it so that the peer falls back
-    /// to TCP.
+    /// Accepts a connection. If its memory cannot be mapped, closes it. The peer then tries
+    /// again, and eventually falls back to TCP.
     fn welcome(&self, mut exchange: Exchange, peer: RankId) -> Option<Established> {
         exchange.map_memory().ok()?;
         let is_sent = exchange.send(&self.handshake(Kind::Welcome, peer));

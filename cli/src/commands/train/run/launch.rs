@@ -284,8 +284,8 @@ impl<'a> Launch<'a> {
             keys.push(("workers.encrypt", true.to_string()));
             if shards.is_none() {
                 eprint_line(
-                    "warning: --encrypt protects only a program that trains with muster.Run; a \
-                     script's own connections (NCCL, gloo, TCPStore) stay unencrypted",
+                    "warning: unless the program trains with muster.Run, its connections (NCCL, \
+                     gloo, TCPStore) stay unencrypted despite --encrypt",
                 );
             }
         }
