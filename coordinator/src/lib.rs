@@ -59,6 +59,7 @@ pub use hooks::{Hook, Trigger};
 pub use http2_guard::{AllowedUsers, check_user};
 pub use identity::IdentityError;
 pub use options::{Group, Options};
+pub use permissions::allow_traversal;
 pub use serve::{Error, serve, serve_users, serve_with};
 pub use snapshots::SnapshotError;
 

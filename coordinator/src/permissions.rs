@@ -4,7 +4,7 @@
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use muster_security::files::restrict;
 
@@ -24,22 +24,47 @@ pub(crate) fn protect(data: &Path) -> io::Result<()> {
     for folder in FOLDERS {
         (DirBuilder::new().recursive(true).mode(0o700)).create(data.join(folder))?;
     }
-    let mut has_other_contents = false;
-    for entry in fs::read_dir(data)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let is_in = |names: &[&str]| names.iter().any(|known| name == *known);
-        if is_in(&FOLDERS) || is_in(&FILES) {
-            restrict_or_warn(&entry.path(), 0o700);
-        } else if !is_in(&OTHER_ENTRIES) {
-            has_other_contents = true;
+    for name in FOLDERS.iter().chain(&FILES) {
+        let path = data.join(name);
+        if path.exists() {
+            restrict_or_warn(&path, 0o700);
         }
     }
     let is_shared = fs::metadata(data)?.permissions().mode() & 0o022 != 0;
-    if !has_other_contents && !is_shared {
+    if !is_shared && foreign_entry(data)?.is_none() {
         restrict_or_warn(data, 0o711);
     }
     Ok(())
+}
+
+/// Lets all users pass through the data directory of a running coordinator, to reach `checkpoints`.
+///
+/// # Errors
+/// Returns an error if the mode cannot be changed, or if that could expose unrelated files.
+pub fn allow_traversal(data: &Path) -> io::Result<()> {
+    let mode = fs::metadata(data)?.permissions().mode();
+    if mode & 0o011 == 0o011 {
+        return Ok(());
+    }
+    if let Some(entry) = foreign_entry(data)? {
+        let entry = entry.display();
+        return Err(io::Error::other(format!(
+            "that could expose {entry}, which is not the coordinator's"
+        )));
+    }
+    fs::set_permissions(data, fs::Permissions::from_mode(mode | 0o011))
+}
+
+/// Returns an entry of the data directory that neither a coordinator nor its jobs create, if any.
+fn foreign_entry(data: &Path) -> io::Result<Option<PathBuf>> {
+    for entry in fs::read_dir(data)? {
+        let name = entry?.file_name();
+        let mut known = FOLDERS.iter().chain(&FILES).chain(&OTHER_ENTRIES);
+        if !known.any(|known| name == *known) {
+            return Ok(Some(data.join(name)));
+        }
+    }
+    Ok(None)
 }
 
 /// Restricts a file or folder. A failure is not fatal, because some file systems have no modes.
@@ -71,6 +96,19 @@ mod tests {
             protect(data.path()).unwrap();
             let modes = ["", "log", "events", entry].map(mode);
             assert_eq!(modes, [expected, 0o700, 0o700, 0o755]);
+        }
+    }
+
+    #[test]
+    fn private_directory_becomes_traversable_unless_it_has_foreign_contents() {
+        for (entry, expected) in [("security", 0o711), ("notes", 0o700)] {
+            let parent = tempfile::tempdir().unwrap();
+            let data = parent.path().join("data");
+            muster_security::files::create_private_folder(&data.join(entry)).unwrap();
+            protect(&data).unwrap();
+            assert_eq!(allow_traversal(&data).is_ok(), expected == 0o711);
+            let mode = fs::metadata(&data).unwrap().permissions().mode();
+            assert_eq!(mode & 0o777, expected);
         }
     }
 }

@@ -146,15 +146,15 @@ impl Account {
             .env("USER", &self.name)
             .env("LOGNAME", &self.name)
             .current_dir("/");
-        let account = self.clone();
+        let (account, descriptors) = (self.clone(), open_descriptors());
         // SAFETY: between fork and exec, the closure only makes system calls. It does not allocate.
         unsafe {
-            command.pre_exec(move || account.enter(inherited.as_ref()));
+            command.pre_exec(move || account.enter(inherited.as_ref(), descriptors.as_deref()));
         }
     }
 
-    /// Switches a forked child to the account for good.
-    fn enter(&self, inherited: Option<&File>) -> io::Result<()> {
+    /// Switches a forked child to the account for good. `descriptors` lists the worker's own.
+    fn enter(&self, inherited: Option<&File>, descriptors: Option<&[c_int]>) -> io::Result<()> {
         let check = |result: c_int| match result {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
@@ -162,15 +162,22 @@ impl Account {
         // A job could type commands into the terminal of root's session.
         rustix::process::setsid()?;
         rustix::process::umask(Mode::RWXG | Mode::RWXO);
-        // Hide the descriptors that the worker itself inherited. Linux before 5.11 lacks this call.
+        // Hide the descriptors that the worker itself inherited.
         // SAFETY: the call takes no pointers, and closes nothing before exec.
-        unsafe {
+        let result = unsafe {
             libc::syscall(
                 libc::SYS_close_range,
                 3,
                 u32::MAX,
                 libc::CLOSE_RANGE_CLOEXEC,
-            );
+            )
+        };
+        // Linux before 5.11 lacks that call, and some seccomp profiles deny it.
+        if result != 0 {
+            for descriptor in descriptors.ok_or_else(io::Error::last_os_error)? {
+                // SAFETY: the call takes no pointers. It fails only for a closed descriptor.
+                unsafe { libc::fcntl(*descriptor, libc::F_SETFD, libc::FD_CLOEXEC) };
+            }
         }
         if let Some(file) = inherited {
             fcntl_setfd(file, FdFlags::empty())?;
@@ -186,6 +193,18 @@ impl Account {
         // SAFETY: this option takes no pointers.
         check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, on, unused, unused, unused) })
     }
+}
+
+/// Returns this process's descriptors other than its standard streams, if they can be listed.
+fn open_descriptors() -> Option<Vec<c_int>> {
+    let mut descriptors = Vec::new();
+    for entry in std::fs::read_dir("/proc/self/fd").ok()? {
+        let descriptor: c_int = entry.ok()?.file_name().to_str()?.parse().ok()?;
+        if descriptor > libc::STDERR_FILENO {
+            descriptors.push(descriptor);
+        }
+    }
+    Some(descriptors)
 }
 
 fn is_inherited(name: &str) -> bool {

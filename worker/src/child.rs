@@ -128,15 +128,7 @@ pub(crate) async fn run(
             account: account.as_ref(),
             secrets: &job.secrets,
         };
-        spawn(&request, &launch).map_err(|error| match account {
-            Some(_) if error.kind() == io::ErrorKind::PermissionDenied => {
-                Refusal::Permanent(format!(
-                    "the worker cannot switch to the job's account: {error}; let all users \
-                     execute the muster binary, or start the worker with --run-as worker"
-                ))
-            }
-            _ => Refusal::Temporary(error.to_string()),
-        })
+        spawn(&request, &launch)
     });
     let exit = match spawned {
         Ok(Spawned { rank, mask, tail }) => {

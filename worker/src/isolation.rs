@@ -38,6 +38,12 @@ pub(crate) enum Refusal {
     Permanent(String),
 }
 
+impl From<std::io::Error> for Refusal {
+    fn from(error: std::io::Error) -> Self {
+        Self::Temporary(error.to_string())
+    }
+}
+
 impl Isolation {
     /// Returns the isolation for a worker with the state directory `state`.
     ///

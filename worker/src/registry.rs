@@ -36,6 +36,8 @@ pub(crate) struct Entry {
     pub(crate) token: String,
     /// `None` if the daemon exited before it could record the process's pid and start time.
     pub(crate) process: Option<ProcessIdentity>,
+    /// The boot of the machine in which the process started; `None` in files from older releases.
+    pub(crate) boot_id: Option<String>,
     /// The exit status, once the process has exited.
     pub(crate) exit: Option<Exit>,
 }
@@ -69,9 +71,11 @@ impl Entry {
         let Some(process) = process else {
             return Ok(None);
         };
-        // After a reboot, another process may have the same pid and start time.
+        // After a reboot, another process may have the same pid and start time. The token is only a
+        // fallback, because reading another account's environment requires CAP_SYS_PTRACE.
+        let is_same_boot = self.boot_id.is_some() && self.boot_id == boot_id();
         let handle = process.open()?;
-        Ok(handle.filter(|_| process.has_env_var(TOKEN_ENV_VAR, &self.token)))
+        Ok(handle.filter(|_| is_same_boot || process.has_env_var(TOKEN_ENV_VAR, &self.token)))
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -85,6 +89,7 @@ impl Entry {
             "token": self.token,
             "pid": self.process.map(|process| process.pid),
             "started": self.process.map(|process| process.start_time),
+            "boot_id": self.boot_id,
             "exited": exit.map(|exit| &exit.reason),
             "signal": exit.and_then(|exit| exit.signal),
             "exit_code": exit.and_then(|exit| exit.exit_code),
@@ -120,6 +125,7 @@ impl Entry {
             },
             token: get_string("token")?,
             process: process.map(|(pid, start_time)| ProcessIdentity { pid, start_time }),
+            boot_id: get_string("boot_id"),
             exit,
         })
     }
@@ -198,6 +204,7 @@ impl ProcessRegistry {
             key: key.clone(),
             token: token.to_owned(),
             process: None,
+            boot_id: boot_id(),
             exit: None,
         };
         let process_key = process_key(key);
@@ -251,6 +258,12 @@ impl ProcessRegistry {
             is_needed
         });
     }
+}
+
+/// Returns the random id that the kernel chose at boot.
+fn boot_id() -> Option<String> {
+    let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(text.trim().to_owned())
 }
 
 fn is_valid_job_name(job: &str) -> bool {
@@ -308,12 +321,14 @@ mod tests {
             key: new_key,
             token: "secret".to_owned(),
             process: Some(identity),
+            boot_id: boot_id(),
             exit: None,
         };
         let exited_entry = Entry {
             key: key("job", 8),
             token: "other".to_owned(),
             process: None,
+            boot_id: boot_id(),
             exit: Some(exit),
         };
         assert_eq!(reloaded.entries(), [running_entry.clone(), exited_entry]);
@@ -324,5 +339,21 @@ mod tests {
             [running_entry]
         );
         fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[test]
+    fn process_whose_token_is_not_visible_is_adopted_only_in_the_same_boot() {
+        let is_adopted = |boot_id: Option<String>| {
+            let entry = Entry {
+                key: key("job", 7),
+                token: "not in the environment".to_owned(),
+                process: ProcessIdentity::from_pid(std::process::id()),
+                boot_id,
+                exit: None,
+            };
+            entry.open().unwrap().is_some()
+        };
+        let boots = [boot_id(), Some("earlier".to_owned()), None];
+        assert_eq!(boots.map(is_adopted), [true, false, false]);
     }
 }

@@ -40,6 +40,18 @@ use crate::{coordinator_link, host, rank_listener};
 pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     let resolver = LeaderResolver::new(options.join.clone()).map_err(Error::BadAddress)?;
     let state = options.state.display();
+    StateFolder::create(&options.state).map_err(|source| Error::Io {
+        context: format!("cannot use {state}"),
+        source,
+    })?;
+    // Check who can change the directory before writing to any file in it.
+    let identity = IdentitySource::new(&options);
+    let isolation = Isolation::new(
+        options.run_as.as_ref(),
+        identity.is_secure(),
+        &options.state,
+    );
+    let isolation = isolation.map_err(Error::RunAs)?;
     let folder = StateFolder::open(&options.state)
         .await
         .map_err(|error| match error.kind() {
@@ -52,9 +64,6 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
                 source: error,
             },
         })?;
-    let identity = IdentitySource::new(&options);
-    let isolation = Isolation::new(options.run_as.as_ref(), identity.is_secure(), folder.path());
-    let isolation = isolation.map_err(Error::RunAs)?;
     let ProbeResult { class, libraries } = probe(&options.program).await?;
     let offer = claim_gpus(&options)?;
     let io_error = |context: &str| {

@@ -3,22 +3,26 @@
 //! shows the thread states that the kernel reports.
 
 use std::fs::{self, File};
-use std::io::{Read as _, Seek as _, SeekFrom};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::Command;
+use tokio::io::AsyncRead;
+use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use crate::account::Account;
 
 /// The time limit for py-spy, which pauses the process while it runs.
 const DUMP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The maximum size of each of py-spy's output streams.
+const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
 /// The maximum number of processes inspected per rank.
 const MAX_PROCESSES: usize = 16;
@@ -205,7 +209,7 @@ async fn python_frames(pid: u32, command: &str, account: &Account) -> Result<Vec
     let sibling = Some(interpreter.with_file_name("py-spy")).filter(|path| path.is_absolute());
     let child = sibling.and_then(|sibling| start(&sibling).ok());
     let child = child.map_or_else(|| start(Path::new("py-spy")), Ok);
-    let output = match timeout(DUMP_TIMEOUT, async { child?.wait_with_output().await }).await {
+    let output = match timeout(DUMP_TIMEOUT, async { bounded_output(child?).await }).await {
         Err(_) => return Err("py-spy timed out".to_owned()),
         Ok(Err(_)) => {
             return Err("py-spy is not installed on this machine (pip install py-spy)".to_owned());
@@ -224,6 +228,27 @@ async fn python_frames(pid: u32, command: &str, account: &Account) -> Result<Vec
     // The first lines only repeat the process name.
     let frames = text.lines().skip_while(|line| !line.starts_with("Thread"));
     Ok(frames.map(|line| format!("  {line}")).collect())
+}
+
+/// Waits for a process, and returns the start of its output.
+async fn bounded_output(mut child: Child) -> io::Result<Output> {
+    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let (stdout, stderr) = tokio::join!(read_bounded(stdout), read_bounded(stderr));
+    Ok(Output {
+        status: child.wait().await?,
+        stdout: stdout?,
+        stderr: stderr?,
+    })
+}
+
+/// Reads at most [`MAX_OUTPUT_BYTES`] from a pipe and closes it, so that further writes fail.
+async fn read_bounded(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
+    use tokio::io::AsyncReadExt as _;
+    let mut bytes = Vec::new();
+    if let Some(pipe) = pipe {
+        pipe.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await?;
+    }
+    Ok(bytes)
 }
 
 /// Asks a Python process to write its stacks to one of `files`, and returns them. This works while
@@ -319,5 +344,11 @@ mod tests {
             "{lines:#?}"
         );
         assert_eq!(lines.last().unwrap(), END_MARKER);
+    }
+
+    #[tokio::test]
+    async fn endless_output_is_truncated() {
+        let bytes = read_bounded(Some(tokio::io::repeat(0))).await.unwrap();
+        assert_eq!(bytes.len() as u64, MAX_OUTPUT_BYTES);
     }
 }

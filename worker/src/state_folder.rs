@@ -121,19 +121,27 @@ fn open_lock(folder: &Path) -> io::Result<File> {
         // The file may contain the pid of the daemon that holds the lock.
         .truncate(false)
         .mode(0o600)
+        .custom_flags(libc::O_NOFOLLOW)
         .open(folder.join(LOCK_FILE))
 }
 
 impl StateFolder {
+    /// Creates the directory if it is missing, and changes nothing that exists.
+    ///
+    /// # Errors
+    /// Returns an error if the directory cannot be created.
+    pub(crate) fn create(folder: &Path) -> io::Result<()> {
+        fs::create_dir_all(folder.parent().unwrap_or(folder))?;
+        DirBuilder::new().recursive(true).mode(0o700).create(folder)
+    }
+
     /// Creates and locks the directory, waiting briefly for an exiting daemon to release the lock.
     ///
     /// # Errors
     /// Returns an error if the directory cannot be created or another daemon holds the lock. The
     /// message identifies that daemon.
     pub(crate) async fn open(folder: &Path) -> io::Result<Self> {
-        fs::create_dir_all(folder.parent().unwrap_or(folder))?;
-        let mut builder = DirBuilder::new();
-        builder.recursive(true).mode(0o700).create(folder)?;
+        Self::create(folder)?;
         let lock = open_lock(folder)?;
         let deadline = tokio::time::Instant::now() + LOCK_TIMEOUT;
         loop {
@@ -153,7 +161,7 @@ impl StateFolder {
         writeln!(&lock, "{}", std::process::id())?;
         // The directory itself keeps its mode if it existed, because it may have other uses.
         for private in [LOGS_DIR, REGISTRY_DIR].map(|name| folder.join(name)) {
-            builder.create(&private)?;
+            Self::create(&private)?;
             // Some file systems have fixed modes.
             if let Err(error) = fs::set_permissions(&private, Permissions::from_mode(0o700)) {
                 tracing::warn!("cannot make {} private: {error}", private.display());
@@ -313,5 +321,15 @@ mod tests {
         );
         let other = worker_state_folder("b", shared.path()).unwrap();
         assert!(!other.exists(), "only the first worker gets the old state");
+    }
+
+    #[tokio::test]
+    async fn lock_that_is_a_symbolic_link_is_not_followed() {
+        let state = tempfile::tempdir().unwrap();
+        let target = state.path().join("target");
+        fs::write(&target, "kept").unwrap();
+        std::os::unix::fs::symlink(&target, state.path().join(LOCK_FILE)).unwrap();
+        StateFolder::open(state.path()).await.unwrap_err();
+        assert_eq!(fs::read_to_string(target).unwrap(), "kept");
     }
 }

@@ -60,6 +60,8 @@ struct ProgramRunner<'a> {
     node: Option<Node>,
     /// The log files of the running program.
     logs: Option<RankLogs>,
+    /// The folder for the running program's error file, if it has no log files.
+    error_folder: Option<tempfile::TempDir>,
     /// The number of worlds that ended in a failure; `None` until this rank joins a world.
     num_failures: Option<u64>,
 }
@@ -129,6 +131,7 @@ pub(crate) fn run_lifecycle(
         })?,
         node: Node::from_env().map_err(RankError::Failed)?,
         logs: None,
+        error_folder: None,
         num_failures: None,
     };
     let launch = runner.launch(Vec::new());

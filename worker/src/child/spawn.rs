@@ -15,7 +15,7 @@ use muster_worker_core::agent::process_key;
 use tokio::process::{Child, Command};
 
 use crate::account::Account;
-use crate::isolation::Isolation;
+use crate::isolation::{Isolation, Refusal};
 use crate::masking::MASK_ENV_VAR;
 use crate::probe::{Libraries, invoked_name};
 use crate::process_handle::ProcessIdentity;
@@ -78,7 +78,7 @@ pub(super) struct Spawned {
 ///
 /// # Errors
 /// Returns an error if its files cannot be written or a process cannot be started.
-pub(super) fn spawn(request: &Request<'_>, launch: &LaunchOptions) -> io::Result<Spawned> {
+pub(super) fn spawn(request: &Request<'_>, launch: &LaunchOptions) -> Result<Spawned, Refusal> {
     let Request {
         key,
         token,
@@ -94,7 +94,7 @@ pub(super) fn spawn(request: &Request<'_>, launch: &LaunchOptions) -> io::Result
     if account.is_some() {
         // An existing log may belong to another user's earlier job with the same name.
         match fs::remove_file(log_path(&logs, key.process)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
             _ => {}
         }
     }
@@ -114,17 +114,29 @@ pub(super) fn spawn(request: &Request<'_>, launch: &LaunchOptions) -> io::Result
             .stdout(output)
             .stderr(Stdio::null());
         // This process exits by itself once the pipe has no writers.
-        let child = mask_command.spawn()?;
+        let child = start(&mut mask_command, account)?;
         let pid = child.id().unwrap_or_default();
         command.env(LOG_ENV_VAR, format!("/proc/{pid}/fd/1"));
         (mask, output) = (Some(child), writer.into());
         give_to_job(&output)?;
     }
-    let rank = command.stdout(output.try_clone()?).stderr(output).spawn()?;
+    command.stdout(output.try_clone()?).stderr(output);
+    let rank = start(&mut command, account)?;
     if let Some(process) = rank.id().and_then(ProcessIdentity::from_pid) {
         launch.registry.record_start(&process_key, process);
     }
     Ok(Spawned { rank, mask, tail })
+}
+
+/// Starts a process, and explains a failure to switch to `account`.
+fn start(command: &mut Command, account: Option<&Account>) -> Result<Child, Refusal> {
+    command.spawn().map_err(|error| match account {
+        Some(_) if error.kind() == io::ErrorKind::PermissionDenied => Refusal::Permanent(format!(
+            "the worker cannot switch to the job's account: {error}; let all users execute the \
+             muster binary, or start the worker with --run-as worker"
+        )),
+        _ => error.into(),
+    })
 }
 
 /// Returns a command that runs a subcommand under the job's account and with its secrets. A process

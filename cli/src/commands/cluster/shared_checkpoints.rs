@@ -1,10 +1,12 @@
 //! The default checkpoint directory of a secure cluster, whose jobs run under different accounts.
 //! As in `/tmp`, every user can create a folder there, and no one can replace another's.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+
+use rustix::fs::{Mode, OFlags};
 
 const STICKY: u32 = 0o1000;
 
@@ -15,14 +17,20 @@ pub(super) fn prepare(data: &Path, configured: Option<&Path>) {
     if configured.is_some_and(Path::exists) {
         return;
     }
-    let shared = share(&folder).and_then(|()| match configured {
-        Some(_) => Ok(()),
-        None => allow_traversal(data),
-    });
-    if let Err(error) = shared {
+    if let Err(error) = share(&folder) {
         tracing::warn!(
-            "cannot let all users write checkpoints to {}: {error}; create it with mode 1777",
+            "cannot let all users write checkpoints to {}: {error}; give it mode 1777, and its \
+             entries mode 0700",
             folder.display()
+        );
+    } else if configured.is_none()
+        && let Err(error) = muster_coordinator::allow_traversal(data)
+    {
+        tracing::warn!(
+            "cannot let all users reach {}: {error}; make the other files in {} private and run \
+             `chmod 711` on it, or pass --checkpoints",
+            folder.display(),
+            data.display()
         );
     }
 }
@@ -33,11 +41,41 @@ fn share(folder: &Path) -> io::Result<()> {
     if !metadata.is_dir() || metadata.permissions().mode() & STICKY != 0 {
         return Ok(());
     }
+    // The checkpoints of an open cluster follow the umask.
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let kind = entry.file_type()?;
+        if kind.is_dir() || kind.is_file() {
+            make_private(&entry.path())?;
+        }
+    }
     fs::set_permissions(folder, Permissions::from_mode(STICKY | 0o777))
 }
 
-/// Lets all users pass through the data directory. Its other entries have private modes.
-fn allow_traversal(data: &Path) -> io::Result<()> {
-    let mode = fs::metadata(data)?.permissions().mode();
-    fs::set_permissions(data, Permissions::from_mode(mode | 0o011))
+/// Removes the permissions of other users. Fails if the entry has been replaced with a link.
+fn make_private(path: &Path) -> io::Result<()> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    let mode = file.metadata()?.permissions().mode();
+    file.set_permissions(Permissions::from_mode(mode & 0o700))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_checkpoints_become_private_but_link_targets_do_not() {
+        let data = tempfile::tempdir().unwrap();
+        let path = |name: &str| data.path().join(name);
+        for name in ["checkpoints/job", "target"] {
+            fs::create_dir_all(path(name)).unwrap();
+            fs::set_permissions(path(name), Permissions::from_mode(0o755)).unwrap();
+        }
+        std::os::unix::fs::symlink(path("target"), path("checkpoints/link")).unwrap();
+        share(&path("checkpoints")).unwrap();
+        let mode = |name: &str| fs::metadata(path(name)).unwrap().permissions().mode() & 0o1777;
+        let modes = ["checkpoints", "checkpoints/job", "target"].map(mode);
+        assert_eq!(modes, [0o1777, 0o700, 0o755]);
+    }
 }

@@ -33,6 +33,10 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// program's.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
+/// The reply of a secure run's dashboard to other Unix users. `--open` has no effect on it.
+const SECURE_REFUSAL: &str = "this dashboard serves only root and the user who started the run; \
+    ask that user for a token, then run `muster login` and `muster dashboard`";
+
 /// Serve the web dashboard locally, with controls for jobs and workers
 #[derive(Debug, Args)]
 #[command(
@@ -224,7 +228,13 @@ impl Dashboard {
             }
         };
         let client = Client::with_connector(vec![coordinator], options, connector).ok()?;
-        let filter = Arc::new(move |stream: &_| muster_coordinator::check_user(users, stream));
+        let is_secure = matches!(exposure, Exposure::Secure);
+        let filter = Arc::new(move |stream: &_| {
+            muster_coordinator::check_user(users, stream).map_err(|refusal| match is_secure {
+                true => SECURE_REFUSAL.to_owned(),
+                false => refusal,
+            })
+        });
         spawn(muster_dashboard::serve(
             listener,
             client,

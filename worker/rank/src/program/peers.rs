@@ -3,12 +3,12 @@
 //!
 //! A world is the job's current process group.
 
+use std::fs::Permissions;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::os::unix::fs::PermissionsExt as _;
 
 use muster_program::environment::{Framework, LaunchSettings, RankPosition, variables};
 use muster_program::keeper::Launch;
-use muster_program::log_files::RankLogs;
 use muster_program::node::{LOCAL_RANK_MACRO, SHARDS_FILE_ENV_VAR};
 use muster_proto::v1;
 use muster_rank_engine::RankError;
@@ -58,9 +58,13 @@ impl PeerInfo {
     }
 }
 
-/// Returns the file to which a program without log files may write its error.
-pub(super) fn error_file() -> PathBuf {
-    std::env::temp_dir().join(format!("muster-error-{}.json", std::process::id()))
+/// Creates a private folder for a program's error file, in which secrets are not masked.
+fn create_error_folder() -> Option<tempfile::TempDir> {
+    let folder = tempfile::Builder::new()
+        .prefix("muster-error-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir();
+    folder.ok()
 }
 
 impl ProgramRunner<'_> {
@@ -100,7 +104,16 @@ impl ProgramRunner<'_> {
             self.logs = Some(logs);
         }
         let logs = self.logs.as_ref();
-        let error_file = logs.map_or_else(error_file, RankLogs::error_file);
+        let error_file = match logs {
+            Some(logs) => logs.error_file(),
+            None => {
+                self.error_folder = create_error_folder();
+                let folder = self.error_folder.as_ref();
+                let file = folder.map(|folder| folder.path().join("error.json"));
+                // PyTorch writes no file if the path is empty.
+                file.unwrap_or_default()
+            }
+        };
         let nccl_error_handling = std::env::var("TORCH_NCCL_ASYNC_ERROR_HANDLING").ok();
         let mut variables = variables(
             &position,
@@ -144,5 +157,17 @@ impl ProgramRunner<'_> {
             launch.command = logs.command(launch.command);
         }
         Ok(launch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_folder_is_private() {
+        let folder = create_error_folder().unwrap();
+        let mode = folder.path().metadata().unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o700);
     }
 }

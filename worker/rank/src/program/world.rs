@@ -24,7 +24,7 @@ use muster_rank_engine::process;
 use muster_rank_engine::{RankError, fatal};
 use v1::rank_report::Report;
 
-use super::peers::{PeerInfo, error_file};
+use super::peers::PeerInfo;
 use super::shutdown::Shutdown;
 use super::{ProgramRunner, keeper_lost};
 use crate::connect::{membership, parse, token};
@@ -114,8 +114,8 @@ impl ProgramRunner<'_> {
         started.map_err(|error| keeper_lost(&error))?;
         let result = self.supervise(assignment, &rendezvous_started, log_start);
         self.logs = None;
+        self.error_folder = None;
         self.set_running(false);
-        let _ = std::fs::remove_file(error_file());
         result
     }
 
@@ -159,6 +159,7 @@ impl ProgramRunner<'_> {
                 Ok(ProgramEvent::ExitOrdered) => return Ok(()),
                 Ok(ProgramEvent::Exited(exit_reason)) => {
                     is_running = false;
+                    self.error_folder = None;
                     let redirected_stderr = self.logs.take().and_then(RankLogs::finish);
                     let exit_reason = exit_reason.map_err(|error| keeper_lost(&error))?;
                     let is_stopped = self.exited_for_stop();
