@@ -94,7 +94,8 @@ impl Client {
         })
     }
 
-    /// Returns the way in which this client connects, for use with other coordinators of the cluster.
+    /// Returns the way in which this client connects, for use with other coordinators of the
+    /// cluster.
     #[must_use]
     pub fn connector(&self) -> Connector {
         self.coordinators.connector()

@@ -50,8 +50,8 @@ enum Access {
 }
 
 impl LocalCluster {
-    /// Returns a client that calls this cluster at `addresses`, with the cluster's own login if it has
-    /// one.
+    /// Returns a client that calls this cluster at `addresses`, with the cluster's own login if it
+    /// has one.
     ///
     /// # Errors
     /// Returns an error if an address is invalid, or the login cannot be read.

@@ -31,9 +31,9 @@ pub async fn speaks_tls(address: &str) -> bool {
     probe(address, Some([0; 32])).await == Some(Mismatch::ForeignCluster)
 }
 
-/// Returns the reason why a client that pins `root` would not trust the server at `address`. Without
-/// a root, the server's own is assumed, which still reveals a wrong clock. Returns `None` if the
-/// handshake succeeds or the server does not respond. Nothing is sent after the handshake.
+/// Returns the reason why a client that pins `root` would not trust the server at `address`.
+/// Without a root, the server's own is assumed, which still reveals a wrong clock. Returns `None`
+/// if the handshake succeeds or the server does not respond. Nothing is sent after the handshake.
 pub async fn probe(address: &str, root: Option<Digest>) -> Option<Mismatch> {
     let probe = async { connect(TcpStream::connect(address).await?, PinnedRoot(root), None).await };
     let error = tokio::time::timeout(PROBE_TIMEOUT, probe)

@@ -6,8 +6,8 @@
 //!    that issues them.
 //! 3. [`Login`]: the key and certificate of a user or a worker. [`logins`]: the user's stored
 //!    logins. [`Keyring`]: the keys and CAs of a coordinator.
-//! 4. [`Connector`]: opens gRPC channels, and renews certificates. [`join()`]: exchanges a token for
-//!    a login. [`Acceptor`]: the server's side of a handshake.
+//! 4. [`Connector`]: opens gRPC channels, and renews certificates. [`join()`]: exchanges a token
+//!    for a login. [`Acceptor`]: the server's side of a handshake.
 //! 5. [`status`]: the refusals that clients act on. [`SealingKey`]: authenticated encryption.
 //!    [`Session`]: an encrypted exchange between peers that share a secret.
 //!

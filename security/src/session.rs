@@ -75,8 +75,9 @@ impl KeyExchange {
         &self.public
     }
 
-    /// Starts a session, or returns `None` if the peer's key is invalid. The peer must pass the same
-    /// `secret` and `context`. Without a secret, the session is encrypted but not authenticated.
+    /// Starts a session, or returns `None` if the peer's key is invalid. The peer must pass the
+    /// same `secret` and `context`. Without a secret, the session is encrypted but not
+    /// authenticated.
     #[must_use]
     pub fn finish(
         self,

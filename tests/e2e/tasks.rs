@@ -44,16 +44,17 @@ fn task(sandbox: &Sandbox, task: u32, num_tasks: u32, setting: &str) -> Command 
 }
 
 /// Checks that the coordinator of the sandbox's run refuses a plaintext client, and that the user's
-/// own commands reach it without a stored login. `place` moves a command to the run's first machine.
+/// own commands reach it without a stored login. `place` moves a command to the run's first
+/// machine.
 pub(crate) fn assert_run_is_secure(sandbox: &Sandbox, place: impl Fn(Command) -> Command) {
     let mut running = fs::read_dir(sandbox.state_dir().join("running")).unwrap();
     let announcement = fs::read(running.next().unwrap().unwrap().path()).unwrap();
     let announcement: serde_json::Value = serde_json::from_slice(&announcement).unwrap();
     let address = announcement["coordinators"][0].as_str().unwrap();
-    let [mut stranger, mut by_address, mut by_default] = [(); 3].map(|()| sandbox.muster());
-    stranger.env("MUSTER_STATE", sandbox.path().join("other"));
-    stranger.args(["ps", "--coordinator", address]);
-    let output = place(stranger).output().unwrap();
+    let [mut no_login, mut by_address, mut by_default] = [(); 3].map(|()| sandbox.muster());
+    no_login.env("MUSTER_STATE", sandbox.path().join("other"));
+    no_login.args(["ps", "--coordinator", address]);
+    let output = place(no_login).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         !output.status.success() && stderr.contains("requires a login"),

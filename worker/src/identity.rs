@@ -19,7 +19,8 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const IDENTITY_FILE: &str = "identity.pem";
 
 impl Options {
-    /// Whether the worker belongs to a secure cluster: it has a token, or has joined with one before.
+    /// Whether the worker belongs to a secure cluster: it has a token, or has joined with one
+    /// before.
     #[must_use]
     pub fn is_secure(&self) -> bool {
         self.token.is_some() || self.state.join(IDENTITY_FILE).exists()

@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn jobs_never_run_as_root_or_as_a_stranger_by_default() {
+    async fn jobs_never_run_as_root_or_as_an_unknown_user_by_default() {
         let per_owner = Isolation::PerOwner { min_uid: 1 };
         let single_user = Isolation::SingleUser("ann".to_owned());
         let cases = [

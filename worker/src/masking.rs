@@ -25,7 +25,8 @@ const REPLACEMENT: &[u8] = b"***";
 /// brace of a JSON file, are common in other output.
 const MIN_LINE_BYTES: usize = 6;
 
-/// Finds secrets in a stream of bytes. A clone is cheap. There is no `Debug`, which would show them.
+/// Finds secrets in a stream of bytes. A clone is cheap. There is no `Debug`, which would show
+/// them.
 #[derive(Clone, Default)]
 pub(crate) struct Masker {
     /// The strings to mask, sorted. None is empty.

@@ -89,8 +89,8 @@ fn percentiles<const N: usize>(values: &[f64], percents: [usize; N]) -> [f64; N]
     percents.map(|percent| values[(values.len() * percent / 100).min(values.len() - 1)])
 }
 
-/// Formats the ratio of two medians with its 95 % confidence interval. Election timeouts are random,
-/// so the interval shows whether there were enough kills to resolve a difference.
+/// Formats the ratio of two medians with its 95 % confidence interval. Election timeouts are
+/// random, so the interval shows whether there were enough kills to resolve a difference.
 fn ratio_of_medians(measured: &[f64], baseline: &[f64], rng: &mut Rng) -> String {
     let mut resample = |values: &[f64]| {
         let len = values.len();

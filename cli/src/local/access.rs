@@ -24,8 +24,8 @@ const JOIN_TTL_MS: u64 = 60 * 60 * 1000;
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Returns a client for the coordinators of the cluster in `folder`. `data` is the data directory of
-/// one of them. The user's stored logins play no part.
+/// Returns a client for the coordinators of the cluster in `folder`. `data` is the data directory
+/// of one of them. The user's stored logins play no part.
 pub(super) async fn connect(
     folder: &Path,
     data: &Path,

@@ -1,5 +1,5 @@
-//! The rules of the routes, and the routes that log in and out. A handler gets a client only from the
-//! [`Caller`] that [`enforce`] attaches to its request. The coordinator applies the roles.
+//! The rules of the routes, and the routes that log in and out. A handler gets a client only from
+//! the [`Caller`] that [`enforce`] attaches to its request. The coordinator applies the roles.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The HTTPS listener. It shares its process with a coordinator, so it limits the number of its
 //! connections and the time for which they stay open.
 //!
-//! Each connection has a task that owns the socket, performs the handshake, and relays the plaintext
-//! to the HTTP server. Ending that task closes the socket in any state.
+//! Each connection has a task that owns the socket, performs the handshake, and relays the
+//! plaintext to the HTTP server. Ending that task closes the socket in any state.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -153,8 +153,8 @@ impl Listener for HttpsListener {
 }
 
 /// Returns the index of the connection to close. Each is given as whether it is identified and its
-/// peer, oldest first. Unidentified connections go first, and among them the oldest of the peer that
-/// has the most. A flood therefore displaces its own connections.
+/// peer, oldest first. Unidentified connections go first, and among them the oldest of the peer
+/// that has the most. A flood therefore displaces its own connections.
 fn choose_victim(connections: &[(bool, IpAddr)]) -> Option<usize> {
     let mut counts = BTreeMap::<_, usize>::new();
     for connection in connections {

@@ -4,7 +4,8 @@
 //! 1. [`serve()`] and [`serve_https`]: the servers. `https`: TLS, and the limits on connections.
 //! 2. [`routes()`]: every route with its [`Rule`]. `access` applies the rules, and `logins` keeps
 //!    the tokens and cookies of a secure coordinator's callers.
-//! 3. `queries` and `actions`: the routes that read and modify the cluster. `error`: their refusals.
+//! 3. `queries` and `actions`: the routes that read and modify the cluster. `error`: their
+//!    refusals.
 //! 4. [`overview`]: the current jobs, workers and coordinators, polled once per second while a
 //!    browser is connected. `updates`: live updates, as server-sent events.
 //! 5. [`metrics`]: metrics in the Prometheus text format.

@@ -35,8 +35,8 @@ impl Snapshot {
     }
 }
 
-/// The cluster state shared by the open dashboards of one identity. Polling pauses while no dashboard is open, and
-/// ends when the last clone is dropped.
+/// The cluster state shared by the open dashboards of one identity. Polling pauses while no
+/// dashboard is open, and ends when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Overview {
     latest: watch::Sender<Snapshot>,

@@ -1,5 +1,5 @@
-//! The dashboard's servers: plain HTTP with one identity for all callers, and HTTPS with the identity
-//! of each caller's token.
+//! The dashboard's servers: plain HTTP with one identity for all callers, and HTTPS with the
+//! identity of each caller's token.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

@@ -28,7 +28,8 @@ impl ClusterState {
         };
         let is_foreign = |name: &_| {
             self.jobs.get(name).is_some_and(|job| {
-                // A job from before the cluster was secured may have an owner that no login can have.
+                // A job from before the cluster was secured may have an owner that no login can
+                // have.
                 let owner = &job.spec.owner;
                 !actor.can_access_job_of(owner)
                     || continues_for

@@ -41,7 +41,8 @@ enum Proof {
     Token(Digest),
 }
 
-/// Admits or refuses a request, and attaches its [`Principal`]. `gate` is `None` on an open cluster.
+/// Admits or refuses a request, and attaches its [`Principal`]. `gate` is `None` on an open
+/// cluster.
 pub(crate) fn intercept(
     gate: Option<&Gate>,
     refusals: &RefusalCounter,

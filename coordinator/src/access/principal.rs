@@ -75,8 +75,8 @@ impl Principal {
         }
     }
 
-    /// Adds a request that is not a command to the audit log, before it is carried out. Does nothing
-    /// on an open cluster.
+    /// Adds a request that is not a command to the audit log, before it is carried out. Does
+    /// nothing on an open cluster.
     pub(crate) async fn audit(
         &self,
         driver: &Handle,

@@ -54,8 +54,8 @@ pub fn admin_marker(data: &Path) -> PathBuf {
     Keyring::folder_in(data).join("needs-admin")
 }
 
-/// Returns the address at which this machine reached the secure coordinator of a data directory when
-/// it last started.
+/// Returns the address at which this machine reached the secure coordinator of a data directory
+/// when it last started.
 #[must_use]
 pub fn last_listen_address(data: &Path) -> Option<String> {
     std::fs::read_to_string(address_file(data)).ok()

@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use super::curl::{Site, bearer};
 use super::{BINARY, next_event};
 
-/// Starts a secure cluster with the drained worker `w`, and the queued jobs `of-alice` and `of-bob`.
+/// Starts a secure cluster with the drained worker `w`, and the queued jobs `of-alice` and
+/// `of-bob`.
 fn cluster_with_jobs() -> (Cluster, Site) {
     let mut cluster = Cluster::without_processes(BINARY);
     let muster = cluster.sandbox.muster();

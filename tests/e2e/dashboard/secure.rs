@@ -1,6 +1,6 @@
-//! Logins, revocation and connection limits of a secure coordinator's dashboard, and the warnings of
-//! the dashboard and `muster doctor` about a cluster that is not secure. Tests that listen on all
-//! interfaces run in their own network namespace.
+//! Logins, revocation and connection limits of a secure coordinator's dashboard, and the warnings
+//! of the dashboard and `muster doctor` about a cluster that is not secure. Tests that listen on
+//! all interfaces run in their own network namespace.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;

@@ -71,9 +71,9 @@ fn launchers_configured_by_variables_survive_kills() {
         network.command_on(machines[0], &command)
     });
     let options = format!("NNODES=2 NODE_RANK=1 MASTER_ADDR={}", machines[0].ip());
-    let strangers = [" MUSTER_TOKEN=guess", ""]
+    let outsiders = [" MUSTER_TOKEN=guess", ""]
         .map(|token| Node::start(&network, machines[2], &format!("{options}{token}")));
-    let [wrong, missing] = strangers.map(|node| finish(node.launcher, 2).1);
+    let [wrong, missing] = outsiders.map(|node| finish(node.launcher, 2).1);
     assert!(
         wrong.contains("MUSTER_TOKEN differs between this node and the first node"),
         "{wrong}"

@@ -68,8 +68,8 @@ struct Coordinator {
     /// Directory for the replicated log, snapshots and job events
     #[arg(long, value_name = "FOLDER")]
     data: PathBuf,
-    /// Require mutual TLS and roles. The first start creates the cluster's CA and logs you in as its
-    /// admin. A secure data directory stays secure without this flag
+    /// Require mutual TLS and roles. The first start creates the cluster's CA and logs you in as
+    /// its admin. A secure data directory stays secure without this flag
     #[arg(long)]
     secure: bool,
     /// Also serve workers, clients and members that have no token yet, while you secure a running
@@ -118,7 +118,8 @@ struct Coordinator {
     #[arg(long)]
     open: bool,
     /// Address of the dashboard and of Prometheus metrics (/metrics); `none` disables both. With
-    /// --secure, they require HTTPS and a user's token [default: 127.0.0.1, at the coordinator's port plus 80]
+    /// --secure, they require HTTPS and a user's token [default: 127.0.0.1, at the coordinator's
+    /// port plus 80]
     #[arg(long, value_name = "HOST:PORT")]
     dashboard: Option<String>,
     /// Run a command or call a webhook on job-ended, job-failed, worker-gone, no-spare or disk; may
@@ -226,7 +227,8 @@ impl Coordinator {
                 }
                 (false, None) => format!("coordinator listening on {address}"),
             };
-            // The parent of a `--tree` coordinator logs in by itself, and keeps the login with the run.
+            // The parent of a `--tree` coordinator logs in by itself, and keeps the login with the
+            // run.
             let Some(keyring) = keyring.filter(|_| !self.tree) else {
                 print_lines([line]);
                 return;

@@ -67,8 +67,8 @@ pub(crate) struct Worker {
     /// Compute threads per rank [default: an equal share of the cores]
     #[arg(long, value_name = "N", value_parser = parse_nonzero::<std::num::NonZero<usize>>)]
     threads: Option<std::num::NonZero<usize>>,
-    /// Serve this machine's Prometheus metrics at /metrics on this address, which must be a loopback
-    /// address on a secure cluster; coordinators also serve the metrics of all workers
+    /// Serve this machine's Prometheus metrics at /metrics on this address, which must be a
+    /// loopback address on a secure cluster; coordinators also serve the metrics of all workers
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     metrics: Option<String>,
     /// Time that ranks keep running after they lose their worker

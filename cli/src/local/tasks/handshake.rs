@@ -210,7 +210,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the verdicts of the first task and of the other one, or `None` for a broken handshake.
+    /// Returns the verdicts of the first task and of the other one, or `None` for a broken
+    /// handshake.
     async fn verdicts(first: &Trust, other: &Trust) -> [Option<Verdict>; 2] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).await;

@@ -1,6 +1,6 @@
 //! The secret of a Slurm step that has no `MUSTER_TOKEN`. Slurm gives the tasks of a step nothing
-//! that other users do not know, so the first task writes a random key to private files in the state
-//! and home directories. The files exist until all tasks have connected.
+//! that other users do not know, so the first task writes a random key to private files in the
+//! state and home directories. The files exist until all tasks have connected.
 //!
 //! The first task announces the files' random id in the handshake. A task therefore never reads the
 //! key of an earlier attempt of a requeued job, and NFS has not cached the name as missing.
@@ -29,7 +29,7 @@ const NETWORK_FILE_SYSTEMS: [i128; 7] = [
 pub(super) struct KeyFiles {
     folders: Vec<PathBuf>,
     /// Whether all tasks must see one of the folders. Otherwise, a task that cannot read the key is
-    /// indistinguishable from a stranger, and is accepted with a warning.
+    /// indistinguishable from any other caller, and is accepted with a warning.
     pub(super) are_shared: bool,
     pub(super) id: u64,
     key: [u8; 32],

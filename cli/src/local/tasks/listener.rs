@@ -1,5 +1,5 @@
 //! The first task's listening socket. Handshakes run concurrently and have a time limit, so that
-//! strangers and half-open connections do not delay the tasks of the run.
+//! unknown callers and half-open connections do not delay the tasks of the run.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;

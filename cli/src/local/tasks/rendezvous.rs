@@ -324,7 +324,8 @@ pub(super) async fn connect(
                     }
                 }
             }
-            // A refusal is not authenticated, so it counts only if no other port has the first task.
+            // A refusal is not authenticated, so it counts only if no other port has the first
+            // task.
             if let Some(refusal) = refusal {
                 let (step, reason) = (&task.step, refusal.describe("this node"));
                 return Err(Failure::bad_input(format!(

@@ -185,7 +185,8 @@ fn read_message(
         if let Some(body) = session.verify(&bytes[..num_read]).map_err(rejected)? {
             return Ok(body);
         }
-        // Read even after the deadline: this process may have been stopped while the message arrived.
+        // Read even after the deadline: this process may have been stopped while the message
+        // arrived.
         let remaining = timeout.saturating_sub(start.elapsed());
         stream.set_read_timeout(Some(remaining.max(Duration::from_millis(1))))?;
         match stream.read(&mut bytes[num_read..]) {

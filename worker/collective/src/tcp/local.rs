@@ -3,8 +3,8 @@
 //! In addition to its TCP port, a listener has a Unix socket in Linux's abstract namespace, named
 //! after the TCP address. The name is not a file, disappears with its process, and is visible in
 //! only one network namespace. A dialing rank first tries its handshake on that socket, and
-//! attaches the shared memory's file descriptor to its hello. If that fails for any reason, the rank
-//! dials the TCP port.
+//! attaches the shared memory's file descriptor to its hello. If that fails for any reason, the
+//! rank dials the TCP port.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;

@@ -72,7 +72,8 @@ pub(super) struct Disk {
 pub(super) struct Clock {
     /// Whether a time service synchronizes the clock, or `None` if unknown.
     pub(super) is_synchronized: Option<bool>,
-    /// The offset from the coordinator's clock, if a coordinator was specified and admits this user.
+    /// The offset from the coordinator's clock, if a coordinator was specified and admits this
+    /// user.
     pub(super) coordinator: Option<Result<ClockOffset, String>>,
 }
 

@@ -77,14 +77,14 @@ async fn rendezvous_succeeds_if_the_first_port_is_taken() {
 }
 
 #[tokio::test]
-async fn strangers_neither_join_nor_delay_the_tasks() {
+async fn unknown_callers_neither_join_nor_delay_the_tasks() {
     let ports = ports().await;
     let rendezvous = Rendezvous::open(&task(0, &ports), trust()).await.unwrap();
-    let mut strangers = Vec::new();
+    let mut unknown_callers = Vec::new();
     for bytes in [&b""[..], b"{", b"\"7.0\"\n", &[0xff; 5000]].repeat(75) {
         let mut stream = TcpStream::connect(("127.0.0.1", ports[0])).await.unwrap();
         let _ = stream.write_all(bytes).await;
-        strangers.push(stream);
+        unknown_callers.push(stream);
     }
     let refused = connect(&task(1, &ports), &Trust::Anyone, &[]).await;
     let error = refused.err().unwrap().text;
