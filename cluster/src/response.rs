@@ -108,8 +108,8 @@ pub enum Refusal {
     UnknownJob(String),
     /// A submitter referred to another user's job.
     #[error(
-        "job {0} belongs to another user, and only they can resubmit it; a submitter can access \
-         only their own jobs. Choose another name for a new job"
+        "job {0} belongs to another user: submitters can access only their own jobs, and a new job \
+         needs another name"
     )]
     ForeignJob(String),
     /// A token or a credential cannot be used or changed. The string explains why.

@@ -293,7 +293,7 @@ fn submitter_reaches_only_their_own_jobs_and_the_audit_log_shows_the_attempts() 
     );
     assert_refused(
         &cluster.run(&["submit", "small.toml"]),
-        "only they can resubmit it",
+        "needs another name",
     );
     stdout("ada", &["cancel", "digits"]);
 
