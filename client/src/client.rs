@@ -70,8 +70,13 @@ impl Client {
             code: Code::Unauthenticated,
             reason: error.to_string(),
         })?;
+        let seeks_login = login.is_none() && logins::all().is_ok_and(|logins| !logins.is_empty());
         let connector = login.map(Connector::with_login).unwrap_or_default();
-        Self::with_connector(coordinators, options, connector)
+        let client = Self::with_connector(coordinators, options, connector)?;
+        if seeks_login {
+            client.coordinators.seek_login();
+        }
+        Ok(client)
     }
 
     /// Like [`Client::new`], but identifies itself with `connector` instead of a stored login.
@@ -128,18 +133,9 @@ impl Client {
         submit: v1::Submit,
         secrets: BTreeMap<String, Vec<u8>>,
     ) -> Result<v1::SubmitReply, Error> {
-        let has_logins = || logins::all().is_ok_and(|logins| !logins.is_empty());
-        if !self.connector().is_secure() && (!secrets.is_empty() || has_logins()) {
-            // A secure cluster refuses this call, which selects the stored login for it before the
-            // job is sent. Older coordinators do not have the call.
-            match self.who_am_i().await {
-                Ok(_)
-                | Err(Error::Refused {
-                    code: Code::Unimplemented,
-                    ..
-                }) => {}
-                Err(error) => return Err(error),
-            }
+        if !secrets.is_empty() {
+            // The first call may select a login.
+            self.who_am_i().await?;
         }
         if !secrets.is_empty() && !self.connector().is_secure() {
             return Err(Error::Refused {

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use muster_proto::leader::{self, LeaderResolver, Retry};
+use muster_proto::v1;
 use muster_proto::v1::access_client::AccessClient;
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::v1::operators_client::OperatorsClient;
@@ -19,8 +20,8 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// The maximum number of times that one call selects a login or renews its certificate.
-const MAX_AUTHENTICATIONS: u32 = 4;
+/// The maximum number of times that one call renews its certificate.
+const MAX_RENEWALS: u32 = 4;
 
 /// Lazily opened connections to the coordinators. Clones share the connection and the presumed
 /// leader.
@@ -38,6 +39,8 @@ pub(crate) struct Coordinators {
 struct Connection {
     resolver: LeaderResolver,
     connector: Connector,
+    /// Whether one of the user's logins may belong to the cluster, under another address.
+    seeks_login: bool,
     /// The most recent channel and its address.
     open: Option<(String, Channel)>,
 }
@@ -59,14 +62,28 @@ impl Connection {
         Ok(channel)
     }
 
-    /// Renews the certificate or selects a stored login, if a refusal asks for that. Returns the
-    /// reason why the call cannot be repeated otherwise.
-    async fn authenticate(&mut self, refusal: Status) -> Result<(), Status> {
-        if status::is_stale(&refusal) {
-            self.connector.renew(self.resolver.current()).await?;
-        } else {
-            self.connector = self.connector.stored_login_for(&refusal).ok_or(refusal)?;
+    /// Like [`Self::channel`], but first looks for the cluster's login if that is still to be done.
+    /// A secure coordinator names its CA when it refuses an empty plaintext call, so nothing else
+    /// is sent in plaintext.
+    async fn channel_with_login(&mut self) -> Result<Channel, Status> {
+        if self.seeks_login {
+            let mut client = AccessClient::new(self.channel()?);
+            match client.who_am_i(v1::WhoAmIRequest {}).await {
+                Err(status) if is_retryable(&status) => return Err(status),
+                Err(refusal) => {
+                    if let Some(connector) = Connector::stored_login_for(&refusal) {
+                        (self.connector, self.open) = (connector, None);
+                    }
+                }
+                Ok(_) => {}
+            }
+            self.seeks_login = false;
         }
+        self.channel()
+    }
+
+    async fn renew_certificate(&mut self) -> Result<(), Status> {
+        self.connector.renew(self.resolver.current()).await?;
         self.open = None;
         Ok(())
     }
@@ -89,6 +106,7 @@ impl Coordinators {
             connection: Arc::new(Mutex::new(Connection {
                 resolver,
                 connector,
+                seeks_login: false,
                 open: None,
             })),
             timeout,
@@ -100,6 +118,11 @@ impl Coordinators {
         self.connection
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes the first call look for a stored login by the cluster's CA.
+    pub(crate) fn seek_login(&self) {
+        self.connection().seeks_login = true;
     }
 
     pub(crate) fn connector(&self) -> Connector {
@@ -150,7 +173,7 @@ impl Coordinators {
         let mut connection = self.connection().clone();
         let mut longest_attempt = leader::ATTEMPT_TIMEOUT;
         let mut reasons = Vec::new();
-        let mut authentications = 0..MAX_AUTHENTICATIONS;
+        let mut renewals = 0..MAX_RENEWALS;
         loop {
             let remaining = self.timeout.saturating_sub(start.elapsed());
             let attempt_timeout = if connection.resolver.has_fallback() {
@@ -159,7 +182,7 @@ impl Coordinators {
                 remaining
             };
             let address = connection.resolver.current().to_owned();
-            let response = async { call(connection.channel()?).await };
+            let response = async { call(Box::pin(connection.channel_with_login()).await?).await };
             let mut was_timeout_shortened = false;
             let mut status = match tokio::time::timeout(attempt_timeout, response).await {
                 Ok(Ok(response)) => {
@@ -175,8 +198,8 @@ impl Coordinators {
                     Status::unavailable("request timed out")
                 }
             };
-            if status.code() == Code::Unauthenticated && authentications.next().is_some() {
-                match Box::pin(connection.authenticate(status)).await {
+            if status::is_stale(&status) && renewals.next().is_some() {
+                match Box::pin(connection.renew_certificate()).await {
                     Ok(()) => continue,
                     Err(failure) => status = failure,
                 }

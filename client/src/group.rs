@@ -97,18 +97,21 @@ impl GroupStatus {
 
 /// Queries the member at this address. Returns `None` if it does not respond promptly.
 pub async fn ask_member(address: String) -> Option<v1::GroupReply> {
-    let client = Client::new(vec![address.clone()], Options::default()).ok()?;
-    ask_member_with(client.connector(), address).await
+    let client = Client::new(vec![address], member_options());
+    client.ok()?.group().await.ok()
 }
 
 /// Like [`ask_member`], but identifies itself with `connector` instead of a stored login.
 pub async fn ask_member_with(connector: Connector, address: String) -> Option<v1::GroupReply> {
-    let options = Options {
+    let client = Client::with_connector(vec![address], member_options(), connector);
+    client.ok()?.group().await.ok()
+}
+
+fn member_options() -> Options {
+    Options {
         timeout: MEMBER_TIMEOUT,
         ..Options::default()
-    };
-    let client = Client::with_connector(vec![address], options, connector);
-    client.ok()?.group().await.ok()
+    }
 }
 
 /// Returns the status that member `id` reported about itself. `reply` came from the member's

@@ -155,10 +155,7 @@ impl Connector {
     /// Returns a connector with the user's stored login for the cluster that refused a plaintext
     /// call, if there is such a login.
     #[must_use]
-    pub fn stored_login_for(&self, refusal: &Status) -> Option<Self> {
-        if self.tls.is_some() || refusal.code() != tonic::Code::Unauthenticated {
-            return None;
-        }
+    pub fn stored_login_for(refusal: &Status) -> Option<Self> {
         let mut logins = logins::all().ok()?.into_iter();
         let login = logins.find(|login| status::requires_login_with(refusal, &login.root()));
         login.map(Self::with_login)

@@ -15,7 +15,7 @@
 //!
 //! - A private key is never sent, and its file is readable only by its owner.
 //! - A client verifies the server against its pinned root before it sends anything.
-//! - A client that has a login never falls back to plaintext.
+//! - A connector with a login never falls back to plaintext.
 //! - Invalid input produces an error, never a panic.
 
 mod acceptor;

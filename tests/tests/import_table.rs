@@ -112,6 +112,7 @@ fn isolated_dependencies_are_imported_only_where_allowed() {
             "opentelemetry",
             "raft",
             "raft-engine",
+            "rcgen",
             "sled"
         ]
     );
