@@ -1,0 +1,1 @@
+//! The files that coordinators and workers keep for jobs.

@@ -1,0 +1,1 @@
+//! Storage for checkpoints, data and code: local folders, object stores, archives and a cache.
