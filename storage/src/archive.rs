@@ -1,0 +1,208 @@
+//! Deterministic tar archives of folders.
+//!
+//! An archive holds only regular files and directories. It has no links, owners or times, so equal
+//! contents give equal bytes, and unpacking it cannot reach outside the destination.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Component, Path, PathBuf};
+
+use tar::{EntryType, Header};
+
+/// Writes an archive of `files`, which are relative to `root` and may come in any order. A link is
+/// stored as the file that it points to. A directory is stored without its contents.
+///
+/// # Errors
+/// Returns an error that names the file if it leaves `root`, cannot be read, or shrinks meanwhile.
+pub fn pack(root: &Path, files: &[PathBuf], out: impl Write) -> io::Result<()> {
+    let mut names: Vec<&PathBuf> = files.iter().collect();
+    names.sort();
+    names.dedup();
+    let mut builder = tar::Builder::new(out);
+    for name in names {
+        append(&mut builder, root, name).map_err(|error| with_path(&root.join(name), &error))?;
+    }
+    builder.into_inner()?.flush()
+}
+
+/// Unpacks an untrusted archive into a directory, which is created if necessary. No existing file
+/// is replaced.
+///
+/// # Errors
+/// Returns an error that names the entry if it is a link or a device, leaves `into`, is truncated,
+/// or cannot be written. Earlier entries stay in place.
+pub fn unpack(archive: impl Read, into: &Path) -> io::Result<()> {
+    fs::create_dir_all(into).map_err(|error| with_path(into, &error))?;
+    for entry in tar::Archive::new(archive).entries()? {
+        let mut entry = entry?;
+        let name = entry.path()?.into_owned();
+        extract(&mut entry, into, &name).map_err(|error| with_path(&name, &error))?;
+    }
+    Ok(())
+}
+
+/// Creates the directory `root/name` and its parents below `root`, without following links.
+///
+/// # Errors
+/// Returns an error if `name` leaves `root`, or a part of it exists and is not a directory.
+pub fn create_dirs(root: &Path, name: &Path) -> io::Result<()> {
+    check_name(name)?;
+    let mut path = root.to_owned();
+    for part in name.components() {
+        path.push(part);
+        match fs::create_dir(&path) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+            Err(_) if !path.symlink_metadata()?.is_dir() => {
+                let message = format!("{} is a link or a file", path.display());
+                return Err(io::Error::new(ErrorKind::NotADirectory, message));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn append(builder: &mut tar::Builder<impl Write>, root: &Path, name: &Path) -> io::Result<()> {
+    check_name(name)?;
+    let path = root.join(name);
+    let metadata = path.metadata()?;
+    let is_executable = metadata.is_dir() || metadata.permissions().mode() & 0o100 != 0;
+    let mut header = Header::new_gnu();
+    header.set_mode(if is_executable { 0o755 } else { 0o644 });
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_mtime(0);
+    if metadata.is_dir() {
+        header.set_entry_type(EntryType::Directory);
+        header.set_size(0);
+        return builder.append_data(&mut header, name, io::empty());
+    }
+    if !metadata.is_file() {
+        return Err(invalid("not a regular file"));
+    }
+    let file = File::open(path)?;
+    // The path may name a new file by now.
+    let size = file.metadata()?.len();
+    header.set_entry_type(EntryType::Regular);
+    header.set_size(size);
+    let mut contents = file.take(size);
+    builder.append_data(&mut header, name, &mut contents)?;
+    match contents.limit() {
+        0 => Ok(()),
+        _ => Err(invalid("the file shrank while it was read; try again")),
+    }
+}
+
+fn extract(entry: &mut tar::Entry<'_, impl Read>, into: &Path, name: &Path) -> io::Result<()> {
+    check_name(name)?;
+    match entry.header().entry_type() {
+        EntryType::Directory => return create_dirs(into, name),
+        EntryType::Regular => {}
+        _ => return Err(invalid("an archive must not contain links or devices")),
+    }
+    create_dirs(into, name.parent().unwrap_or(Path::new("")))?;
+    let is_executable = entry.header().mode()? & 0o100 != 0;
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(if is_executable { 0o777 } else { 0o666 })
+        .open(into.join(name))?;
+    match io::copy(entry, &mut file)? == entry.size() {
+        true => Ok(()),
+        false => Err(invalid("the archive ends inside this file")),
+    }
+}
+
+fn check_name(name: &Path) -> io::Result<()> {
+    let is_inside = |part| matches!(part, Component::Normal(_) | Component::CurDir);
+    match name.components().all(is_inside) {
+        true => Ok(()),
+        false => Err(invalid("the path leaves its folder")),
+    }
+}
+
+fn invalid(message: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, message)
+}
+
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    let path = path.to_string_lossy();
+    io::Error::new(error.kind(), format!("{}: {error}", path.escape_debug()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    fn packed(root: &Path, names: &[&str]) -> io::Result<Vec<u8>> {
+        let names: Vec<PathBuf> = names.iter().map(PathBuf::from).collect();
+        let mut bytes = Vec::new();
+        pack(root, &names, &mut bytes).map(|()| bytes)
+    }
+
+    /// Returns an archive of one empty entry, without the checks of `tar::Builder`.
+    fn forged(name: &str, kind: EntryType) -> Vec<u8> {
+        let mut header = Header::new_gnu();
+        header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
+        header.set_entry_type(kind);
+        header.set_mode(0o644);
+        header.set_size(0);
+        header.set_link_name("../outside").unwrap();
+        header.set_cksum();
+        header.as_bytes().to_vec()
+    }
+
+    #[test]
+    fn equal_contents_give_equal_archives() {
+        let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let (first, second) = (first.path(), second.path());
+        let long = "n".repeat(200);
+        fs::create_dir(first.join("empty")).unwrap();
+        fs::write(first.join(&long), "text").unwrap();
+        fs::set_permissions(first.join(&long), fs::Permissions::from_mode(0o700)).unwrap();
+        symlink(&long, first.join("link")).unwrap();
+        let archive = packed(first, &[&long, "link", "empty"]).unwrap();
+        unpack(&archive[..], second).unwrap();
+        assert_eq!(fs::read(second.join("link")).unwrap(), b"text");
+        assert_eq!(packed(second, &["empty", "link", &long]).unwrap(), archive);
+    }
+
+    #[test]
+    fn nothing_is_written_outside_the_destination() {
+        let root = tempfile::tempdir().unwrap();
+        let (into, outside) = (root.path().join("into"), root.path().join("outside"));
+        fs::create_dir(&into).unwrap();
+        fs::create_dir(&outside).unwrap();
+        symlink(&outside, into.join("folder")).unwrap();
+        symlink(outside.join("a"), into.join("file")).unwrap();
+        let absolute = outside.join("a").display().to_string();
+        for (name, kind, problem) in [
+            ("../outside/a", EntryType::Regular, "leaves its folder"),
+            (&absolute, EntryType::Regular, "leaves its folder"),
+            ("a/../../outside/a", EntryType::Directory, "leaves its"),
+            ("a", EntryType::Symlink, "links or devices"),
+            ("a", EntryType::Link, "links or devices"),
+            ("a", EntryType::Fifo, "links or devices"),
+            ("folder/a", EntryType::Regular, "is a link or a file"),
+            ("file", EntryType::Regular, "exists"),
+        ] {
+            let error = unpack(&forged(name, kind)[..], &into).unwrap_err();
+            let error = error.to_string();
+            assert!(error.contains(name) && error.contains(problem), "{error}");
+        }
+        assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
+        assert!(packed(&into, &["../outside"]).is_err());
+    }
+
+    #[test]
+    fn truncated_file_is_an_error() {
+        let root = tempfile::tempdir().unwrap();
+        fs::write(root.path().join("a"), [1; 2000]).unwrap();
+        let archive = packed(root.path(), &["a"]).unwrap();
+        let error = unpack(&archive[..1000], &root.path().join("into")).unwrap_err();
+        assert_eq!(error.to_string(), "a: the archive ends inside this file");
+    }
+}
