@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_cluster::ids::{Generation, History, ProcessId, RankId, Step};
+use muster_cluster::ids::{Generation, History, ProcessId, RankId, Step, WorkerName};
 use muster_cluster::plan::{CloseReport, ObservedWorld, Standby};
 use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
 use muster_cluster::state::{FileRef, Job, Manifest, ProgramFailure, World};
@@ -253,16 +253,18 @@ impl WorldTracker {
     pub fn record_closed(
         &mut self,
         rank: RankId,
+        worker: &WorkerName,
         closed: v1::Closed,
         now_ms: u64,
     ) -> Result<(), BadMessage> {
         let holdings = closed.holdings.unwrap_or_default();
         let program_exit_code = closed.program_exit_code;
-        // The reason for a pause applies to the whole world, so it does not name the rank.
-        let reason = if closed.paused {
-            closed.reason
-        } else {
-            format!("rank {rank}: {}", closed.reason)
+        let reason = match (closed.paused, program_exit_code) {
+            // The reason for a pause applies to the whole world, so it does not name the rank.
+            (true, _) => closed.reason,
+            (false, 0) => format!("rank {rank}: {}", closed.reason),
+            // The program may have failed because of a file that only this machine lacks.
+            (false, _) => format!("rank {rank} on {worker}: {}", closed.reason),
         };
         let report = CloseReport {
             reason,

@@ -256,8 +256,10 @@ impl Coordinator {
             // A fatal error fails the job even if an earlier world reported it.
             Report::Failed(failed) => {
                 if tracker.failure_reason.is_none() {
-                    tracker.failure_reason =
-                        Some(format!("rank {rank}: {}{workers}", failed.message));
+                    tracker.failure_reason = Some(format!(
+                        "rank {rank} on {worker}: {}{workers}",
+                        failed.message
+                    ));
                     tracker.program_failure = ProgramFailure::new(rank, failed.program_exit_code);
                 }
             }
@@ -272,7 +274,7 @@ impl Coordinator {
             }
             Report::Closed(closed) => {
                 if tracker
-                    .record_closed(rank, closed, now.monotonic_ms)
+                    .record_closed(rank, &worker, closed, now.monotonic_ms)
                     .is_err()
                 {
                     self.num_stale_reports += 1;
@@ -283,7 +285,7 @@ impl Coordinator {
                 tracker.damaged_checkpoint.get_or_insert((
                     history,
                     Step(damaged.step),
-                    damaged.reason,
+                    with_worker(&damaged.reason, &worker),
                 ));
             }
             Report::Done(done) => {
@@ -321,7 +323,7 @@ impl Coordinator {
             let is_standby = role == ProcessRole::Standby;
             let is_repeat = is_standby
                 && last_failure.is_some_and(|last_failure| last_failure.process < process);
-            tracker.record_host_failure(&host, reason.clone(), is_repeat);
+            tracker.record_host_failure(&host, with_worker(&reason, worker), is_repeat);
         }
         match role {
             ProcessRole::Rank(rank) => self.on_rank_lost(job, worker, rank, key, reason),
@@ -490,6 +492,11 @@ impl Coordinator {
         }
         tracker
     }
+}
+
+/// Adds a worker's name to a reason that may concern only its machine, such as a missing file.
+fn with_worker(reason: &str, worker: &WorkerName) -> String {
+    format!("{reason} (worker {worker})")
 }
 
 /// Builds the message that closes a worker's stream with a reason.

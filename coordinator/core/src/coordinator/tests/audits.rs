@@ -91,7 +91,7 @@ fn unattributable_mismatch_fails_the_job_and_names_both_workers() {
     assert_eq!(view.state, "failed");
     assert_eq!(
         view.reason,
-        "rank 0: two ranks have different results (rank 0 on a, rank 1 on b)"
+        "rank 0 on a: two ranks have different results (rank 0 on a, rank 1 on b)"
     );
     assert_eq!(excluded_workers(&harness), []);
 }

@@ -49,7 +49,11 @@ fn job_with_its_only_checkpoint_damaged_fails_and_resumes_after_repair() {
     harness.advance(3_000, &sessions);
     let view = harness.coordinator.job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.step), ("failed", 1));
-    for word in ["only checkpoint (step 1)", "1.params is damaged", "--fresh"] {
+    for word in [
+        "only checkpoint (step 1)",
+        "1.params is damaged (worker a)",
+        "--fresh",
+    ] {
         assert!(view.reason.contains(word), "{}", view.reason);
     }
     assert_eq!(

@@ -95,14 +95,20 @@ fn rank_that_announces_its_exit_is_left_out_of_the_next_world_at_once() {
 #[test]
 fn close_reason_names_the_rank_unless_it_paused() {
     let rank = muster_cluster::ids::RankId(1);
-    for (paused, expected) in [(true, "rebalancing"), (false, "rank 1: rebalancing")] {
+    let worker = muster_cluster::ids::WorkerName::new("b").unwrap();
+    for (paused, program_exit_code, expected) in [
+        (true, 0, "rebalancing"),
+        (false, 0, "rank 1: rebalancing"),
+        (false, 3, "rank 1 on b: rebalancing"),
+    ] {
         let closed = v1::Closed {
             reason: "rebalancing".to_owned(),
             paused,
+            program_exit_code,
             ..v1::Closed::default()
         };
         let mut world = WorldTracker::new(Generation(1));
-        world.record_closed(rank, closed, 0).unwrap();
+        world.record_closed(rank, &worker, closed, 0).unwrap();
         assert_eq!(world.observed.close_reports[&rank].reason, expected);
     }
 }

@@ -41,7 +41,7 @@ fn job_that_no_machine_can_start_fails_in_its_first_world() {
     for (session, key) in &ranks {
         harness.report(*session, key, host_unusable_report(reason));
     }
-    let expected = ("failed".to_owned(), reason.to_owned());
+    let expected = ("failed".to_owned(), format!("{reason} (worker b)"));
     assert_eq!((state(&harness), num_worlds(&harness)), (expected, 1));
     // The user fixes the folder.
     harness.request(4, submit());
@@ -69,7 +69,7 @@ fn rank_with_the_state_survives_when_no_replacement_fits_in_memory() {
     assert!(view.standbys.is_empty(), "{:?}", view.standbys);
     assert_eq!(view.state, "running", "{}", view.reason);
     harness.send(*a, oom_exit(rank_a));
-    let expected = ("failed".to_owned(), OOM_REASON.to_owned());
+    let expected = ("failed".to_owned(), format!("{OOM_REASON} (worker a)"));
     assert_eq!(state(&harness), expected);
 }
 
