@@ -13,6 +13,7 @@ mod heap;
 mod jobfile;
 mod local;
 mod logging;
+mod reaper;
 mod render;
 mod run_locator;
 mod startup;
@@ -26,6 +27,13 @@ use commands::{Arguments, Command};
 use failure::Failure;
 
 fn main() -> ExitCode {
+    match rustix::process::getpid().is_init() {
+        true => reaper::reap_while(run),
+        false => run(),
+    }
+}
+
+fn run() -> ExitCode {
     let arguments = Arguments::parse();
     let service = match &arguments.command {
         Command::Coordinator(_) => Some("muster-coordinator"),

@@ -8,6 +8,7 @@ mod bad_input;
 mod chaos;
 mod checkpoints;
 mod cluster;
+mod containers; // process 1, changing addresses, and machine names in errors
 mod dashboard;
 mod determinism;
 #[cfg(feature = "cube-cpu")]
