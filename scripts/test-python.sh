@@ -1,7 +1,7 @@
 #!/bin/sh
 # Tests the Python package, where a Python has torch: the one that PYTHON names, or one of this machine's. MUSTER names a
 # program that is built; without it that of this checkout is. With --install-only nothing is tested, and Debian's torch
-# is installed where no Python has one; safetensors and the linter go into the target folder.
+# is installed where no Python has one; safetensors, uv and the linter go into the target folder.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -24,6 +24,7 @@ if [ "${1:-}" = --install-only ]; then
             { apt-get update -qq && apt-get install -qq -y --no-install-recommends $packages >/dev/null; }
     fi
     [ -d "$tools" ] || python3 -m pip install --quiet --no-deps --target "$tools" safetensors==0.8.0 ruff==0.17.8 || true
+    [ -d "$tools-uv" ] || python3 -m pip install --quiet --target "$tools-uv" uv==0.13.15 || true
     [ -d "$tools-mypy" ] || python3 -m pip install --quiet --target "$tools-mypy" mypy==2.5.0 || true
     exit
 fi
@@ -53,5 +54,7 @@ if [ -z "${MUSTER:-}" ]; then
     MUSTER=${CARGO_TARGET_DIR:-$PWD/target}/debug/muster
 fi
 export MUSTER
+PATH=$PATH:$tools-uv/bin
+command -v uv >/dev/null || echo "SKIPPED: the tests of program.requirements need uv; run this script with --install-only"
 cd python
 OMP_NUM_THREADS=1 PYTHONPATH=.:$tools "$python" -m unittest discover --start-directory tests

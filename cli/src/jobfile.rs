@@ -136,8 +136,10 @@ pub(crate) fn prepare_program(
     is_fresh: bool,
 ) -> Result<JobRequest, Failure> {
     let file = JobFile::parse(text, "the command line", &folder, name, &[])?;
+    let job = file.check(model_at_path)?.prepare()?;
+    job.notices.iter().for_each(|notice| eprint_line(notice));
     Ok(JobRequest {
-        job: file.check(model_at_path)?.prepare()?,
+        job,
         is_fresh,
         origin: folder,
     })

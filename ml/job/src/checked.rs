@@ -6,6 +6,7 @@ use muster_cluster::job::spec::WorkersSpec;
 use muster_cluster::job::{JobDraft, JobSpec};
 use muster_data::DataHints;
 use muster_inference::ModelCard;
+use muster_program::requirements::Requirements;
 
 use crate::error::Error;
 use crate::file::JobFile;
@@ -90,7 +91,8 @@ impl CheckedJob {
     pub fn prepare(self) -> Result<PreparedJob, Error> {
         let mut file = self.file;
         let Some(hints) = &self.hints else {
-            return PreparedJob::new(file, String::new(), Vec::new());
+            let warning = check_requirements(&self.provisional)?;
+            return PreparedJob::new(file, String::new(), warning.into_iter().collect());
         };
         let source = self
             .provisional
@@ -136,4 +138,18 @@ impl CheckedJob {
         }
         Ok(job)
     }
+}
+
+/// Checks that a program's requirements can be read. Returns a warning if they are not pinned.
+fn check_requirements(spec: &JobSpec) -> Result<Option<String>, Error> {
+    let path = |key| spec.table().get(key).map(Path::new);
+    let Some((folder, path)) = path("program.folder").zip(path("program.requirements")) else {
+        return Ok(None);
+    };
+    let requirements = Requirements::read(folder, path).map_err(|reason| {
+        Error(format!(
+            "program.requirements: {reason} (the path is relative to the program's folder)"
+        ))
+    })?;
+    Ok(requirements.unpinned_warning())
 }

@@ -25,6 +25,8 @@ pub struct ProgramSpec {
     pub command: Vec<String>,
     /// The working directory.
     pub folder: PathBuf,
+    /// The requirements file or uv project, relative to the folder.
+    pub requirements: Option<PathBuf>,
     /// Environment variables, in addition to the worker's.
     pub variables: Vec<(String, String)>,
     /// The framework whose variables must be set, if it is not PyTorch.
@@ -43,7 +45,7 @@ pub struct ProgramSpec {
 /// The default of `program.shutdown_timeout_s`, the same as in torchrun.
 const DEFAULT_SHUTDOWN_TIMEOUT_S: u64 = 30;
 
-const PROGRAM_KEYS: [Key; 10] = [
+const PROGRAM_KEYS: [Key; 11] = [
     Key::of("command", Kind::TextList, "[\"python\", \"train.py\"]")
         .affects(Affects::Steps)
         .about(
@@ -54,6 +56,13 @@ const PROGRAM_KEYS: [Key; 10] = [
         .optional()
         .affects(Affects::Nothing)
         .about("The working directory; default: the directory of this file."),
+    Key::of("requirements", Kind::Text, "\"requirements.txt\"")
+        .optional()
+        .affects(Affects::Steps)
+        .about(
+            "A requirements file or a uv project, relative to the program's folder, from which \
+             each machine builds a virtual environment with uv; default: the worker's Python.",
+        ),
     Key::of("variables", Kind::TextList, "[\"DATA=/data\"]")
         .optional()
         .affects(Affects::Steps)
@@ -352,6 +361,7 @@ impl ProgramSpec {
         Ok(Some(Self {
             command: table.strings("program.command")?,
             folder: table.value("program.folder")?,
+            requirements: table.get("program.requirements").map(PathBuf::from),
             variables: pairs.ok_or_else(|| table.unknown("program.variables", "NAME=value"))?,
             framework: framework.transpose()?,
             threads: table.value("program.threads")?,

@@ -33,7 +33,8 @@ use serde::{Deserialize, Serialize};
 
 use fork_server::Interpreter;
 pub use handle::Program;
-use processes::{children, group_handles, is_python};
+pub use processes::is_python;
+use processes::{children, group_handles};
 
 use crate::signals::{catch_stop_signals, is_stop_signal};
 
@@ -43,6 +44,9 @@ const WRAPPED_GRACE: Duration = Duration::from_secs(600);
 
 /// The interval for checking whether those processes have exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The interval for reaping the orphans of a running program.
+const REAP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The variables that limit PyTorch and its libraries to AVX2. A worker that is limited to AVX2
 /// shares a numerics class with machines that lack AVX-512, so its programs must not use it either.
@@ -76,6 +80,8 @@ enum Request {
     Run(Launch),
     /// Send a signal to the program's process group.
     Signal(i32),
+    /// Kill the program and exit, as at the end of input.
+    Exit,
 }
 
 /// A report from a keeper to its rank, sent as one line of JSON.
@@ -177,13 +183,25 @@ pub fn keep() -> ExitCode {
         tracing::warn!(%error, "cannot become a subreaper; processes that a program leaves behind may keep running");
     }
     let keeper = Arc::new(Keeper::default());
+    let reaper = Arc::clone(&keeper);
+    let reaper = thread::Builder::new()
+        .name("reaper".to_owned())
+        .spawn(move || {
+            loop {
+                thread::sleep(REAP_INTERVAL);
+                reaper.lock().reap_orphans();
+            }
+        });
+    if let Err(error) = reaper {
+        tracing::warn!(%error, "cannot spawn a thread to reap the orphans of a program");
+    }
     for line in io::stdin().lock().lines() {
         let request = line.ok().and_then(|line| serde_json::from_str(&line).ok());
         match request {
             Some(Request::Prepare { launch, modules }) => keeper.prepare(launch, modules),
             Some(Request::Run(launch)) => keeper.run(launch),
             Some(Request::Signal(signal)) => keeper.signal(signal),
-            None => break,
+            Some(Request::Exit) | None => break,
         }
     }
     let mut state = keeper.lock();
@@ -200,6 +218,24 @@ impl State {
         if let Some(program) = self.program {
             // The process group may have just exited.
             let _ = kill_process_group(program, signal);
+        }
+    }
+
+    /// Reaps the adopted processes that have exited. The keeper starts its own children under the
+    /// lock, so both are known here, and keep their exit status.
+    fn reap_orphans(&self) {
+        let any_exit = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        if !matches!(waitid(WaitId::All, any_exit), Ok(Some(_))) {
+            return;
+        }
+        let own = [
+            self.program,
+            self.interpreter.as_ref().map(Interpreter::pid),
+        ];
+        for child in children(getpid()) {
+            if !own.contains(&Some(child)) {
+                let _ = waitpid(Some(child), WaitOptions::NOHANG);
+            }
         }
     }
 
@@ -281,7 +317,11 @@ impl Keeper {
         }
         if let Err(error) = self.spawn(&mut state, &launch) {
             let (program, folder) = (&launch.command[0], launch.folder.display());
-            let reason = format!("cannot start {program} in {folder}: {error}");
+            let cause = match launch.folder.try_exists() {
+                Ok(false) => "the folder does not exist on this machine".to_owned(),
+                _ => error.to_string(),
+            };
+            let reason = format!("cannot start {program} in {folder}: {cause}");
             report(&Report::Exited(ExitReason::NotStarted(reason)));
         }
     }

@@ -14,6 +14,7 @@
 //! 10. [`log_files`]: per-rank log files, as torchrun writes them.
 //! 11. [`signals`]: protects a program's supervising processes from the signals that stop a job.
 //! 12. [`idle`]: delays a standby's program briefly while all CPUs are busy.
+//! 13. [`requirements`]: the files that define a program's Python environment.
 //!
 //! This crate does not manage worlds or talk to coordinators.
 //!
@@ -34,5 +35,6 @@ pub mod node;
 pub mod order;
 pub mod pmi;
 pub mod port;
+pub mod requirements;
 pub mod signals;
 pub mod store;

@@ -14,6 +14,7 @@ use muster_rank_engine::{Connector, RankError};
 use muster_trainer::ProgramFingerprint;
 
 use crate::devices;
+use crate::environment;
 use crate::failpoints;
 use crate::program_fingerprint;
 use crate::shared::Shared;
@@ -94,6 +95,11 @@ impl Connector for WorldConnector {
                 .update(|control| control.on_collective_error(generation, &error))
         })?;
         failpoints::hit(&self.shared, "after rendezvous");
+        if let Err(error) = environment::compare(&mut group, has_state, &self.shared, self.timeout)
+        {
+            group.close_in_background();
+            return Err(error);
+        }
         if let Some(fingerprint) = self
             .fingerprint
             .as_ref()

@@ -28,6 +28,7 @@ mod devices;
 #[cfg(not(any(feature = "cuda", feature = "cube-cpu")))]
 #[path = "devices/none.rs"]
 mod devices;
+mod environment;
 mod failpoints;
 mod fault_injection;
 mod feed;

@@ -10,6 +10,7 @@ use muster_proto::v1;
 use muster_rank_engine::RankError;
 
 use crate::devices::PreparedDevice;
+use crate::environment;
 use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
 use crate::prepare::{Build, Job, build_trainer, parse_job};
@@ -30,7 +31,11 @@ pub(crate) fn run_lifecycle(
     host: IpAddr,
 ) -> Result<(), RankError> {
     telemetry::begin(assignment);
-    let (spec, job) = parse_job(assignment, class)?;
+    let (spec, mut job) = parse_job(assignment, class)?;
+    if let Job::Program(program) = &mut job {
+        let source_dir = program.folder.clone();
+        environment::activate(program, &source_dir)?;
+    }
     let job = match job {
         Job::Program(program) if program.num_shards.is_none() => {
             return program::run_lifecycle(shared, assignment, spec, program, host);

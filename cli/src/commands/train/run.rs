@@ -73,6 +73,10 @@ pub(crate) struct Run {
     /// script with one rank per node]
     #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
     threads: Option<NonZero<u32>>,
+    /// Run the program in a virtual environment that each machine builds with uv from this
+    /// requirements file or uv project
+    #[arg(long, value_name = "PATH")]
+    requirements: Option<String>,
     /// Python modules to import once instead of at every restart [default: torch, if the script
     /// mentions it]
     #[arg(long, value_name = "MODULE", value_delimiter = ',')]
@@ -133,6 +137,7 @@ impl Run {
             shards: self.shards,
             is_fresh: self.fresh,
             threads: self.threads,
+            requirements: self.requirements,
             preload: self.preload,
             copy_state: self.copy_state,
             state_location: self.state_location,

@@ -35,6 +35,7 @@ fn command_reaches_the_ranks_unchanged() {
             .map(str::to_owned)
             .to_vec(),
         folder: "/project".into(),
+        requirements: None,
         variables: vec![pair("A", "b=c"), pair("D", "")],
         framework: Some(Framework::Jax),
         threads: 1,

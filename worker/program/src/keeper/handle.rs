@@ -133,6 +133,13 @@ impl Program {
     pub fn signal(&mut self, signal: Signal) -> io::Result<()> {
         self.send(&Request::Signal(signal.as_raw()))
     }
+
+    /// Kills the program, and waits for the keeper to exit so that it does not remain as a zombie.
+    pub fn finish(mut self) {
+        // An error means that the keeper has exited already.
+        let _ = self.send(&Request::Exit);
+        let _ = self.keeper.wait();
+    }
 }
 
 impl Drop for Program {

@@ -37,7 +37,8 @@ pub(super) fn group_handles(ancestor: Pid, group: Pid, signal: i32) -> bool {
 }
 
 /// Whether a file has the name of a Python interpreter, such as `python3.12`.
-pub(super) fn is_python(program: &Path) -> bool {
+#[must_use]
+pub fn is_python(program: &Path) -> bool {
     let name = program.file_name().and_then(|name| name.to_str());
     name.and_then(|name| name.strip_prefix("python"))
         .is_some_and(|version| version.chars().all(|c| c.is_ascii_digit() || c == '.'))

@@ -28,6 +28,7 @@ use super::peers::PeerInfo;
 use super::shutdown::Shutdown;
 use super::{ProgramRunner, keeper_lost};
 use crate::connect::{membership, parse, token};
+use crate::environment;
 use crate::shared::Shared;
 use crate::transport::cannot_listen;
 
@@ -88,6 +89,12 @@ impl ProgramRunner<'_> {
             gpu_set: gpu_variable("MUSTER_RANK_GPU_SET"),
         };
         let timeout = Duration::from_millis(assignment.collective_timeout_ms);
+        environment::compare(
+            &mut group,
+            self.num_failures.is_some(),
+            self.shared,
+            timeout,
+        )?;
         let peer_infos = group
             .all_gather(local_info.encode(), timeout)
             .map_err(|error| self.on_collective_error(generation, &error))?;

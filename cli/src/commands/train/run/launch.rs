@@ -37,6 +37,7 @@ pub(super) struct JobOptions {
     pub(super) shards: Option<u32>,
     pub(super) is_fresh: bool,
     pub(super) threads: Option<NonZero<u32>>,
+    pub(super) requirements: Option<String>,
     pub(super) preload: Option<Vec<String>>,
     pub(super) copy_state: Option<String>,
     pub(super) state_location: Option<String>,
@@ -73,7 +74,13 @@ impl<'a> Launch<'a> {
         tasks: Option<&Rendezvous>,
     ) -> Result<Self, Failure> {
         let folder = std::env::current_dir()?;
-        let command = resolve_command(&options.command_line, torchrun.kind, &folder)?;
+        let has_environment = options.requirements.is_some();
+        let command = resolve_command(
+            &options.command_line,
+            torchrun.kind,
+            &folder,
+            has_environment,
+        )?;
         let request = options.nproc.or(torchrun.nproc_per_node);
         let request = request.unwrap_or(NumRanks::Exact(1));
         if (options.device, request) == (DeviceChoice::Cpu, NumRanks::Gpus) {
@@ -300,6 +307,9 @@ impl<'a> Launch<'a> {
         }
         if !gpus.is_empty() {
             keys.push(("workers.device", quoted("cuda")));
+        }
+        if let Some(path) = &options.requirements {
+            keys.push(("program.requirements", quoted(path)));
         }
         if let Some(framework) = &options.framework {
             keys.push(("program.env", quoted(framework)));

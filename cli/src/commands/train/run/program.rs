@@ -16,11 +16,13 @@ pub(super) enum ProgramKind {
     Module,
 }
 
-/// Returns the command to execute, after checking that its program exists.
+/// Returns the command to execute, after checking that its program exists. If the job
+/// `has_environment`, that provides Python, and may provide the program.
 pub(super) fn resolve_command(
     command_line: &[String],
     kind: ProgramKind,
     folder: &Path,
+    has_environment: bool,
 ) -> Result<Vec<String>, Failure> {
     let program = command_line[0].as_str();
     let file = folder.join(program);
@@ -29,11 +31,17 @@ pub(super) fn resolve_command(
         .is_some_and(|extension| extension == "py")
         && file.is_file()
         && !(program.contains('/') && has_interpreter_line(&file));
+    let python = || match has_environment {
+        true => Ok("python".to_owned()),
+        false => python(folder),
+    };
+    let may_be_installed = has_environment && !program.contains(['/', '.']);
+    let is_found = may_be_installed || find(program, folder).is_some();
     let prefix = match kind {
-        ProgramKind::Module => vec![python(folder)?, "-m".to_owned()],
-        ProgramKind::Script if file.is_file() => vec![python(folder)?],
-        ProgramKind::Detect if is_script => vec![python(folder)?],
-        _ if kind != ProgramKind::Script && find(program, folder).is_some() => Vec::new(),
+        ProgramKind::Module => vec![python()?, "-m".to_owned()],
+        ProgramKind::Script if file.is_file() => vec![python()?],
+        ProgramKind::Detect if is_script => vec![python()?],
+        _ if kind != ProgramKind::Script && is_found => Vec::new(),
         _ => {
             let hint = match file.is_file() {
                 true => format!("; use ./{program}, or run it with an interpreter"),

@@ -1,0 +1,83 @@
+//! The `muster` Python package, embedded in the binary. An environment gets this copy, which is
+//! certain to speak the same protocol as the rank.
+
+use std::path::Path;
+use std::{fs, io};
+
+macro_rules! embed {
+    ($($name:literal)*) => {
+        &[$((
+            $name,
+            include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../python/muster/", $name)),
+        )),*]
+    };
+}
+
+/// The path and text of each file. A test checks this list. A build script that watched the folder
+/// would rebuild the binary whenever Python writes bytecode there.
+static FILES: &[(&str, &str)] = embed! {
+    "__init__.py" "_all_reduce.py" "_buffers.py" "_data.py" "_evaluation.py" "_exchange.py"
+    "_export.py" "_first_rank.py" "_gradient_area.py" "_gradients.py" "_group.py" "_host_reads.py"
+    "_journal.py" "_launcher.py" "_loader.py" "_local_rank.py" "_loop.py" "_loss_graph.py"
+    "_memory.py" "_monitor.py" "_numerics.py" "_object_area.py" "_optimizer_slots.py"
+    "_optimizers.py" "_overlap.py" "_phases.py" "_prefetch.py" "_random.py" "_rank.py"
+    "_resident.py" "_results.py" "_run.py" "_serialize.py" "_settings.py" "_sharding.py"
+    "_signals.py" "_sources.py" "_state.py" "_step.py" "_stream.py" "_structure.py"
+    "_tied_weights.py" "_tree.py" "_variables.py" "_versions.py" "_weights.py" "py.typed"
+    "lightning/__init__.py" "lightning/_attributes.py" "lightning/_checkpoints.py"
+    "lightning/_cli.py" "lightning/_code.py" "lightning/_data.py" "lightning/_datasets.py"
+    "lightning/_effects.py" "lightning/_fit.py" "lightning/_hooks.py" "lightning/_logs.py"
+    "lightning/_merge.py" "lightning/_metrics.py" "lightning/_outputs.py" "lightning/_packing.py"
+    "lightning/_progress.py" "lightning/_record.py" "lightning/_support.py" "lightning/_trainer.py"
+    "lightning/_training.py" "lightning/_validation.py" "lightning/_warnings.py"
+    "transformers/__init__.py" "transformers/_batches.py" "transformers/_callbacks.py"
+    "transformers/_checkpoints.py" "transformers/_evaluation.py" "transformers/_history.py"
+    "transformers/_loop.py" "transformers/_options.py" "transformers/_process.py"
+    "transformers/_progress.py" "transformers/_setup.py" "transformers/_trainer.py"
+    "transformers/_trl.py" "transformers/_update.py"
+};
+
+/// Adds the package's contents to a hash.
+pub(super) fn hash(hasher: &mut blake3::Hasher) {
+    for (name, text) in FILES {
+        hasher.update(name.as_bytes()).update(text.as_bytes());
+    }
+}
+
+/// Writes the package into an environment, replacing any other of the same name.
+pub(super) fn write(site_packages: &Path) -> io::Result<()> {
+    let package = site_packages.join("muster");
+    // Overwriting would also change uv's cache, to which installed files are hard links.
+    if package.exists() {
+        fs::remove_dir_all(&package)?;
+    }
+    for (name, text) in FILES {
+        let file = package.join(name);
+        fs::create_dir_all(file.parent().unwrap_or(&package))?;
+        fs::write(file, text)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_python_file_is_embedded() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../python/muster");
+        let mut folders = vec![root.clone()];
+        while let Some(folder) = folders.pop() {
+            for entry in fs::read_dir(folder).unwrap() {
+                let path = entry.unwrap().path();
+                let name = path.strip_prefix(&root).unwrap().to_str().unwrap();
+                if path.is_dir() {
+                    folders.push(path);
+                } else if path.extension() == Some("py".as_ref()) {
+                    let is_embedded = FILES.iter().any(|(embedded, _)| *embedded == name);
+                    assert!(is_embedded, "add {name} to FILES");
+                }
+            }
+        }
+    }
+}
