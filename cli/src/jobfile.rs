@@ -1,6 +1,7 @@
 //! The command-line side of job preparation: shared options, default job names, and progress
 //! output. The checks themselves are in `muster-job`.
 
+pub(crate) mod inputs;
 mod name;
 
 use std::path::{Path, PathBuf};

@@ -6,6 +6,7 @@
 //! The messages in [`v1`] keep the field names of the released protocol.
 
 mod access;
+mod files;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -21,6 +22,8 @@ use crate::coordinators::Coordinators;
 use crate::error::Error;
 use crate::json;
 use crate::streams::{Events, Logs};
+
+pub use files::Upload;
 
 /// The page size for listing jobs.
 const JOBS_PER_PAGE: u32 = 2_000;

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use muster_proto::leader::{self, LeaderResolver, Retry};
-use muster_proto::v1;
+use muster_proto::{address, v1};
+use muster_proto::v1::files_client::FilesClient;
 use muster_proto::v1::access_client::AccessClient;
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::v1::operators_client::OperatorsClient;
@@ -163,6 +164,23 @@ impl Coordinators {
             |channel| AccessClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         self.call_with_retries(|channel| call(access(channel)))
             .await
+    }
+
+    /// Calls the `Files` service, with the same retries.
+    pub(crate) async fn call_files<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        call: impl Fn(FilesClient<Channel>) -> F,
+    ) -> Result<T, Error> {
+        self.call_with_retries(|channel| call(FilesClient::new(channel)))
+            .await
+    }
+
+    /// Returns a client of the coordinator that last responded, for a transfer of any duration.
+    pub(crate) fn transfer_client(&self) -> Result<FilesClient<Channel>, Error> {
+        let connection = self.connection();
+        let endpoint = address::endpoint(connection.resolver.current());
+        let endpoint = endpoint.map_err(Error::BadAddress)?;
+        Ok(FilesClient::new(connection.connector.connect_lazy(&endpoint)))
     }
 
     async fn call_with_retries<T, F: Future<Output = Result<T, Status>>>(

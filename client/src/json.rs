@@ -120,7 +120,7 @@ pub fn job(job: &v1::JobView) -> Value {
     // `arena_hash` is the hash of all parameters, and `trace` is a running hash of the samples that
     // the job has read.
     let manifest = |manifest: &v1::Manifest| {
-        let file = |file: &v1::FileRef| json!({ "name": file.name, "bytes": file.bytes, "hash": file.hash });
+        let file = |file: &v1::FileRef| json!({ "name": file.name, "bytes": file.bytes, "hash": file.hash, "holders": file.holders });
         json!({
             "step": manifest.step, "history": manifest.history, "generation": manifest.generation,
             "folder": manifest.folder, "files": manifest.files.iter().map(file).collect::<Vec<_>>(),

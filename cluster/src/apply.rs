@@ -175,6 +175,10 @@ impl ClusterState {
                     .retain(|manifest| !is_rejected(manifest));
                 Ok(Effect::ManifestRejected { job, step })
             }
+            Command::RecordHolders { job, holders } => {
+                self.job_mut(&job)?.record_holders(&holders);
+                Ok(Effect::Registered)
+            }
             Command::Finish {
                 job,
                 generation,

@@ -4,6 +4,7 @@
 //! Many commands refer to a job's world, which is its current process group. A job's worlds are
 //! numbered, and that number is called the generation.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -144,6 +145,13 @@ pub enum Command {
         /// A description of the corrupt file and its defect.
         reason: String,
     },
+    /// Records that copies of checkpoint files have moved to other machines.
+    RecordHolders {
+        /// The job whose checkpoints list the files. Files that they no longer list are ignored.
+        job: JobName,
+        /// The new holders, by file name.
+        holders: BTreeMap<String, Vec<String>>,
+    },
     /// Ends a job.
     Finish {
         /// A job that has a world.
@@ -180,6 +188,7 @@ impl Command {
             | Command::AbandonState { job }
             | Command::CommitManifest { job, .. }
             | Command::RejectManifest { job, .. }
+            | Command::RecordHolders { job, .. }
             | Command::Finish { job, .. } => Some(job.clone()),
             Command::RegisterWorker { .. } | Command::Drain { .. } | Command::Access(_) => None,
         }
@@ -194,13 +203,15 @@ pub const SUBMISSION_RULES_VERSION: u32 = 2;
 /// A job as a client submits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Submission {
-    /// The canonical text of the job file (the draft). This field and the next three are empty in
+    /// The canonical text of the job file (the draft). This field and the next four are empty in
     /// the log, which stores the spec instead.
     pub draft: String,
     /// The folder against which relative paths in the draft are resolved.
     pub base_dir: PathBuf,
     /// BLAKE3 of the data source, in hex.
     pub data_digest: String,
+    /// The hashes of the files that were uploaded for the job, by the job key that names each.
+    pub inputs: BTreeMap<String, String>,
     /// The name of the submitting user; empty if unknown.
     pub owner: String,
     /// Whether to start over, replacing any earlier job with this name.

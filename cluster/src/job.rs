@@ -15,6 +15,7 @@
 mod closest_match;
 pub mod draft;
 mod error;
+mod inputs;
 pub mod key;
 pub mod resolve;
 pub mod schema;

@@ -14,7 +14,8 @@
 //!    [`access`]: the roles, tokens and credentials of a secure cluster.
 //! 6. [`state`]: the state that Raft replicates; [`command`]: the commands that change it;
 //!    [`apply`]: their implementation.
-//! 7. [`plan`]: the leader's decisions, computed from the state, its observations and the time.
+//! 7. [`plan`]: the leader's decisions, computed from the state, its observations and the time;
+//!    [`copies`]: its decisions about checkpoints on private disks.
 //! 8. [`partition`]: the assignment of a partitioned model's work to ranks.
 //!
 //! Guarantees:
@@ -26,6 +27,7 @@
 pub mod access;
 pub mod apply;
 pub mod command;
+pub mod copies;
 pub mod device;
 mod error_chain;
 pub mod ids;

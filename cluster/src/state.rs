@@ -250,6 +250,18 @@ impl Job {
         self.standbys.contains_key(&process) || self.world.as_ref().is_some_and(is_rank)
     }
 
+    /// Replaces the holders of the checkpoint files that `holders` names.
+    pub(crate) fn record_holders(&mut self, holders: &BTreeMap<String, Vec<String>>) {
+        let previous = self.previous_checkpoints.iter_mut();
+        let manifests = previous.flat_map(|previous| &mut previous.manifests);
+        let manifests = manifests.chain(&mut self.manifests);
+        for file in manifests.flat_map(|manifest| &mut manifest.files) {
+            if let Some(holders) = holders.get(&file.name) {
+                file.holders.clone_from(holders);
+            }
+        }
+    }
+
     /// Ends the job, permanently or until it is submitted again.
     pub(crate) fn end(&mut self, outcome: Outcome) {
         self.phase = Phase::Ended(outcome);

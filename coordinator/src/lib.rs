@@ -31,6 +31,7 @@ mod clients;
 mod driver;
 mod driver_handle;
 mod event_files;
+mod files;
 mod hooks;
 mod http2_guard;
 mod identity;

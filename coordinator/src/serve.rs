@@ -13,6 +13,7 @@ use muster_coordinator_core::coordinator::{GENESIS_INDEX, Options as CoreOptions
 use muster_proto::v1::access_server::AccessServer;
 use muster_proto::v1::clients_server::ClientsServer;
 use muster_proto::v1::coordinators_server::CoordinatorsServer;
+use muster_proto::v1::files_server::FilesServer;
 use muster_proto::v1::operators_server::OperatorsServer;
 use muster_proto::v1::workers_server::WorkersServer;
 use muster_security::{Acceptor, Connector, Keyring};
@@ -217,6 +218,9 @@ pub async fn serve_with(
         Arc::clone(&options.resolve_job),
     );
     let workers = WorkersService::new(handle.clone(), logs.clone(), refusals.clone(), gate.clone());
+    let (files, file_tasks) =
+        crate::files::open(&storage.data, handle.clone(), connector.clone(), logs.clone());
+    let _file_tasks = AbortOnDrop(tokio::spawn(file_tasks));
     let resolve_job = Arc::clone(&options.resolve_job);
     let clients = ClientsService::new(
         handle.clone(),
@@ -261,6 +265,7 @@ pub async fn serve_with(
         .add_service(CoordinatorsServer::new(members).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(WorkersServer::new(workers).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ClientsServer::new(clients).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(FilesServer::new(files).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(OperatorsServer::new(operators))
         .add_service(health_service.max_decoding_message_size(MAX_HEALTH_REQUEST_BYTES))
         .add_service(reflection)

@@ -185,6 +185,17 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
             step: step.0,
             reason: reason.clone(),
         }),
+        Command::RecordHolders { job, holders } => {
+            let files = holders.iter().map(|(name, holders)| v1::FileRef {
+                name: name.clone(),
+                holders: holders.clone(),
+                ..v1::FileRef::default()
+            });
+            Wire::RecordHolders(v1::RecordHolders {
+                job: job.to_string(),
+                files: files.collect(),
+            })
+        }
         Command::Finish {
             job,
             generation,
@@ -288,6 +299,10 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
             step: Step(reject.step),
             reason: reject.reason,
         },
+        Wire::RecordHolders(v1::RecordHolders { job, files }) => Command::RecordHolders {
+            job: job_name(&job)?,
+            holders: (files.into_iter().map(|file| (file.name, file.holders))).collect(),
+        },
         Wire::Finish(finish) => Command::Finish {
             job: job_name(&finish.job)?,
             generation: Generation(finish.generation),
@@ -309,6 +324,7 @@ impl From<&Submission> for v1::Submit {
             draft: submission.draft.clone(),
             base_dir: submission.base_dir.to_string_lossy().into_owned(),
             data_digest: submission.data_digest.clone(),
+            inputs: submission.inputs.clone(),
             owner: submission.owner.clone(),
             ..without_text(submission)
         }
@@ -333,6 +349,7 @@ impl From<v1::Submit> for Submission {
             draft: message.draft,
             base_dir: PathBuf::from(message.base_dir),
             data_digest: message.data_digest,
+            inputs: message.inputs,
             owner: message.owner,
             fresh: message.fresh,
             has_no_processes: message.alone,
@@ -367,6 +384,7 @@ impl From<&FileRef> for v1::FileRef {
             name: file.name.clone(),
             bytes: file.bytes,
             hash: file.hash.clone(),
+            holders: file.holders.clone(),
         }
     }
 }
@@ -377,6 +395,7 @@ impl From<v1::FileRef> for FileRef {
             name: message.name,
             bytes: message.bytes,
             hash: message.hash,
+            holders: message.holders,
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::host;
 use crate::machine::UsageReporter;
 use crate::masking::Masker;
 use crate::process_handle::ProcessHandle;
-use crate::registry::{Entry, Exit};
+use crate::registry::{Entry, Exit, is_same_token};
 use crate::secrets::{JobInputs, Secrets};
 use crate::shutdown::{GracefulShutdown, Shutdown};
 use crate::task_event::{EventSender, LogSender, TaskEvent};
@@ -449,7 +449,7 @@ impl EventLoop {
         sender: mpsc::UnboundedSender<v1::to_rank::Message>,
     ) -> bool {
         let process = self.processes.get_mut(&process_key(key));
-        let Some(process) = process.filter(|process| is_same(process.token.as_bytes(), token))
+        let Some(process) = process.filter(|process| is_same_token(process.token.as_bytes(), token))
         else {
             return false;
         };
@@ -483,12 +483,6 @@ impl EventLoop {
             }
         }
     }
-}
-
-/// Compares two tokens in constant time. Every local user can reach the rank listener.
-fn is_same(expected: &[u8], token: &[u8]) -> bool {
-    let differences = expected.iter().zip(token).map(|(a, b)| a ^ b);
-    expected.len() == token.len() && differences.fold(0, |all, bits| all | bits) == 0
 }
 
 /// Describes a process's role in its job, as a sentence fragment.

@@ -17,6 +17,7 @@
 //!    whether to adopt it.
 //! 6. Secure clusters: `isolation` chooses a job's Unix `account`; `secrets` reach only its
 //!    environment, and `masking` removes them from its output.
+//! 7. `files`: the inputs of jobs, and copies of checkpoints whose folder is not shared.
 //!
 //! Guarantees:
 //!
@@ -36,6 +37,7 @@ mod coordinator_link;
 pub mod devices;
 mod error;
 mod event_loop;
+mod files;
 mod host;
 mod identity;
 mod isolation;

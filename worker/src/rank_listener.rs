@@ -21,8 +21,16 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay after a failed accept, which avoids a busy loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// Passes on the connections for the file store, which authenticates them itself.
+pub(crate) type FileRequestSender = mpsc::UnboundedSender<(v1::RankHello, TcpStream)>;
+
 /// Accepts connections until `cancel` is cancelled.
-pub(crate) async fn accept(listener: TcpListener, events: EventSender, cancel: CancellationToken) {
+pub(crate) async fn accept(
+    listener: TcpListener,
+    events: EventSender,
+    file_requests: FileRequestSender,
+    cancel: CancellationToken,
+) {
     loop {
         let accepted = tokio::select! {
             () = cancel.cancelled() => return,
@@ -31,10 +39,11 @@ pub(crate) async fn accept(listener: TcpListener, events: EventSender, cancel: C
         match accepted {
             Ok((stream, _)) => {
                 let (events, cancel) = (events.clone(), cancel.clone());
+                let file_requests = file_requests.clone();
                 tokio::spawn(async move {
                     tokio::select! {
                         () = cancel.cancelled() => {}
-                        () = serve(stream, events) => {}
+                        () = serve(stream, events, file_requests) => {}
                     }
                 });
             }
@@ -47,7 +56,7 @@ pub(crate) async fn accept(listener: TcpListener, events: EventSender, cancel: C
     }
 }
 
-async fn serve(stream: TcpStream, events: EventSender) {
+async fn serve(stream: TcpStream, events: EventSender, file_requests: FileRequestSender) {
     let reject = |reason: String| {
         tracing::warn!("rejected a connection to the rank listener: {reason}");
         let _ = events.send(TaskEvent::ConnectionRejected);
@@ -67,6 +76,13 @@ async fn serve(stream: TcpStream, events: EventSender) {
             ));
         }
     };
+    if hello.is_for_files {
+        if let Ok(stream) = reader.reunite(writer) {
+            // Sending fails only if the worker is exiting.
+            let _ = file_requests.send((hello, stream));
+        }
+        return;
+    }
     let (Some(key), is_bulk) = (hello.key.clone(), hello.bulk) else {
         return reject("its hello does not identify a rank".to_owned());
     };

@@ -56,6 +56,12 @@ pub(crate) struct Exit {
     pub(crate) permanent_failure_reason: String,
 }
 
+/// Compares two tokens in constant time. Every local user can reach the rank listener.
+pub(crate) fn is_same_token(expected: &[u8], token: &[u8]) -> bool {
+    let differences = expected.iter().zip(token).map(|(a, b)| a ^ b);
+    expected.len() == token.len() && differences.fold(0, |all, bits| all | bits) == 0
+}
+
 impl Entry {
     /// Opens a handle to the process. Returns `None` if it has exited or never started.
     ///

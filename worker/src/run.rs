@@ -16,6 +16,7 @@ use crate::child::LaunchOptions;
 use crate::devices::{self, Claims, Driver, Gpu, Inventory};
 use crate::error::Error;
 use crate::event_loop::EventLoop;
+use crate::files::Files;
 use crate::host::HostOptions;
 use crate::identity::IdentitySource;
 use crate::isolation::Isolation;
@@ -156,6 +157,8 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     devices::watch_health(gpus, report_faults).map_err(io_error("cannot monitor the GPUs"))?;
     let cancel = CancellationToken::new();
     let _cancel_on_drop = cancel.clone().drop_guard();
+    let files = Files::new(&options.name, resolver.clone(), launch.clone());
+    let (file_requests, file_request_receiver) = mpsc::unbounded_channel();
     let mut event_loop = EventLoop::new(worker, launch, machine, events.clone());
     for (entry, handle) in inherited.adopted {
         event_loop.adopt(entry, handle);
@@ -164,21 +167,28 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     tokio::spawn(rank_listener::accept(
         listener,
         events.clone(),
+        file_requests,
         cancel.clone(),
     ));
     folder
         .publish_rank_listener(address)
         .map_err(io_error(&format!("cannot use {state}")))?;
     let join = options.join.clone();
+    let (served_files, file_host) = (Arc::clone(&files), host_options.clone());
     tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
         let connector = identity.connector(&events).await;
         let renewing = connector.clone().keep_renewing(join);
         tokio::spawn(cancel.clone().run_until_cancelled_owned(renewing));
+        let serving = served_files.run(connector.clone(), file_host, file_request_receiver);
+        tokio::spawn(cancel.clone().run_until_cancelled_owned(serving));
         ready_to_register.cancelled().await;
         coordinator_link::maintain_connection(resolver, connector, host_options, events, cancel)
             .await;
     }));
-    event_loop.run(receiver, shutdown).await
+    let immediate = shutdown.immediate.clone();
+    event_loop.run(receiver, shutdown).await?;
+    immediate.run_until_cancelled(files.hand_over()).await;
+    Ok(())
 }
 
 /// The GPUs that a worker offers.

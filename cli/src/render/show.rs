@@ -115,6 +115,17 @@ fn millis(micros: u32) -> String {
     }
 }
 
+/// Returns a checkpoint's folder, and the machines that keep its files if that folder is not shared.
+fn checkpoint_place(manifest: &v1::Manifest) -> String {
+    let holders = manifest.files.iter().flat_map(|file| &file.holders);
+    let holders: std::collections::BTreeSet<&str> = holders.map(String::as_str).collect();
+    if holders.is_empty() {
+        return manifest.folder.clone();
+    }
+    let holders = Vec::from_iter(holders).join(", ");
+    format!("{} (not shared; kept on {holders})", manifest.folder)
+}
+
 /// Formats one job with its ranks, standbys (processes waiting to join), checkpoints and membership
 /// changes (its ledger). The job's identity is a fingerprint of the settings that affect its
 /// results.
@@ -205,7 +216,7 @@ pub(crate) fn job(job: &v1::JobView) -> String {
                 manifest.step.to_string(),
                 bytes.to_string(),
                 short_hash(&manifest.arena_hash),
-                manifest.folder.clone(),
+                checkpoint_place(manifest),
             ]
         };
         let rows: Vec<Vec<String>> = job.manifests.iter().map(row).collect();

@@ -82,6 +82,7 @@ fn describe(command: &Command) -> (String, String) {
         | Command::ExcludeWorker { .. }
         | Command::CommitManifest { .. }
         | Command::RejectManifest { .. }
+        | Command::RecordHolders { .. }
         | Command::Finish { .. } => ("internal", job),
     };
     (action.to_owned(), target)

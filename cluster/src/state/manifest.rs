@@ -54,7 +54,7 @@ impl Manifest {
 }
 
 /// One durable file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileRef {
     /// The file's name within the manifest's folder.
     pub name: String,
@@ -62,6 +62,9 @@ pub struct FileRef {
     pub bytes: u64,
     /// BLAKE3 of the file's contents, in hex.
     pub hash: String,
+    /// The machines whose file stores keep the file, sorted by name. Empty if it is only in the
+    /// manifest's folder. They are not part of the manifest's hash.
+    pub holders: Vec<String>,
 }
 
 /// Checkpoints that a job can resume from, although its replicated state does not list them.

@@ -246,6 +246,16 @@ impl Coordinator {
         self.jobs_by_worker().remove(worker).unwrap_or_default()
     }
 
+    /// Returns the names of the workers that are connected and sending heartbeats.
+    #[must_use]
+    pub fn online_workers(&self) -> BTreeSet<String> {
+        let is_online = |worker: &&WorkerName| {
+            self.worker_link(worker).is_some() && self.silent_since_ms(worker).is_none()
+        };
+        let online = self.state().nodes.keys().filter(is_online);
+        online.map(ToString::to_string).collect()
+    }
+
     /// Whether a worker runs a process of a job, or has run one of its ranks.
     #[must_use]
     pub fn was_placed_on(&self, job: &str, worker: &str) -> bool {

@@ -41,10 +41,12 @@ pub(super) fn rule(path: &str) -> Option<Rule> {
         ("Clients", "DrainNode")
         | ("Operators", "ChangeGroup" | "Transfer" | "TestHooks" | "Backup")
         | ("Access", "ListTokens" | "Revoke" | "RotateCa" | "Audit") => &[Admin],
-        ("Workers", "Control" | "Bulk") => &[Worker],
-        ("Coordinators", "Exchange" | "Offer" | "Send") | ("Access", "SyncAuthority") => {
-            &[Coordinator]
-        }
+        ("Files", "Has") => &[Submitter, Admin],
+        ("Files", "Put" | "Get") => &[Submitter, Admin, Worker],
+        ("Workers", "Control" | "Bulk") | ("Files", "Locate" | "Hold" | "Relay") => &[Worker],
+        ("Coordinators", "Exchange" | "Offer" | "Send")
+        | ("Files", "List" | "Pull" | "Read")
+        | ("Access", "SyncAuthority") => &[Coordinator],
         _ => return None,
     }))
 }

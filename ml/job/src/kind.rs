@@ -48,10 +48,11 @@ impl Kind {
 /// fill in its defaults.
 #[must_use]
 pub fn resolver() -> ResolveJob {
-    Arc::new(
-        |submission, existing| match programs::is_program(&submission.draft) {
+    Arc::new(|submission, existing| {
+        let spec = match programs::is_program(&submission.draft) {
             true => programs::resolve_job(submission),
             false => muster_models::resolve_job(submission, existing),
-        },
-    )
+        };
+        spec?.with_inputs(&submission.inputs)
+    })
 }

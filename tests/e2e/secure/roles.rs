@@ -156,6 +156,15 @@ async fn every_rpc_admits_only_the_roles_of_its_rule() {
         /muster.v1.Coordinators/Exchange: coordinator
         /muster.v1.Coordinators/Offer: coordinator
         /muster.v1.Coordinators/Send: coordinator
+        /muster.v1.Files/Get: submitter admin worker
+        /muster.v1.Files/Has: submitter admin
+        /muster.v1.Files/Hold: worker
+        /muster.v1.Files/List: coordinator
+        /muster.v1.Files/Locate: worker
+        /muster.v1.Files/Pull: coordinator
+        /muster.v1.Files/Put: submitter admin worker
+        /muster.v1.Files/Read: coordinator
+        /muster.v1.Files/Relay: worker
         /muster.v1.Operators/Backup: admin
         /muster.v1.Operators/ChangeGroup: admin
         /muster.v1.Operators/Group: viewer submitter admin coordinator

@@ -27,13 +27,15 @@ pub(crate) struct DaemonEndpoint {
     pub(crate) orphan_timeout: Duration,
 }
 
-/// One of a rank's two connections to the daemon.
+/// The purpose of a rank's connection to the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Channel {
     /// Carries directives and reports. `is_new` is set until the rank has received an assignment.
     Control { is_new: bool },
     /// Carries step records (metrics) and their acknowledgements.
     Bulk,
+    /// Carries one request to the file store.
+    Files,
 }
 
 impl DaemonEndpoint {
@@ -82,7 +84,8 @@ impl DaemonEndpoint {
         Ok(None)
     }
 
-    fn connect(&self, key: &v1::RankKey, channel: Channel) -> io::Result<TcpStream> {
+    /// Connects to the current daemon, once.
+    pub(crate) fn connect(&self, key: &v1::RankKey, channel: Channel) -> io::Result<TcpStream> {
         let daemon = self.running_daemon()?;
         let mut stream = TcpStream::connect(daemon.0)?;
         // If the same daemon is still running, no other user can have taken its port in between.
@@ -95,6 +98,7 @@ impl DaemonEndpoint {
             key: Some(key.clone()),
             bulk: channel == Channel::Bulk,
             is_new: channel == Channel::Control { is_new: true },
+            is_for_files: channel == Channel::Files,
         };
         let hello = v1::FromRank {
             message: Some(v1::from_rank::Message::Hello(hello)),

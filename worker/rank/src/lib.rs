@@ -20,6 +20,7 @@
 
 mod checkpoint_server;
 mod class;
+mod cluster_files;
 mod committed;
 mod connect;
 mod daemon_connection;

@@ -19,6 +19,7 @@ use v1::rank_report::Report;
 
 use crate::checkpoint_server::Client;
 use crate::class::class;
+use crate::cluster_files::ClusterFiles;
 use crate::committed;
 use crate::daemon_connection::{Channel, DaemonEndpoint};
 use crate::failpoints;
@@ -134,6 +135,7 @@ fn run_rank(
         assignment.clone(),
         control.try_clone()?,
         sender,
+        ClusterFiles::new(daemon.clone(), key.clone()),
     ));
     leave::register(&shared);
     report_delays(Arc::clone(&shared))?;

@@ -13,6 +13,7 @@ use muster_proto::{frame, v1};
 use muster_rank_engine::control::Event;
 use muster_rank_engine::{Control, RankError};
 
+use crate::cluster_files::ClusterFiles;
 use crate::world_links::WorldLinks;
 
 /// The state that the threads of a rank share.
@@ -23,6 +24,7 @@ pub(crate) struct Shared {
     reports: Mutex<TcpStream>,
     records: Sender<RecordMessage>,
     started_at: Instant,
+    pub(crate) files: ClusterFiles,
 }
 
 /// A message to the thread that sends records.
@@ -40,6 +42,7 @@ impl Shared {
         assignment: v1::Assignment,
         reports: TcpStream,
         records: Sender<RecordMessage>,
+        files: ClusterFiles,
     ) -> Self {
         Self {
             control: Mutex::new(Control::new(assignment)),
@@ -47,6 +50,7 @@ impl Shared {
             reports: Mutex::new(reports),
             records,
             started_at: Instant::now(),
+            files,
         }
     }
 

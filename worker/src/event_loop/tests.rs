@@ -89,6 +89,7 @@ fn connect_rank(address: SocketAddr, token: &[u8], bulk: bool) -> TcpStream {
         key: Some(key(0, 0)),
         bulk,
         is_new: true,
+        is_for_files: false,
     };
     send_frame(&mut stream, FromRank::Hello(hello));
     stream
@@ -287,6 +288,7 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
     tokio::spawn(crate::rank_listener::accept(
         listener,
         events.clone(),
+        mpsc::unbounded_channel().0,
         shutdown.graceful.clone(),
     ));
     let event_loop = EventLoop::new(

@@ -12,7 +12,7 @@ use muster_proto::v1;
 use crate::commands::train::sweep;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
-use crate::jobfile::{JobArguments, JobRequest, prepare};
+use crate::jobfile::{JobArguments, JobRequest, inputs, prepare};
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 
 /// Submit a job or a hyperparameter sweep to a cluster
@@ -83,9 +83,11 @@ impl Submit {
     async fn submit(&self, request: &JobRequest) -> Outcome {
         let secrets = self.secrets()?;
         let client = self.cluster.client_for_persistent_cluster()?;
-        let reply = client
-            .submit_with_secrets(request.to_proto(), secrets)
-            .await?;
+        let submit = v1::Submit {
+            inputs: inputs::upload(&client, request).await?,
+            ..request.to_proto()
+        };
+        let reply = client.submit_with_secrets(submit, secrets).await?;
         let status = json::submitted(reply.status());
         let (job, step) = (&reply.job, reply.step);
         if self.json {

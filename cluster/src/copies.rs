@@ -1,0 +1,165 @@
+//! Decides where the files of a checkpoint are kept if its folder is not shared: on two machines,
+//! for as long as the job lists the checkpoint.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::ids::Step;
+use crate::state::{FileRef, Job};
+
+/// The number of machines that keep each file.
+pub const NUM_COPIES: usize = 2;
+
+/// The name of the coordinators as a holder. No worker can have it.
+pub const COORDINATORS: &str = "(coordinators)";
+
+/// An online worker, or the coordinators together, as a place for one job's files.
+#[derive(Clone, Debug, Default)]
+pub struct Holder {
+    /// The worker's name, or [`COORDINATORS`].
+    pub name: String,
+    /// The host's id, a slash, and the container's id. Holders with one id count as one machine.
+    pub machine: String,
+    /// The names of the job's files that it has.
+    pub files: BTreeSet<String>,
+    /// Whether it may be given more of them.
+    pub accepts_copies: bool,
+    /// Whether it is shutting down. Its files can be copied, but do not count.
+    pub is_leaving: bool,
+}
+
+impl Holder {
+    fn host(&self) -> Option<&str> {
+        self.machine.split('/').next()
+    }
+}
+
+/// The changes that a job's files need.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// The files to copy, each with its destination.
+    pub copies: Vec<(String, String)>,
+    /// The files to remove, each with its holder.
+    pub removals: Vec<(String, String)>,
+    /// The holders to record, for each file whose manifest names other ones.
+    pub holders: BTreeMap<String, Vec<String>>,
+}
+
+/// Returns the files of all checkpoints that a job can resume from.
+pub fn checkpoint_files(job: &Job) -> impl Iterator<Item = &FileRef> {
+    let previous = job.previous_checkpoints.iter();
+    let manifests = previous.flat_map(|previous| &previous.manifests);
+    let manifests = manifests.chain(&job.manifests);
+    manifests.flat_map(|manifest| &manifest.files)
+}
+
+/// Whether a job will never need a file again. A file of a later step than the newest checkpoint
+/// may still be committed, unless the job has ended.
+#[must_use]
+pub fn is_retired(job: &Job, file: &str) -> bool {
+    let step = file.split('-').nth(1).and_then(|step| step.parse().ok());
+    let newest = job.latest_manifest().map(|manifest| manifest.step);
+    let is_superseded = step.is_some_and(|step| Some(Step(step)) <= newest);
+    (is_superseded || job.has_ended()) && checkpoint_files(job).all(|other| other.name != file)
+}
+
+/// Returns the holders that can take another copy of a file that `existing` have, best first.
+#[must_use]
+pub fn destinations<'a>(existing: &[&Holder], holders: &'a [Holder]) -> Vec<&'a Holder> {
+    let is_elsewhere = |holder: &Holder| existing.iter().all(|it| it.machine != holder.machine);
+    let candidates = holders.iter();
+    let mut candidates: Vec<&Holder> = candidates
+        .filter(|holder| holder.accepts_copies && !holder.is_leaving && is_elsewhere(holder))
+        .collect();
+    let source = existing.first().map_or("", |holder| &holder.name);
+    candidates.sort_by_cached_key(|holder| {
+        // Each source has its own order, which spreads the load and is stable when workers join.
+        let order = blake3::hash(format!("{source}/{}", holder.name).as_bytes());
+        let shares_host = existing.iter().any(|it| it.host() == holder.host());
+        (shares_host, holder.name == COORDINATORS, *order.as_bytes())
+    });
+    candidates
+}
+
+/// Returns the copies, removals and records that a job's files need.
+#[must_use]
+pub fn plan(job: &Job, holders: &[Holder]) -> Plan {
+    let mut plan = Plan::default();
+    for holder in holders {
+        let retired = holder.files.iter().filter(|file| is_retired(job, file));
+        plan.removals
+            .extend(retired.map(|file| (file.clone(), holder.name.clone())));
+    }
+    for file in checkpoint_files(job).filter(|file| !file.holders.is_empty()) {
+        let has_file = |holder: &&Holder| holder.files.contains(&file.name);
+        let mut sources: Vec<&Holder> = holders.iter().filter(has_file).collect();
+        if sources.is_empty() {
+            continue;
+        }
+        sources.sort_by_key(|holder| !file.holders.contains(&holder.name));
+        let mut counted: Vec<&Holder> = Vec::new();
+        for holder in sources.into_iter().filter(|holder| !holder.is_leaving) {
+            if counted.len() < NUM_COPIES && counted.iter().all(|it| it.machine != holder.machine) {
+                counted.push(holder);
+            }
+        }
+        let mut names: Vec<String> = counted.iter().map(|holder| holder.name.clone()).collect();
+        if counted.len() < NUM_COPIES {
+            let destination = destinations(&counted, holders).first().copied();
+            plan.copies
+                .extend(destination.map(|holder| (file.name.clone(), holder.name.clone())));
+            // A holder that is offline may return with its copy.
+            let has_lost = |name: &String| {
+                let online = holders.iter().find(|holder| holder.name == *name);
+                online.is_some_and(|holder| !has_file(&holder))
+            };
+            names.extend(file.holders.iter().filter(|name| !has_lost(name)).cloned());
+        }
+        names.sort();
+        names.dedup();
+        if names != file.holders && !names.is_empty() {
+            plan.holders.insert(file.name.clone(), names);
+        }
+    }
+    plan
+}
+
+/// A job's checkpoint folder, as one of its workers sees it.
+#[derive(Clone, Copy, Debug)]
+pub struct FolderView<'a> {
+    /// The worker's [`Holder::machine`].
+    pub machine: &'a str,
+    /// The text of the folder's marker file; empty if the worker cannot write there.
+    pub id: &'a str,
+    /// Whether the folder is on a network file system.
+    pub is_on_network: bool,
+}
+
+/// The reach of a job's checkpoint folder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sharing {
+    /// All of the job's machines see one folder, which outlives each of them.
+    Shared,
+    /// The job runs on one machine, whose disk has the folder.
+    OneMachine,
+    /// The job's machines see different folders, or cannot write to theirs.
+    Private,
+}
+
+/// Returns the reach of a folder, or `None` if no worker has looked at it.
+#[must_use]
+pub fn sharing(views: &[FolderView<'_>]) -> Option<Sharing> {
+    let first = views.first()?;
+    let outlives_machine = |view: &FolderView| view.is_on_network || view.machine != first.machine;
+    Some(
+        if first.id.is_empty() || views.iter().any(|view| view.id != first.id) {
+            Sharing::Private
+        } else if views.iter().any(outlives_machine) {
+            Sharing::Shared
+        } else {
+            Sharing::OneMachine
+        },
+    )
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,260 @@
+//! The leader's view of the files on the workers. It is rebuilt from their streams after a leader
+//! change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use muster_filestore::{chunks, peer};
+use muster_proto::v1;
+use tokio::sync::{Notify, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt as _};
+use tonic::Status;
+use v1::holder_order::Order;
+use v1::holder_report::Report;
+
+/// The maximum number of workers to offer as the source of one file.
+const MAX_SOURCES: usize = 4;
+
+/// The time limit for a worker to start sending a file, which it verifies first.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(120);
+
+type Chunk = Result<v1::FileChunk, Status>;
+type ChunkSender = mpsc::Sender<Chunk>;
+
+/// The workers' files. Clones share their state.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Directory {
+    state: Arc<Mutex<State>>,
+    /// Notified after every report.
+    pub(super) changed: Arc<Notify>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) workers: BTreeMap<String, Worker>,
+    /// The folders whose files may need to be copied or removed.
+    pub(super) unsettled: BTreeSet<String>,
+    pub(super) is_all_unsettled: bool,
+    /// The time at which the first of the current workers connected.
+    pub(super) since: Option<Instant>,
+    transfers: BTreeMap<Vec<u8>, ChunkSender>,
+}
+
+/// A worker with an open stream.
+#[derive(Debug)]
+pub(super) struct Worker {
+    pub(super) machine: String,
+    /// The names of its files, by folder.
+    pub(super) files: BTreeMap<String, BTreeSet<String>>,
+    /// The checkpoint folders of its ranks, by job.
+    pub(super) probes: BTreeMap<String, v1::FolderProbe>,
+    /// The plan that it was last sent, by job.
+    pub(super) plans: BTreeMap<String, v1::CheckpointPlan>,
+    /// The files that it was ordered to fetch, by folder and name.
+    pub(super) fetching: BTreeSet<(String, String)>,
+    /// The time at which it last failed to fetch one.
+    pub(super) failed_at: Option<Instant>,
+    pub(super) is_leaving: bool,
+    name: String,
+    address: String,
+    secret: peer::Secret,
+    orders: mpsc::UnboundedSender<Order>,
+}
+
+impl Worker {
+    pub(super) fn send(&self, order: Order) {
+        // A closed stream removes the worker.
+        let _ = self.orders.send(order);
+    }
+
+    /// Returns the address and credentials with which another worker can use one folder.
+    pub(super) fn as_peer(&self, folder: &str) -> v1::FilePeer {
+        v1::FilePeer {
+            worker: self.name.clone(),
+            address: self.address.clone(),
+            token: peer::token(&self.secret).to_vec(),
+            ticket: peer::ticket(&self.secret, folder).as_bytes().to_vec(),
+        }
+    }
+
+    pub(super) fn has(&self, key: &v1::FileKey) -> bool {
+        let names = self.files.get(&key.folder);
+        names.is_some_and(|names| names.contains(&key.name))
+    }
+}
+
+impl State {
+    /// Returns some of the online workers that have a file. Each `reader` gets its own order.
+    pub(super) fn sources(
+        &self,
+        key: &v1::FileKey,
+        reader: &str,
+        online: &BTreeSet<String>,
+    ) -> Vec<v1::FilePeer> {
+        let is_source = |it: &&Worker| it.has(key) && it.name != reader && online.contains(&it.name);
+        let mut sources: Vec<&Worker> = self.workers.values().filter(is_source).collect();
+        sources.sort_by_cached_key(|source| {
+            *blake3::hash(format!("{reader}/{}", source.name).as_bytes()).as_bytes()
+        });
+        let sources = sources.into_iter().take(MAX_SOURCES);
+        sources.map(|source| source.as_peer(&key.folder)).collect()
+    }
+
+    /// Marks every folder, because the set of machines has changed.
+    pub(super) fn unsettle_all(&mut self) {
+        self.is_all_unsettled = true;
+    }
+}
+
+/// A worker's entry in the directory. Dropping it removes the worker.
+pub(super) struct Registration {
+    directory: Directory,
+    name: String,
+    orders: mpsc::UnboundedSender<Order>,
+}
+
+impl Directory {
+    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a worker, in place of any earlier one with its name.
+    pub(super) fn register(
+        &self,
+        hello: v1::HolderHello,
+        orders: mpsc::UnboundedSender<Order>,
+    ) -> Result<Registration, Status> {
+        let secret = hello.secret.try_into();
+        let secret = secret.map_err(|_| Status::invalid_argument("the secret has a wrong length"))?;
+        let folders = hello.folders.into_iter();
+        let files = folders.map(|listing| (listing.folder, listing.names.into_iter().collect()));
+        let worker = Worker {
+            machine: hello.machine,
+            files: files.collect(),
+            probes: BTreeMap::new(),
+            plans: BTreeMap::new(),
+            fetching: BTreeSet::new(),
+            failed_at: None,
+            is_leaving: false,
+            name: hello.worker.clone(),
+            address: hello.address,
+            secret,
+            orders: orders.clone(),
+        };
+        let mut state = self.lock();
+        state.since.get_or_insert_with(Instant::now);
+        state.workers.insert(hello.worker.clone(), worker);
+        state.unsettle_all();
+        self.changed.notify_one();
+        Ok(Registration {
+            directory: self.clone(),
+            name: hello.worker,
+            orders,
+        })
+    }
+
+    /// Asks a worker to send one of its stored files, and returns the stream.
+    pub(super) async fn request_file(
+        &self,
+        worker: &str,
+        key: &v1::FileKey,
+    ) -> Result<impl Stream<Item = Chunk> + Unpin + use<>, Status> {
+        let order = v1::SendFile {
+            key: Some(key.clone()),
+            ..v1::SendFile::default()
+        };
+        self.request(worker, order).await
+    }
+
+    /// Asks a worker to send a file or a job's outputs, and returns the stream.
+    pub(super) async fn request(
+        &self,
+        worker: &str,
+        order: v1::SendFile,
+    ) -> Result<impl Stream<Item = Chunk> + Unpin + use<>, Status> {
+        let transfer = muster_security::random::<16>();
+        let transfer = transfer.map_err(|error| Status::internal(error.to_string()))?;
+        let (sender, mut receiver) = mpsc::channel(chunks::QUEUED_CHUNKS);
+        let offline = || Status::not_found(format!("worker {worker} is not connected"));
+        let orders = {
+            let mut state = self.lock();
+            state.transfers.retain(|_, sender| !sender.is_closed());
+            state.transfers.insert(transfer.to_vec(), sender);
+            let worker = state.workers.get(worker).ok_or_else(offline)?;
+            let transfer = transfer.to_vec();
+            worker.send(Order::Send(v1::SendFile { transfer, ..order }));
+            worker.orders.clone()
+        };
+        let first = tokio::select! {
+            first = receiver.recv() => first,
+            () = orders.closed() => None,
+            () = tokio::time::sleep(RELAY_TIMEOUT) => None,
+        };
+        let first = first.ok_or_else(offline)??;
+        if !first.error.is_empty() {
+            return Err(Status::aborted(format!("{worker}: {}", first.error)));
+        }
+        Ok(tokio_stream::once(Ok(first)).chain(ReceiverStream::new(receiver)))
+    }
+
+    /// Returns the destination of a transfer that a worker was asked for.
+    pub(super) fn take_transfer(&self, transfer: &[u8]) -> Option<ChunkSender> {
+        self.lock().transfers.remove(transfer)
+    }
+}
+
+impl Registration {
+    /// Records a report. Returns `false` if another stream has replaced this one.
+    pub(super) fn record(&self, report: Report) -> bool {
+        let state = &mut *self.directory.lock();
+        let worker = state.workers.get_mut(&self.name);
+        let Some(worker) = worker.filter(|worker| worker.orders.same_channel(&self.orders)) else {
+            return false;
+        };
+        match report {
+            Report::Listing(v1::FolderListing { folder, names }) => {
+                let names: BTreeSet<String> = names.into_iter().collect();
+                let is_fetched = |(it, name): &(String, String)| *it == folder && names.contains(name);
+                worker.fetching.retain(|file| !is_fetched(file));
+                state.unsettled.insert(folder.clone());
+                match names.is_empty() {
+                    true => worker.files.remove(&folder),
+                    false => worker.files.insert(folder, names),
+                };
+            }
+            Report::Probe(probe) => {
+                worker.plans.remove(&probe.job);
+                worker.probes.insert(probe.job.clone(), probe);
+            }
+            Report::FetchFailed(v1::FetchFailed { key, reason }) => {
+                let v1::FileKey { folder, name } = key.unwrap_or_default();
+                tracing::warn!(worker = self.name, "cannot copy {name:?}: {reason:?}");
+                worker.failed_at = Some(Instant::now());
+                worker.fetching.remove(&(folder.clone(), name));
+                state.unsettled.insert(folder);
+            }
+            Report::Leaving(_) => {
+                worker.is_leaving = true;
+                state.unsettle_all();
+            }
+            Report::Hello(_) => {}
+        }
+        self.directory.changed.notify_one();
+        true
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        let mut state = self.directory.lock();
+        let worker = state.workers.get(&self.name);
+        if worker.is_some_and(|worker| worker.orders.same_channel(&self.orders)) {
+            state.unsettle_all();
+            state.workers.remove(&self.name);
+            state.since = state.since.filter(|_| !state.workers.is_empty());
+            self.directory.changed.notify_one();
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! The files on the coordinators. A new file reaches a majority before it is acknowledged. Each
+//! coordinator also copies the files that it has missed, and removes those that no job needs.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_cluster::copies;
+use muster_cluster::ids::JobName;
+use muster_cluster::state::Job;
+use muster_coordinator_core::Coordinator;
+use muster_filestore::{FileStore, StoredFile, chunks, names, on_thread};
+use muster_proto::v1::files_client::FilesClient;
+use muster_proto::{address, v1};
+use muster_security::{Channel, Connector};
+use tokio::task::JoinSet;
+use tokio_stream::Stream;
+use tonic::{Code, Status};
+
+use crate::driver_handle::Handle;
+use crate::system::free_bytes;
+
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The disk space that files leave free for the Raft log.
+const RESERVED_BYTES: u64 = 256 << 20;
+
+/// Inputs that no open job uses are kept for a week, so that a resubmission sends nothing. While
+/// all inputs exceed `MAX_INPUT_BYTES`, they are kept only for an hour.
+const INPUT_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+const MIN_INPUT_RETENTION: Duration = Duration::from_secs(3600);
+const MAX_INPUT_BYTES: u64 = 4 << 30;
+
+/// This coordinator's file store, and its access to those of the other members.
+#[derive(Clone, Debug)]
+pub(super) struct Mirror {
+    pub(super) store: FileStore,
+    data: PathBuf,
+    driver: Handle,
+    connector: Connector,
+}
+
+impl Mirror {
+    pub(super) fn open(data: &Path, driver: Handle, connector: Connector) -> Self {
+        Self {
+            store: FileStore::open(data.join("files")),
+            data: data.to_owned(),
+            driver,
+            connector,
+        }
+    }
+
+    async fn other_members(&self) -> Result<Vec<FilesClient<Channel>>, Status> {
+        let addresses = self.driver.read(true, |coordinator, _| {
+            let others = coordinator.members().iter();
+            let others = others.filter(|(id, _)| *id != coordinator.options().id);
+            others
+                .map(|(_, member)| member.address.clone())
+                .collect::<Vec<_>>()
+        });
+        let client = |member: &String| {
+            let endpoint = address::endpoint(member).map_err(Status::internal)?;
+            Ok(FilesClient::new(self.connector.connect_lazy(&endpoint)))
+        };
+        addresses.await?.iter().map(client).collect()
+    }
+
+    /// Stores a streamed file of `bytes` bytes on this coordinator.
+    pub(super) async fn receive(
+        &self,
+        key: &v1::FileKey,
+        bytes: u64,
+        content: impl Stream<Item = Result<v1::FileChunk, Status>> + Unpin,
+    ) -> Result<(), Status> {
+        let available = free_bytes(&self.data).map(|free| free.saturating_sub(RESERVED_BYTES));
+        if let Some(available) = available.filter(|available| bytes > *available) {
+            return Err(Status::resource_exhausted(format!(
+                "the file has {bytes} bytes, but a coordinator has room for only {available} in \
+                 {}; free up space there, or use a bucket",
+                self.data.display()
+            )));
+        }
+        let to_status = |error| chunks::to_status(&error);
+        let incoming = self.store.begin(key).map_err(to_status)?;
+        let incoming = chunks::receive(content, incoming, bytes).await?;
+        on_thread(|| incoming.finish()).await.map_err(to_status)
+    }
+
+    /// Streams a file of this coordinator. The first chunk has its size.
+    pub(super) async fn read(
+        &self,
+        key: &v1::FileKey,
+    ) -> Result<Option<impl Stream<Item = v1::FileChunk> + use<>>, Status> {
+        let (store, key) = (self.store.clone(), key.clone());
+        let opened = on_thread(move || store.read(&key)).await;
+        let opened = opened.map_err(|error| chunks::to_status(&error))?;
+        Ok(opened.map(|(file, bytes)| {
+            let header = v1::FileChunk {
+                bytes,
+                ..v1::FileChunk::default()
+            };
+            chunks::send(Some(header), tokio::fs::File::from_std(file))
+        }))
+    }
+
+    /// Makes sure that this coordinator has an intact copy of a file, if any coordinator has one.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if no reachable coordinator has the file.
+    pub(super) async fn pull(&self, key: &v1::FileKey) -> Result<(), Status> {
+        let (store, stored) = (self.store.clone(), key.clone());
+        let opened = on_thread(move || store.read(&stored)).await;
+        if opened.map_err(|error| chunks::to_status(&error))?.is_some() {
+            return Ok(());
+        }
+        // All members are asked at once, so that an unreachable one delays nothing.
+        let mut replies = JoinSet::new();
+        for mut member in self.other_members().await? {
+            let key = key.clone();
+            replies.spawn(async move { member.read(key).await });
+        }
+        let mut result = Err(Status::not_found("no coordinator has the file"));
+        while result.is_err()
+            && let Some(reply) = replies.join_next().await
+        {
+            let Ok(Ok(reply)) = reply else { continue };
+            let mut content = reply.into_inner();
+            if let Ok(Some(header)) = content.message().await {
+                result = self.receive(key, header.bytes, content).await;
+            }
+        }
+        result
+    }
+
+    /// Waits until a majority of the coordinators has a file that this one has.
+    pub(super) async fn replicate(&self, key: &v1::FileKey) -> Result<(), Status> {
+        let members = self.other_members().await?;
+        let mut num_missing = members.len().div_ceil(2);
+        let mut pulls = JoinSet::new();
+        for mut member in members {
+            let key = key.clone();
+            pulls.spawn(async move { member.pull(key).await });
+        }
+        let mut reason = String::new();
+        while num_missing > 0 {
+            match pulls.join_next().await {
+                Some(Ok(Ok(_))) => num_missing -= 1,
+                Some(Ok(Err(status))) => status.message().clone_into(&mut reason),
+                Some(Err(_)) => {}
+                None => {
+                    return Err(Status::unavailable(format!(
+                        "cannot store the file on a majority of the coordinators: {reason}"
+                    )));
+                }
+            }
+        }
+        pulls.detach_all();
+        Ok(())
+    }
+
+    /// Keeps this coordinator's files in step with the others' and with the jobs.
+    pub(super) async fn maintain(self) {
+        loop {
+            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+            for result in [self.remove_unused().await, self.pull_missing().await] {
+                if let Err(status) = result {
+                    tracing::warn!("cannot update the stored files: {}", status.message());
+                }
+            }
+        }
+    }
+
+    async fn pull_missing(&self) -> Result<(), Status> {
+        let mut missing = Vec::new();
+        for mut member in self.other_members().await? {
+            let Ok(reply) = member.list(v1::ListFilesRequest {}).await else {
+                continue;
+            };
+            for listing in reply.into_inner().folders {
+                let keys = listing.names.iter();
+                let keys = keys.map(|name| names::key(&listing.folder, name));
+                missing.extend(keys.filter(|key| !self.store.contains(key)));
+            }
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let needed = self.driver.read(true, |coordinator, _| {
+            let inputs = open_inputs(coordinator);
+            missing.retain(|key| match job_of(coordinator, key) {
+                Some(job) => copies::checkpoint_files(&job).any(|file| file.name == key.name),
+                None => inputs.contains(&key.name),
+            });
+            missing
+        });
+        for key in needed.await? {
+            match self.pull(&key).await {
+                // The file may have been retired in the meantime.
+                Err(status) if status.code() != Code::NotFound => return Err(status),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_unused(&self) -> Result<(), Status> {
+        let to_status = |error| chunks::to_status(&error);
+        let store = self.store.clone();
+        let files = on_thread(move || Ok(store.files(|_| true)));
+        let files = files.await.map_err(to_status)?;
+        if files.is_empty() {
+            return Ok(());
+        }
+        let unused = self
+            .driver
+            .read(true, |coordinator, _| unused(coordinator, files));
+        let (unused, store) = (unused.await?, self.store.clone());
+        let removed = on_thread(move || unused.iter().try_for_each(|key| store.remove(key)));
+        removed.await.map_err(to_status)
+    }
+}
+
+fn job_of(
+    coordinator: &Coordinator,
+    key: &v1::FileKey,
+) -> Option<Arc<Job>> {
+    let name = names::job_of(&key.folder, &coordinator.options().cluster_id)?;
+    coordinator.job(&JobName::new(name).ok()?)
+}
+
+fn open_inputs(coordinator: &Coordinator) -> BTreeSet<String> {
+    let jobs = coordinator.state().open_jobs();
+    let inputs = jobs.flat_map(|(_, job)| job.spec.inputs());
+    inputs.map(str::to_owned).collect()
+}
+
+/// Returns the files to remove. `files` are ordered from the longest unused.
+fn unused(coordinator: &Coordinator, files: Vec<StoredFile>) -> Vec<v1::FileKey> {
+    // Without a leader, this coordinator's state may be far behind its files.
+    if coordinator.leader().is_none() {
+        return Vec::new();
+    }
+    let is_input = |file: &StoredFile| names::is_inputs_folder(&file.key.folder);
+    let inputs = files.iter().filter(|file| is_input(file));
+    let mut input_bytes: u64 = inputs.map(|file| file.bytes).sum();
+    let used = open_inputs(coordinator);
+    let is_unused = |file: &StoredFile| {
+        if !is_input(file) {
+            let job = job_of(coordinator, &file.key);
+            return file.unused_for > MAINTENANCE_INTERVAL
+                && job.is_some_and(|job| copies::is_retired(&job, &file.key.name));
+        }
+        let retention = match input_bytes > MAX_INPUT_BYTES {
+            true => MIN_INPUT_RETENTION,
+            false => INPUT_RETENTION,
+        };
+        let is_expired = file.unused_for > retention && !used.contains(&file.key.name);
+        input_bytes -= if is_expired { file.bytes } else { 0 };
+        is_expired
+    };
+    let unused = files.into_iter().filter(is_unused);
+    unused.map(|file| file.key).collect()
+}

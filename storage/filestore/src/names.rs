@@ -1,0 +1,64 @@
+//! The names of the folders and files in a file store.
+
+use muster_proto::v1::FileKey;
+
+const JOB_PREFIX: &str = "job-";
+const INPUTS_PREFIX: &str = "inputs-";
+
+/// The number of hex digits of its hash that a checkpoint file's name contains.
+const SHORT_HASH_LEN: usize = 16;
+
+/// Returns the key of a file.
+#[must_use]
+pub fn key(folder: &str, name: &str) -> FileKey {
+    FileKey {
+        folder: folder.to_owned(),
+        name: name.to_owned(),
+    }
+}
+
+fn cluster_suffix(cluster_id: &[u8; 16]) -> String {
+    format!("-{:032x}", u128::from_be_bytes(*cluster_id))
+}
+
+/// Returns the folder of a job's checkpoint files. It includes the cluster id, so that a worker
+/// that joins another cluster keeps these files.
+#[must_use]
+pub fn job_folder(job: &str, cluster_id: &[u8; 16]) -> String {
+    format!("{JOB_PREFIX}{job}{}", cluster_suffix(cluster_id))
+}
+
+/// Returns the job whose checkpoint files a folder has, if it is a job of this cluster.
+#[must_use]
+pub fn job_of<'a>(folder: &'a str, cluster_id: &[u8; 16]) -> Option<&'a str> {
+    let name = folder.strip_prefix(JOB_PREFIX)?;
+    name.strip_suffix(&cluster_suffix(cluster_id))
+}
+
+/// Returns the folder of a user's inputs. All inputs of an open cluster belong to the user `""`.
+#[must_use]
+pub fn inputs_folder(user: &str) -> String {
+    format!("{INPUTS_PREFIX}{}", blake3::hash(user.as_bytes()).to_hex())
+}
+
+/// Whether a folder has inputs.
+#[must_use]
+pub fn is_inputs_folder(folder: &str) -> bool {
+    folder.starts_with(INPUTS_PREFIX)
+}
+
+/// Whether a file with this hash may be stored under `key`.
+pub(crate) fn matches(key: &FileKey, hash: &blake3::Hash) -> bool {
+    let hex = hash.to_hex();
+    if is_inputs_folder(&key.folder) {
+        return key.name == hex.as_str();
+    }
+    let short_hash = &hex[..SHORT_HASH_LEN];
+    key.name.ends_with(&format!("-{short_hash}.safetensors"))
+}
+
+/// Whether `name` is one plain component of a path.
+pub(crate) fn is_valid(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=200).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_allowed)
+}

@@ -1,0 +1,95 @@
+//! The worker's file store: a cache of the inputs of jobs, and copies of checkpoints whose folder
+//! is not shared. Ranks and other workers reach it only through this daemon.
+//!
+//! 1. `leader`: calls to the leader. `peers`: transfers between workers. `wire`: their messages.
+//! 2. `transfers`: fetching a file, and giving it a second copy.
+//! 3. `ranks`: the requests of this worker's ranks.
+//! 4. `holder`: the stream on which the worker lists its files and receives orders.
+
+mod holder;
+mod leader;
+mod outputs;
+mod peers;
+mod ranks;
+mod transfers;
+mod wire;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_filestore::{FileStore, names};
+use muster_proto::leader::LeaderResolver;
+use muster_proto::v1;
+use muster_security::Connector;
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+
+use crate::child::LaunchOptions;
+use crate::host::HostOptions;
+use holder::Status;
+use transfers::Transfers;
+
+/// The time for which a worker that is shutting down waits until its files have been copied. Spot
+/// instances and Kubernetes usually allow 30 s.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The file store and the tasks that serve it.
+#[derive(Debug)]
+pub(crate) struct Files {
+    worker: String,
+    store: FileStore,
+    resolver: LeaderResolver,
+    launch: LaunchOptions,
+    status: Arc<Status>,
+}
+
+impl Files {
+    pub(crate) fn new(worker: &str, resolver: LeaderResolver, launch: LaunchOptions) -> Arc<Self> {
+        Arc::new(Self {
+            worker: worker.to_owned(),
+            store: FileStore::open(launch.state_folder.join("files")),
+            resolver,
+            launch,
+            status: Arc::default(),
+        })
+    }
+
+    /// Serves the store until the future is dropped.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        connector: Connector,
+        host: HostOptions,
+        mut requests: mpsc::UnboundedReceiver<(v1::RankHello, TcpStream)>,
+    ) {
+        let leader = leader::Leader::new(self.resolver.clone(), connector);
+        let transfers = Arc::new(Transfers::new(&self.worker, self.store.clone(), leader));
+        let serving_ranks = async {
+            while let Some((hello, stream)) = requests.recv().await {
+                if let Some(job) = ranks::authenticate(&self.launch.registry, &hello) {
+                    let (transfers, status) = (Arc::clone(&transfers), Arc::clone(&self.status));
+                    tokio::spawn(ranks::serve(transfers, status, job, stream));
+                }
+            }
+        };
+        let holding = async {
+            // The workers of a run on one machine have nothing to exchange.
+            if !(self.launch.inherits_stdin && self.launch.host.is_loopback()) {
+                holder::run(&transfers, &self.status, &self.launch, &host).await;
+            }
+        };
+        tokio::join!(serving_ranks, holding);
+    }
+
+    /// Waits until this worker's checkpoint files have enough copies elsewhere.
+    pub(crate) async fn hand_over(&self) {
+        let folders = self.store.listings();
+        if folders.iter().all(|it| names::is_inputs_folder(&it.folder)) {
+            return;
+        }
+        tracing::info!("waiting for other machines to copy this worker's checkpoint files");
+        let released = tokio::time::timeout(HAND_OVER_TIMEOUT, self.status.leave());
+        if released.await != Ok(true) {
+            tracing::warn!("some checkpoint files of this worker may have no other copy");
+        }
+    }
+}

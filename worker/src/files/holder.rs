@@ -1,0 +1,279 @@
+//! The stream on which the worker lists its files to the leader, and receives orders to fetch, send
+//! and remove them.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_filestore::{chunks, on_thread, peer};
+use muster_proto::v1;
+use tokio::io::AsyncRead;
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::Code;
+use v1::holder_order::Order;
+use v1::holder_report::Report;
+
+use super::leader::Client;
+use super::transfers::Transfers;
+use super::{outputs, peers};
+use crate::child::LaunchOptions;
+use crate::host::{self, HostOptions};
+
+/// The bounds of the delay before the stream is opened again.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+
+/// The time for which a rank waits for the leader's first plan.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time for which a worker that is shutting down waits for a leader.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The number of ordered copies that are fetched at once.
+const MAX_FETCHES: usize = 2;
+
+type ReportSender = mpsc::UnboundedSender<Report>;
+
+/// The state that the stream shares with the worker's other tasks. Plans outlast a stream, so that
+/// checkpoints are stored while there is no leader.
+#[derive(Debug, Default)]
+pub(super) struct Status(watch::Sender<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    reports: Option<ReportSender>,
+    probes: BTreeMap<String, v1::FolderProbe>,
+    plans: BTreeMap<String, v1::CheckpointPlan>,
+    /// Whether the coordinators run a build that stores no files.
+    is_unsupported: bool,
+    is_leaving: bool,
+    is_released: bool,
+}
+
+impl State {
+    fn report(&self, report: Report) {
+        // The next stream repeats the report.
+        let _ = self.reports.as_ref().map(|reports| reports.send(report));
+    }
+}
+
+impl Status {
+    pub(super) fn plan(&self, job: &str) -> Option<v1::CheckpointPlan> {
+        self.0.borrow().plans.get(job).cloned()
+    }
+
+    /// Reports a rank's checkpoint folder, and returns the leader's assessment of it.
+    pub(super) async fn sharing(&self, probe: v1::FolderProbe) -> v1::FolderSharing {
+        self.0.send_modify(|state| {
+            if state.probes.get(&probe.job) != Some(&probe) {
+                state.plans.remove(&probe.job);
+                state.probes.insert(probe.job.clone(), probe.clone());
+                state.report(Report::Probe(probe.clone()));
+            }
+        });
+        let sharing = |state: &State| match state.plans.get(&probe.job) {
+            Some(plan) if plan.probe_id == probe.id => Some(plan.sharing()),
+            _ => state.is_unsupported.then_some(v1::FolderSharing::Shared),
+        };
+        let mut state = self.0.subscribe();
+        let planned = state.wait_for(|state| sharing(state).is_some());
+        drop(tokio::time::timeout(PLAN_TIMEOUT, planned).await);
+        sharing(&self.0.borrow()).unwrap_or_default()
+    }
+
+    /// Announces the shutdown, and waits until no copy is left to make. Returns `false` if there is
+    /// no leader.
+    pub(super) async fn leave(&self) -> bool {
+        self.0.send_modify(|state| {
+            state.is_leaving = true;
+            state.report(Report::Leaving(v1::FileDone {}));
+        });
+        let mut state = self.0.subscribe();
+        loop {
+            let connected = state.wait_for(|state| state.reports.is_some() || state.is_released);
+            if tokio::time::timeout(RECONNECT_TIMEOUT, connected).await.is_err() {
+                return false;
+            }
+            let ended = state.wait_for(|state| state.reports.is_none() || state.is_released);
+            if ended.await.is_ok_and(|state| state.is_released) {
+                return true;
+            }
+        }
+    }
+}
+
+/// Keeps the stream open and serves other workers, until the future is dropped.
+pub(super) async fn run(
+    transfers: &Arc<Transfers>,
+    status: &Status,
+    launch: &LaunchOptions,
+    host_options: &HostOptions,
+) {
+    let mut host = launch.host;
+    loop {
+        let serving = async {
+            let listener = TcpListener::bind((host, 0)).await?;
+            let secret = muster_security::random().map_err(io::Error::other)?;
+            let hello = v1::HolderHello {
+                worker: transfers.worker.clone(),
+                address: listener.local_addr()?.to_string(),
+                secret: Vec::from(secret),
+                machine: peer::machine_id(),
+                folders: Vec::new(),
+            };
+            tokio::select! {
+                () = peers::serve(&listener, &transfers.store, secret) => {}
+                () = reconnect(transfers, status, launch, &hello, host) => {}
+            }
+            io::Result::Ok(())
+        };
+        if let Err(error) = serving.await {
+            tracing::warn!("cannot serve files at {host}: {error}");
+            tokio::time::sleep(MAX_BACKOFF).await;
+        }
+        host = host::current(host_options).await.unwrap_or(host);
+    }
+}
+
+/// Opens the stream whenever it has closed. Returns once `host` is no longer this machine's.
+async fn reconnect(
+    transfers: &Arc<Transfers>,
+    status: &Status,
+    launch: &LaunchOptions,
+    hello: &v1::HolderHello,
+    host: IpAddr,
+) {
+    let mut backoff = MIN_BACKOFF;
+    while host::is_local(host) {
+        let result = hold(transfers, status, launch, hello).await;
+        status.0.send_modify(|state| {
+            state.reports = None;
+            state.is_unsupported = result.as_ref().is_err_and(|it| it.code() == Code::Unimplemented);
+        });
+        backoff = result.map_or((backoff * 2).min(MAX_BACKOFF), |()| MIN_BACKOFF);
+        tokio::time::sleep(backoff).await;
+    }
+}
+
+/// Runs one stream. Returns an error if it could not be opened.
+async fn hold(
+    transfers: &Arc<Transfers>,
+    status: &Status,
+    launch: &LaunchOptions,
+    hello: &v1::HolderHello,
+) -> Result<(), tonic::Status> {
+    let open = |mut client: Client| async move {
+        let (reports, receiver) = mpsc::unbounded_channel();
+        let hello = Report::Hello(v1::HolderHello {
+            folders: transfers.store.listings(),
+            ..hello.clone()
+        });
+        let stream = tokio_stream::once(hello).chain(UnboundedReceiverStream::new(receiver));
+        let stream = stream.map(|it| v1::HolderReport { report: Some(it) });
+        Ok((reports, client.hold(stream).await?.into_inner()))
+    };
+    let (reports, mut orders) = transfers.leader.call(MAX_BACKOFF, open).await?;
+    status.0.send_modify(|state| {
+        (state.reports, state.is_unsupported) = (Some(reports.clone()), false);
+        let probes = state.probes.values().cloned().map(Report::Probe);
+        let leaving = state.is_leaving.then_some(Report::Leaving(v1::FileDone {}));
+        probes.chain(leaving).for_each(|it| state.report(it));
+    });
+    // These tasks end with the stream, because the next leader gives its own orders.
+    let (mut tasks, fetches) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_FETCHES)));
+    loop {
+        let order = tokio::select! {
+            listings = transfers.store.changes() => {
+                listings.into_iter().for_each(|it| drop(reports.send(Report::Listing(it))));
+                continue;
+            }
+            Some(_) = tasks.join_next() => continue,
+            order = orders.message() => match order {
+                Ok(Some(v1::HolderOrder { order })) => order,
+                _ => return Ok(()),
+            },
+        };
+        let transfers = Arc::clone(transfers);
+        match order {
+            Some(Order::Fetch(order)) => {
+                tasks.spawn(fetch(transfers, order, Arc::clone(&fetches), reports.clone()));
+            }
+            Some(Order::Send(order)) => drop(tasks.spawn(send(transfers, order, launch.clone()))),
+            Some(Order::Remove(key)) => {
+                if let Err(error) = on_thread(move || transfers.store.remove(&key)).await {
+                    tracing::warn!("cannot remove a retired checkpoint file: {error}");
+                }
+            }
+            Some(Order::Plan(plan)) => status.0.send_modify(|state| {
+                state.plans.insert(plan.job.clone(), plan);
+            }),
+            Some(Order::ForgetJob(job)) => status.0.send_modify(|state| {
+                state.probes.remove(&job);
+                state.plans.remove(&job);
+            }),
+            Some(Order::Released(_)) => status.0.send_modify(|state| state.is_released = true),
+            None => {}
+        }
+    }
+}
+
+async fn fetch(
+    transfers: Arc<Transfers>,
+    order: v1::FetchFile,
+    fetches: Arc<Semaphore>,
+    reports: ReportSender,
+) {
+    let _permit = fetches.acquire().await;
+    let location = order.location.unwrap_or_default();
+    let fetched = transfers.fetch(&order.job, &location).await;
+    let key = location.key.unwrap_or_default();
+    let _ = reports.send(match fetched {
+        Ok(_) => Report::Listing(transfers.store.listing(&key.folder)),
+        Err(error) => Report::FetchFailed(v1::FetchFailed {
+            key: Some(key),
+            reason: error.to_string(),
+        }),
+    });
+}
+
+/// Sends a file, or the reason why there is none, to the leader.
+async fn send(transfers: Arc<Transfers>, order: v1::SendFile, launch: LaunchOptions) {
+    let (transfers, order, launch) = (&*transfers, &order, &launch);
+    let relay = |mut client: Client| async move {
+        let header = v1::FileChunk {
+            transfer: order.transfer.clone(),
+            ..v1::FileChunk::default()
+        };
+        match open(transfers, order, launch).await {
+            Ok(source) => client.relay(chunks::send(Some(header), source)).await,
+            Err(error) => {
+                let failure = v1::FileChunk {
+                    error: error.to_string(),
+                    ..v1::FileChunk::default()
+                };
+                client.relay(tokio_stream::iter([header, failure])).await
+            }
+        }
+    };
+    if let Err(status) = transfers.leader.transfer(Duration::ZERO, relay).await {
+        tracing::debug!("cannot send a file to the leader: {}", status.message());
+    }
+}
+
+async fn open(
+    transfers: &Transfers,
+    order: &v1::SendFile,
+    launch: &LaunchOptions,
+) -> io::Result<Box<dyn AsyncRead + Send + Unpin>> {
+    let Some(key) = &order.key else {
+        return Ok(Box::new(outputs::open(&order.job, &order.owner, launch).await?));
+    };
+    let (file, _) = transfers.read(key).await?.ok_or(io::ErrorKind::NotFound)?;
+    Ok(Box::new(tokio::fs::File::from_std(file)))
+}
