@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use muster_proto::leader::{self, LeaderResolver, Retry};
-use muster_proto::{address, v1};
-use muster_proto::v1::files_client::FilesClient;
 use muster_proto::v1::access_client::AccessClient;
 use muster_proto::v1::clients_client::ClientsClient;
+use muster_proto::v1::files_client::FilesClient;
 use muster_proto::v1::operators_client::OperatorsClient;
+use muster_proto::{address, v1};
 use muster_security::{Channel, Connector, Mismatch, status};
 use tonic::{Code, Status};
 
@@ -180,7 +180,9 @@ impl Coordinators {
         let connection = self.connection();
         let endpoint = address::endpoint(connection.resolver.current());
         let endpoint = endpoint.map_err(Error::BadAddress)?;
-        Ok(FilesClient::new(connection.connector.connect_lazy(&endpoint)))
+        Ok(FilesClient::new(
+            connection.connector.connect_lazy(&endpoint),
+        ))
     }
 
     async fn call_with_retries<T, F: Future<Output = Result<T, Status>>>(

@@ -38,7 +38,7 @@ pub mod local_clusters;
 mod streams;
 mod user;
 
-pub use client::{Client, JobEnd, Options, random_id};
+pub use client::{Client, JobEnd, Options, Upload, random_id};
 pub use error::Error;
 pub use muster_proto::{event, v1};
 pub use muster_security::Connector;

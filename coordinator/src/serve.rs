@@ -218,8 +218,12 @@ pub async fn serve_with(
         Arc::clone(&options.resolve_job),
     );
     let workers = WorkersService::new(handle.clone(), logs.clone(), refusals.clone(), gate.clone());
-    let (files, file_tasks) =
-        crate::files::open(&storage.data, handle.clone(), connector.clone(), logs.clone());
+    let (files, file_tasks) = crate::files::open(
+        &storage.data,
+        handle.clone(),
+        connector.clone(),
+        logs.clone(),
+    );
     let _file_tasks = AbortOnDrop(tokio::spawn(file_tasks));
     let resolve_job = Arc::clone(&options.resolve_job);
     let clients = ClientsService::new(

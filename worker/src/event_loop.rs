@@ -449,7 +449,8 @@ impl EventLoop {
         sender: mpsc::UnboundedSender<v1::to_rank::Message>,
     ) -> bool {
         let process = self.processes.get_mut(&process_key(key));
-        let Some(process) = process.filter(|process| is_same_token(process.token.as_bytes(), token))
+        let Some(process) =
+            process.filter(|process| is_same_token(process.token.as_bytes(), token))
         else {
             return false;
         };

@@ -77,7 +77,7 @@ impl Client {
                     rpc.put(chunks::send(Some(header), file)).await.map(drop)
                 }
             };
-            self.transfer(send).await?;
+            self.transfer_file(send).await?;
         }
         Ok(Upload {
             digest,
@@ -125,10 +125,10 @@ impl Client {
                 chunks::receive(content, file, u64::MAX).await.map(drop)
             }
         };
-        self.transfer(receive).await
+        self.transfer_file(receive).await
     }
 
-    async fn transfer<F: Future<Output = Result<(), Status>>>(
+    async fn transfer_file<F: Future<Output = Result<(), Status>>>(
         &self,
         transfer: impl Fn(FilesClient<Channel>) -> F,
     ) -> Result<(), Error> {

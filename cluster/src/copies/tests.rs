@@ -105,10 +105,19 @@ fn folder_is_shared_only_if_it_outlives_a_machine() {
         is_on_network,
     };
     for (views, expected) in [
-        (vec![view("a", "1", false), view("b", "1", false)], Sharing::Shared),
+        (
+            vec![view("a", "1", false), view("b", "1", false)],
+            Sharing::Shared,
+        ),
         (vec![view("a", "1", true)], Sharing::Shared),
-        (vec![view("a", "1", false), view("a", "1", false)], Sharing::OneMachine),
-        (vec![view("a", "1", true), view("b", "2", true)], Sharing::Private),
+        (
+            vec![view("a", "1", false), view("a", "1", false)],
+            Sharing::OneMachine,
+        ),
+        (
+            vec![view("a", "1", true), view("b", "2", true)],
+            Sharing::Private,
+        ),
         (vec![view("a", "", false)], Sharing::Private),
     ] {
         assert_eq!(sharing(&views), Some(expected), "{views:?}");

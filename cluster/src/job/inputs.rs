@@ -32,7 +32,8 @@ impl JobSpec {
             key.len() <= 64 && blake3::Hash::from_hex(hash).is_ok()
         };
         if inputs.len() > MAX_INPUTS || !inputs.iter().all(is_valid) {
-            let message = format!("expected at most {MAX_INPUTS} job keys, each with a BLAKE3 hash");
+            let message =
+                format!("expected at most {MAX_INPUTS} job keys, each with a BLAKE3 hash");
             return Err(Error::new("the job's inputs", message));
         }
         for (key, hash) in inputs {

@@ -93,7 +93,8 @@ impl State {
         reader: &str,
         online: &BTreeSet<String>,
     ) -> Vec<v1::FilePeer> {
-        let is_source = |it: &&Worker| it.has(key) && it.name != reader && online.contains(&it.name);
+        let is_source =
+            |it: &&Worker| it.has(key) && it.name != reader && online.contains(&it.name);
         let mut sources: Vec<&Worker> = self.workers.values().filter(is_source).collect();
         sources.sort_by_cached_key(|source| {
             *blake3::hash(format!("{reader}/{}", source.name).as_bytes()).as_bytes()
@@ -127,7 +128,8 @@ impl Directory {
         orders: mpsc::UnboundedSender<Order>,
     ) -> Result<Registration, Status> {
         let secret = hello.secret.try_into();
-        let secret = secret.map_err(|_| Status::invalid_argument("the secret has a wrong length"))?;
+        let secret =
+            secret.map_err(|_| Status::invalid_argument("the secret has a wrong length"))?;
         let folders = hello.folders.into_iter();
         let files = folders.map(|listing| (listing.folder, listing.names.into_iter().collect()));
         let worker = Worker {
@@ -216,7 +218,8 @@ impl Registration {
         match report {
             Report::Listing(v1::FolderListing { folder, names }) => {
                 let names: BTreeSet<String> = names.into_iter().collect();
-                let is_fetched = |(it, name): &(String, String)| *it == folder && names.contains(name);
+                let is_fetched =
+                    |(it, name): &(String, String)| *it == folder && names.contains(name);
                 worker.fetching.retain(|file| !is_fetched(file));
                 state.unsettled.insert(folder.clone());
                 match names.is_empty() {

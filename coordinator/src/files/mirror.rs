@@ -221,10 +221,7 @@ impl Mirror {
     }
 }
 
-fn job_of(
-    coordinator: &Coordinator,
-    key: &v1::FileKey,
-) -> Option<Arc<Job>> {
+fn job_of(coordinator: &Coordinator, key: &v1::FileKey) -> Option<Arc<Job>> {
     let name = names::job_of(&key.folder, &coordinator.options().cluster_id)?;
     coordinator.job(&JobName::new(name).ok()?)
 }

@@ -108,7 +108,11 @@ fn assess(state: &mut State, job: &Job) -> (Option<Sharing>, Option<String>) {
         }
     }
     let probes = state.workers.iter().filter_map(|(worker_name, worker)| {
-        Some((worker_name.as_str(), &worker.machine, worker.probes.get(name)?))
+        Some((
+            worker_name.as_str(),
+            &worker.machine,
+            worker.probes.get(name)?,
+        ))
     });
     let probes: Vec<_> = probes.collect();
     let views = probes.iter().map(|(_, machine, probe)| FolderView {

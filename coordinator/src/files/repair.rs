@@ -127,13 +127,16 @@ impl Repair {
             let folder = names::job_folder(name.as_str(), &cluster.id);
             let listed = files.remove(&folder);
             let holders = self.holders(eligible, listed.clone().unwrap_or_default());
-            self.plans.send(&self.directory, job, &folder, &holders).await;
+            self.plans
+                .send(&self.directory, job, &folder, &holders)
+                .await;
             if listed.is_none() {
                 continue;
             }
             let plan = copies::plan(job, &holders);
             is_copying |= !plan.copies.is_empty();
-            let is_backing_off = |holder: &Holder| !holder.accepts_copies && eligible.contains(&holder.name);
+            let is_backing_off =
+                |holder: &Holder| !holder.accepts_copies && eligible.contains(&holder.name);
             if !job.has_ended() || !plan.copies.is_empty() || holders.iter().any(is_backing_off) {
                 self.directory.lock().unsettled.insert(folder.clone());
             }
@@ -227,7 +230,11 @@ impl Repair {
         let mut state = self.directory.lock();
         let peers = state.sources(&key, destination, &self.online);
         if let Some(worker) = state.workers.get_mut(destination) {
-            if !worker.has(&key) && worker.fetching.insert((key.folder.clone(), key.name.clone())) {
+            if !worker.has(&key)
+                && worker
+                    .fetching
+                    .insert((key.folder.clone(), key.name.clone()))
+            {
                 worker.send(Order::Fetch(v1::FetchFile {
                     job: job.spec.name.to_string(),
                     location: Some(v1::FileLocation {
@@ -250,7 +257,13 @@ impl Repair {
 }
 
 /// Copies a file from a worker to the coordinators.
-async fn upload(directory: Directory, mirror: Mirror, worker: String, key: v1::FileKey, bytes: u64) {
+async fn upload(
+    directory: Directory,
+    mirror: Mirror,
+    worker: String,
+    key: v1::FileKey,
+    bytes: u64,
+) {
     let copied = async {
         let content = directory.request_file(&worker, &key).await?;
         mirror.receive(&key, bytes, content).await?;

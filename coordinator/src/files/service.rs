@@ -61,7 +61,9 @@ impl FilesService {
         });
         let (allowed, was_placed) = found.await?.ok_or_else(|| {
             let job = &request.job;
-            Status::not_found(format!("no job named {job:?}; run `muster ps` to list jobs"))
+            Status::not_found(format!(
+                "no job named {job:?}; run `muster ps` to list jobs"
+            ))
         })?;
         if caller.identity().is_none_or(|it| it.role != Role::Worker) {
             caller.check_job(&request.job, &allowed.job.spec.owner)?;
@@ -148,7 +150,10 @@ fn recorded_holders<'a>(job: &'a Job, key: &v1::FileKey) -> &'a [String] {
 
 fn unavailable_file(job: &Job, key: &v1::FileKey) -> Status {
     Status::not_found(match recorded_holders(job, key) {
-        [] => format!("the cluster does not have the file {:?}; submit the job again", key.name),
+        [] => format!(
+            "the cluster does not have the file {:?}; submit the job again",
+            key.name
+        ),
         holders => format!(
             "no online machine has {}; it was kept on {}",
             key.name,
@@ -241,7 +246,9 @@ impl Files for FilesService {
         let caller = Principal::of(&request)?;
         let mut reports = request.into_inner();
         let Some(Report::Hello(hello)) = first_message(&mut reports).await?.report else {
-            return Err(Status::invalid_argument("the first message must be a hello"));
+            return Err(Status::invalid_argument(
+                "the first message must be a hello",
+            ));
         };
         caller.check_name(&hello.worker)?;
         let leadership = self.driver.leadership().borrow().clone();

@@ -33,7 +33,8 @@ pub use content::{FileKind, Files};
 pub use description::{Description, describe, newest};
 pub use error::CheckpointError;
 pub use files::{
-    File, check_writable, file_ref, map_verified, publish, read_verified, remove_retired,
+    File, check_writable, file_ref, map_download, map_verified, publish, read_verified,
+    remove_retired,
 };
 pub use format::{Meta, encode};
 pub use muster_cluster::state::FileRef;

@@ -22,8 +22,10 @@ pub fn send(
     mut source: impl AsyncRead + Send + Unpin + 'static,
 ) -> ReceiverStream<FileChunk> {
     let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS);
-    // The channel is empty.
-    let _ = header.map(|header| sender.try_send(header));
+    if let Some(header) = header {
+        // The channel is empty.
+        let _ = sender.try_send(header);
+    }
     tokio::spawn(async move {
         loop {
             let mut chunk = FileChunk::default();

@@ -262,6 +262,7 @@ mod tests {
         let (mut stream, _) = listener.accept().unwrap();
         assert!(rank.join().unwrap().is_some());
         let hello = v1::RankHello {
+            is_for_files: false,
             token: b"secret".to_vec(),
             key: Some(key),
             bulk: false,

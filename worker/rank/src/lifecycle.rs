@@ -43,6 +43,9 @@ pub(crate) fn run_lifecycle(
         job => job,
     };
     private_folder::claim(&assignment.checkpoint_folder).map_err(RankError::HostUnusable)?;
+    shared
+        .files
+        .check_folder(&assignment.checkpoint_folder, host);
     if assignment.cuda.is_some() && spec.workers.partition.is_partitioned() {
         // The first measurement must precede this process's own allocations on the GPU.
         (heap.free_memory)(true);

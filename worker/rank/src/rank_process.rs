@@ -23,7 +23,7 @@ use muster_rank_engine::offer::Resources;
 use muster_rank_engine::process::{ExpectedLengths, FaultSite, LifecyclePoint};
 use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task, fatal};
 use muster_trainer::Training;
-use muster_trainer::checkpoint::{self, Bytes, CheckpointError, File, FileKind};
+use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind};
 
 use crate::checkpoint_server::Client;
 use crate::connect::{WorldConnector, membership, token};
@@ -190,7 +190,8 @@ impl Process for RankProcess {
     async fn read(&self, checkpoint: &v1::Manifest, file: &FileRef) -> Result<Bytes, RankError> {
         match Client::for_folder(Path::new(&checkpoint.folder_now)) {
             Some(server) => server.read(checkpoint, file),
-            None => read(checkpoint, file),
+            None if file.holders.is_empty() => read(checkpoint, file),
+            None => read(checkpoint, file).or_else(|_| self.0.shared.files.read(checkpoint, file)),
         }
     }
 
@@ -204,7 +205,7 @@ impl Process for RankProcess {
         let folder = Path::new(folder);
         match Client::for_folder(folder) {
             Some(server) => server.write(folder, step, content, file),
-            None => checkpoint::publish(folder, step, content, file),
+            None => self.0.shared.files.publish(folder, step, content, file),
         }
     }
 

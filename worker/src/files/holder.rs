@@ -69,7 +69,7 @@ impl Status {
     }
 
     /// Reports a rank's checkpoint folder, and returns the leader's assessment of it.
-    pub(super) async fn sharing(&self, probe: v1::FolderProbe) -> v1::FolderSharing {
+    pub(super) async fn sharing(&self, probe: v1::FolderProbe, waits: bool) -> v1::FolderSharing {
         self.0.send_modify(|state| {
             if state.probes.get(&probe.job) != Some(&probe) {
                 state.plans.remove(&probe.job);
@@ -82,7 +82,7 @@ impl Status {
             _ => state.is_unsupported.then_some(v1::FolderSharing::Shared),
         };
         let mut state = self.0.subscribe();
-        let planned = state.wait_for(|state| sharing(state).is_some());
+        let planned = state.wait_for(|state| !waits || sharing(state).is_some());
         drop(tokio::time::timeout(PLAN_TIMEOUT, planned).await);
         sharing(&self.0.borrow()).unwrap_or_default()
     }
@@ -97,7 +97,10 @@ impl Status {
         let mut state = self.0.subscribe();
         loop {
             let connected = state.wait_for(|state| state.reports.is_some() || state.is_released);
-            if tokio::time::timeout(RECONNECT_TIMEOUT, connected).await.is_err() {
+            if tokio::time::timeout(RECONNECT_TIMEOUT, connected)
+                .await
+                .is_err()
+            {
                 return false;
             }
             let ended = state.wait_for(|state| state.reports.is_none() || state.is_released);
@@ -154,7 +157,9 @@ async fn reconnect(
         let result = hold(transfers, status, launch, hello).await;
         status.0.send_modify(|state| {
             state.reports = None;
-            state.is_unsupported = result.as_ref().is_err_and(|it| it.code() == Code::Unimplemented);
+            state.is_unsupported = result
+                .as_ref()
+                .is_err_and(|it| it.code() == Code::Unimplemented);
         });
         backoff = result.map_or((backoff * 2).min(MAX_BACKOFF), |()| MIN_BACKOFF);
         tokio::time::sleep(backoff).await;
@@ -202,7 +207,12 @@ async fn hold(
         let transfers = Arc::clone(transfers);
         match order {
             Some(Order::Fetch(order)) => {
-                tasks.spawn(fetch(transfers, order, Arc::clone(&fetches), reports.clone()));
+                tasks.spawn(fetch(
+                    transfers,
+                    order,
+                    Arc::clone(&fetches),
+                    reports.clone(),
+                ));
             }
             Some(Order::Send(order)) => drop(tasks.spawn(send(transfers, order, launch.clone()))),
             Some(Order::Remove(key)) => {
@@ -272,7 +282,9 @@ async fn open(
     launch: &LaunchOptions,
 ) -> io::Result<Box<dyn AsyncRead + Send + Unpin>> {
     let Some(key) = &order.key else {
-        return Ok(Box::new(outputs::open(&order.job, &order.owner, launch).await?));
+        return Ok(Box::new(
+            outputs::open(&order.job, &order.owner, launch).await?,
+        ));
     };
     let (file, _) = transfers.read(key).await?.ok_or(io::ErrorKind::NotFound)?;
     Ok(Box::new(tokio::fs::File::from_std(file)))

@@ -7,7 +7,10 @@ use tokio::io::AsyncRead;
 use crate::child::LaunchOptions;
 
 /// Returns an archive of a job's outputs on this machine.
-#[expect(clippy::unused_async, reason = "no job has a private working directory yet")]
+#[expect(
+    clippy::unused_async,
+    reason = "no job has a private working directory yet"
+)]
 pub(super) async fn open(
     job: &str,
     _owner: &str,

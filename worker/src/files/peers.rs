@@ -124,7 +124,13 @@ fn call(
     let token = peer.token[..].try_into().map_err(io::Error::other)?;
     let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
     let hello = [0; BODY_BYTES];
-    let mut channel = Channel::dial(stream, PROTOCOL, credentials(token), hello, HANDSHAKE_TIMEOUT)?;
+    let mut channel = Channel::dial(
+        stream,
+        PROTOCOL,
+        credentials(token),
+        hello,
+        HANDSHAKE_TIMEOUT,
+    )?;
     set_timeouts(&channel.stream)?;
     let (file, bytes) = file.unzip();
     let request = v1::StoreRequest {
@@ -132,6 +138,7 @@ fn call(
         bytes: bytes.unwrap_or_default(),
         folder: folder.to_owned(),
         ticket: peer.ticket.clone(),
+        waits: false,
     };
     wire::write(&mut channel.writer, &request, file)?;
     let reply: v1::StoreReply = wire::read(&mut channel.reader)?;
@@ -150,7 +157,13 @@ pub(super) fn get(peer: &v1::FilePeer, store: &FileStore, key: &v1::FileKey) -> 
 /// Copies a file of `store` to a peer, and returns once it is durable there.
 pub(super) fn put(peer: &v1::FilePeer, store: &FileStore, key: &v1::FileKey) -> io::Result<()> {
     let file = store.read(key)?.ok_or(ErrorKind::NotFound)?;
-    call(peer, &key.folder, Operation::Put(key.name.clone()), Some(file)).map(drop)
+    call(
+        peer,
+        &key.folder,
+        Operation::Put(key.name.clone()),
+        Some(file),
+    )
+    .map(drop)
 }
 
 #[cfg(test)]

@@ -46,8 +46,9 @@ pub(super) async fn serve(
                 stored.await.map(|reply| (reply, None))
             }
             Some(Operation::Probe(probe)) => {
+                let probe = v1::FolderProbe { job, ..probe };
                 let reply = v1::StoreReply {
-                    sharing: status.sharing(v1::FolderProbe { job, ..probe }).await.into(),
+                    sharing: status.sharing(probe, request.waits).await.into(),
                     ..v1::StoreReply::default()
                 };
                 Ok((reply, None))

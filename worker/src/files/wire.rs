@@ -34,7 +34,10 @@ pub(super) fn failure(error: &io::Error) -> v1::StoreReply {
 }
 
 pub(super) fn is_out_of_space(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+    matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    )
 }
 
 /// Runs `receive` on the next `bytes` bytes of a stream, and then skips those that it has not read.

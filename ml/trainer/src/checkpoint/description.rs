@@ -150,6 +150,7 @@ impl Description {
             name: file.name,
             bytes: file.bytes,
             hash: file.blake3,
+            holders: Vec::new(),
         };
         let manifest = Manifest {
             history: History(parsed.history),

@@ -52,6 +52,12 @@ impl<'a> File<'a> {
         Self(parts.collect())
     }
 
+    /// Returns the parts, in order.
+    #[must_use]
+    pub fn parts(&self) -> Vec<&[u8]> {
+        self.0.iter().map(AsRef::as_ref).collect()
+    }
+
     /// Concatenates the parts.
     #[must_use]
     pub fn to_vec(&self) -> Vec<u8> {
@@ -83,6 +89,7 @@ pub(super) fn named_file_ref(step: Step, logical: &str, suffix: &str, file: &Fil
         name,
         bytes: hasher.count(),
         hash,
+        holders: Vec::new(),
     }
 }
 
@@ -228,6 +235,19 @@ pub fn map_verified(
         }
         read => read,
     }
+}
+
+/// Memory-maps a downloaded copy of `file` that no one else can modify, and verifies it.
+///
+/// # Errors
+/// Returns an error if the copy cannot be read, or differs from `file`.
+pub fn map_download(copy: fs::File, file: &FileRef) -> io::Result<Bytes> {
+    let bytes = map_file(copy, file.bytes)?;
+    if blake3::hash(&bytes).to_hex().as_str() != file.hash {
+        let message = format!("{} does not match its recorded hash", file.name);
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    Ok(bytes)
 }
 
 /// Reads a file and verifies its recorded size and hash.

@@ -334,6 +334,7 @@ pub(super) fn checkpoint_part(step: u64, file: &str, params_hash: &str) -> v1::C
     v1::CheckpointPart {
         step,
         file: Some(v1::FileRef {
+            holders: Vec::new(),
             name: format!("{step}.{file}"),
             bytes: 8,
             hash: "00".to_owned(),

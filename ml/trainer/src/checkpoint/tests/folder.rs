@@ -160,6 +160,7 @@ fn invalid_file_names_are_not_opened() {
     ];
     for name in invalid_names {
         let file = FileRef {
+            holders: Vec::new(),
             name: name.to_owned(),
             bytes: 0,
             hash: String::new(),
