@@ -43,6 +43,10 @@ pub struct Token {
 }
 
 impl Token {
+    /// The expiry time that marks a pre-shared token. Such a token is kept forever after its
+    /// revocation, because the coordinators would otherwise register it again.
+    pub const PRESHARED_EXPIRY: Option<u64> = Some(u64::MAX);
+
     /// Checks that the token can be used at `now_ms`.
     ///
     /// # Errors

@@ -51,7 +51,7 @@ mod system;
 mod traces;
 mod workers;
 
-pub use access::{Security, admin_marker, last_listen_address, local_address};
+pub use access::{PresharedTokens, Security, admin_marker, last_listen_address, local_address};
 pub use backup::{BackupError, receive as receive_backup, restore};
 pub use bootstrap::{BootstrapError, stored_listen_address};
 pub use driver::DriverError;

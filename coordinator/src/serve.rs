@@ -146,7 +146,7 @@ pub async fn serve_users(
 pub async fn serve_with(
     users: AllowedUsers,
     security: Security,
-    options: Options,
+    mut options: Options,
     shutdown: CancellationToken,
     ready: impl FnOnce(SocketAddr, Option<Arc<Keyring>>),
 ) -> Result<(), Error> {
@@ -158,7 +158,10 @@ pub async fn serve_with(
         .await
         .map_err(listen_error)?;
     let address = listener.local_addr().map_err(listen_error)?;
-    let preparing = access::setup::prepare(&options, &security, address);
+    let preparing = async {
+        access::formation::form(&mut options, &security.preshared, &listener, address).await?;
+        access::setup::prepare(&options, &security, address).await
+    };
     let Some(keyring) = shutdown.run_until_cancelled(Box::pin(preparing)).await else {
         return Ok(());
     };
@@ -204,6 +207,7 @@ pub async fn serve_with(
         keyring,
         driver: handle.clone(),
         allows_plaintext,
+        preshared: Arc::new(security.preshared),
     });
     let founding = FoundingToken::in_data(&storage.data);
     let _keys = gate

@@ -16,10 +16,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use webpki::KeyUsage;
+use tonic::Status;
+use webpki::{EndEntityCert, KeyUsage};
 
 use crate::chain::{Chain, PROVIDER, server_name};
 use crate::error::Mismatch;
+use crate::token::JoinToken;
 
 pub(crate) type BoxError = Box<dyn StdError + Send + Sync>;
 
@@ -41,6 +43,33 @@ pub async fn probe(address: &str, root: Option<Digest>) -> Option<Mismatch> {
         .ok()?
         .err()?;
     error.downcast_ref().cloned()
+}
+
+/// Returns the root under which `token` may be sent to the coordinator at `address`. A pre-shared
+/// token names no root, so the server's certificate must prove that its cluster knows the token.
+/// Nothing is sent after the handshake.
+///
+/// # Errors
+/// Returns an error if the server does not respond, or with a [`Mismatch`] if it has no such proof.
+pub async fn trusted_root(address: &str, token: &JoinToken) -> Result<Digest, Status> {
+    if !token.is_preshared() {
+        return Ok(token.root());
+    }
+    let find = async {
+        let stream = connect(TcpStream::connect(address).await?, PinnedRoot(None), None).await?;
+        let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let chain = Chain::new(certificates.iter().map(|der| der.to_vec()))?;
+        let (root, proof) = (chain.root(), token.proof(&chain.root()));
+        let has_proof = EndEntityCert::try_from(&chain.certificates()[0])
+            .is_ok_and(|leaf| leaf.valid_dns_names().any(|name| name == proof));
+        match has_proof {
+            true => Ok(root),
+            false => Err(BoxError::from(Mismatch::UnknownToken)),
+        }
+    };
+    let found = tokio::time::timeout(PROBE_TIMEOUT, find).await;
+    let found = found.map_err(|_| Status::unavailable("it did not respond"))?;
+    found.map_err(Status::from_error)
 }
 
 /// Performs the handshake with a coordinator under `root`. The error is a [`Mismatch`] if the
@@ -112,7 +141,7 @@ pub(crate) fn verify_server(chain: &Chain, root: &Digest, now: UnixTime) -> Resu
     }
 }
 
-/// Accepts only coordinators under one root. Only [`probe`] omits the root.
+/// Accepts only coordinators under one root. Only [`probe`] and [`trusted_root`] omit the root.
 #[derive(Debug)]
 struct PinnedRoot(Option<Digest>);
 

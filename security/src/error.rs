@@ -70,6 +70,12 @@ pub enum Mismatch {
          cluster; check the address, or ask this cluster's admin for a token"
     )]
     ForeignCluster,
+    /// The server's certificate does not prove that its cluster knows a pre-shared token.
+    #[error(
+        "it does not know this pre-shared token; check the address, and compare the token with the \
+         files in the coordinator's --preshared-tokens"
+    )]
+    UnknownToken,
     /// The server's certificate is not valid at the time on this machine's clock.
     #[error(
         "its certificate {0} according to this machine's clock; correct the clock here or on the \

@@ -102,7 +102,8 @@ async fn attempt(
     request: v1::JoinRequest,
 ) -> Result<v1::CertificateReply, Status> {
     let endpoint = resolver.endpoint().map_err(Status::unavailable)?;
-    let channel = Connector::anonymous(token.root()).connect_lazy(&endpoint);
+    let root = crate::trusted_root(resolver.current(), token).await?;
+    let channel = Connector::anonymous(root).connect_lazy(&endpoint);
     let mut client = AccessClient::new(channel);
     let reply = tokio::time::timeout(2 * ATTEMPT_TIMEOUT, client.join(request)).await;
     let reply = reply.map_err(|_| Status::unavailable("it did not respond"))?;

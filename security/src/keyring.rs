@@ -24,6 +24,7 @@ use crate::error::Error;
 use crate::files;
 use crate::key::{Key, KeyFile, random, to_pem};
 use crate::sealing::SealingKey;
+use crate::token::JoinToken;
 
 /// The default lifetime of certificates.
 pub const DEFAULT_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -42,6 +43,7 @@ pub struct Keyring {
     key: Key,
     lifetime: Duration,
     hosts: Vec<String>,
+    preshared: Vec<JoinToken>,
     inner: Mutex<Inner>,
 }
 
@@ -115,6 +117,7 @@ impl Keyring {
             key,
             lifetime: DEFAULT_CERTIFICATE_LIFETIME,
             hosts: Vec::new(),
+            preshared: Vec::new(),
             inner: Mutex::new(inner),
         }))
     }
@@ -144,6 +147,12 @@ impl Keyring {
             hosts,
             ..self
         }
+    }
+
+    /// Makes this member's own certificate prove that its cluster knows these pre-shared tokens.
+    #[must_use]
+    pub fn with_preshared(self, preshared: Vec<JoinToken>) -> Self {
+        Self { preshared, ..self }
     }
 
     /// Creates the first root and the key for secrets.
@@ -350,8 +359,9 @@ impl Keyring {
             return Ok((root, Arc::clone(certified)));
         }
         let actor = Actor::coordinator(self.member);
-        let chain =
-            authority.issue(self.key.public(), &actor, &self.hosts, (now, self.lifetime))?;
+        let proofs = self.preshared.iter().map(|token| token.proof(&root));
+        let hosts: Vec<String> = self.hosts.iter().cloned().chain(proofs).collect();
+        let chain = authority.issue(self.key.public(), &actor, &hosts, (now, self.lifetime))?;
         let certified = self.key.certified(&chain)?;
         inner
             .certificates

@@ -37,7 +37,7 @@ mod token;
 
 pub use acceptor::{Acceptor, PeerCertificate, TLS_HANDSHAKE_BYTE, TlsStream};
 pub use connector::{Channel, Connector};
-pub use dial::{probe, speaks_tls};
+pub use dial::{probe, speaks_tls, trusted_root};
 pub use error::{Error, Mismatch};
 pub use join::{join, join_with_key};
 pub use key::{Key, digest, random};

@@ -6,6 +6,7 @@
 mod bad_input;
 mod capture;
 mod lifecycle;
+mod preshared;
 mod roles;
 
 use std::process::Output;

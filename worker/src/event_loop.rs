@@ -29,6 +29,7 @@ use crate::process_handle::ProcessHandle;
 use crate::registry::{Entry, Exit, is_same_token};
 use crate::secrets::{JobInputs, Secrets};
 use crate::shutdown::{GracefulShutdown, Shutdown};
+use crate::state_folder::set_ready;
 use crate::task_event::{EventSender, LogSender, TaskEvent};
 
 mod gpu_faults;
@@ -273,11 +274,13 @@ impl EventLoop {
             }
             TaskEvent::AcceptsLogs(log_sender) => {
                 self.log_sender.send_replace(Some(log_sender));
+                set_ready(&self.launch.state_folder, true);
             }
             TaskEvent::Disconnected => {
                 self.control = None;
                 self.records = None;
                 self.log_sender.send_replace(None);
+                set_ready(&self.launch.state_folder, false);
                 self.handle_input(Input::Disconnected);
             }
             TaskEvent::ProbeFinished(probe_result) => self.on_probe_finished(*probe_result),

@@ -1,7 +1,7 @@
 //! The worker's key and certificate on a secure cluster. They are stored in its state directory, so
 //! a token is needed only once.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_security::{Actor, Connector, Error, JoinToken, Login, Role};
@@ -25,6 +25,20 @@ impl Options {
     pub fn is_secure(&self) -> bool {
         self.token.is_some() || self.state.join(IDENTITY_FILE).exists()
     }
+}
+
+/// Returns the name under which the worker with the state directory `state` has joined, or else
+/// `prefix` with a random suffix. A secure cluster never gives a name to a second key by itself.
+///
+/// # Errors
+/// Returns an error if the stored identity cannot be read.
+pub fn unique_name(prefix: &str, state: &Path) -> Result<String, Error> {
+    if let Some(login) = Login::load(&state.join(IDENTITY_FILE))? {
+        return Ok(login.actor().name.clone());
+    }
+    let [a, b, c] = muster_security::random()?;
+    // A name has at most 63 characters.
+    Ok(format!("{prefix:.56}-{a:02x}{b:02x}{c:02x}"))
 }
 
 /// The inputs from which a worker gets its identity.

@@ -60,6 +60,7 @@ mod takeover;
 mod task_event;
 
 pub use error::Error;
+pub use identity::unique_name;
 pub use masking::mask_output;
 pub use options::{Options, RunAs};
 pub use run::run;

@@ -68,6 +68,8 @@ pub(crate) const INCARNATION_FILE: &str = "life";
 const LOCK_FILE: &str = "lock";
 /// The file that holds the rank listener's address, and the daemon's pid and start time.
 const RANK_LISTENER_FILE: &str = "door";
+/// The file that exists while a coordinator has accepted the daemon, for readiness probes.
+const READY_FILE: &str = "ready";
 /// The directory that holds the process records.
 const REGISTRY_DIR: &str = "ranks";
 /// The directory that holds the ranks' logs, with one subdirectory per job.
@@ -125,6 +127,20 @@ fn open_lock(folder: &Path) -> io::Result<File> {
         .open(folder.join(LOCK_FILE))
 }
 
+/// Creates or removes the file that readiness probes test.
+pub(crate) fn set_ready(folder: &Path, is_ready: bool) {
+    let path = folder.join(READY_FILE);
+    let result = match is_ready {
+        true => replace_file(&path, b""),
+        false => fs::remove_file(&path),
+    };
+    if let Err(error) = result
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!("cannot update {}: {error}", path.display());
+    }
+}
+
 impl StateFolder {
     /// Creates the directory if it is missing, and changes nothing that exists.
     ///
@@ -159,6 +175,7 @@ impl StateFolder {
         }
         lock.set_len(0)?;
         writeln!(&lock, "{}", std::process::id())?;
+        set_ready(folder, false);
         // The directory itself keeps its mode if it existed, because it may have other uses.
         for private in [LOGS_DIR, REGISTRY_DIR].map(|name| folder.join(name)) {
             Self::create(&private)?;

@@ -274,7 +274,8 @@ impl Access {
             let used_ms = (token.uses_left == Some(0)).then_some(token.created_ms);
             let expired_ms = token.expires_ms.filter(|ms| *ms <= now_ms);
             let unusable_ms = token.revoked_ms.or(expired_ms).or(used_ms);
-            unusable_ms.is_none_or(|ms| has_room && is_recent(ms))
+            token.expires_ms == Token::PRESHARED_EXPIRY
+                || unusable_ms.is_none_or(|ms| has_room && is_recent(ms))
         });
         let has_room = self.credentials.len() < MAX_ENTRIES - 1;
         self.credentials.retain(|_, credential| {

@@ -116,6 +116,24 @@ fn valid_credentials_outlive_their_tokens() {
 }
 
 #[test]
+fn revocation_of_a_preshared_token_is_never_forgotten() {
+    let access = &mut Access::default();
+    let register = AccessCommand::CreateToken(Token {
+        digest: [1; 32],
+        actor: worker(""),
+        created_ms: 0,
+        expires_ms: Token::PRESHARED_EXPIRY,
+        uses_left: None,
+        revoked_ms: None,
+    });
+    access.apply(register.clone(), 0).unwrap();
+    revoke(access, RevokeTarget::Id(short_id(&[1; 32])), false).unwrap();
+    let later = 400 * DAY_MS;
+    access.apply(register, later).unwrap();
+    assert_refused(join(access, 1, 7, worker("a"), later), "was revoked");
+}
+
+#[test]
 fn rotation_never_returns_to_an_earlier_root() {
     let access = &mut Access::default();
     for root in [1, 2, 3] {

@@ -30,7 +30,10 @@ impl FoundingToken {
     }
 
     pub(super) fn create(&self, keyring: &Keyring) -> Result<(), Error> {
-        let token = JoinToken::generate(keyring.signing_root()?)?;
+        self.set(&JoinToken::generate(keyring.signing_root()?)?)
+    }
+
+    pub(super) fn set(&self, token: &JoinToken) -> Result<(), Error> {
         files::write_private(&self.path, &format!("{}\n", token.expose()))
     }
 

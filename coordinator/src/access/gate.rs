@@ -15,6 +15,7 @@ use muster_security::{Connector, JoinToken, Keyring, PeerCertificate, status};
 use tonic::codegen::{Service, http};
 use tonic::{Code, Request, Status};
 
+use super::preshared::PresharedTokens;
 use super::principal::Principal;
 use super::rules::{Rule, is_needed_to_register, rule};
 use crate::driver_handle::{AccessView, Handle};
@@ -31,6 +32,7 @@ pub(crate) struct Gate {
     pub(crate) keyring: Arc<Keyring>,
     pub(crate) driver: Handle,
     pub(crate) allows_plaintext: bool,
+    pub(crate) preshared: Arc<PresharedTokens>,
 }
 
 /// The evidence of a caller's identity.

@@ -27,11 +27,16 @@ pub(super) async fn join(
         check_name(&machine.name).map_err(Status::invalid_argument)?;
     }
     let view = gate.driver.access_view();
-    if founding.is(&token) {
+    // A pre-shared token serves as the founding token until it is registered.
+    let is_registered = view.access.token(&token.digest()).is_some();
+    if !is_registered && founding.is(&token) {
         let actor = admit_founder(gate, founding, &view, machine, key)?;
         return certificate(gate, &request.public_key, &actor);
     }
     gate.driver.leadership().borrow().require_leader()?;
+    if !is_registered && gate.preshared.contains(&token) {
+        return Err(Status::unavailable("the token is not registered yet"));
+    }
     let token = token.digest();
     let granted = view.access.known_token(&token);
     let granted = granted.map_err(Status::unauthenticated)?;

@@ -10,6 +10,7 @@ use muster_cluster::access::Actor;
 use muster_security::{Connector, DEFAULT_CERTIFICATE_LIFETIME, Error, JoinToken, Keyring, files};
 
 use super::founding::FoundingToken;
+use super::preshared::PresharedTokens;
 use super::sync;
 use crate::bootstrap::{initial_identity, query_group};
 use crate::identity::Identity;
@@ -34,6 +35,9 @@ pub struct Security {
     pub certificate_lifetime: Duration,
     /// Further host names and addresses for this member's certificate.
     pub hosts: Vec<String>,
+    /// Tokens that the cluster accepts from its first start. With them, a group forms by itself, and
+    /// replaces a member that has lost its data. They require `is_requested`.
+    pub preshared: PresharedTokens,
 }
 
 impl Default for Security {
@@ -44,6 +48,7 @@ impl Default for Security {
             allows_plaintext: false,
             certificate_lifetime: DEFAULT_CERTIFICATE_LIFETIME,
             hosts: Vec::new(),
+            preshared: PresharedTokens::default(),
         }
     }
 }
@@ -152,6 +157,7 @@ pub(crate) async fn prepare(
     hosts.sort();
     hosts.dedup();
     let keyring = keyring.with_certificates(security.certificate_lifetime, hosts);
+    let keyring = keyring.with_preshared(security.preshared.to_vec());
     Ok(Some(Arc::new(keyring)))
 }
 

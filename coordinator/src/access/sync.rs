@@ -1,9 +1,9 @@
 //! The task that keeps a member's keys and the replicated state in agreement. It registers the
-//! first root and the member's key, and fetches a CA under each new root.
+//! first root, the member's key and the pre-shared tokens, and fetches a CA under each new root.
 
 use std::time::{Duration, Instant};
 
-use muster_cluster::access::{AccessCommand, Actor};
+use muster_cluster::access::{AccessCommand, Actor, Role};
 use muster_cluster::command::Command;
 use muster_proto::address;
 use muster_proto::v1::access_client::AccessClient;
@@ -58,8 +58,9 @@ pub(crate) async fn run(gate: Gate, founding: FoundingToken) {
             // Only the founder has the file.
             let _ = std::fs::remove_file(&founding.path);
         }
+        let needs_copy = founding.path.exists() && gate.preshared.of(Role::Coordinator).is_none();
         let warning = match result {
-            _ if !waiting.is_empty() && founding.path.exists() => Some(format!(
+            _ if !waiting.is_empty() && needs_copy => Some(format!(
                 "members {waiting:?} have not joined the secure group yet: copy {} to them, and \
                  start them with --secure --token-file FILE",
                 founding.path.display()
@@ -99,7 +100,7 @@ fn unregistered_members(gate: &Gate, view: &AccessView) -> Vec<u64> {
         .collect()
 }
 
-/// Records the leader's root and key, if the state lacks them.
+/// Records the leader's root and key, and the pre-shared tokens, if the state lacks them.
 async fn register_cluster(
     gate: &Gate,
     view: &AccessView,
@@ -123,7 +124,7 @@ async fn register_cluster(
     if !is_registered {
         register(gate, gate.keyring.key().id(), actor).await?;
     }
-    Ok(())
+    gate.preshared.register(gate, view).await
 }
 
 /// Synchronizes with the leader and, if that is not enough, with the other members.

@@ -10,7 +10,7 @@ use clap::Args;
 use muster_client::local_clusters::announce;
 use muster_cluster::error_chain;
 use muster_cluster::plan::Timeouts;
-use muster_coordinator::{AllowedUsers, Hook, Security, local_address};
+use muster_coordinator::{AllowedUsers, Hook, PresharedTokens, Security, local_address};
 use muster_security::Keyring;
 
 use super::shared_checkpoints;
@@ -72,6 +72,10 @@ struct Coordinator {
     /// its admin. A secure data directory stays secure without this flag
     #[arg(long)]
     secure: bool,
+    /// Accept the tokens in the files admin, coordinator, worker and viewer of this directory. A
+    /// group then forms by itself, and replaces a member that has lost its data. Implies --secure
+    #[arg(long, value_name = "FOLDER")]
+    preshared_tokens: Option<PathBuf>,
     /// Also serve workers, clients and members that have no token yet, while you secure a running
     /// cluster. Anyone who can reach the port still controls the cluster
     #[arg(long, requires = "secure")]
@@ -162,10 +166,13 @@ impl Coordinator {
                 .map_err(Failure::bad_input)?,
             None => SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT)),
         };
-        let is_requested = self.secure || token.is_given();
+        let preshared = self.preshared_tokens.as_deref().map(PresharedTokens::read);
+        let preshared = preshared.transpose()?;
+        let is_requested = self.secure || token.is_given() || preshared.is_some();
         let security = Security {
             is_requested,
             token: token.read(is_requested && !self.tree)?,
+            preshared: preshared.unwrap_or_default(),
             allows_plaintext: self.allow_plaintext,
             certificate_lifetime: self.certificate_lifetime,
             hosts: std::iter::once(startup::machine_name())

@@ -42,6 +42,10 @@ pub(crate) struct Worker {
     /// Worker name, unique in the cluster [default: SLURMD_NODENAME, or the host name]
     #[arg(long)]
     name: Option<String>,
+    /// Add a random suffix to the name, so that a replacement machine with the same host name can
+    /// join a secure cluster. The worker keeps that name as long as it has its state directory
+    #[arg(long)]
+    unique_name: bool,
     /// Number of ranks that can run concurrently on the CPU
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     devices: u32,
@@ -93,6 +97,10 @@ impl Worker {
         let state = match self.state {
             Some(state) => state,
             None => muster_worker::worker_state_folder(&name, &state_folder(None)?)?,
+        };
+        let name = match self.unique_name {
+            true => muster_worker::unique_name(&name, &state)?,
+            false => name,
         };
         let machine = tokio::sync::watch::Sender::default();
         let options = muster_worker::Options {

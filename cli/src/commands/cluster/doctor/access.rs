@@ -73,7 +73,7 @@ impl Access {
                 format!("{log_in}; a worker needs only `muster worker --token TOKEN`"),
             ),
             Self::Refused(reason) => fail(CHECK, reason.clone(), log_in),
-            Self::Untrusted(address, Mismatch::ForeignCluster) => fail(
+            Self::Untrusted(address, Mismatch::ForeignCluster | Mismatch::UnknownToken) => fail(
                 CHECK,
                 format!("this user's login belongs to another cluster than the one at {address}"),
                 format!("check --coordinator and MUSTER_LOGIN, or {log_in}"),
