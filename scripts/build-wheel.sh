@@ -2,7 +2,7 @@
 # Builds the muster-train wheel from the `dist` profile and checks it with auditwheel. The wheel is linked with zig
 # against glibc 2.28, so it runs on any manylinux_2_28 system, whatever the glibc of this machine.
 #
-#   scripts/build-wheel.sh [MATURIN_OPTION...]     for example: --features cuda
+#   scripts/build-wheel.sh [MATURIN_OPTION...]
 #
 # The wheel is written to target/dist-wheel. The tools are installed from PyPI into target/wheel-tools.
 set -eu

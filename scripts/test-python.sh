@@ -30,18 +30,18 @@ if [ "${1:-}" = --install-only ]; then
 fi
 if [ -x "$tools/bin/ruff" ]; then
     "$tools/bin/ruff" check --no-cache --config python/pyproject.toml --extend-exclude examples/gpt2 \
-        python benches examples tests/gpu/jobs
+        python benches examples tests/gpu/jobs tests/kubernetes
     "$tools/bin/ruff" format --no-cache --config python/pyproject.toml --check --extend-exclude examples/gpt2 \
-        python benches examples tests/gpu/jobs
+        python benches examples tests/gpu/jobs tests/kubernetes
 else
     echo "SKIPPED: the linter is not there; --install-only fetches it"
 fi
 if [ -d "$tools-mypy" ]; then
     # Third-party types are ignored, so that the result does not depend on the installed version of torch.
-    MYPYPATH=python:examples/gallery PYTHONPATH=$tools-mypy python3 -m mypy --config-file python/pyproject.toml \
+    MYPYPATH=python:examples/gallery:tests/kubernetes PYTHONPATH=$tools-mypy python3 -m mypy --config-file python/pyproject.toml \
         --cache-dir "$tools-mypy/cache" --explicit-package-bases --exclude examples/gpt2/ \
         --no-site-packages --ignore-missing-imports --allow-subclassing-any --allow-untyped-decorators \
-        --no-warn-return-any --no-warn-unused-ignores python/muster benches/kill_curve.py examples
+        --no-warn-return-any --no-warn-unused-ignores python/muster benches/kill_curve.py examples tests/kubernetes
 else
     echo "SKIPPED: mypy is not installed; run this script with --install-only"
 fi

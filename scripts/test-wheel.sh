@@ -1,0 +1,52 @@
+#!/bin/sh
+# Installs a wheel into a clean virtual environment outside the checkout, and trains the digits examples there.
+#
+#   scripts/test-wheel.sh WHEEL
+#
+# PYTHON names the interpreter. If it has torch, the environment can import that, and a muster.Run script is tested too.
+set -eu
+[ $# = 1 ] && [ -f "$1" ] || { echo "usage: $0 WHEEL" >&2; exit 2; }
+wheel=$(realpath "$1")
+examples=$(realpath "$(dirname "$0")/../examples")
+python=${PYTHON:-python3}
+digits_hash=38bcc38d9c13
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+cd "$work"
+cp -r "$examples/digits" "$examples/pytorch" .
+unset PYTHONPATH MUSTER_COORDINATOR MUSTER_TOKEN MUSTER_LOGIN
+export MUSTER_STATE="$work/state" MUSTER_CACHE="$work/cache" XDG_CONFIG_HOME="$work/config"
+
+"$python" -m venv venv
+venv/bin/pip install --quiet --no-index "$wheel"
+torch=$("$python" -c 'import importlib.util as u; s = u.find_spec("torch"); print(s.origin if s else "")')
+PATH=$work/venv/bin:$PATH
+
+# Runs muster with --json among these arguments, and prints the hash of the parameters that it trained.
+final_hash() {
+    muster "$@" > events.json || { cat events.json >&2; return 1; }
+    python -c '
+import json
+events = [json.loads(line) for line in open("events.json")]
+print(next(event for event in events if event["event"] == "finished")["arena_hash"][:12])'
+}
+expect() {
+    [ -n "$2" ] && [ "$2" = "$3" ] || { echo "FAILED: $1: got '$2', expected '$3'" >&2; exit 1; }
+    echo "ok: $1: $2"
+}
+
+expect "the command" "$(command -v muster)" "$work/venv/bin/muster"
+expect "the digits job on two ranks" "$(final_hash train --json digits/job.toml --workers 2)" $digits_hash
+
+if [ -z "$torch" ]; then
+    echo "SKIPPED: $python has no torch; PYTHON=... names one that does"
+    exit
+fi
+# Appended to the search path, so the wheel takes precedence over a package beside torch.
+dirname "$(dirname "$torch")" > "$(python -c 'import site; print(site.getsitepackages()[0])')/torch.pth"
+expect "the package" "$(python -c 'import muster, sys; print(muster.__file__.startswith(sys.prefix))')" True
+run() {
+    final_hash run --json --name "ranks-$1" --nproc "$1" --shards 8 pytorch/digits.py
+}
+expect "muster.Run on two ranks and on one" "$(run 2)" "$(run 1)"

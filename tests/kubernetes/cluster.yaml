@@ -1,0 +1,21 @@
+# The objects that the chart expects from a cluster, apart from nodes and volumes.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: training
+---
+# A stand-in for the Prometheus Operator's definition. It accepts any fields.
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: servicemonitors.monitoring.coreos.com
+spec:
+  group: monitoring.coreos.com
+  scope: Namespaced
+  names: { kind: ServiceMonitor, plural: servicemonitors }
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      schema:
+        openAPIV3Schema: { type: object, x-kubernetes-preserve-unknown-fields: true }
