@@ -6,3 +6,21 @@ pub mod cache;
 mod file_system;
 
 pub use file_system::is_network_file_system;
+//!
+//! [`open()`] returns the [`Store`] at a path or URL. A write that has returned is durable and
+//! atomic, every request to a bucket has a time limit, and no error contains a secret. A process
+//! that opens no URL starts no threads and loads no certificates.
+
+mod bucket;
+mod credentials;
+mod error;
+mod folder;
+mod location;
+mod open;
+mod store;
+mod variables;
+
+pub use error::Error;
+pub use folder::Folder;
+pub use open::{check_location, open, open_parent, open_with};
+pub use store::{Children, Object, Store};
