@@ -3,6 +3,7 @@
 
 pub(crate) mod inputs;
 mod name;
+mod resume;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -12,7 +13,6 @@ use clap::Args;
 use muster_cluster::job::Override;
 use muster_cluster::job::spec::WorkersSpec;
 use muster_job::{JobFile, PreparedJob, model_at_path, read_text};
-use muster_proto::v1;
 
 use crate::failure::Failure;
 use crate::render::output::eprint_line;
@@ -52,11 +52,6 @@ impl JobRequest {
     /// file gets a different folder.
     pub(crate) fn claim_state_folder(&self, state: &Path) {
         name::claim(state, &self.origin);
-    }
-
-    pub(crate) fn to_proto(&self) -> v1::Submit {
-        self.job
-            .submission(muster_client::user_name(), self.is_fresh)
     }
 }
 

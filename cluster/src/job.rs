@@ -25,7 +25,7 @@ pub mod table;
 mod tests;
 pub mod variables;
 
-pub use draft::{JobDraft, Override};
+pub use draft::{JobDraft, Override, is_url};
 pub use error::Error;
 pub use key::{Affects, Key, Kind};
 #[expect(deprecated, reason = "keeps the former name available")]

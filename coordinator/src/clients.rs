@@ -315,7 +315,7 @@ impl Clients for ClientsService {
         request: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesReply>, Status> {
         let caller = Principal::of(&request)?;
-        let nodes = self
+        let (nodes, bucket) = self
             .driver
             .read(allows_stale(&request), move |coordinator, now| {
                 let mut nodes = coordinator.node_views(now);
@@ -328,7 +328,7 @@ impl Clients for ClientsService {
                 if !caller.can_access_job_of("") {
                     lists::hide_other_jobs(&mut nodes, coordinator, &caller);
                 }
-                nodes
+                (nodes, coordinator.checkpoint_bucket().map(str::to_owned))
             })
             .await?;
         Ok(Response::new(v1::ListNodesReply {
@@ -336,6 +336,7 @@ impl Clients for ClientsService {
             coordinator_pid: std::process::id(),
             now_ms: crate::system::wall_ms(),
             hooks_told_ms: self.delivered.get(),
+            checkpoint_bucket: bucket.unwrap_or_default(),
         }))
     }
 

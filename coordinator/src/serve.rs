@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_cluster::job::is_url;
 use muster_coordinator_core::Coordinator;
 use muster_coordinator_core::consensus::{Recovered, ReplicaId};
 use muster_coordinator_core::coordinator::{GENESIS_INDEX, Options as CoreOptions};
@@ -353,7 +354,10 @@ async fn open(
     std::fs::create_dir_all(&data).map_err(io_error(&data))?;
     let checkpoints = options.checkpoints.clone();
     let checkpoints = checkpoints.unwrap_or_else(|| data.join("checkpoints"));
-    let checkpoints = std::path::absolute(&checkpoints).map_err(io_error(&checkpoints))?;
+    let checkpoints = match checkpoints.to_str().is_some_and(is_url) {
+        true => checkpoints,
+        false => std::path::absolute(&checkpoints).map_err(io_error(&checkpoints))?,
+    };
 
     // Open the store first: its lock stops a second coordinator from touching anything else.
     let folder = data.join("log");

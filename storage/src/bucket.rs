@@ -122,7 +122,9 @@ impl Store for Bucket {
         let client = &self.client;
         self.run("read", Some(name), async |path| {
             let response = within(client.timeout, client.backend.get(&path)).await?;
-            within(client.timeout, response.bytes()).await.map(Vec::from)
+            within(client.timeout, response.bytes())
+                .await
+                .map(Vec::from)
         })
     }
 
@@ -155,7 +157,9 @@ impl Store for Bucket {
             let (objects, folders) = (listing.objects.iter(), listing.common_prefixes.iter());
             let children = Children {
                 objects: objects.filter_map(|meta| self.object(meta)).collect(),
-                folders: folders.filter_map(|path| self.relative_name(path)).collect(),
+                folders: folders
+                    .filter_map(|path| self.relative_name(path))
+                    .collect(),
             };
             Ok(children.sorted())
         })

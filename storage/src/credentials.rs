@@ -69,7 +69,8 @@ impl CredentialProvider for Chain {
         {
             return self.ask_network().await;
         }
-        if get("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        if get("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        {
             return Err(error(NO_CREDENTIALS));
         }
         self.ask_network().await.map_err(|_| error(NO_CREDENTIALS))

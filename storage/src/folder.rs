@@ -118,10 +118,11 @@ impl Store for Folder {
             let folder = Self(self.0.join(&name));
             // A link may lead back to an ancestor.
             if !folder.0.is_symlink() {
-                all.objects.extend(folder.list()?.into_iter().map(|object| Object {
-                    name: format!("{name}/{}", object.name),
-                    ..object
-                }));
+                all.objects
+                    .extend(folder.list()?.into_iter().map(|object| Object {
+                        name: format!("{name}/{}", object.name),
+                        ..object
+                    }));
             }
         }
         Ok(all.sorted().objects)

@@ -1,19 +1,15 @@
 //! Storage for checkpoints, data and code: local folders, object stores, archives and a cache.
-
-pub mod archive;
-
-pub mod cache;
-mod file_system;
-
-pub use file_system::is_network_file_system;
 //!
 //! [`open()`] returns the [`Store`] at a path or URL. A write that has returned is durable and
 //! atomic, every request to a bucket has a time limit, and no error contains a secret. A process
 //! that opens no URL starts no threads and loads no certificates.
 
+pub mod archive;
 mod bucket;
+pub mod cache;
 mod credentials;
 mod error;
+mod file_system;
 mod folder;
 mod location;
 mod open;
@@ -21,6 +17,7 @@ mod store;
 mod variables;
 
 pub use error::Error;
+pub use file_system::is_network_file_system;
 pub use folder::Folder;
 pub use open::{check_location, open, open_parent, open_with};
 pub use store::{Children, Object, Store};

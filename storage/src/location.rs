@@ -107,7 +107,8 @@ impl Location {
             ));
         }
         let parts: Vec<&str> = prefix.split('/').filter(|part| !part.is_empty()).collect();
-        let is_invalid = |part: &&str| matches!(*part, "." | "..") || part.contains(char::is_control);
+        let is_invalid =
+            |part: &&str| matches!(*part, "." | "..") || part.contains(char::is_control);
         if parts.iter().any(is_invalid) {
             return Err("expected a URL without \".\", \"..\" or control characters".to_owned());
         }

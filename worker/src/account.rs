@@ -32,6 +32,10 @@ const INHERITED: &[&str] = &[
     "MKL_*",
     "PYTORCH_*",
     "TORCH_NCCL_*",
+    "AWS_ENDPOINT_URL*",
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+    "AWS_EC2_METADATA_*",
 ];
 
 /// The exceptions among those: credentials, and the worker's own folders.

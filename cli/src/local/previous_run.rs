@@ -17,6 +17,7 @@ use std::fs;
 use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 
+use muster_cluster::job::is_url;
 use muster_proto::event::{Event, EventKind};
 
 use crate::failure::Failure;
@@ -140,6 +141,8 @@ impl PreviousRun {
         for old in self.checkpoint_folders(&backup_dir) {
             if old != new && old.is_dir() {
                 warn_if_not_removed(&old, fs::remove_dir_all(&old));
+            } else if let Some(url) = old.to_str().filter(|url| old != new && is_url(url)) {
+                warn_if_not_removed(&old, remove_objects(url));
             }
         }
         // Rename first, so that a partly deleted run is never mistaken for a complete one.
@@ -264,6 +267,15 @@ fn warn_if_not_removed(path: &Path, result: io::Result<()>) {
     {
         tracing::warn!("cannot remove {}: {error}", path.display());
     }
+}
+
+/// Deletes the checkpoints under a prefix in a bucket.
+fn remove_objects(url: &str) -> io::Result<()> {
+    let store = muster_storage::open(url)?;
+    for object in store.children()?.objects {
+        store.delete(&object.name)?;
+    }
+    Ok(store.remove_unfinished(&|_: &str| true).map(drop)?)
 }
 
 #[cfg(test)]

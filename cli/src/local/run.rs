@@ -102,7 +102,7 @@ impl Run<'_> {
                 // `alone` guarantees that no process of the job is running. That is true until this
                 // run starts its workers, because this run holds the directory lock.
                 alone: !has_workers,
-                ..self.request.to_proto()
+                ..self.request.to_proto()?
             };
             let reply = tokio::select! {
                 reply = client.submit(submit) => reply?,

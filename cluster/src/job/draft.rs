@@ -266,9 +266,25 @@ impl Value {
     }
 }
 
-/// Resolves a path from a job file. A relative path is joined to `base_dir`, the file's folder.
+/// Whether a location starts with `scheme://`, for any scheme.
+#[must_use]
+pub fn is_url(location: &str) -> bool {
+    location.split_once("://").is_some_and(|(scheme, _)| {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte);
+        scheme.starts_with(|first: char| first.is_ascii_alphabetic())
+            && scheme.bytes().all(is_allowed)
+    })
+}
+
+/// Resolves a path from a job file. A relative path is joined to `base_dir`, the file's folder. A
+/// URL is unchanged, except that `file:///PATH` becomes `/PATH`.
 #[must_use]
 pub fn resolve_path(base_dir: &Path, path: &str) -> PathBuf {
+    let local = path.strip_prefix("file://");
+    let path = local.filter(|path| path.starts_with('/')).unwrap_or(path);
+    if is_url(path) {
+        return path.into();
+    }
     // `components` drops `.` but keeps `..`, whose meaning depends on symbolic links.
     base_dir.join(path).components().collect()
 }

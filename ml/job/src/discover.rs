@@ -7,44 +7,45 @@ use std::path::Path;
 use muster_cluster::ids::JobName;
 use muster_cluster::job::JobSpec;
 use muster_proto::v1;
-use muster_trainer::checkpoint::{self, Description};
+use muster_trainer::checkpoint::{self, CheckpointError, Description};
 
-/// Returns the newest complete checkpoint in the job's `checkpoint.folder`, together with its
-/// predecessors. Returns `None` if there is none or the key is unset. Checkpoints with the same job
-/// name but incompatible settings are skipped, because runs with several seeds may share one
-/// directory.
+/// Returns the newest complete checkpoint of a job in `folder`, together with its predecessors.
+/// Checkpoints with the same job name but incompatible settings are skipped, because runs with
+/// several seeds may share one directory.
 ///
 /// `project` is the job file's directory. A job named after that directory changes its name when
 /// the directory is renamed. For such a job, checkpoints inside the project are accepted under any
 /// name if the identity (the fingerprint of the settings that affect results) matches.
-pub(crate) fn resumable_checkpoints(spec: &JobSpec, project: &Path) -> Option<v1::Found> {
-    let folder = spec.checkpoint.folder.as_ref()?;
+pub(crate) fn resumable_checkpoints(
+    spec: &JobSpec,
+    folder: &Path,
+    project: &Path,
+) -> Result<Option<v1::Found>, CheckpointError> {
     let settings = spec.table().settings();
     let is_compatible = |description: &Description| {
         description.job == spec.name && description.settings.can_resume_with(&settings)
     };
-    let by_name = checkpoint::newest(folder, Some(&spec.name), is_compatible);
+    let mut found = checkpoint::newest(folder, Some(&spec.name), is_compatible)?;
     let is_named_after_project =
         project.file_name().and_then(|name| name.to_str()) == Some(spec.name.as_str());
-    let mut found = by_name.or_else(|| {
-        if !is_named_after_project || !folder.starts_with(project) {
-            return None;
-        }
-        let identity = &spec.work.identity;
-        checkpoint::newest(folder, None, |description| {
-            description.manifest.identity == *identity
-        })
-    })?;
-    found.settings.restore_variables(spec.table());
-    Some((&found).into())
+    if found.is_none() && is_named_after_project && folder.starts_with(project) {
+        found = checkpoint::newest(folder, None, |description| {
+            description.manifest.identity == spec.work.identity
+        })?;
+    }
+    Ok(found.map(|mut found| {
+        found.settings.restore_variables(spec.table());
+        (&found).into()
+    }))
 }
 
 /// Returns a job's settings by key, from its newest checkpoint in `folder`. The map is empty if
-/// there is no checkpoint. Variables that look like secrets are masked.
+/// no checkpoint can be read. Variables that look like secrets are masked.
 #[must_use]
 pub fn checkpoint_settings(folder: &Path, job: &JobName) -> BTreeMap<String, String> {
     let newest = checkpoint::newest(folder, Some(job), |description| description.job == *job);
     let settings = newest
+        .unwrap_or_default()
         .map(|description| description.settings.with_masked_variables())
         .unwrap_or_default();
     let entries = settings.iter();
@@ -108,7 +109,9 @@ mod tests {
         write(&spec_with("train.seed=1"), "0a", 300, 1_000);
         write(&spec_with("train.seed=9"), "0b", 500, 2_000);
         let step = |setting: &str| {
-            let found = resumable_checkpoints(&spec_with(setting), Path::new("/project"))?;
+            let found =
+                resumable_checkpoints(&spec_with(setting), folder.path(), Path::new("/project"))
+                    .unwrap()?;
             found.manifests.last().map(|newest| newest.step)
         };
         assert_eq!(step("train.seed=1"), Some(300));

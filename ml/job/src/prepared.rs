@@ -1,7 +1,10 @@
 //! A job that is ready to be submitted.
 
+use std::path::Path;
+
 use muster_cluster::job::JobSpec;
 use muster_proto::v1;
+use muster_trainer::checkpoint::is_bucket;
 
 use crate::discover::resumable_checkpoints;
 use crate::error::Error;
@@ -22,8 +25,13 @@ pub struct PreparedJob {
 
 impl PreparedJob {
     pub(crate) fn new(file: JobFile, digest: String, notices: Vec<String>) -> Result<Self, Error> {
+        let spec = file.kind.resolve(&file.draft, &file.base_dir, &digest)?;
+        if let Some(folder) = &spec.checkpoint.folder {
+            let checked = muster_storage::check_location(&folder.to_string_lossy());
+            checked.map_err(|error| Error(format!("checkpoint.folder: {error}")))?;
+        }
         Ok(Self {
-            spec: file.kind.resolve(&file.draft, &file.base_dir, &digest)?,
+            spec,
             notices,
             file,
             digest,
@@ -53,9 +61,12 @@ impl PreparedJob {
     }
 
     /// Returns the request that submits this job. Unless `fresh` is set, it lists the checkpoints
-    /// in the job's `checkpoint.folder` from which the job can resume.
+    /// in the job's `checkpoint.folder` from which the job can resume, if that is a readable local
+    /// folder. For a bucket, set `found` to the result of [`Self::find_checkpoints`].
     #[must_use]
     pub fn submission(&self, owner: String, fresh: bool) -> v1::Submit {
+        let folder = self.spec.checkpoint.folder.as_deref();
+        let folder = folder.filter(|folder| !fresh && !is_bucket(folder));
         let file = &self.file;
         v1::Submit {
             draft: file.draft.to_toml(file.kind.schema()),
@@ -63,18 +74,22 @@ impl PreparedJob {
             data_digest: self.digest.clone(),
             owner,
             fresh,
-            found: (!fresh)
-                .then(|| resumable_checkpoints(&self.spec, &file.base_dir))
-                .flatten(),
+            found: folder.and_then(|folder| self.find_checkpoints(folder).ok()?),
             ..v1::Submit::default()
         }
+    }
+
+    /// Returns the checkpoints in a folder or bucket from which the job can resume.
+    ///
+    /// # Errors
+    /// Returns an error if the store fails. The job must then not start over unnoticed.
+    pub fn find_checkpoints(&self, folder: &Path) -> Result<Option<v1::Found>, Error> {
+        resumable_checkpoints(&self.spec, folder, &self.file.base_dir).map_err(Error::with_causes)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use muster_cluster::job::Override;
     use muster_cluster::job::spec::WorkersSpec;
 

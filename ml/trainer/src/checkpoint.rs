@@ -1,5 +1,5 @@
 //! Checkpoint files: their format ([`format`], `reader`) and their durable storage in a folder
-//! (`files`).
+//! or bucket (`files`).
 //!
 //! Files are named after their content, not after the rank that wrote them:
 //!
@@ -30,10 +30,10 @@ mod tensors;
 pub use bytes::Bytes;
 pub use card::ModelCard;
 pub use content::{FileKind, Files};
-pub use description::{Description, describe, newest};
+pub use description::{Description, describe, descriptions, newest};
 pub use error::CheckpointError;
 pub use files::{
-    File, check_writable, file_ref, map_download, map_verified, publish, read_verified,
+    File, check_writable, file_ref, is_bucket, map_download, map_verified, publish, read_verified,
     remove_retired,
 };
 pub use format::{Meta, encode};

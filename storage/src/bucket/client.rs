@@ -57,7 +57,9 @@ impl Client {
         let seconds = variables.get(TIMEOUT_ENV_VAR).map(str::parse::<u32>);
         let seconds = seconds.unwrap_or(Ok(DEFAULT_TIMEOUT_SECONDS)).ok();
         let seconds = seconds.filter(|seconds| *seconds > 0).ok_or_else(|| {
-            invalid(format!("{TIMEOUT_ENV_VAR} must be a positive number of seconds"))
+            invalid(format!(
+                "{TIMEOUT_ENV_VAR} must be a positive number of seconds"
+            ))
         })?;
         let timeout = Duration::from_secs(seconds.into());
         let retry = RetryConfig {
@@ -116,7 +118,9 @@ fn connect_to_s3(
     let region = setting(["AWS_REGION", "AWS_DEFAULT_REGION"], "region");
     let region = region.unwrap_or_else(|| "us-east-1".to_owned());
     if !consists_of(&region, "-_") {
-        return Err(invalid("the AWS region is invalid; expected one like us-east-1"));
+        return Err(invalid(
+            "the AWS region is invalid; expected one like us-east-1",
+        ));
     }
     // Signing a payload costs a pass of SHA-256. TLS protects it in transit, and readers verify
     // checkpoints by their own hashes.
@@ -140,7 +144,9 @@ fn connect_to_s3(
         })?;
         if endpoint.scheme() == "http" {
             // A minimal image has no root certificates.
-            options = options.with_allow_http(true).with_no_system_certificates(true);
+            options = options
+                .with_allow_http(true)
+                .with_no_system_certificates(true);
         }
         let endpoint = endpoint.as_str().trim_end_matches('/');
         builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
@@ -162,9 +168,7 @@ fn misconfigured(error: &object_store::Error) -> io::Error {
 }
 
 /// Runs a future to its end, on any thread.
-pub(super) fn block_on<T: Send>(
-    work: impl AsyncFnOnce() -> io::Result<T> + Send,
-) -> io::Result<T> {
+pub(super) fn block_on<T: Send>(work: impl AsyncFnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let runtime = RUNTIME.as_ref();
     let runtime = runtime.map_err(|error| io::Error::other(format!("no threads: {error}")))?;
     let run = move || runtime.block_on(work());

@@ -45,10 +45,9 @@ pub(super) fn explain_response(status: u16, body: &str) -> io::Error {
             NotFound,
             "the bucket does not exist; create it, or correct its name",
         ),
-        (_, "ExpiredToken" | "TokenRefreshRequired") => (
-            PermissionDenied,
-            "the credentials have expired; renew them",
-        ),
+        (_, "ExpiredToken" | "TokenRefreshRequired") => {
+            (PermissionDenied, "the credentials have expired; renew them")
+        }
         (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "InvalidToken") => (
             PermissionDenied,
             "the store rejected the credentials; check the access key and its secret",

@@ -33,7 +33,8 @@ const PART_ATTEMPTS: usize = 3;
 impl Client {
     /// Returns the time limit for sending `bytes`.
     fn upload_timeout(&self, bytes: usize) -> Duration {
-        self.timeout.mul_f64(1.0 + bytes as f64 / f64::from(2 << 20))
+        self.timeout
+            .mul_f64(1.0 + bytes as f64 / f64::from(2 << 20))
     }
 
     pub(super) async fn upload(&self, path: &Path, parts: &[&[u8]]) -> io::Result<()> {
@@ -55,7 +56,9 @@ impl Client {
             sent.sort_by_key(|(index, _)| *index);
             let sent = sent.into_iter().map(|(_, part)| part).collect();
             let request = self.backend.complete_multipart(path, &id, sent);
-            within(self.upload_timeout(part_bytes), request).await.map(drop)
+            within(self.upload_timeout(part_bytes), request)
+                .await
+                .map(drop)
         }
         .await;
         if result.is_err() {

@@ -163,7 +163,7 @@ fn perform(operation: u8, stream: &mut Reader, root: &Path) -> Result<Bytes, Req
             let files: Vec<FileRef> = manifest.files.into_iter().map(Into::into).collect();
             return Ok(checkpoint::map_verified(&folder, &file.into(), &files)?);
         }
-        DESCRIBE => committed::describe(&frame::read(stream)?.ok_or_else(incomplete)?, &folder),
+        DESCRIBE => _ = committed::describe(&frame::read(stream)?.ok_or_else(incomplete)?, &folder),
         REMOVE_RETIRED => {
             committed::remove_retired(&frame::read(stream)?.ok_or_else(incomplete)?, &folder);
         }

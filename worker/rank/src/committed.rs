@@ -21,13 +21,14 @@ pub(crate) fn from_message(message: &Message) -> Option<v1::CheckpointCommitted>
 }
 
 /// Writes a checkpoint's description next to its files. Only rank 0 receives the description. A
-/// write failure is only logged, because the replicated log has the same information.
-pub(crate) fn describe(committed: &v1::CheckpointCommitted, folder: &Path) {
+/// write failure is only logged, because the replicated log has the same information. Returns
+/// `false` after such a failure.
+pub(crate) fn describe(committed: &v1::CheckpointCommitted, folder: &Path) -> bool {
     let Some(metadata) = &committed.metadata else {
-        return;
+        return true;
     };
     let (Some(manifest), Ok(job)) = (&metadata.manifest, convert::job_name(&metadata.job)) else {
-        return;
+        return true;
     };
     let description = checkpoint::Description {
         job,
@@ -42,7 +43,9 @@ pub(crate) fn describe(committed: &v1::CheckpointCommitted, folder: &Path) {
             error,
             "cannot write the description of a committed checkpoint next to its files"
         );
+        return false;
     }
+    true
 }
 
 /// Removes the files of checkpoints that are not retained.

@@ -18,6 +18,7 @@
 //! - Reports distinguish a lost peer, a corrupt file and a job that cannot continue.
 //! - A file that is merely inaccessible ends the process but does not invalidate the checkpoint.
 
+mod bucket;
 mod checkpoint_server;
 mod class;
 mod cluster_files;

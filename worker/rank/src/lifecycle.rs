@@ -9,6 +9,7 @@ use muster_collective::tcp::{Credentials, Token};
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 
+use crate::bucket;
 use crate::devices::PreparedDevice;
 use crate::environment;
 use crate::fault_injection::FaultInjector;
@@ -43,6 +44,7 @@ pub(crate) fn run_lifecycle(
         job => job,
     };
     private_folder::claim(&assignment.checkpoint_folder).map_err(RankError::HostUnusable)?;
+    bucket::check_access(assignment).map_err(RankError::HostUnusable)?;
     shared
         .files
         .check_folder(&assignment.checkpoint_folder, host);

@@ -228,8 +228,11 @@ fn classify_read_error(source: &v1::Manifest, error: &CheckpointError) -> RankEr
             reason,
         };
     }
-    let hint = match checkpoint_folder(source).try_exists() {
-        Ok(false) => "its folder does not exist, possibly because a file system is not mounted; ",
+    let folder = checkpoint_folder(source);
+    let hint = match folder.try_exists() {
+        Ok(false) if !checkpoint::is_bucket(folder) => {
+            "its folder does not exist, possibly because a file system is not mounted; "
+        }
         _ => "",
     };
     let step = source.step;

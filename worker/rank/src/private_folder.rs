@@ -6,6 +6,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
 
+use muster_trainer::checkpoint::is_bucket;
+
 use crate::checkpoint_server::Client;
 
 /// The variable that a worker sets if its cluster has several users.
@@ -17,7 +19,8 @@ const PRIVATE_ENV_VAR: &str = "MUSTER_RANK_PRIVATE";
 /// Returns the problem and its remedy if another user has created or removed the folder.
 pub(crate) fn claim(folder: &str) -> Result<(), String> {
     let folder = Path::new(folder);
-    if std::env::var_os(PRIVATE_ENV_VAR).is_none() || Client::for_folder(folder).is_some() {
+    let is_remote = is_bucket(folder) || Client::for_folder(folder).is_some();
+    if std::env::var_os(PRIVATE_ENV_VAR).is_none() || is_remote {
         return Ok(());
     }
     let missing = folder.ancestors().take_while(|path| !path.exists());

@@ -17,6 +17,7 @@ use muster_proto::{frame, v1};
 use muster_rank_engine::ProcessExit;
 use v1::rank_report::Report;
 
+use crate::bucket;
 use crate::checkpoint_server::Client;
 use crate::class::class;
 use crate::cluster_files::ClusterFiles;
@@ -140,10 +141,13 @@ fn run_rank(
     leave::register(&shared);
     report_delays(Arc::clone(&shared))?;
     let folder = assignment.checkpoint_folder.clone();
+    let bucket = bucket::Commits::start(&shared, folder.as_ref())?;
     let (reader_shared, endpoint) = (Arc::clone(&shared), daemon.clone());
     thread::Builder::new()
         .name("orders".to_owned())
-        .spawn(move || receive_directives(&reader_shared, control, &endpoint, folder.as_ref()))?;
+        .spawn(move || {
+            receive_directives(&reader_shared, control, &endpoint, folder.as_ref(), &bucket)
+        })?;
     records::start(&shared, records, bulk, daemon.clone())?;
     let result = run_lifecycle(&shared, &assignment, (build, heap), class, host);
     match shared.update(|control| control.resolve_exit(result)) {
@@ -185,10 +189,11 @@ fn receive_directives(
     mut control: TcpStream,
     daemon: &DaemonEndpoint,
     folder: &Path,
+    bucket: &bucket::Commits,
 ) {
     let mut connections = daemon.connections(Channel::Control { is_new: false });
     loop {
-        read_directives(shared, &mut control, folder);
+        read_directives(shared, &mut control, folder, bucket);
         let next = connections.next(&shared.key());
         let next = next.and_then(|stream| Some((stream.try_clone().ok()?, stream)));
         let Some((writer, reader)) = next else {
@@ -201,7 +206,12 @@ fn receive_directives(
 }
 
 /// Handles a daemon's messages until the connection ends.
-fn read_directives(shared: &Shared, control: &mut TcpStream, folder: &Path) {
+fn read_directives(
+    shared: &Shared,
+    control: &mut TcpStream,
+    folder: &Path,
+    bucket: &bucket::Commits,
+) {
     let server = Client::for_folder(folder);
     loop {
         let message = match frame::read::<v1::ToRank>(control) {
@@ -215,6 +225,9 @@ fn read_directives(shared: &Shared, control: &mut TcpStream, folder: &Path) {
                 return;
             }
         };
+        let Some(message) = bucket.intercept(message) else {
+            continue;
+        };
         let (failpoint, committed) = (
             failpoints::after_directive(&message),
             committed::from_message(&message),
@@ -222,7 +235,7 @@ fn read_directives(shared: &Shared, control: &mut TcpStream, folder: &Path) {
         if let Some(committed) = &committed {
             match &server {
                 Some(server) => server.describe(committed, folder),
-                None => committed::describe(committed, folder),
+                None => _ = committed::describe(committed, folder),
             }
         }
         shared.update(|control| control.handle_message(message));

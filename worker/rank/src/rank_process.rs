@@ -209,6 +209,13 @@ impl Process for RankProcess {
         }
     }
 
+    fn stage(&self, file: &File<'_>) -> Option<Bytes> {
+        let warn = |error: &std::io::Error| {
+            tracing::warn!(%error, "cannot copy a checkpoint to the cache; training waits for its upload");
+        };
+        file.stage().inspect_err(warn).ok()
+    }
+
     fn peak_memory_bytes(&self) -> u64 {
         memory::peak_bytes()
     }

@@ -1,7 +1,7 @@
 //! `muster coordinator`: runs a coordinator, or manages a group of them.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use muster_client::local_clusters::announce;
 use muster_cluster::error_chain;
+use muster_cluster::job::draft::{is_url, resolve_path};
 use muster_cluster::plan::Timeouts;
 use muster_coordinator::{AllowedUsers, Hook, PresharedTokens, Security, local_address};
 use muster_security::Keyring;
@@ -104,8 +105,8 @@ struct Coordinator {
     /// Replace the stored member addresses with those in --peers
     #[arg(long, requires = "peers")]
     moved: bool,
-    /// Checkpoint directory for jobs that specify none; must be the same for all members [default:
-    /// checkpoints in --data]
+    /// Checkpoint directory or URL, such as s3://bucket/runs, for jobs that specify none; must be
+    /// the same for all members [default: checkpoints in --data]
     #[arg(long, value_name = "FOLDER")]
     checkpoints: Option<PathBuf>,
     /// Heartbeat timeout for failure detection; all other timeouts are derived from it
@@ -151,6 +152,16 @@ impl Coordinator {
                  because a machine must miss its heartbeats before it is considered dead"
             )));
         }
+        let mut checkpoints = self.checkpoints;
+        if let Some(url) = checkpoints
+            .as_deref()
+            .and_then(Path::to_str)
+            .filter(|text| is_url(text))
+        {
+            let checked = muster_storage::check_location(url);
+            checked.map_err(|error| Failure::bad_input(format!("--checkpoints: {error}")))?;
+            checkpoints = Some(resolve_path(Path::new(""), url));
+        }
         let ready_json = self.ready_json;
         let users = if self.open {
             AllowedUsers::All
@@ -189,7 +200,7 @@ impl Coordinator {
                 join: self.join,
                 replaces_addresses: self.moved,
             },
-            checkpoints: self.checkpoints.clone(),
+            checkpoints: checkpoints.clone(),
             timeouts: Timeouts {
                 detect_ms: self.detect_ms,
                 gather_ms: self.gather_ms,
@@ -212,7 +223,7 @@ impl Coordinator {
                 );
             }
             if keyring.is_some() && !self.tree {
-                shared_checkpoints::prepare(&self.data, self.checkpoints.as_deref());
+                shared_checkpoints::prepare(&self.data, checkpoints.as_deref());
             }
             if !self.tree {
                 announcement = announce("coordinator", &[address.to_string()]);

@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use muster_cluster::job::is_url;
 use rustix::fs::{Mode, OFlags};
 
 const STICKY: u32 = 0o1000;
@@ -14,7 +15,7 @@ const STICKY: u32 = 0o1000;
 /// directory that exists keeps its mode, and so does one that is already sticky.
 pub(super) fn prepare(data: &Path, configured: Option<&Path>) {
     let folder = configured.map_or_else(|| data.join("checkpoints"), Path::to_owned);
-    if configured.is_some_and(Path::exists) {
+    if configured.is_some_and(|folder| folder.exists() || is_url(&folder.to_string_lossy())) {
         return;
     }
     if let Err(error) = share(&folder) {

@@ -83,9 +83,10 @@ impl Submit {
     async fn submit(&self, request: &JobRequest) -> Outcome {
         let secrets = self.secrets()?;
         let client = self.cluster.client_for_persistent_cluster()?;
+        let submit = request.to_proto_for(&client).await?;
         let submit = v1::Submit {
             inputs: inputs::upload(&client, request).await?,
-            ..request.to_proto()
+            ..submit
         };
         let reply = client.submit_with_secrets(submit, secrets).await?;
         let status = json::submitted(reply.status());

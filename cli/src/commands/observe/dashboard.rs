@@ -110,7 +110,7 @@ fn resolve_job(text: &str) -> Result<ParsedJob, String> {
             .chain(request.job.notices.clone())
             .chain(settings)
             .collect(),
-        submit: request.to_proto(),
+        submit: request.to_proto().map_err(|failure| failure.text)?,
     })
 }
 

@@ -10,6 +10,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::ids::{Generation, JobName, ProcessId, RankId, Step};
+use muster_cluster::job::is_url;
 use muster_cluster::plan::CloseDirective;
 use muster_cluster::state::{Job, Manifest, Phase, Placement, World};
 use muster_proto::{convert, v1};
@@ -470,6 +471,10 @@ fn checkpoint_folder(
     let folder = job.spec.checkpoint.folder.as_ref();
     let folder = folder.map(|folder| folder.display().to_string());
     let folder = folder.as_deref().unwrap_or(checkpoints);
+    let folder = match is_url(folder) {
+        true => folder.trim_end_matches('/'),
+        false => folder,
+    };
     format!("{folder}/{name}-{cluster:08x}")
 }
 
@@ -479,6 +484,12 @@ fn trace_id(cluster_id: &[u8; 16], job: &str, submitted_ms: u64) -> Vec<u8> {
 }
 
 impl Coordinator {
+    /// Returns the checkpoint folder of jobs that specify none, if it is a URL.
+    #[must_use]
+    pub fn checkpoint_bucket(&self) -> Option<&str> {
+        Some(self.options.checkpoints.as_str()).filter(|folder| is_url(folder))
+    }
+
     /// Returns the trace ID of a job's latest submission, which is also sent to its ranks.
     #[must_use]
     pub fn job_trace_id(&self, job: &v1::JobView) -> Vec<u8> {

@@ -12,7 +12,7 @@
 //! The generation is a number that increases whenever a job's set of ranks changes.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use muster_cluster::Step;
@@ -21,6 +21,7 @@ use muster_cluster::ids::{Generation, History, JobName};
 use muster_cluster::job::table::Entry;
 use muster_cluster::job::{Affects, Table};
 use muster_cluster::state::{FileRef, Manifest};
+use muster_storage::{Object, Store};
 use serde::{Deserialize, Serialize};
 
 use super::CheckpointError;
@@ -172,15 +173,13 @@ impl Description {
     }
 
     /// Whether all files exist and have their recorded size. Hashes are verified later, on read.
-    fn is_complete(&self) -> bool {
-        let folder = Path::new(&self.manifest.folder);
+    fn is_complete(&self, objects: &[Object]) -> bool {
         let mut files = self.manifest.files.iter();
         !self.manifest.files.is_empty()
             && files.all(|file| {
-                let metadata = fs::metadata(folder.join(&file.name));
-                super::FileKind::from_file_name(&file.name).is_some()
-                    && metadata
-                        .is_ok_and(|metadata| metadata.is_file() && metadata.len() == file.bytes)
+                let is_file =
+                    |object: &Object| object.name == file.name && object.bytes == file.bytes;
+                super::FileKind::from_file_name(&file.name).is_some() && objects.iter().any(is_file)
             })
     }
 }
@@ -188,7 +187,7 @@ impl Description {
 /// Durably writes a checkpoint's description next to its files. Idempotent.
 ///
 /// # Errors
-/// Returns an error if a file system operation fails.
+/// Returns an error if the store fails.
 pub fn describe(folder: &Path, description: &Description) -> Result<(), CheckpointError> {
     let (step, json) = (description.manifest.step, description.to_json());
     let file = json[..].into();
@@ -206,43 +205,99 @@ pub(super) fn parse_step(name: &str) -> Option<u64> {
     (logical == LOGICAL_NAME).then_some(step)
 }
 
-/// Returns the readable descriptions in `folder`, each with its file name.
-pub(super) fn read_all(folder: &Path) -> Vec<(String, Description)> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    let descriptions = names.filter_map(|name| {
-        parse_step(&name)?;
-        let path = folder.join(&name);
-        let length = fs::metadata(&path).ok()?.len();
-        let json = (length <= MAX_BYTES).then(|| fs::read(&path).ok())??;
+/// Returns the intact descriptions in one job's folder or URL, ordered by history and step.
+///
+/// # Errors
+/// Returns an error if the folder cannot be listed, or a description cannot be read.
+pub fn descriptions(location: &str) -> Result<Vec<Description>, CheckpointError> {
+    let store = muster_storage::open(location)?;
+    let all = read_all(&*store, Path::new(location), &store.children()?.objects)?;
+    let mut all: Vec<Description> = all
+        .into_iter()
+        .map(|(_, description)| description)
+        .collect();
+    all.sort_by_key(|description| (description.manifest.history, description.manifest.step));
+    Ok(all)
+}
+
+/// Returns the intact descriptions among the `objects` of `folder`, each with its file name.
+pub(super) fn read_all(
+    store: &dyn Store,
+    folder: &Path,
+    objects: &[Object],
+) -> Result<Vec<(String, Description)>, CheckpointError> {
+    let mut descriptions = Vec::new();
+    for Object { name, bytes, .. } in objects {
+        if parse_step(name).is_none() || *bytes > MAX_BYTES {
+            continue;
+        }
+        let json = match store.read(name).map_err(CheckpointError::from) {
+            Err(error) if is_absent(folder, &error) => continue,
+            json => json?,
+        };
         // Ignore truncated or modified descriptions.
         let is_intact = name.contains(files::short_hash(&blake3::hash(&json).to_hex()));
-        let description = Description::from_json(&json, folder).filter(|_| is_intact)?;
-        Some((name, description))
-    });
-    descriptions.collect()
+        let description = Description::from_json(&json, folder).filter(|_| is_intact);
+        descriptions.extend(description.map(|description| (name.clone(), description)));
+    }
+    Ok(descriptions)
+}
+
+/// Whether an error means that an entry of `folder` was just removed, or that a local one belongs
+/// to another user. Any other error may hide a checkpoint.
+fn is_absent(folder: &Path, error: &CheckpointError) -> bool {
+    let CheckpointError::Io { source, .. } = error else {
+        return false;
+    };
+    match source.kind() {
+        ErrorKind::NotFound => true,
+        ErrorKind::PermissionDenied | ErrorKind::NotADirectory => !files::is_bucket(folder),
+        _ => false,
+    }
+}
+
+/// Returns the descriptions of the complete checkpoints in one job's folder.
+fn complete_in(folder: &Path) -> Result<Vec<Description>, CheckpointError> {
+    let store = files::open(folder)?;
+    let objects = store.children()?.objects;
+    let all = read_all(&*store, folder, &objects)?.into_iter();
+    Ok(all
+        .map(|(_, description)| description)
+        .filter(|description| description.is_complete(&objects))
+        .collect())
 }
 
 /// Finds the newest complete checkpoint under `folder` that `accept` matches, from any cluster.
 /// Also returns the earlier checkpoints of the same run, as fallbacks in case the newest is
 /// corrupt. If `job` is given, only that job's folders are searched.
-#[must_use]
+///
+/// # Errors
+/// Returns an error if a checkpoint may have been missed because the store failed.
 pub fn newest(
     folder: &Path,
     job: Option<&JobName>,
     accept: impl Fn(&Description) -> bool,
-) -> Option<FoundCheckpoints> {
+) -> Result<Option<FoundCheckpoints>, CheckpointError> {
     let prefix = job.map(|job| format!("{job}-")).unwrap_or_default();
-    let entries = fs::read_dir(folder).ok()?.flatten();
-    let folders = entries.filter(|entry| {
-        let name = entry.file_name();
-        name.to_str().is_some_and(|name| name.starts_with(&prefix))
-    });
-    let candidates = folders.flat_map(|entry| read_all(&entry.path()));
-    let candidates = candidates.map(|(_, description)| description);
-    let candidates: Vec<Description> = candidates
-        .filter(|description| accept(description) && description.is_complete())
-        .collect();
+    let names = match files::open(folder)?
+        .children()
+        .map_err(CheckpointError::from)
+    {
+        // A missing bucket is an error, unlike a missing folder.
+        Err(error) if !files::is_bucket(folder) && is_absent(folder, &error) => return Ok(None),
+        children => children?.folders,
+    };
+    let mut candidates = Vec::new();
+    for name in names.iter().filter(|name| name.starts_with(&prefix)) {
+        match complete_in(&folder.join(name)) {
+            Err(error) if is_absent(folder, &error) => {}
+            complete => candidates.extend(complete?.into_iter().filter(&accept)),
+        }
+    }
+    Ok(newest_run(&candidates))
+}
+
+fn newest_run(candidates: &[Description]) -> Option<FoundCheckpoints> {
     let newest = candidates
         .iter()
         .max_by_key(|description| (description.stamp_ms, description.manifest.step))?;
@@ -267,6 +322,8 @@ pub fn newest(
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::super::{FileKind, publish, remove_retired};
     use super::*;
 
@@ -306,7 +363,13 @@ mod tests {
     }
 
     fn newest(folder: &Path, job: &JobName) -> Option<FoundCheckpoints> {
-        super::newest(folder, Some(job), |description| description.job == *job)
+        super::newest(folder, Some(job), |description| description.job == *job).expect("readable")
+    }
+
+    fn read_all(folder: &Path) -> Vec<(String, Description)> {
+        let store = files::open(folder).expect("a folder");
+        let objects = store.children().expect("listed").objects;
+        super::read_all(&*store, folder, &objects).expect("readable")
     }
 
     fn steps(found: &FoundCheckpoints) -> Vec<u64> {

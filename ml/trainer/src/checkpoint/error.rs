@@ -6,7 +6,7 @@ use std::path::PathBuf;
 /// An error from writing, reading or restoring a checkpoint file.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
-    /// A file system operation failed.
+    /// An operation on a file system or a bucket failed.
     #[error("could not {action} {}", path.display())]
     Io {
         /// The action that failed, as a verb phrase.
@@ -92,6 +92,16 @@ pub enum CheckpointError {
         /// The property's value in the file.
         found: String,
     },
+}
+
+impl From<muster_storage::Error> for CheckpointError {
+    fn from(error: muster_storage::Error) -> Self {
+        Self::Io {
+            action: error.action,
+            path: error.location.into(),
+            source: error.cause,
+        }
+    }
 }
 
 impl CheckpointError {

@@ -1,39 +1,35 @@
-//! Writes checkpoint files durably, verifies them on read, and removes obsolete ones.
+//! Writes checkpoint files durably, verifies them on read, and removes obsolete ones. A folder is a
+//! local path or the URL of a prefix in a bucket.
 //!
-//! ```text
-//! publish:  .NAME.PID-N.tmp --write, fsync, link or rename--> NAME --fsync folder--> durable
-//! ```
-//! An existing file is never replaced. The rename is the fallback for file systems without hard
-//! links (FAT, many FUSE mounts).
-//!
-//! `NAME` is `step-<step>-<logical>-<first 16 hex digits of BLAKE3>.safetensors`. Files are
+//! A file's name is `step-<step>-<logical>-<first 16 hex digits of BLAKE3>.safetensors`. Files are
 //! therefore content-addressed: equal content has the same name, and a name is never reused for
 //! different content.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::fs::{self, OpenOptions};
-use std::io::{self, Read, Write};
+use std::fs;
+use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
 
 use muster_cluster::Step;
+use muster_cluster::job::is_url;
+use muster_storage::cache::Cache;
+use muster_storage::{Folder, Store};
 
 use super::description::{self, Description};
 use super::{Bytes, CheckpointError, FileKind, FileRef};
 
 const SUFFIX: &str = ".safetensors";
 const HEX_DIGITS: usize = 16;
-
-/// A counter that makes this process's temporary file names unique.
-static NEXT_TEMPORARY: AtomicU64 = AtomicU64::new(0);
+const READ: &str = "read checkpoint file";
 
 /// Durably writes a file under its content-addressed name, creating the folder if needed.
 /// Idempotent.
 ///
 /// # Errors
-/// Returns an error if a file system operation fails, or if a file with this name exists with
-/// different content. Existing files are never replaced.
+/// Returns an error if the store fails, or if a local file with this name exists with different
+/// content. Local files are never replaced.
 pub fn publish(
     folder: &Path,
     step: Step,
@@ -62,6 +58,17 @@ impl<'a> File<'a> {
     #[must_use]
     pub fn to_vec(&self) -> Vec<u8> {
         self.0.concat()
+    }
+
+    /// Copies the file to the cache's disk and maps the copy, which no longer borrows the state.
+    ///
+    /// # Errors
+    /// Returns an error if the copy cannot be written.
+    pub fn stage(&self) -> io::Result<Bytes> {
+        let mut copy = Cache::for_user()?.temporary_file()?;
+        self.0.iter().try_for_each(|part| copy.write_all(part))?;
+        copy.rewind()?;
+        map_file(copy, self.0.iter().map(|part| part.len() as u64).sum())
     }
 }
 
@@ -99,121 +106,37 @@ pub(super) fn publish_as(
     file: &FileRef,
     content: &File<'_>,
 ) -> Result<FileRef, CheckpointError> {
-    create_durably(folder)?;
-    let path = folder.join(&file.name);
-    let (temporary, handle) = create_temporary(folder, &file.name)?;
-    let link_result = write_durably(handle, content)
-        .map_err(io_error("write", &temporary))
-        .and_then(|()| link_new(&temporary, &path));
-    let remove_result = fs::remove_file(&temporary);
-    if !link_result? {
+    if is_bucket(folder) {
+        open(folder)?.put(&file.name, &content.parts())?;
+    } else if !Folder::new(folder).put_new(&file.name, &content.parts())? {
         read_checked(folder, file, map_file)?;
     }
-    if let Err(error) = remove_result
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        return Err(io_error("remove", &temporary)(error));
-    }
-    // The directory entry must survive a power loss too, not only the content.
-    sync_folder(folder)?;
     Ok(file.clone())
 }
 
 /// Durably and atomically replaces the file at `path`: readers see either the old file or the new
 /// one.
 pub(super) fn replace(path: &Path, content: &File<'_>) -> Result<(), CheckpointError> {
-    let folder = path.parent().unwrap_or(Path::new(""));
-    let (temporary, handle) = create_temporary(folder, "model").map_err(|error| match error {
-        CheckpointError::Io { source, .. } => io_error("write", path)(source),
-        other => other,
-    })?;
-    if let Err(error) = write_durably(handle, content).and_then(|()| fs::rename(&temporary, path)) {
-        let _ = fs::remove_file(&temporary);
-        return Err(io_error("write", path)(error));
-    }
-    sync_folder(folder)
+    Ok(Folder::replace(path, &content.parts())?)
 }
 
-/// Creates a folder and its missing ancestors, and syncs them so that they survive a power loss.
-fn create_durably(folder: &Path) -> Result<(), CheckpointError> {
-    let missing: Vec<&Path> = folder
-        .ancestors()
-        .take_while(|path| !path.exists())
-        .collect();
-    fs::create_dir_all(folder).map_err(io_error("create folder", folder))?;
-    missing
-        .into_iter()
-        .filter_map(Path::parent)
-        .try_for_each(sync_folder)
+/// Whether a checkpoint folder is a URL.
+#[must_use]
+pub fn is_bucket(folder: &Path) -> bool {
+    folder.to_str().is_some_and(is_url)
 }
 
-/// Syncs a folder's directory entries to disk.
-fn sync_folder(folder: &Path) -> Result<(), CheckpointError> {
-    // The parent of a bare file name is the empty path.
-    let folder = if folder.as_os_str().is_empty() {
-        Path::new(".")
-    } else {
-        folder
-    };
-    match fs::File::open(folder).and_then(|folder| folder.sync_all()) {
-        // File systems that do not support syncing a directory return `InvalidInput`.
-        Err(error) if error.kind() != io::ErrorKind::InvalidInput => {
-            Err(io_error("sync folder", folder)(error))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Creates a temporary file for `name`. A killed process with the same process id may have left a
-/// file with the same name. Another name is then used, and that file is kept: in a
-/// shared folder, another machine may be writing it.
-fn create_temporary(folder: &Path, name: &str) -> Result<(PathBuf, fs::File), CheckpointError> {
-    loop {
-        let path = folder.join(temporary_name(name));
-        match OpenOptions::new().write(true).create_new(true).open(&path) {
-            Ok(file) => return Ok((path, file)),
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(io_error("create", &path)(error)),
-        }
-    }
-}
-
-fn write_durably(mut file: fs::File, content: &File<'_>) -> io::Result<()> {
-    content.0.iter().try_for_each(|part| file.write_all(part))?;
-    file.sync_all()
-}
-
-/// Hard-links `from` to `to`, or renames it as a fallback. Returns `false` if `to` already exists.
-fn link_new(from: &Path, to: &Path) -> Result<bool, CheckpointError> {
-    let is_new = |result: io::Result<()>| match result {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-        Err(error) => Err(error),
-    };
-    is_new(fs::hard_link(from, to))
-        // File systems without hard links return many different errors, so fall back on any error.
-        .or_else(|_| is_new(rename_new(from, to)))
-        .map_err(io_error("publish", to))
-}
-
-/// Renames a file, failing if the destination exists.
-pub(super) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
-    use rustix::fs::{CWD, RenameFlags, renameat_with};
-    use rustix::io::Errno;
-    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-        // This file system does not support `RENAME_NOREPLACE` either. The race between the two
-        // calls is harmless: the name includes the hash, so any other writer has the same bytes.
-        Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => match to.try_exists()? {
-            true => Err(io::ErrorKind::AlreadyExists.into()),
-            false => fs::rename(from, to),
-        },
-        renamed => Ok(renamed?),
+/// Opens a checkpoint folder. Unlike a URL, a path need not be UTF-8.
+pub(super) fn open(folder: &Path) -> Result<Arc<dyn Store>, CheckpointError> {
+    match folder.to_str() {
+        Some(location) => Ok(muster_storage::open(location)?),
+        None => Ok(Arc::new(Folder::new(folder))),
     }
 }
 
 /// Memory-maps one checkpoint file and verifies it like [`read_verified`]. Mapping lets a rank read
-/// its part of a file that is larger than its memory. `checkpoint_files` lists the checkpoint's
-/// files.
+/// its part of a file that is larger than its memory. An object is first downloaded to the cache's
+/// disk. `checkpoint_files` lists the checkpoint's files.
 ///
 /// # Errors
 /// Returns the same errors as [`read_verified`], except that a missing file is
@@ -224,8 +147,10 @@ pub fn map_verified(
     file: &FileRef,
     checkpoint_files: &[FileRef],
 ) -> Result<Bytes, CheckpointError> {
-    let is_present =
-        |other: &FileRef| parse_step(&other.name).is_some() && folder.join(&other.name).is_file();
+    let is_present = |other: &FileRef| {
+        parse_step(&other.name).is_some()
+            && open(folder).is_ok_and(|store| matches!(store.head(&other.name), Ok(Some(_))))
+    };
     match check_name(file).and_then(|()| read_checked(folder, file, map_file)) {
         Err(CheckpointError::Io { path, source, .. })
             if source.kind() == io::ErrorKind::NotFound
@@ -298,20 +223,44 @@ fn read_checked(
     load: fn(fs::File, u64) -> io::Result<Bytes>,
 ) -> Result<Bytes, CheckpointError> {
     let path = folder.join(&file.name);
-    let read = io_error("read checkpoint file", &path);
-    let metadata = fs::metadata(&path).map_err(&read)?;
+    let read = io_error(READ, &path);
+    if is_bucket(folder) {
+        let download = || {
+            let copy = Cache::for_user().and_then(|cache| cache.temporary_file());
+            let mut copy = copy.map_err(io_error("create a local copy of", &path))?;
+            let downloaded = open(folder)?.get(&file.name, &mut copy);
+            downloaded.map_err(|error| read(error.cause))?;
+            load_checked(copy, &path, file, load)
+        };
+        // A fault in transit must not condemn an intact checkpoint.
+        return download().or_else(|error| match error.is_corruption() {
+            true => download(),
+            false => Err(error),
+        });
+    }
+    if !fs::metadata(&path).map_err(&read)?.is_file() {
+        return Err(read(io::Error::other("not a regular file")));
+    }
+    load_checked(fs::File::open(&path).map_err(&read)?, &path, file, load)
+}
+
+/// Like [`read_checked`], for an open file. `path` names it in errors.
+fn load_checked(
+    handle: fs::File,
+    path: &Path,
+    file: &FileRef,
+    load: fn(fs::File, u64) -> io::Result<Bytes>,
+) -> Result<Bytes, CheckpointError> {
+    let read = io_error(READ, path);
     let wrong_size = |found| CheckpointError::WrongSize {
-        path: path.clone(),
+        path: path.to_owned(),
         expected: file.bytes,
         found,
     };
-    if !metadata.is_file() {
-        return Err(read(io::Error::other("not a regular file")));
+    let len = handle.metadata().map_err(&read)?.len();
+    if len != file.bytes {
+        return Err(wrong_size(len));
     }
-    if metadata.len() != file.bytes {
-        return Err(wrong_size(metadata.len()));
-    }
-    let handle = fs::File::open(&path).map_err(&read)?;
     let bytes = load(handle, file.bytes).map_err(&read)?;
     if bytes.len() as u64 != file.bytes {
         return Err(wrong_size(bytes.len() as u64));
@@ -319,7 +268,7 @@ fn read_checked(
     let found = blake3::hash(&bytes).to_hex().to_string();
     if found != file.hash {
         return Err(CheckpointError::WrongHash {
-            path,
+            path: path.to_owned(),
             expected: file.hash.clone(),
             found,
         });
@@ -332,34 +281,16 @@ fn read_checked(
 /// # Errors
 /// Returns an error with the folder and the cause if it is not writable.
 pub fn check_writable(folder: &Path) -> Result<(), CheckpointError> {
-    let mut existing = folder;
-    while !existing.as_os_str().is_empty()
-        && fs::symlink_metadata(existing)
-            .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        && let Some(parent) = existing.parent()
-    {
-        existing = parent;
-    }
-    let existing = if existing.as_os_str().is_empty() {
-        Path::new(".")
-    } else {
-        existing
-    };
-    let write_error = io_error("write checkpoints into", folder);
-    let (probe, _file) =
-        create_temporary(existing, "muster-probe").map_err(|error| match error {
-            CheckpointError::Io { source, .. } => write_error(source),
-            other => other,
-        })?;
-    fs::remove_file(&probe).map_err(write_error)
+    let checked = open(folder)?.check_writable();
+    checked.map_err(|error| io_error("write checkpoints into", folder)(error.cause))
 }
 
 /// Removes obsolete checkpoint files. A file is obsolete if it is not in `referenced` and its step
 /// is at most the newest step in `referenced`.
 ///
 /// Files of later steps may belong to a checkpoint in progress. They are kept unless they were
-/// written in an earlier history, that is, before a rollback or resubmission. Temporary files from
-/// interrupted writes are removed once their step is below the newest.
+/// written in an earlier history, that is, before a rollback or resubmission. Temporary files and
+/// multipart uploads of interrupted writes are removed once their step is below the newest.
 ///
 /// Returns the removed names in order, with each description before its data files.
 ///
@@ -373,38 +304,32 @@ pub fn remove_retired(
         return Ok(Vec::new());
     };
     let is_referenced = |name: &str| referenced.iter().any(|other| other == name);
-    let mut stale = stale_descriptions(folder, newest, is_referenced);
-    for entry in fs::read_dir(folder).map_err(io_error("list", folder))? {
-        let name = entry.map_err(io_error("list", folder))?.file_name();
-        // Checkpoint file names are always valid UTF-8.
-        let Some(name) = name.to_str() else { continue };
-        let is_file = parse_step(name).is_some_and(|step| step <= newest) && !is_referenced(name);
-        let is_leftover = parse_temporary_step(name).is_some_and(|step| step < newest);
-        if is_file || is_leftover {
-            stale.insert(name.to_owned());
-        }
-    }
+    let store = open(folder)?;
+    let objects = store.children()?.objects;
+    let descriptions = description::read_all(&*store, folder, &objects)?;
+    let mut stale = stale_descriptions(&descriptions, newest, is_referenced);
+    let names = objects.into_iter().map(|object| object.name);
+    stale.extend(names.filter(|name| {
+        parse_step(name).is_some_and(|step| step <= newest) && !is_referenced(name)
+    }));
     for name in &stale {
-        let path = folder.join(name);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(io_error("remove retired checkpoint file", &path)(error));
-            }
-            // Another rank may have removed it first.
-            _ => {}
-        }
+        let failed = io_error("remove retired checkpoint file", &folder.join(name));
+        store.delete(name).map_err(|error| failed(error.cause))?;
     }
+    stale.extend(store.remove_unfinished(&|name: &str| {
+        let step = parse_step(name).or_else(|| description::parse_step(name));
+        step.is_some_and(|step| step < newest)
+    })?);
     Ok(stale.into_iter().collect())
 }
 
 /// Returns the names of obsolete description files, and of the data files that were written in an
 /// earlier history.
 fn stale_descriptions(
-    folder: &Path,
+    descriptions: &[(String, Description)],
     newest: u64,
     is_referenced: impl Fn(&str) -> bool,
 ) -> BTreeSet<String> {
-    let descriptions = description::read_all(folder);
     let is_current = |description: &Description| {
         let mut files = description.manifest.files.iter();
         files.all(|file| is_referenced(&file.name))
@@ -467,20 +392,6 @@ pub(super) fn split_name<'a>(name: &'a str, suffix: &str) -> Option<(u64, &'a st
 /// Returns the prefix of a hex hash that is used in file names.
 pub(super) fn short_hash(hash: &str) -> &str {
     &hash[..HEX_DIGITS]
-}
-
-/// Parses the step from a name produced by [`temporary_name`].
-fn parse_temporary_step(name: &str) -> Option<u64> {
-    let (name, _process) = name
-        .strip_prefix('.')?
-        .strip_suffix(".tmp")?
-        .rsplit_once('.')?;
-    parse_step(name).or_else(|| description::parse_step(name))
-}
-
-fn temporary_name(name: &str) -> String {
-    let number = NEXT_TEMPORARY.fetch_add(1, Ordering::Relaxed);
-    format!(".{name}.{}-{number}.tmp", std::process::id())
 }
 
 fn io_error(action: &'static str, path: &Path) -> impl Fn(io::Error) -> CheckpointError + use<> {

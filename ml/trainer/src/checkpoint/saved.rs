@@ -187,18 +187,17 @@ impl SavedModel {
 
     fn from_folder(folder: &Path, choice: ParameterChoice) -> Result<Self, String> {
         let newest = || {
-            let manifests = description::read_all(folder)
-                .into_iter()
-                .map(|(_, description)| description.manifest);
-            manifests.max_by_key(|manifest| (manifest.history, manifest.step))
+            description::descriptions(&folder.to_string_lossy())
+                .map(|mut all| all.pop().map(|description| description.manifest))
+                .map_err(|error| error_chain(&error))
         };
         loop {
             let not_found = "no checkpoint description found in this folder; use the folder that `muster \
                  train` prints when it finishes";
-            let manifest = newest().ok_or(not_found)?;
+            let manifest = newest()?.ok_or(not_found)?;
             let model = Self::from_checkpoint(folder, &manifest, choice);
             // A running job may have deleted this checkpoint in the meantime; if so, retry.
-            if model.is_ok() || newest() == Some(manifest) {
+            if model.is_ok() || newest()? == Some(manifest) {
                 return model;
             }
         }

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::error_chain;
+use muster_cluster::{Step, error_chain};
 use muster_proto::v1;
-use muster_trainer::checkpoint::{self, CheckpointError, FileKind};
+use muster_trainer::checkpoint::{self, CheckpointError, File, FileKind};
 use muster_trainer::{DeviceError, Snapshot};
 use v1::rank_report::Report;
 
@@ -129,8 +129,8 @@ impl CheckpointWrite {
     }
 
     pub(crate) async fn run<P: Process>(self, process: &P) {
-        let step = self.step();
-        if self.purpose == Purpose::Final {
+        let (step, purpose) = (self.step(), self.purpose);
+        if purpose == Purpose::Final {
             if let FinalWriteOutcome::Abandoned(reason) = self.write_final(process).await {
                 let message = format!(
                     "cannot write the final checkpoint, of step {step}: {reason}; fix this \
@@ -138,17 +138,17 @@ impl CheckpointWrite {
                 );
                 process.update(|control| control.fail(RankError::Failed(message)));
             }
-        } else if let Err(error) = self.write(process).await {
+            drop(self);
+        } else if let Err(error) = self.write_once(process).await {
             let reason = error_chain(&error);
             tracing::warn!(step, reason, "skipped a checkpoint that cannot be written");
             report_unwritten(process, step, reason, &error);
-            if self.purpose == Purpose::BeforeExit {
+            if purpose == Purpose::BeforeExit {
                 let retry_at = process.now() + INITIAL_BACKOFF;
                 process.wait_until(retry_at, |_| None::<()>).await;
                 process.update(|control| control.machine().on_save_failed());
             }
         }
-        drop(self);
         process.update(Control::finish_writing);
     }
 
@@ -212,35 +212,74 @@ impl CheckpointWrite {
         }
     }
 
+    /// Makes one attempt, and drops the snapshot as early as possible.
+    async fn write_once<P: Process>(self, process: &P) -> Result<(), CheckpointError> {
+        let stage = |content: &FileKind| {
+            let file = checkpoint::encode(&self.snapshot, *content, &self.destination.meta);
+            Some((*content, process.stage(&file)?))
+        };
+        let staged: Option<Vec<_>> = match self.purpose {
+            Purpose::Staged => self.files.iter().map(stage).collect(),
+            _ => None,
+        };
+        let Some(staged) = staged else {
+            return self.write(process).await;
+        };
+        let part = self.part();
+        drop(self);
+        process.update(Control::on_staged);
+        for (content, bytes) in staged {
+            write_file(process, &part, content, &bytes[..].into()).await?;
+        }
+        Ok(())
+    }
+
     /// Writes the files of the snapshot and reports each one.
     async fn write<P: Process>(&self, process: &P) -> Result<(), CheckpointError> {
+        let part = self.part();
+        for content in &self.files {
+            let file = checkpoint::encode(&self.snapshot, *content, &self.destination.meta);
+            write_file(process, &part, *content, &file).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the fields that the reports of all files share.
+    fn part(&self) -> v1::CheckpointPart {
         let (snapshot, destination) = (&self.snapshot, &self.destination);
-        let step = snapshot.step();
-        let parameter_hash = snapshot.parameter_hash().unwrap_or_default();
         let optimizer = snapshot.optimizer();
         let digest = |segment: &u32| Some((*segment, optimizer.digest(*segment)?.to_vec()));
         let segment_digests: BTreeMap<u32, Vec<u8>> =
             optimizer.segments.keys().filter_map(digest).collect();
-        for content in &self.files {
-            process.reach(LifecyclePoint::Write(step, *content)).await;
-            let file = checkpoint::encode(snapshot, *content, &destination.meta);
-            let written = process
-                .publish(&destination.folder, step, *content, &file)
-                .await?;
-            process.reach(LifecyclePoint::Written(step, *content)).await;
-            let part = v1::CheckpointPart {
-                step: step.0,
-                file: Some((&written).into()),
-                num_files: destination.num_files,
-                folder: destination.folder.clone(),
-                arena_hash: parameter_hash.clone(),
-                segment_digests: segment_digests.clone(),
-                trace: snapshot.sample_hash(),
-            };
-            process.update(|control| control.machine().on_part_written(part));
+        v1::CheckpointPart {
+            step: self.step(),
+            file: None,
+            num_files: destination.num_files,
+            folder: destination.folder.clone(),
+            arena_hash: snapshot.parameter_hash().unwrap_or_default(),
+            segment_digests,
+            trace: snapshot.sample_hash(),
         }
-        Ok(())
     }
+}
+
+/// Writes one file, and reports it once it is durable.
+async fn write_file<P: Process>(
+    process: &P,
+    part: &v1::CheckpointPart,
+    content: FileKind,
+    file: &File<'_>,
+) -> Result<(), CheckpointError> {
+    let step = Step(part.step);
+    process.reach(LifecyclePoint::Write(step, content)).await;
+    let written = process.publish(&part.folder, step, content, file).await?;
+    process.reach(LifecyclePoint::Written(step, content)).await;
+    let part = v1::CheckpointPart {
+        file: Some((&written).into()),
+        ..part.clone()
+    };
+    process.update(|control| control.machine().on_part_written(part));
+    Ok(())
 }
 
 fn report_unwritten<P: Process>(process: &P, step: u64, reason: String, error: &CheckpointError) {

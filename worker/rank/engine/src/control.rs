@@ -70,6 +70,8 @@ pub struct Control<L> {
     is_exit_ordered: bool,
     /// Whether a snapshot is being written.
     is_writing: bool,
+    /// Whether that snapshot has been dropped, because its files are staged on the local disk.
+    is_staged: bool,
     rank_error: Option<RankError>,
     /// The reason why the device-to-device transport failed. If set, later worlds send vectors
     /// through the host.
@@ -136,6 +138,7 @@ impl<L> Control<L> {
             leave_requested_at: None,
             is_exit_ordered: false,
             is_writing: false,
+            is_staged: false,
             rank_error: None,
             device_link_failure: None,
             activity: Activity::default(),
@@ -395,15 +398,24 @@ impl<L> Control<L> {
 
     /// Releases the checkpoint write lock once the checkpoint has been written or abandoned.
     pub(crate) fn finish_writing(&mut self) {
-        self.is_writing = false;
+        (self.is_writing, self.is_staged) = (false, false);
     }
 
-    /// Wait condition: ready when no checkpoint is being written.
-    pub(crate) fn poll_write_finished(&self) -> Option<Result<(), RankError>> {
+    pub(crate) fn is_writing(&self) -> bool {
+        self.is_writing
+    }
+
+    /// Records that the snapshot being written has been copied to the local disk and dropped.
+    pub(crate) fn on_staged(&mut self) {
+        self.is_staged = true;
+    }
+
+    /// Wait condition: ready when no snapshot is held.
+    pub(crate) fn poll_snapshot_dropped(&self) -> Option<Result<(), RankError>> {
         if !self.machine.is_open() {
             return Some(Err(RankError::Closed));
         }
-        (!self.is_writing).then_some(Ok(()))
+        (!self.is_writing || self.is_staged).then_some(Ok(()))
     }
 
     /// Wait condition: ready when there is capacity for another step record.

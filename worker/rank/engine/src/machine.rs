@@ -428,6 +428,12 @@ impl RankMachine {
         self.snapshots.on_taken(self.holdings.step);
     }
 
+    /// Records whether any rank may be uploading a checkpoint. All ranks must pass the same value.
+    pub(crate) fn set_uploading(&mut self, is_uploading: bool) {
+        let (step, settings) = (self.step(), &self.settings);
+        self.snapshots.set_uploading(is_uploading, step, settings);
+    }
+
     /// Records that this step's checkpoint was skipped.
     pub fn on_checkpoint_skipped(&mut self) {
         self.snapshots.mark_handled(self.holdings.step);

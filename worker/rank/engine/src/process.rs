@@ -126,6 +126,11 @@ pub trait Process: Clone {
         file: &File<'_>,
     ) -> impl Future<Output = Result<FileRef, CheckpointError>>;
 
+    /// Copies a checkpoint file to the local disk. Returns `None` if that is not possible.
+    fn stage(&self, _file: &File<'_>) -> Option<Bytes> {
+        None
+    }
+
     /// Returns the peak memory usage of the process.
     fn peak_memory_bytes(&self) -> u64;
 

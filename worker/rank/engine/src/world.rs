@@ -168,6 +168,8 @@ impl<P: Process> TrainingLoop<P> {
         }
         world.parallel_plan = self.arrange(links, world).await?;
         self.agree_on_requests(links, world).await?;
+        // Only the first step shows whether a rank is still uploading for an earlier world.
+        self.machine(|machine| machine.set_uploading(self.checkpoints.is_bucket()));
         loop {
             let next = self.process.update(|control| {
                 control.check()?;
@@ -263,6 +265,7 @@ impl<P: Process> TrainingLoop<P> {
                 stop: control.is_stopped(),
                 pause: control.pause_reason(),
                 num_leaving: u32::from(control.leave_requested_at().is_some()),
+                is_uploading: control.is_writing() && self.checkpoints.is_bucket(),
                 acked: control.machine().last_acked(),
                 rank_timings: vec![timings],
                 audit: hashes,
@@ -318,6 +321,7 @@ impl<P: Process> TrainingLoop<P> {
         );
         self.machine(|machine| {
             machine.on_acked_by_all(all_metadata.acked);
+            machine.set_uploading(all_metadata.is_uploading);
             machine.set_leave_outcome(leave_outcome);
         });
         self.apply(last_step, all_metadata.stop, all_metadata.pause, &times)

@@ -59,21 +59,6 @@ fn publishing_never_replaces_an_existing_file() {
     assert_eq!(names(folder.path()), [file.name]);
 }
 
-/// File systems without hard links publish a file by renaming it.
-#[test]
-fn rename_never_replaces_an_existing_file() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let path_of = |name: &str| folder.path().join(name);
-    fs::write(path_of("one"), "1").expect("writable");
-    files::rename_new(&path_of("one"), &path_of("name")).expect("the name is free");
-    fs::write(path_of("two"), "2").expect("writable");
-    let error =
-        files::rename_new(&path_of("two"), &path_of("name")).expect_err("the name is taken");
-    assert_eq!(error.kind(), std::io::ErrorKind::AlreadyExists);
-    assert_eq!(fs::read(path_of("name")).expect("readable"), b"1");
-    assert_eq!(names(folder.path()), ["name", "two"]);
-}
-
 #[test]
 fn only_corrupt_or_deleted_files_count_as_corruption() {
     let folder = tempfile::tempdir().expect("a temporary folder");

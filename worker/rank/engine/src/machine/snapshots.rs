@@ -1,5 +1,5 @@
 //! Decides when to take a snapshot of the state for a checkpoint. A snapshot is skipped if too many
-//! earlier ones are waiting to be committed.
+//! earlier ones are waiting to be committed, and postponed while an earlier one is being uploaded.
 
 use std::collections::VecDeque;
 
@@ -10,8 +10,11 @@ pub(super) struct Snapshots {
     /// The newest step whose checkpoint was written, started or skipped.
     last: Option<u64>,
     /// Whether a checkpoint is overdue. Either the set of ranks changed before the last one was
-    /// committed, or the job's only checkpoint belongs to another cluster.
+    /// committed, the job's only checkpoint belongs to another cluster, or one was postponed.
     is_overdue: bool,
+    /// Whether a rank may still be uploading a checkpoint to a bucket. Waiting for it would let a
+    /// slow store stop training.
+    is_uploading: bool,
     /// The steps of the snapshots that cannot be committed yet. Each waits until all ranks know
     /// that the step records before it are durable.
     waiting: VecDeque<u64>,
@@ -37,6 +40,7 @@ impl Snapshots {
         self.committed = self.committed.max(committed);
         // Being assigned to a new process group proves that the coordinator is reachable.
         self.waiting.clear();
+        self.is_uploading = false;
         if plan.recovery_evaluated.is_some() {
             let step = plan.first_step;
             self.last = committed.filter(|committed| *committed == step);
@@ -47,8 +51,19 @@ impl Snapshots {
 
     /// Whether a checkpoint is due at this step. The last step always needs one.
     pub(super) fn is_due(&self, step: u64, is_last: bool, settings: &JobSettings) -> bool {
-        let is_due = step > 0 && step.is_multiple_of(settings.checkpoint_every.max(1));
-        (is_last || self.is_overdue || is_due) && self.last != Some(step)
+        let is_wanted = self.is_overdue || Self::is_scheduled(step, settings);
+        (is_last || is_wanted && !self.is_uploading) && self.last != Some(step)
+    }
+
+    fn is_scheduled(step: u64, settings: &JobSettings) -> bool {
+        step > 0 && step.is_multiple_of(settings.checkpoint_every.max(1))
+    }
+
+    /// Records whether a rank may be uploading. `step` is the number of applied steps.
+    pub(super) fn set_uploading(&mut self, is_uploading: bool, step: u64, settings: &JobSettings) {
+        self.is_overdue |=
+            self.is_uploading && Self::is_scheduled(step, settings) && self.last != Some(step);
+        self.is_uploading = is_uploading;
     }
 
     /// Whether another checkpoint would only fill the disk, since old checkpoints are removed only

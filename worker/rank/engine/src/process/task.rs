@@ -96,11 +96,20 @@ pub(crate) struct Destination {
     pub(crate) num_files: u32,
 }
 
+impl Destination {
+    pub(crate) fn is_bucket(&self) -> bool {
+        muster_cluster::job::is_url(&self.folder)
+    }
+}
+
 /// The purpose of a checkpoint, which determines how a write failure is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// A periodic checkpoint for recovery. It is skipped on failure.
     Periodic,
+    /// A periodic checkpoint that is copied to the local disk before it is uploaded, because
+    /// training may have to wait until its snapshot is dropped.
+    Staged,
     /// The final checkpoint of a run. The job cannot finish without it.
     Final,
     /// A checkpoint by a leaving process that may hold the only copy of the state. It is retried on

@@ -27,8 +27,11 @@ impl<P: Process> TrainingLoop<P> {
         world: &mut WorldPlan,
         is_last: bool,
     ) -> Result<(), RankError> {
+        let waits_for_snapshot = self.trainer.snapshots_in_place()
+            || (world.parallel_plan.as_ref()).is_some_and(|plan| plan.waits_for_checkpoints);
         let purpose = match is_last {
             true => Purpose::Final,
+            false if waits_for_snapshot && self.checkpoints.is_bucket() => Purpose::Staged,
             false => Purpose::Periodic,
         };
         self.free_memory(world.parallel_plan.as_ref()).await?;
@@ -61,7 +64,7 @@ impl<P: Process> TrainingLoop<P> {
         // The code after a user's training loop does not change the state, so the final checkpoint
         // can be written concurrently with it.
         if self.trainer.snapshots_in_place() && !is_last {
-            wait_for(&self.process, |control| control.poll_write_finished()).await?;
+            wait_for(&self.process, |control| control.poll_snapshot_dropped()).await?;
         }
         self.time_spent.snapshot += self.process.now() - start;
         Ok(())

@@ -112,7 +112,7 @@ impl<P: Process> TrainingLoop<P> {
         if parallel_plan.is_some_and(|parallel_plan| parallel_plan.waits_for_checkpoints) {
             let start = self.process.now();
             self.begin(ActivityKind::Checkpointing);
-            wait_for(&self.process, |control| control.poll_write_finished()).await?;
+            wait_for(&self.process, |control| control.poll_snapshot_dropped()).await?;
             self.time_spent.snapshot += self.process.now() - start;
         }
         self.release_if_tight(parallel_plan);
