@@ -10,6 +10,7 @@
 //! 7. [`linearizable`]: checks a history of client operations for linearizability.
 //! 8. [`baseline_hashes`]: the hashes of a fault-free run, to compare against.
 //! 9. [`eventually`]: waits for a condition instead of a fixed time.
+//! 10. [`S3`]: an S3 server that can be made slow or faulty.
 //!
 //! Helpers panic on failure, like assertions, and print the program's output.
 
@@ -21,6 +22,7 @@ mod group;
 mod linearizability;
 mod network;
 mod outcome;
+mod s3;
 mod sandbox;
 mod secure;
 mod train;
@@ -35,6 +37,7 @@ pub use linearizability::{Model, Operation, linearizable};
 pub use network::{Machine, Network};
 pub use outcome::{TrainOutcome, parse_hashes};
 pub use rustix::process::Signal;
+pub use s3::{S3, S3Fault};
 pub use sandbox::{Sandbox, list_processes};
 pub use train::{TrainCommand, TrainProcess};
 pub use wait::eventually;

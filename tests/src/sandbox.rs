@@ -21,6 +21,8 @@ const STATE_ENV_VAR: &str = "MUSTER_STATE";
 pub struct Sandbox {
     dir: TempDir,
     binary: PathBuf,
+    /// Extra environment variables for every command.
+    pub environment: Vec<(String, String)>,
 }
 
 impl Sandbox {
@@ -37,6 +39,7 @@ impl Sandbox {
         let sandbox = Self {
             dir,
             binary: binary.into(),
+            environment: Vec::new(),
         };
         std::fs::create_dir(sandbox.state_dir()).expect("create the state directory");
         for file in job_files() {
@@ -70,6 +73,7 @@ impl Sandbox {
         command
             .env(STATE_ENV_VAR, self.state_dir())
             .env("XDG_CONFIG_HOME", self.path().join("config"))
+            .envs(self.environment.clone())
             .current_dir(self.path());
         command
     }
