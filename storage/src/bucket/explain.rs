@@ -17,7 +17,7 @@ pub(super) fn explain(error: &(dyn Error + 'static)) -> io::Error {
         return io::Error::new(ErrorKind::PermissionDenied, problem.to_string());
     }
     let cause = chain().last().unwrap_or(error).to_string();
-    if chain().any(|error| error.is::<HttpError>()) {
+    if chain().any(<dyn Error>::is::<HttpError>) {
         return io::Error::other(format!(
             "the connection to the store failed ({}); check the network and the endpoint",
             without_queries(&cause)

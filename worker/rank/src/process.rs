@@ -146,7 +146,7 @@ fn run_rank(
     thread::Builder::new()
         .name("orders".to_owned())
         .spawn(move || {
-            receive_directives(&reader_shared, control, &endpoint, folder.as_ref(), &bucket)
+            receive_directives(&reader_shared, control, &endpoint, folder.as_ref(), &bucket);
         })?;
     records::start(&shared, records, bulk, daemon.clone())?;
     let result = run_lifecycle(&shared, &assignment, (build, heap), class, host);
