@@ -41,6 +41,7 @@ mod poison; // samples that repeatedly crash ranks
 mod programs; // user programs under `muster run`
 mod redundancy; // sharding and replication of optimizer state
 mod released; // backward compatibility
+mod rented; // machines with private disks
 mod resume;
 mod secure; // mutual TLS, tokens and roles
 mod settings; // resuming with changed settings

@@ -3,7 +3,14 @@
 //! them, a test prints a notice and is skipped.
 
 use std::io::{BufRead as _, BufReader};
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use crate::sandbox::send_signal;
+use crate::wait::eventually;
 
 /// The environment variable that marks a test process as running inside its namespaces.
 const IN_NAMESPACE_ENV_VAR: &str = "MUSTER_TESTS_INSIDE";
@@ -12,6 +19,8 @@ const IN_NAMESPACE_ENV_VAR: &str = "MUSTER_TESTS_INSIDE";
 #[derive(Debug)]
 pub struct Network {
     machines: Vec<Child>,
+    /// The directory at which each machine has a private disk, if machines have disks.
+    disk: Option<PathBuf>,
 }
 
 /// A machine on the network.
@@ -42,7 +51,7 @@ impl Network {
         command
             .arg(program)
             // Filter by the test's name without its module path. The name must be unique.
-            .args([test, "--nocapture"])
+            .args([test, "--nocapture", "--include-ignored"])
             .env(IN_NAMESPACE_ENV_VAR, "1");
         let output = command.output().expect("run unshare");
         let decode = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -68,7 +77,44 @@ impl Network {
         ip("link set br0 up");
         Self {
             machines: Vec::new(),
+            disk: None,
         }
+    }
+
+    /// Gives every machine an empty disk of its own at `directory`. Call this before adding any.
+    pub fn use_private_disks(&mut self, directory: &Path) {
+        self.disk = Some(directory.to_owned());
+    }
+
+    /// Returns the path at which the test reaches a machine's private disk.
+    ///
+    /// # Panics
+    /// Panics if machines have no disks.
+    #[must_use]
+    pub fn disk_of(&self, machine: Machine) -> PathBuf {
+        let disk = self.disk.as_ref().expect("machines have disks").display();
+        format!("/proc/{}/root{disk}", self.machines[machine.0 - 1].id()).into()
+    }
+
+    /// Removes a machine without warning: its link, its processes and its disk.
+    pub fn destroy(&mut self, machine: Machine) {
+        self.cut(machine);
+        let namespace = |pid: u32| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();
+        let destroyed = namespace(self.machines[machine.0 - 1].id());
+        assert!(destroyed.is_some() && destroyed != namespace(std::process::id()));
+        eventually(
+            Duration::from_secs(10),
+            "the machine's processes to exit",
+            || {
+                let entries = std::fs::read_dir("/proc").ok()?.flatten();
+                let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+                let pids: Vec<u32> = pids.filter(|pid| namespace(*pid) == destroyed).collect();
+                for pid in &pids {
+                    send_signal(*pid, Signal::KILL);
+                }
+                pids.is_empty().then_some(())
+            },
+        );
     }
 
     /// Adds a machine to the network.
@@ -77,8 +123,17 @@ impl Network {
     /// Panics if the namespace or its link cannot be created.
     pub fn add_machine(&mut self) -> Machine {
         // `cat` exits when its stdin closes, so the machine does not outlive this process.
-        let mut child = Command::new("unshare")
-            .args(["--net", "sh", "-c", "echo ready; exec cat"])
+        let mut unshare = Command::new("unshare");
+        match &self.disk {
+            Some(disk) => {
+                let script = r#"mount -t tmpfs disk "$0" && echo ready && exec cat"#;
+                unshare
+                    .args(["--net", "--mount", "sh", "-c", script])
+                    .arg(disk)
+            }
+            None => unshare.args(["--net", "sh", "-c", "echo ready; exec cat"]),
+        };
+        let mut child = unshare
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -107,10 +162,13 @@ impl Network {
     #[must_use]
     pub fn command_on(&self, machine: Machine, command: &Command) -> Command {
         let mut wrapped = Command::new("nsenter");
-        wrapped
-            .arg(self.namespace(machine))
-            .arg(command.get_program())
-            .args(command.get_args());
+        wrapped.arg(self.namespace(machine));
+        if let Some(disk) = &self.disk {
+            let pid = self.machines[machine.0 - 1].id();
+            wrapped.arg(format!("--mount=/proc/{pid}/ns/mnt"));
+            wrapped.args(["env", "-C"]).arg(disk);
+        }
+        wrapped.arg(command.get_program()).args(command.get_args());
         for (name, value) in command.get_envs() {
             match value {
                 Some(value) => wrapped.env(name, value),

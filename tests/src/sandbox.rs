@@ -169,7 +169,7 @@ pub(crate) fn job_files() -> Vec<PathBuf> {
     files
 }
 
-fn send_signal(pid: u32, signal: Signal) -> Option<()> {
+pub(crate) fn send_signal(pid: u32, signal: Signal) -> Option<()> {
     let pid = Pid::from_raw(i32::try_from(pid).ok()?)?;
     kill_process(pid, signal).ok()
 }
