@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::Step;
-use crate::state::{FileRef, Job};
+use crate::state::{FileRef, Job, Manifest};
 
 /// The number of machines that keep each file.
 pub const NUM_COPIES: usize = 2;
@@ -42,14 +42,20 @@ pub struct Plan {
     pub removals: Vec<(String, String)>,
     /// The holders to record, for each file whose manifest names other ones.
     pub holders: BTreeMap<String, Vec<String>>,
+    /// Whether a file has too few copies, even if no machine can take one.
+    pub is_incomplete: bool,
 }
 
-/// Returns the files of all checkpoints that a job can resume from.
-pub fn checkpoint_files(job: &Job) -> impl Iterator<Item = &FileRef> {
+/// Returns all checkpoints that a job can resume from.
+pub fn checkpoints(job: &Job) -> impl Iterator<Item = &Manifest> {
     let previous = job.previous_checkpoints.iter();
     let manifests = previous.flat_map(|previous| &previous.manifests);
-    let manifests = manifests.chain(&job.manifests);
-    manifests.flat_map(|manifest| &manifest.files)
+    manifests.chain(&job.manifests)
+}
+
+/// Returns the files of those checkpoints.
+pub fn checkpoint_files(job: &Job) -> impl Iterator<Item = &FileRef> {
+    checkpoints(job).flat_map(|manifest| &manifest.files)
 }
 
 /// Whether a job will never need a file again. A file of a later step than the newest checkpoint
@@ -62,25 +68,27 @@ pub fn is_retired(job: &Job, file: &str) -> bool {
     (is_superseded || job.has_ended()) && checkpoint_files(job).all(|other| other.name != file)
 }
 
-/// Returns the holders that can take another copy of a file that `existing` have, best first.
-#[must_use]
-pub fn destinations<'a>(existing: &[&Holder], holders: &'a [Holder]) -> Vec<&'a Holder> {
-    let is_elsewhere = |holder: &Holder| existing.iter().all(|it| it.machine != holder.machine);
-    let candidates = holders.iter();
-    let mut candidates: Vec<&Holder> = candidates
-        .filter(|holder| holder.accepts_copies && !holder.is_leaving && is_elsewhere(holder))
-        .collect();
+/// Iterates over the holders that can take another copy of a file that `existing` have, best first.
+/// `holders` are sorted by name. Each worker's first choice is the next one, which spreads the load.
+pub fn destinations<'a>(
+    existing: &[&Holder],
+    holders: &'a [Holder],
+) -> impl Iterator<Item = &'a Holder> {
     let source = existing.first().map_or("", |holder| &holder.name);
-    candidates.sort_by_cached_key(|holder| {
-        // Each source has its own order, which spreads the load and is stable when workers join.
-        let order = blake3::hash(format!("{source}/{}", holder.name).as_bytes());
-        let shares_host = existing.iter().any(|it| it.host() == holder.host());
-        (shares_host, holder.name == COORDINATORS, *order.as_bytes())
-    });
-    candidates
+    let (before, after) = holders.split_at(holders.partition_point(|it| *it.name <= *source));
+    let tiers = [(false, false), (false, true), (true, false), (true, true)];
+    tiers.into_iter().flat_map(move |tier| {
+        after.iter().chain(before).filter(move |holder| {
+            let shares_host = existing.iter().any(|it| it.host() == holder.host());
+            (shares_host, holder.name == COORDINATORS) == tier
+                && holder.accepts_copies
+                && !holder.is_leaving
+                && existing.iter().all(|it| it.machine != holder.machine)
+        })
+    })
 }
 
-/// Returns the copies, removals and records that a job's files need.
+/// Returns the copies, removals and records that a job's files need. `holders` are sorted by name.
 #[must_use]
 pub fn plan(job: &Job, holders: &[Holder]) -> Plan {
     let mut plan = Plan::default();
@@ -97,14 +105,15 @@ pub fn plan(job: &Job, holders: &[Holder]) -> Plan {
         }
         sources.sort_by_key(|holder| !file.holders.contains(&holder.name));
         let mut counted: Vec<&Holder> = Vec::new();
-        for holder in sources.into_iter().filter(|holder| !holder.is_leaving) {
+        for holder in sources.iter().filter(|holder| !holder.is_leaving) {
             if counted.len() < NUM_COPIES && counted.iter().all(|it| it.machine != holder.machine) {
                 counted.push(holder);
             }
         }
         let mut names: Vec<String> = counted.iter().map(|holder| holder.name.clone()).collect();
         if counted.len() < NUM_COPIES {
-            let destination = destinations(&counted, holders).first().copied();
+            let destination = destinations(&counted, holders).next();
+            plan.is_incomplete = true;
             plan.copies
                 .extend(destination.map(|holder| (file.name.clone(), holder.name.clone())));
             // A holder that is offline may return with its copy.
@@ -116,7 +125,12 @@ pub fn plan(job: &Job, holders: &[Holder]) -> Plan {
         }
         names.sort();
         names.dedup();
-        if names != file.holders && !names.is_empty() {
+        if names == file.holders && counted.len() == NUM_COPIES && job.has_ended() {
+            // Workers keep the files that their ranks have restored.
+            let surplus = sources.iter().filter(|it| !names.contains(&it.name));
+            plan.removals
+                .extend(surplus.map(|holder| (file.name.clone(), holder.name.clone())));
+        } else if names != file.holders && !names.is_empty() {
             plan.holders.insert(file.name.clone(), names);
         }
     }

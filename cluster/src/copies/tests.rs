@@ -43,7 +43,9 @@ fn holder(name: &str, machine: &str, files: &[&str]) -> Holder {
 
 /// Returns the destination of the file's next copy, and the holders to record.
 fn summary(job: &Job, holders: &[Holder]) -> (String, String) {
-    let mut plan = plan(job, holders);
+    let mut holders = holders.to_vec();
+    holders.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut plan = plan(job, &holders);
     let destination = plan.copies.pop().unwrap_or_default().1;
     let recorded = plan.holders.remove(FILE).unwrap_or_default();
     (destination, recorded.join(" "))
@@ -86,6 +88,15 @@ fn files_of_leaving_workers_are_copied_elsewhere() {
     let holders = [leaving("a"), leaving("b"), holder(COORDINATORS, "c", &[])];
     let expected = (COORDINATORS.to_owned(), String::new());
     assert_eq!(summary(&job(&["a", "b"]), &holders), expected);
+}
+
+#[test]
+fn third_copy_is_removed_once_the_job_has_ended() {
+    let mut job = job(&["b", "c"]);
+    job.end(testing::outcome(OutcomeKind::Completed, 100));
+    let holders = ["a", "b", "c"].map(|name| holder(name, name, &[FILE]));
+    assert_eq!(plan(&job, &holders).removals, [(FILE.into(), "a".into())]);
+    assert_eq!(plan(&job, &holders[..2]).removals, []);
 }
 
 #[test]

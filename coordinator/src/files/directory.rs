@@ -36,7 +36,6 @@ pub(super) struct State {
     pub(super) workers: BTreeMap<String, Worker>,
     /// The folders whose files may need to be copied or removed.
     pub(super) unsettled: BTreeSet<String>,
-    pub(super) is_all_unsettled: bool,
     /// The time at which the first of the current workers connected.
     pub(super) since: Option<Instant>,
     transfers: BTreeMap<Vec<u8>, ChunkSender>,
@@ -86,15 +85,17 @@ impl Worker {
 }
 
 impl State {
-    /// Returns some of the online workers that have a file. Each `reader` gets its own order.
+    /// Returns some of the workers that have a file. Each `reader` gets its own order. A worker that
+    /// is shutting down is no longer `online`, but still serves its files.
     pub(super) fn sources(
         &self,
         key: &v1::FileKey,
         reader: &str,
         online: &BTreeSet<String>,
     ) -> Vec<v1::FilePeer> {
-        let is_source =
-            |it: &&Worker| it.has(key) && it.name != reader && online.contains(&it.name);
+        let is_source = |it: &&Worker| {
+            it.has(key) && it.name != reader && (it.is_leaving || online.contains(&it.name))
+        };
         let mut sources: Vec<&Worker> = self.workers.values().filter(is_source).collect();
         sources.sort_by_cached_key(|source| {
             *blake3::hash(format!("{reader}/{}", source.name).as_bytes()).as_bytes()
@@ -103,9 +104,22 @@ impl State {
         sources.map(|source| source.as_peer(&key.folder)).collect()
     }
 
-    /// Marks every folder, because the set of machines has changed.
-    pub(super) fn unsettle_all(&mut self) {
-        self.is_all_unsettled = true;
+    /// Returns the workers that have reported a checkpoint folder, by job.
+    pub(super) fn probed_jobs(&self) -> BTreeMap<String, Vec<String>> {
+        let mut jobs: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (name, worker) in &self.workers {
+            for job in worker.probes.keys() {
+                jobs.entry(job.clone()).or_default().push(name.clone());
+            }
+        }
+        jobs
+    }
+
+    /// Marks a worker's folders, because it has arrived or left.
+    pub(super) fn unsettle(&mut self, worker: &str) {
+        let files = self.workers.get(worker).map(|worker| &worker.files);
+        self.unsettled
+            .extend(files.into_iter().flat_map(BTreeMap::keys).cloned());
     }
 }
 
@@ -147,8 +161,9 @@ impl Directory {
         };
         let mut state = self.lock();
         state.since.get_or_insert_with(Instant::now);
+        state.unsettle(&hello.worker);
         state.workers.insert(hello.worker.clone(), worker);
-        state.unsettle_all();
+        state.unsettle(&hello.worker);
         self.changed.notify_one();
         Ok(Registration {
             directory: self.clone(),
@@ -240,7 +255,7 @@ impl Registration {
             }
             Report::Leaving(_) => {
                 worker.is_leaving = true;
-                state.unsettle_all();
+                state.unsettle(&self.name);
             }
             Report::Hello(_) => {}
         }
@@ -254,7 +269,7 @@ impl Drop for Registration {
         let mut state = self.directory.lock();
         let worker = state.workers.get(&self.name);
         if worker.is_some_and(|worker| worker.orders.same_channel(&self.orders)) {
-            state.unsettle_all();
+            state.unsettle(&self.name);
             state.workers.remove(&self.name);
             state.since = state.since.filter(|_| !state.workers.is_empty());
             self.directory.changed.notify_one();

@@ -1,9 +1,10 @@
 //! The files on the coordinators. A new file reaches a majority before it is acknowledged. Each
 //! coordinator also copies the files that it has missed, and removes those that no job needs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use muster_cluster::copies;
@@ -39,6 +40,17 @@ pub(super) struct Mirror {
     data: PathBuf,
     driver: Handle,
     connector: Connector,
+    /// The total size of the files that are being received.
+    incoming_bytes: Arc<AtomicU64>,
+}
+
+/// Counts a file in [`Mirror::incoming_bytes`] until it is dropped.
+struct Reservation<'a>(&'a AtomicU64, u64);
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
 }
 
 impl Mirror {
@@ -48,6 +60,7 @@ impl Mirror {
             data: data.to_owned(),
             driver,
             connector,
+            incoming_bytes: Arc::default(),
         }
     }
 
@@ -73,14 +86,20 @@ impl Mirror {
         bytes: u64,
         content: impl Stream<Item = Result<v1::FileChunk, Status>> + Unpin,
     ) -> Result<(), Status> {
-        let available = free_bytes(&self.data).map(|free| free.saturating_sub(RESERVED_BYTES));
-        if let Some(available) = available.filter(|available| bytes > *available) {
+        let free = free_bytes(&self.data).unwrap_or(u64::MAX);
+        let available =
+            |incoming: u64| free.saturating_sub(RESERVED_BYTES).saturating_sub(incoming);
+        let reserve = |incoming| (bytes <= available(incoming)).then(|| incoming + bytes);
+        let reserved =
+            (self.incoming_bytes).fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve);
+        if let Err(available) = reserved.map_err(available) {
             return Err(Status::resource_exhausted(format!(
                 "the file has {bytes} bytes, but a coordinator has room for only {available} in \
                  {}; free up space there, or use a bucket",
                 self.data.display()
             )));
         }
+        let _reservation = Reservation(&self.incoming_bytes, bytes);
         let to_status = |error| chunks::to_status(&error);
         let incoming = self.store.begin(key).map_err(to_status)?;
         let incoming = chunks::receive(content, incoming, bytes).await?;
@@ -187,9 +206,9 @@ impl Mirror {
             return Ok(());
         }
         let needed = self.driver.read(true, |coordinator, _| {
-            let inputs = open_inputs(coordinator);
-            missing.retain(|key| match job_of(coordinator, key) {
-                Some(job) => copies::checkpoint_files(&job).any(|file| file.name == key.name),
+            let (inputs, mut jobs) = (open_inputs(coordinator), Jobs::default());
+            missing.retain(|key| match jobs.of(coordinator, &key.folder) {
+                Some(job) => copies::checkpoint_files(job).any(|file| file.name == key.name),
                 None => inputs.contains(&key.name),
             });
             missing
@@ -221,9 +240,18 @@ impl Mirror {
     }
 }
 
-fn job_of(coordinator: &Coordinator, key: &v1::FileKey) -> Option<Arc<Job>> {
-    let name = names::job_of(&key.folder, &coordinator.options().cluster_id)?;
-    coordinator.job(&JobName::new(name).ok()?)
+/// Finds the jobs of folders. Each is looked up once, because an ended job must be decoded.
+#[derive(Default)]
+struct Jobs(BTreeMap<String, Option<Arc<Job>>>);
+
+impl Jobs {
+    fn of(&mut self, coordinator: &Coordinator, folder: &str) -> Option<&Arc<Job>> {
+        let find = || coordinator.job(&JobName::new(names::job_of(folder)?).ok()?);
+        self.0
+            .entry(folder.to_owned())
+            .or_insert_with(find)
+            .as_ref()
+    }
 }
 
 fn open_inputs(coordinator: &Coordinator) -> BTreeSet<String> {
@@ -241,12 +269,18 @@ fn unused(coordinator: &Coordinator, files: Vec<StoredFile>) -> Vec<v1::FileKey>
     let is_input = |file: &StoredFile| names::is_inputs_folder(&file.key.folder);
     let inputs = files.iter().filter(|file| is_input(file));
     let mut input_bytes: u64 = inputs.map(|file| file.bytes).sum();
-    let used = open_inputs(coordinator);
+    let (used, mut jobs) = (open_inputs(coordinator), Jobs::default());
+    let cluster_id = &coordinator.options().cluster_id;
     let is_unused = |file: &StoredFile| {
         if !is_input(file) {
-            let job = job_of(coordinator, &file.key);
+            let is_retired = |job: &Arc<Job>| {
+                file.key.folder == names::job_folder(job.spec.name.as_str(), cluster_id)
+                    && copies::is_retired(job, &file.key.name)
+            };
             return file.unused_for > MAINTENANCE_INTERVAL
-                && job.is_some_and(|job| copies::is_retired(&job, &file.key.name));
+                && jobs
+                    .of(coordinator, &file.key.folder)
+                    .is_some_and(is_retired);
         }
         let retention = match input_bytes > MAX_INPUT_BYTES {
             true => MIN_INPUT_RETENTION,

@@ -18,8 +18,8 @@ const NUM_PEERS: usize = 3;
 
 pub(super) struct Plans {
     logs: Logs,
-    /// The history of each running job whose log already says that its folder is not shared.
-    announced: BTreeMap<JobName, History>,
+    /// The finding that each running job's log already has, with the job's history.
+    announced: BTreeMap<JobName, (History, Option<Sharing>)>,
 }
 
 impl Plans {
@@ -28,22 +28,22 @@ impl Plans {
         Self { logs, announced }
     }
 
-    /// Sends the plans that have changed. `folder` is the job's folder in the file stores.
-    pub(super) async fn send(
+    /// Returns the reach of a job's checkpoint folder, given the `workers` that have reported it.
+    /// Writes a line to the job's log if it is not shared.
+    pub(super) async fn assess(
         &mut self,
         directory: &Directory,
         job: &Job,
-        folder: &str,
-        holders: &[Holder],
-    ) {
+        workers: &[String],
+    ) -> Option<Sharing> {
         let name = &job.spec.name;
-        let (sharing, notice) = assess(&mut directory.lock(), job);
-        if job.has_ended() {
+        let (sharing, notice) = compare(&mut directory.lock(), job, workers);
+        if sharing.is_none() {
             self.announced.remove(name);
         }
-        // The line comes first, because the ranks wait for their plan before the first step.
         if let Some(text) = notice
-            && self.announced.insert(name.clone(), job.history) != Some(job.history)
+            && self.announced.insert(name.clone(), (job.history, sharing))
+                != Some((job.history, sharing))
         {
             tracing::info!(job = name.as_str(), "{}", text.escape_debug());
             let key = v1::RankKey {
@@ -54,67 +54,95 @@ impl Plans {
             let (key, time) = (Some(key), wall_ms() as f64 / 1e3);
             self.logs.append(&[v1::LogLine { key, time, text }]).await;
         }
-        let Some(sharing) = sharing else { return };
-        let state = &mut *directory.lock();
-        for holder in holders {
-            let worker = state.workers.get(&holder.name);
-            let Some(probe) = worker.and_then(|worker| worker.probes.get(name.as_str())) else {
-                continue;
-            };
-            let destinations = match sharing {
-                Sharing::Shared => Vec::new(),
-                _ => copies::destinations(&[holder], holders),
-            };
-            let is_coordinators = |holder: &&Holder| holder.name == COORDINATORS;
-            let peers = destinations.iter().take_while(|it| !is_coordinators(it));
-            let peers = peers.filter_map(|peer| state.workers.get(&peer.name));
-            let plan = v1::CheckpointPlan {
-                job: name.to_string(),
-                sharing: match sharing {
-                    Sharing::Shared => v1::FolderSharing::Shared,
-                    Sharing::OneMachine => v1::FolderSharing::OneMachine,
-                    Sharing::Private => v1::FolderSharing::Private,
-                }
-                .into(),
-                probe_id: probe.id.clone(),
-                folder: folder.to_owned(),
-                peers: peers.take(NUM_PEERS).map(|it| it.as_peer(folder)).collect(),
-                has_remote_coordinators: destinations.iter().any(is_coordinators),
-            };
-            if let Some(worker) = state.workers.get_mut(&holder.name)
-                && worker.plans.get(name.as_str()) != Some(&plan)
-            {
-                worker.plans.insert(name.to_string(), plan.clone());
-                worker.send(Order::Plan(plan));
-            }
+        sharing
+    }
+}
+
+/// Sends the plans that have changed. `folder` is the job's folder in the file stores, and `holders`
+/// are sorted by name.
+pub(super) fn send(
+    directory: &Directory,
+    job: &Job,
+    workers: &[String],
+    sharing: Sharing,
+    folder: &str,
+    holders: &[Holder],
+) {
+    let (name, state) = (job.spec.name.as_str(), &mut *directory.lock());
+    let placed = placed_workers(job);
+    let coordinators = holders.iter().find(|holder| holder.name == COORDINATORS);
+    for worker_name in workers.iter().filter(|it| placed.contains(it.as_str())) {
+        let Some(worker) = state.workers.get(worker_name) else {
+            continue;
+        };
+        let source = Holder {
+            name: worker_name.clone(),
+            machine: worker.machine.clone(),
+            ..Holder::default()
+        };
+        let source = [&source];
+        let peers = copies::destinations(&source, holders).take(NUM_PEERS);
+        let peers = peers.map_while(|peer| state.workers.get(&peer.name));
+        let peers = peers.map(|peer| peer.as_peer(folder)).collect();
+        let has_remote_coordinators = coordinators.is_some_and(|it| it.machine != worker.machine);
+        let Some(worker) = state.workers.get_mut(worker_name) else {
+            continue;
+        };
+        let probe = worker.probes.get_mut(name);
+        let Some(probe) = probe.filter(|probe| probe.history == job.history.0) else {
+            continue;
+        };
+        probe.was_private |= sharing == Sharing::Private;
+        let sharing = match sharing {
+            Sharing::Shared => v1::FolderSharing::Shared,
+            Sharing::OneMachine => v1::FolderSharing::OneMachine,
+            Sharing::Private => v1::FolderSharing::Private,
+        };
+        let plan = v1::CheckpointPlan {
+            job: name.to_owned(),
+            sharing: sharing.into(),
+            probe_id: probe.id.clone(),
+            folder: folder.to_owned(),
+            peers,
+            has_remote_coordinators,
+        };
+        if worker.plans.get(name) != Some(&plan) {
+            worker.plans.insert(name.to_owned(), plan.clone());
+            worker.send(Order::Plan(plan));
         }
     }
 }
 
+fn placed_workers(job: &Job) -> BTreeSet<&str> {
+    job.occupied_devices().map(|(it, _)| it.as_str()).collect()
+}
+
 /// Compares the folders that a job's workers have reported, and forgets the reports of workers that
 /// have left the job. Returns the result, and a line for the job's log if the folder is not shared.
-fn assess(state: &mut State, job: &Job) -> (Option<Sharing>, Option<String>) {
-    let name = job.spec.name.as_str();
-    let placed: BTreeSet<&str> = job.occupied_devices().map(|(it, _)| it.as_str()).collect();
-    for (worker_name, worker) in &mut state.workers {
+fn compare(state: &mut State, job: &Job, workers: &[String]) -> (Option<Sharing>, Option<String>) {
+    let (name, placed) = (job.spec.name.as_str(), placed_workers(job));
+    for worker_name in workers {
         let is_stale = |probe: &v1::FolderProbe| {
             probe.history < job.history.0
                 || probe.history == job.history.0 && !placed.contains(worker_name.as_str())
         };
-        if worker.probes.get(name).is_some_and(is_stale) {
+        if let Some(worker) = state.workers.get_mut(worker_name)
+            && worker.probes.get(name).is_some_and(is_stale)
+        {
             worker.probes.remove(name);
             worker.plans.remove(name);
             worker.send(Order::ForgetJob(name.to_owned()));
         }
     }
-    let probes = state.workers.iter().filter_map(|(worker_name, worker)| {
-        Some((
-            worker_name.as_str(),
-            &worker.machine,
-            worker.probes.get(name)?,
-        ))
+    let probes = workers.iter().filter_map(|worker_name| {
+        let worker = state.workers.get(worker_name)?;
+        let probe = worker.probes.get(name)?;
+        (probe.history == job.history.0).then_some((worker_name, &worker.machine, probe))
     });
     let probes: Vec<_> = probes.collect();
+    if probes.iter().any(|(_, _, probe)| probe.was_private) {
+        return (Some(Sharing::Private), None);
+    }
     let views = probes.iter().map(|(_, machine, probe)| FolderView {
         machine,
         id: &probe.id,

@@ -1,12 +1,12 @@
 //! The leader's task that carries out [`muster_cluster::copies`]: it replaces lost copies, and
 //! removes retired files.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use muster_cluster::command::Command;
-use muster_cluster::copies::{self, COORDINATORS, Holder, Plan};
+use muster_cluster::copies::{self, COORDINATORS, Holder, Plan, Sharing};
 use muster_cluster::ids::JobName;
 use muster_cluster::state::Job;
 use muster_coordinator_core::Coordinator;
@@ -18,7 +18,7 @@ use v1::holder_order::Order;
 
 use super::directory::{Directory, Worker};
 use super::mirror::Mirror;
-use super::plans::Plans;
+use super::plans::{self, Plans};
 use crate::driver_handle::Handle;
 use crate::logs::Logs;
 
@@ -32,36 +32,40 @@ const RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// The time for which a worker that failed to fetch a file gets no other.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 
+/// The maximum number of folders in one pass, which reads their jobs on the state machine's task.
+const MAX_FOLDERS: usize = 64;
+
 /// The names of one folder's files, by holder.
 type Files = BTreeMap<String, BTreeSet<String>>;
-
-/// The files of several folders, by folder.
-type Listings = BTreeMap<String, Files>;
 
 /// The part of the replicated state that one pass needs.
 struct Cluster {
     id: [u8; 16],
-    /// Each job, with the workers that may be given its files.
-    jobs: BTreeMap<String, (Arc<Job>, BTreeSet<String>)>,
+    jobs: BTreeMap<String, Arc<Job>>,
+    /// The workers that are not draining, each with the only user whose jobs it accepts, if any.
+    available: BTreeMap<String, Option<String>>,
 }
 
 impl Cluster {
-    fn read(coordinator: &Coordinator, folders: &[String], mut jobs: BTreeSet<String>) -> Self {
-        let (id, state) = (coordinator.options().cluster_id, coordinator.state());
-        let of_folders = folders.iter().filter_map(|it| names::job_of(it, &id));
-        jobs.extend(of_folders.map(str::to_owned));
-        let jobs = jobs.into_iter().filter_map(|name| {
-            let job = coordinator.job(&JobName::new(&name).ok()?)?;
-            let nodes = state.nodes.iter().filter(|(worker, node)| {
-                node.accepts_jobs_of(&job.spec.owner) && !state.draining.contains(*worker)
-            });
-            let eligible = nodes.map(|(worker, _)| worker.to_string()).collect();
-            Some((name, (job, eligible)))
-        });
+    fn read(coordinator: &Coordinator, jobs: BTreeSet<String>) -> Self {
+        let state = coordinator.state();
+        let find =
+            |name: String| Some((name.clone(), coordinator.job(&JobName::new(&name).ok()?)?));
+        let available = state
+            .nodes
+            .iter()
+            .filter(|it| !state.draining.contains(it.0));
+        let available = available.map(|(name, node)| (name.to_string(), node.only_owner.clone()));
         Self {
-            id,
-            jobs: jobs.collect(),
+            id: coordinator.options().cluster_id,
+            jobs: jobs.into_iter().filter_map(find).collect(),
+            available: available.collect(),
         }
+    }
+
+    fn may_hold(&self, worker: &str, job: &Job) -> bool {
+        let only_owner = self.available.get(worker);
+        only_owner.is_some_and(|only| only.as_ref().is_none_or(|only| *only == job.spec.owner))
     }
 }
 
@@ -71,8 +75,14 @@ struct Repair {
     mirror: Mirror,
     plans: Plans,
     machine: String,
-    /// The workers that were online and had a stream in the previous pass.
+    /// The workers that could be reached in the previous pass.
     online: BTreeSet<String>,
+    /// The folders to check periodically, in turn: those of running jobs, and those in `copying`.
+    watched: VecDeque<String>,
+    /// The folders for which copies are being made.
+    copying: BTreeSet<String>,
+    /// The folders with too few copies, which are checked again when a worker arrives.
+    incomplete: BTreeSet<String>,
     /// The transfer of one file from a worker to the coordinators.
     upload: Option<JoinHandle<()>>,
 }
@@ -86,6 +96,9 @@ pub(super) async fn run(driver: Handle, directory: Directory, mirror: Mirror, lo
         plans: Plans::new(logs),
         machine: peer::machine_id(),
         online: BTreeSet::new(),
+        watched: VecDeque::new(),
+        copying: BTreeSet::new(),
+        incomplete: BTreeSet::new(),
         upload: None,
     };
     loop {
@@ -93,7 +106,8 @@ pub(super) async fn run(driver: Handle, directory: Directory, mirror: Mirror, lo
         let _ = tokio::time::timeout(MAX_INTERVAL, changed).await;
         if let Err(status) = repair.pass().await {
             tracing::debug!("cannot check the copies of files: {}", status.message());
-            repair.directory.lock().unsettle_all();
+            // The next pass treats every worker as new.
+            repair.online.clear();
         }
         tokio::time::sleep(MIN_INTERVAL).await;
     }
@@ -105,70 +119,82 @@ impl Repair {
             self.online.clear();
             return Ok(());
         }
-        let online = self.driver.read(true, |it, _| it.online_workers()).await?;
+        self.update_online(&self.driver.read(true, |it, _| it.online_workers()).await?);
         // The files are listed before the jobs are read. A job's state is then never older than a
         // file, which could make the file look retired.
-        let (mut files, probed, is_waiting) = self.list(online);
-        let folders: Vec<String> = files.keys().cloned().collect();
-        let leaving: Vec<String> = {
-            let state = self.directory.lock();
-            let leaving = state.workers.iter().filter(|(_, it)| it.is_leaving);
-            let is_listed = |it: &Worker| it.files.keys().all(|it| files.contains_key(it));
-            let leaving = leaving.filter(|(_, worker)| is_listed(worker));
-            leaving.map(|(name, _)| name.clone()).collect()
-        };
-        if folders.is_empty() && probed.is_empty() {
-            return Ok(());
-        }
-        let read = move |it: &Coordinator, _| Cluster::read(it, &folders, probed);
-        let cluster = self.driver.read(files.is_empty(), read).await?;
-        let mut is_copying = is_waiting;
-        for (name, (job, eligible)) in &cluster.jobs {
-            let folder = names::job_folder(name.as_str(), &cluster.id);
-            let listed = files.remove(&folder);
-            let holders = self.holders(eligible, listed.clone().unwrap_or_default());
-            self.plans
-                .send(&self.directory, job, &folder, &holders)
-                .await;
-            if listed.is_none() {
-                continue;
+        let (listings, probed) = (
+            self.list_next_folders(),
+            self.directory.lock().probed_jobs(),
+        );
+        let listed = listings.keys().filter_map(|folder| names::job_of(folder));
+        let jobs: BTreeSet<String> = listed
+            .map(str::to_owned)
+            .chain(probed.keys().cloned())
+            .collect();
+        if !jobs.is_empty() {
+            let read = |coordinator: &Coordinator, _| Cluster::read(coordinator, jobs);
+            let cluster = self.driver.read(listings.is_empty(), read).await?;
+            for (name, workers) in &probed {
+                let Some(job) = cluster.jobs.get(name) else {
+                    continue;
+                };
+                let Some(sharing) = self.plans.assess(&self.directory, job, workers).await else {
+                    continue;
+                };
+                let holders = match sharing {
+                    Sharing::Shared => Vec::new(),
+                    _ => self.holders(&cluster, job, Files::new()),
+                };
+                let folder = names::job_folder(name, &cluster.id);
+                plans::send(&self.directory, job, workers, sharing, &folder, &holders);
             }
-            let plan = copies::plan(job, &holders);
-            is_copying |= !plan.copies.is_empty();
-            let is_backing_off =
-                |holder: &Holder| !holder.accepts_copies && eligible.contains(&holder.name);
-            if !job.has_ended() || !plan.copies.is_empty() || holders.iter().any(is_backing_off) {
-                self.directory.lock().unsettled.insert(folder.clone());
+            for (folder, files) in listings {
+                self.repair(&cluster, folder, files).await?;
             }
-            self.carry_out(job, &folder, plan).await?;
         }
-        let state = &mut *self.directory.lock();
-        for worker in leaving.iter().filter_map(|name| state.workers.get(name)) {
-            match is_copying {
-                true => state.unsettled.extend(worker.files.keys().cloned()),
-                false => worker.send(Order::Released(v1::FileDone {})),
+        let state = self.directory.lock();
+        let is_pending = |it: &String| state.unsettled.contains(it) || self.copying.contains(it);
+        for worker in state.workers.values() {
+            if worker.is_leaving && !worker.files.keys().any(is_pending) {
+                worker.send(Order::Released(v1::FileDone {}));
             }
         }
         Ok(())
     }
 
-    /// Returns the files of the unsettled folders, the jobs whose ranks have reported a folder, and
-    /// whether workers may still be reconnecting.
-    fn list(&mut self, mut online: BTreeSet<String>) -> (Listings, BTreeSet<String>, bool) {
+    fn update_online(&mut self, heartbeats: &BTreeSet<String>) {
         let state = &mut *self.directory.lock();
-        online.retain(|name| state.workers.contains_key(name));
-        if std::mem::take(&mut state.is_all_unsettled) || online != self.online {
-            self.online = online;
-            let folders = state.workers.values().flat_map(|it| it.files.keys());
-            state.unsettled.extend(folders.cloned());
+        let workers = state.workers.iter();
+        let online = workers.filter(|(name, it)| it.is_leaving || heartbeats.contains(*name));
+        let online: BTreeSet<String> = online.map(|(name, _)| name.clone()).collect();
+        if self.online.is_empty() && !online.is_empty() {
             let own = self.mirror.store.listings().into_iter();
             state.unsettled.extend(own.map(|listing| listing.folder));
         }
-        let is_waiting = state.since.is_some_and(|it| it.elapsed() < RECONNECT_TIME);
-        let folders = match is_waiting {
-            true => BTreeSet::new(),
-            false => std::mem::take(&mut state.unsettled),
-        };
+        if !online.is_subset(&self.online) {
+            state.unsettled.append(&mut self.incomplete);
+        }
+        for worker in online.symmetric_difference(&self.online) {
+            state.unsettle(worker);
+        }
+        self.online = online;
+    }
+
+    /// Returns the files of the folders whose turn it is.
+    fn list_next_folders(&mut self) -> BTreeMap<String, Files> {
+        let state = &mut *self.directory.lock();
+        if state.since.is_some_and(|it| it.elapsed() < RECONNECT_TIME) {
+            return BTreeMap::new();
+        }
+        let unsettled = std::iter::from_fn(|| state.unsettled.pop_first());
+        let mut folders: Vec<String> = unsettled.take(MAX_FOLDERS / 2).collect();
+        if !state.unsettled.is_empty() {
+            self.directory.changed.notify_one();
+        }
+        folders.extend(
+            self.watched
+                .drain(..self.watched.len().min(MAX_FOLDERS / 2)),
+        );
         let listings = folders.into_iter().map(|folder| {
             let workers = state.workers.iter();
             let mut files: Files = workers
@@ -178,13 +204,12 @@ impl Repair {
             files.insert(COORDINATORS.to_owned(), own.into_iter().collect());
             (folder, files)
         });
-        let probed = state.workers.values().flat_map(|it| it.probes.keys());
-        (listings.collect(), probed.cloned().collect(), is_waiting)
+        listings.collect()
     }
 
-    fn holders(&self, eligible: &BTreeSet<String>, mut files: Files) -> Vec<Holder> {
+    /// Returns the coordinators and the online workers, sorted by name.
+    fn holders(&self, cluster: &Cluster, job: &Job, mut files: Files) -> Vec<Holder> {
         let state = self.directory.lock();
-        let has_failed = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < FAILURE_BACKOFF);
         let coordinators = Holder {
             name: COORDINATORS.to_owned(),
             machine: self.machine.clone(),
@@ -198,11 +223,48 @@ impl Repair {
                 name: name.clone(),
                 machine: worker.machine.clone(),
                 files: files.remove(name).unwrap_or_default(),
-                accepts_copies: eligible.contains(name) && !has_failed(worker.failed_at),
+                accepts_copies: cluster.may_hold(name, job) && !has_failed_recently(worker),
                 is_leaving: worker.is_leaving,
             })
         });
-        workers.chain([coordinators]).collect()
+        std::iter::once(coordinators).chain(workers).collect()
+    }
+
+    async fn repair(
+        &mut self,
+        cluster: &Cluster,
+        folder: String,
+        files: Files,
+    ) -> Result<(), Status> {
+        let Some(job) = names::job_of(&folder).and_then(|name| cluster.jobs.get(name)) else {
+            return Ok(());
+        };
+        let mut plan = copies::plan(job, &self.holders(cluster, job, files));
+        if folder != names::job_folder(job.spec.name.as_str(), &cluster.id) {
+            // Another cluster wrote these files, such as the one whose backup this one restored.
+            plan.removals.clear();
+        }
+        let may_recover = self
+            .directory
+            .lock()
+            .workers
+            .values()
+            .any(has_failed_recently);
+        let is_watched =
+            !job.has_ended() || !plan.copies.is_empty() || plan.is_incomplete && may_recover;
+        if is_watched && !self.watched.contains(&folder) {
+            self.watched.push_back(folder.clone());
+        }
+        for (set, is_member) in [
+            (&mut self.copying, !plan.copies.is_empty()),
+            (&mut self.incomplete, plan.is_incomplete),
+        ] {
+            match is_member {
+                true => set.insert(folder.clone()),
+                false => set.remove(&folder),
+            };
+        }
+        self.carry_out(job, &folder, plan).await
     }
 
     async fn carry_out(&mut self, job: &Job, folder: &str, plan: Plan) -> Result<(), Status> {
@@ -254,6 +316,12 @@ impl Repair {
             self.upload = Some(tokio::spawn(upload));
         }
     }
+}
+
+fn has_failed_recently(worker: &Worker) -> bool {
+    worker
+        .failed_at
+        .is_some_and(|at| at.elapsed() < FAILURE_BACKOFF)
 }
 
 /// Copies a file from a worker to the coordinators.

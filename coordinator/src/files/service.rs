@@ -39,9 +39,20 @@ pub(crate) struct FilesService {
 /// A job whose files the caller may use.
 struct AllowedJob {
     job: Arc<Job>,
-    /// The folder of its checkpoint files.
+    /// The folder of its new checkpoint files.
     folder: String,
     online: BTreeSet<String>,
+}
+
+impl AllowedJob {
+    fn folder_of(&self, file: &str) -> String {
+        let mut manifests = copies::checkpoints(&self.job);
+        let manifest = manifests.find(|it| it.files.iter().any(|other| other.name == file));
+        // A submitter chooses the folders of imported checkpoints.
+        let folder = manifest.map(|manifest| names::manifest_folder(&manifest.folder));
+        let folder = folder.filter(|it| names::job_of(it) == Some(self.job.spec.name.as_str()));
+        folder.unwrap_or_else(|| self.folder.clone())
+    }
 }
 
 impl FilesService {
@@ -70,7 +81,7 @@ impl FilesService {
             return Ok(allowed);
         }
         caller.check_name(&request.worker)?;
-        let file = (allowed.folder.clone(), request.name.clone());
+        let file = (allowed.folder_of(&request.name), request.name.clone());
         let state = self.directory.lock();
         let worker = state.workers.get(&request.worker);
         let is_copying = worker.is_some_and(|worker| worker.fetching.contains(&file));
@@ -85,7 +96,7 @@ impl FilesService {
     async fn key(&self, allowed: &AllowedJob, name: &str) -> v1::FileKey {
         let spec = &allowed.job.spec;
         if spec.inputs().all(|input| input != name) {
-            return names::key(&allowed.folder, name);
+            return names::key(&allowed.folder_of(name), name);
         }
         // The job may have been submitted while the cluster was open.
         let keys = [&spec.owner, ""].map(|user| names::key(&names::inputs_folder(user), name));

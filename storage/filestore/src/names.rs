@@ -17,22 +17,29 @@ pub fn key(folder: &str, name: &str) -> FileKey {
     }
 }
 
-fn cluster_suffix(cluster_id: &[u8; 16]) -> String {
-    format!("-{:032x}", u128::from_be_bytes(*cluster_id))
-}
-
-/// Returns the folder of a job's checkpoint files. It includes the cluster id, so that a worker
-/// that joins another cluster keeps these files.
+/// Returns the folder to which a cluster adds a job's checkpoint files. Like the job's checkpoint
+/// folder, it includes the cluster id, so that no cluster removes another's files.
 #[must_use]
 pub fn job_folder(job: &str, cluster_id: &[u8; 16]) -> String {
-    format!("{JOB_PREFIX}{job}{}", cluster_suffix(cluster_id))
+    let [a, b, c, d, ..] = *cluster_id;
+    format!("{JOB_PREFIX}{job}-{:08x}", u32::from_be_bytes([a, b, c, d]))
 }
 
-/// Returns the job whose checkpoint files a folder has, if it is a job of this cluster.
+/// Returns the folder with the files of a manifest whose checkpoint folder is `path`. It is not the
+/// job's current folder if the cluster has been restored from a backup since.
 #[must_use]
-pub fn job_of<'a>(folder: &'a str, cluster_id: &[u8; 16]) -> Option<&'a str> {
-    let name = folder.strip_prefix(JOB_PREFIX)?;
-    name.strip_suffix(&cluster_suffix(cluster_id))
+pub fn manifest_folder(path: &str) -> String {
+    format!(
+        "{JOB_PREFIX}{}",
+        path.rsplit('/').next().unwrap_or_default()
+    )
+}
+
+/// Returns the name of the job whose checkpoint files a folder has, on any cluster.
+#[must_use]
+pub fn job_of(folder: &str) -> Option<&str> {
+    let (job, _cluster) = folder.strip_prefix(JOB_PREFIX)?.rsplit_once('-')?;
+    Some(job)
 }
 
 /// Returns the folder of a user's inputs. All inputs of an open cluster belong to the user `""`.

@@ -181,7 +181,13 @@ impl FileStore {
         self.0.changed.notified().await;
         let folders = self.0.changed_folders.lock();
         let folders = std::mem::take(&mut *folders.unwrap_or_else(PoisonError::into_inner));
-        folders.iter().map(|folder| self.listing(folder)).collect()
+        // A failed listing, such as for too many open files, must not look like lost files.
+        let is_listable = |folder: &&String| match fs::read_dir(self.0.root.join(folder)) {
+            Ok(_) => true,
+            Err(error) => error.kind() == ErrorKind::NotFound,
+        };
+        let folders = folders.iter().filter(is_listable);
+        folders.map(|folder| self.listing(folder)).collect()
     }
 
     fn mark_changed(&self, folder: &str) {

@@ -56,6 +56,7 @@ impl ClusterFiles {
             is_network_file_system: muster_storage::is_network_file_system(path),
             path: folder.to_owned(),
             history: self.key.history,
+            was_private: false,
         });
         self.sharing();
     }
@@ -109,7 +110,7 @@ impl ClusterFiles {
         });
         match stored {
             Ok(()) => Ok(file),
-            // The job's only machine can resume from its folder, and a copy is made when possible.
+            // The job's only machine can still resume from its folder.
             Err(error) if sharing == FolderSharing::OneMachine => {
                 tracing::warn!("{} is on this machine only: {error}", file.name);
                 Ok(file)

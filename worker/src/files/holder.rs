@@ -186,7 +186,13 @@ async fn hold(
     let (reports, mut orders) = transfers.leader.call(MAX_BACKOFF, open).await?;
     status.0.send_modify(|state| {
         (state.reports, state.is_unsupported) = (Some(reports.clone()), false);
-        let probes = state.probes.values().cloned().map(Report::Probe);
+        let probes = state.probes.values().map(|probe| {
+            let plan = state.plans.get(&probe.job);
+            Report::Probe(v1::FolderProbe {
+                was_private: plan.is_some_and(|it| it.sharing() == v1::FolderSharing::Private),
+                ..probe.clone()
+            })
+        });
         let leaving = state.is_leaving.then_some(Report::Leaving(v1::FileDone {}));
         probes.chain(leaving).for_each(|it| state.report(it));
     });

@@ -15,8 +15,14 @@ use super::transfers::Transfers;
 use super::wire;
 use crate::registry::{ProcessRegistry, is_same_token};
 
-/// The time for which a file is sought. Its holders may be reconnecting to a new leader.
-const FETCH_PATIENCE: Duration = Duration::from_secs(20);
+/// The time for which a file is sought, and the shorter one if its holders say that they have lost
+/// it. Machines with a copy may be restarting, or reconnecting to a new leader.
+const FETCH_PATIENCE: Duration = Duration::from_secs(60);
+const LOST_PATIENCE: Duration = Duration::from_secs(3);
+
+/// The maximum length of the texts in a rank's probe.
+const MAX_PROBE_BYTES: usize = 8192;
+
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Returns the job of the process that sent `hello`, if this worker started it.
@@ -45,7 +51,9 @@ pub(super) async fn serve(
                 let stored = put(&transfers, plan, &name, request.bytes, Arc::clone(&stream));
                 stored.await.map(|reply| (reply, None))
             }
-            Some(Operation::Probe(probe)) => {
+            Some(Operation::Probe(probe))
+                if probe.id.len() + probe.path.len() <= MAX_PROBE_BYTES =>
+            {
                 let probe = v1::FolderProbe { job, ..probe };
                 let reply = v1::StoreReply {
                     sharing: status.sharing(probe, request.waits).await.into(),
@@ -53,7 +61,7 @@ pub(super) async fn serve(
                 };
                 Ok((reply, None))
             }
-            None => Err(ErrorKind::Unsupported.into()),
+            _ => Err(ErrorKind::Unsupported.into()),
         };
         let (reply, file) = answered.unwrap_or_else(|error| (wire::failure(&error), None));
         on_thread(move || wire::write(&mut &*stream, &reply, file)).await
@@ -85,7 +93,12 @@ async fn get(
         };
         let is_lost = is_lost && error.kind() == ErrorKind::NotFound;
         let is_final = error.kind() == ErrorKind::PermissionDenied || wire::is_out_of_space(&error);
-        if is_lost || is_final || start.elapsed() >= FETCH_PATIENCE {
+        let patience = if is_lost {
+            LOST_PATIENCE
+        } else {
+            FETCH_PATIENCE
+        };
+        if is_final || start.elapsed() >= patience {
             let reply = v1::StoreReply {
                 is_lost,
                 is_missing: error.kind() == ErrorKind::NotFound,

@@ -5,6 +5,7 @@
 use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 const PREFIX: &str = ".folder-id-";
@@ -15,6 +16,8 @@ pub(super) fn read_or_create(folder: &Path, history: u64) -> io::Result<String> 
     fs::create_dir_all(folder)?;
     let mut marker = tempfile::Builder::new()
         .prefix(".new-")
+        // The workers of one job may run under different accounts.
+        .permissions(fs::Permissions::from_mode(0o644))
         .tempfile_in(folder)?;
     write!(marker, "{:016x}", RandomState::new().hash_one(history))?;
     match marker.persist_noclobber(folder.join(&name)) {
