@@ -188,6 +188,7 @@ impl Process for RankProcess {
     }
 
     async fn read(&self, checkpoint: &v1::Manifest, file: &FileRef) -> Result<Bytes, RankError> {
+        failpoints::hit(&self.0.shared, "read");
         match Client::for_folder(Path::new(&checkpoint.folder_now)) {
             Some(server) => server.read(checkpoint, file),
             None if file.holders.is_empty() => read(checkpoint, file),
