@@ -46,7 +46,8 @@ worker:
   # The number of CPU ranks that a pod can run at once.
   cpuRanks: 1
   # An account in the image, such as `muster`. The worker then runs as root, and starts all jobs under that
-  # account, so that they cannot read its key and token. By default, both run as the image's user.
+  # account, so that they cannot read its key and token. Jobs then bring their own bucket credentials, with
+  # `muster submit --secret`. By default, the worker and its jobs run as the image's user.
   jobAccount: ""
   # The time for ranks to finish a step and a checkpoint after SIGTERM. A worker waits at most 600 s.
   terminationGracePeriodSeconds: 660

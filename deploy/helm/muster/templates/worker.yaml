@@ -1,6 +1,9 @@
 {{- $name := printf "%s-worker" (include "muster.name" .) }}
 {{- $component := list . "worker" }}
 {{- $values := .Values.worker }}
+{{- if and $values.jobAccount .Values.checkpoints.existingSecret }}
+{{- fail "checkpoints.existingSecret: with worker.jobAccount, jobs do not inherit the worker's credentials; pass them with `muster submit --secret`" }}
+{{- end }}
 {{- $resources := deepCopy $values.resources }}
 {{- if $values.gpus }}
 {{- $resources = merge $resources (dict "limits" (dict $values.gpuResource $values.gpus)) }}
@@ -76,7 +79,6 @@ spec:
             {{- end }}
             {{- with .Values.checkpoints.endpoint }}
             - { name: AWS_ENDPOINT_URL, value: {{ quote . }} }
-            - { name: AWS_ALLOW_HTTP, value: {{ hasPrefix "http://" . | quote }} }
             {{- end }}
             {{- range $values.extraEnv }}
             - {{ toJson . }}
