@@ -69,8 +69,12 @@ class Container:
     process: subprocess.Popen[bytes]
     log: Path
 
+    def check_running(self) -> None:
+        assert self.process.poll() is None, f"{self.log.stem} has exited"
+
     def succeeds(self, *command: str) -> bool:
         """Run a command in the container, and return whether it succeeds."""
+        self.check_running()
         return subprocess.run(["runc", "exec", self.id, *command], capture_output=True).returncode == 0
 
     def stop(self, signal: str) -> int:

@@ -85,7 +85,7 @@ def pod_spec(runtime: Runtime, pod: Object) -> Spec:
 
 def is_ready(pod: Object, container: Container) -> bool:
     """Run a pod's readiness probe."""
-    assert container.process.poll() is None, f"{pod['metadata']['name']} has exited"
+    container.check_running()
     probe = pod["spec"]["containers"][0]["readinessProbe"]
     if "exec" in probe:
         return container.succeeds(*probe["exec"]["command"])
@@ -96,12 +96,14 @@ def is_ready(pod: Object, container: Container) -> bool:
 
 
 def service_spec(runtime: Runtime, name: str, service: Object) -> Spec:
-    """Translate a service from `docker-compose config`. Temporary file systems stand in for its writable layer."""
-    mounts = {target: tmpfs(target) for target in ["/tmp", "/home/muster", "/var/lib/muster"]}
-    for volume in service["volumes"]:
+    """Translate a service from `docker-compose config`. New volumes stand in for its writable layer."""
+    writable = ["/tmp", "/home/muster", "/var/lib/muster"]
+    layer = [{"source": f"{len(runtime.containers)}{target}", "target": target} for target in writable]
+    mounts = {}
+    for volume in layer + service["volumes"]:
         target = volume["target"]
         model = (runtime.root / target.lstrip("/")).stat()
-        folder = runtime.folder(f"compose-{volume['source']}", model.st_mode & 0o777, model.st_uid, model.st_gid)
+        folder = runtime.folder(f"compose-{volume['source']}", model.st_mode & 0o7777, model.st_uid, model.st_gid)
         mounts[target] = bind(folder, target, volume.get("read_only", False))
     args = [argument.replace("$$", "$") for argument in service["command"]]
     return Spec(name=name, args=args, entrypoint=service.get("entrypoint"), mounts=list(mounts.values()))

@@ -180,7 +180,8 @@ def scrape(coordinator: Container) -> str:
     url = f"{endpoint['scheme']}://{tls['serverName']}:{port['port']}{endpoint['path']}"
     header = f"authorization: Bearer {secret(credentials['name'])[credentials['key']]}"
     target = f"::{coordinator.address}:"
-    return run("curl", "--fail", "--cacert", "scrape.pem", "--connect-to", target, "--header", header, url)
+    curl = ["curl", "--fail", "--max-time", "10", "--cacert", "scrape.pem"]  # Prometheus's default timeout
+    return run(*curl, "--connect-to", target, "--header", header, url)
 
 
 def test_compose(runtime: Runtime) -> None:
