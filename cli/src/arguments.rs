@@ -91,3 +91,51 @@ pub(crate) fn state_folder(explicit: Option<&Path>) -> Result<PathBuf, Failure> 
         )
     })
 }
+
+/// Parses a size such as `16GB`, `1.5 GiB` or `10Gbit/s` into bytes.
+pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
+    let text = text.trim().trim_end_matches("/s");
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let factor = unit.split_at_checked(1).and_then(|(prefix, rest)| {
+        let power = 1 + "KMGT".find(&prefix.to_uppercase())? as i32;
+        match rest {
+            "" | "B" => Some(1000f64.powi(power)),
+            "i" | "iB" => Some(1024f64.powi(power)),
+            "bit" | "bps" => Some(1000f64.powi(power) / 8.0),
+            _ => None,
+        }
+    });
+    let size = number
+        .trim()
+        .parse::<f64>()
+        .ok()
+        .zip(factor)
+        .map(|(number, factor)| number * factor);
+    let size = size
+        .filter(|size| (1e3..=1e15).contains(size))
+        .map(|size| size as u64);
+    size.ok_or_else(|| {
+        "expected a size from 1kB to 1000TB with its unit, such as 16GB, 512MiB or 10Gbit"
+            .to_owned()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_sizes_with_units() {
+        for (text, bytes) in [
+            ("16GB", 16_000_000_000),
+            ("1.5 GiB", 3 << 29),
+            ("1Gbit/s", 125_000_000),
+            ("2m", 2_000_000),
+        ] {
+            assert_eq!(parse_size(text), Ok(bytes), "{text}");
+        }
+        for text in ["", "16", "GB", "-1GB", "0GB", "1Gb", "NaN", "1é", "9999TB"] {
+            assert!(parse_size(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,6 +1,7 @@
 //! The command-line side of job preparation: shared options, default job names, and progress
 //! output. The checks themselves are in `muster-job`.
 
+mod data_inputs;
 pub(crate) mod inputs;
 mod name;
 mod resume;
@@ -14,6 +15,7 @@ use muster_cluster::job::Override;
 use muster_cluster::job::spec::WorkersSpec;
 use muster_job::{JobFile, PreparedJob, model_at_path, read_text};
 
+use crate::arguments::parse_size;
 use crate::failure::Failure;
 use crate::render::output::eprint_line;
 use crate::run_locator::RunLocator;
@@ -32,6 +34,10 @@ pub(crate) struct JobArguments {
     /// Discard any earlier run with this name and start over
     #[arg(long)]
     pub(crate) fresh: bool,
+    /// Size limit for a local data.source or model.from that is sent to other machines. A larger
+    /// one must already exist on them [default: 1GB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub(crate) max_data_size: Option<u64>,
     /// The locations searched for the job named in `model.from`.
     #[arg(skip)]
     pub(crate) locator: RunLocator,
@@ -45,6 +51,8 @@ pub(crate) struct JobRequest {
     pub(crate) is_fresh: bool,
     /// The absolute path of the job file, or the working directory of a program that has none.
     origin: PathBuf,
+    /// The value of `--max-data-size`.
+    max_data_bytes: Option<u64>,
 }
 
 impl JobRequest {
@@ -121,6 +129,7 @@ pub(crate) fn prepare_text(
         job,
         is_fresh: arguments.fresh,
         origin,
+        max_data_bytes: arguments.max_data_size,
     })
 }
 
@@ -138,6 +147,7 @@ pub(crate) fn prepare_program(
         job,
         is_fresh,
         origin: folder,
+        max_data_bytes: None,
     })
 }
 

@@ -11,6 +11,7 @@ mod credentials;
 mod error;
 mod file_system;
 mod folder;
+pub mod local_copy;
 mod location;
 mod open;
 mod store;

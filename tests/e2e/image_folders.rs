@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use muster_tests::Sandbox;
 
@@ -15,6 +15,12 @@ const CLASSES: [(&str, [&str; 3]); 2] = [
 /// Creates a sandbox with the image folder `pictures`.
 fn sandbox_with_images() -> Sandbox {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
+    add_images(&sandbox);
+    sandbox
+}
+
+/// Creates the image folder `pictures`, and returns its path.
+pub(crate) fn add_images(sandbox: &Sandbox) -> PathBuf {
     let files =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../ml/data/src/formats/images/tests/files");
     for (class, names) in CLASSES {
@@ -24,7 +30,7 @@ fn sandbox_with_images() -> Sandbox {
             fs::copy(files.join(name), folder.join(name)).unwrap();
         }
     }
-    sandbox
+    sandbox.path().join("pictures")
 }
 
 /// Runs a command that must succeed, and returns its output.

@@ -25,6 +25,7 @@ mod group; // the coordinators' Raft group
 mod group_partitions;
 mod hooks;
 mod image_folders;
+mod inputs; // data and models that are uploaded, or in a bucket
 mod isolation; // Unix accounts and secrets on secure clusters
 mod kills;
 mod ledger; // `muster ledger --verify`

@@ -7,10 +7,12 @@ mod sample;
 
 use std::io::ErrorKind;
 use std::num::NonZero;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use muster_cluster::error_chain;
+use muster_cluster::job::is_url;
 use muster_inference::{Error, Model, ParameterChoice, ProgramWeights, SavedModel};
 
 pub(crate) use self::evaluate::Evaluate;
@@ -26,7 +28,7 @@ use crate::run_locator::{RunLocator, has_extension};
 /// The options that select a model.
 #[derive(Debug, Args)]
 struct ModelArguments {
-    /// A job name, a job file, an exported model, or a checkpoint directory
+    /// A job name, a job file, an exported model, or a checkpoint directory; the last two may be URLs
     #[arg(value_name = "JOB|FILE")]
     model: PathBuf,
     /// Use the job's latest parameters instead of those with the best validation result
@@ -58,7 +60,7 @@ impl ModelArguments {
         } else {
             ParameterChoice::Best
         };
-        Ok(SavedModel::open(&location.path, choice).map_err(Error::from)?)
+        Ok(location.open(choice)?)
     }
 
     /// Returns the job's name if the argument is a job file.
@@ -106,7 +108,7 @@ fn ignore_broken_pipe(result: Result<(), Error>) -> Outcome {
 pub(crate) struct Export {
     #[command(flatten)]
     model: ModelArguments,
-    /// The file to write
+    /// The file or URL to write
     #[arg(value_name = "OUT.safetensors")]
     out: PathBuf,
     /// Use PyTorch's parameter names and shapes, for load_state_dict
@@ -117,11 +119,33 @@ pub(crate) struct Export {
 impl Export {
     pub(crate) fn run(self) -> Outcome {
         let out = escape_control_chars(&self.out.to_string_lossy());
-        if self.out.exists() && !(self.out.is_file() && has_extension(&self.out, "safetensors")) {
-            return Err(Failure::bad_input(format!(
+        let may_replace = has_extension(&self.out, "safetensors");
+        let exists = || {
+            Failure::bad_input(format!(
                 "{out} exists, and only .safetensors files are overwritten; choose another name"
-            )));
+            ))
+        };
+        if let Some(url) = self.out.to_str().filter(|text| is_url(text)) {
+            let refused = |error| Failure::bad_input(error_chain(&error));
+            let (store, name) = muster_storage::open_parent(url).map_err(refused)?;
+            if !may_replace && store.head(&name).map_err(refused)?.is_some() {
+                return Err(exists());
+            }
+            let folder = tempfile::tempdir()?;
+            let file = folder.path().join("model.safetensors");
+            self.write(&file)?;
+            let uploaded = store.put(&name, &[&std::fs::read(file)?]);
+            uploaded.map_err(|error| Failure::failed(error_chain(&error)))?;
+        } else if self.out.exists() && !(self.out.is_file() && may_replace) {
+            return Err(exists());
+        } else {
+            self.write(&self.out)?;
         }
+        print_lines([format!("wrote {out}")]);
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn write(&self, file: &Path) -> Result<(), Failure> {
         let saved = self.model.open_files()?;
         if let Some(weights) = ProgramWeights::from_checkpoint(&saved)? {
             let name = self.model.model.display();
@@ -129,14 +153,13 @@ impl Export {
                 "{name}: weights of a muster.Run program at step {}",
                 weights.step
             ));
-            weights.export(&self.out)?;
+            weights.export(file)?;
             for warning in &weights.warnings {
                 eprint_line(&format!("warning: {}", escape_control_chars(warning)));
             }
         } else {
-            self.model.build(saved)?.export(&self.out, self.pytorch)?;
+            self.model.build(saved)?.export(file, self.pytorch)?;
         }
-        print_lines([format!("wrote {out}")]);
-        Ok(ExitCode::SUCCESS)
+        Ok(())
     }
 }

@@ -4,9 +4,10 @@
 use std::io::{self, IsTerminal as _, Write};
 
 /// Prints a line to stderr. `eprintln!` would panic on a closed pipe or a full disk, and neither
-/// should stop the command.
+/// should stop the command. A downloaded file is named by its URL instead of its path in the cache.
 pub(crate) fn eprint_line(text: &str) {
-    let _ = writeln!(std::io::stderr().lock(), "{}", escape_lines(text));
+    let text = muster_storage::local_copy::with_origins(text);
+    let _ = writeln!(std::io::stderr().lock(), "{}", escape_lines(&text));
 }
 
 /// Prints lines to stdout. Returns false if the output is closed, as with `| head`.

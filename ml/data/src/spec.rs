@@ -91,7 +91,7 @@ fn format_of(table: &Table) -> Result<&'static Format, TableError> {
 const COMMON_KEYS: [Key; 5] = [
     Key::of("source", Kind::Path, "\"digits.csv.gz\"")
         .affects(Affects::Nothing)
-        .about("The path of the data file, relative to the job file."),
+        .about("The path of the data file, relative to the job file, or its URL."),
     Objective::KEY,
     Key::integer("num_targets", 1, MAX_TARGETS as u64, "1")
         .optional()

@@ -1,6 +1,6 @@
 //! Checks a job in two stages: first the job file's keys, then its data and model.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use muster_cluster::job::spec::WorkersSpec;
 use muster_cluster::job::{JobDraft, JobSpec};
@@ -25,6 +25,8 @@ pub struct CheckedJob {
     provisional: JobSpec,
     /// The job's settings for reading its data file; `None` if the job runs a user's program.
     hints: Option<DataHints>,
+    /// The local path of the job's data.
+    source: PathBuf,
     /// The metadata of the saved model in `model.from`.
     saved_card: Option<ModelCard>,
 }
@@ -32,7 +34,7 @@ pub struct CheckedJob {
 impl JobFile {
     /// Validates the job's keys. If the job sets `model.from`, calls `locate` to find that model.
     /// `locate` receives the key's value both as written and resolved as a path; see
-    /// [`crate::model_at_path`].
+    /// [`crate::model_at_path`]. Downloads the data and the model if they are URLs.
     ///
     /// # Errors
     /// Returns an error if a key is missing or invalid, or the saved model cannot be used.
@@ -40,13 +42,15 @@ impl JobFile {
         mut self,
         locate: impl FnOnce(&str, &Path) -> Result<ModelLocation, String>,
     ) -> Result<CheckedJob, Error> {
-        let (mut saved_card, mut hints) = (None, None);
+        let (mut saved_card, mut hints, mut source) = (None, None, PathBuf::new());
         let mut chosen = self.draft.clone();
         if self.kind == Kind::Model {
+            source = data::local_source(&self.draft, &self.base_dir)?;
             let mut inherited = Vec::new();
-            saved_card = saved_model::inherit(&self.draft, &self.base_dir, locate, &mut inherited)?;
+            saved_card =
+                saved_model::inherit(&self.draft, &self.base_dir, &source, locate, &mut inherited)?;
             self.merge(&inherited)?;
-            self.merge(data::format(&self.draft, &self.base_dir).as_slice())?;
+            self.merge(data::format(&self.draft, &source).as_slice())?;
             chosen.clone_from(&self.draft);
             self.merge(objective::from_keys(&self.draft).as_slice())?;
             self.merge(&defaults::for_family(&self.draft))?;
@@ -61,6 +65,7 @@ impl JobFile {
             file: self,
             chosen,
             hints,
+            source,
             saved_card,
         })
     }
@@ -94,23 +99,13 @@ impl CheckedJob {
             let warning = check_requirements(&self.provisional)?;
             return PreparedJob::new(file, String::new(), warning.into_iter().collect());
         };
-        let source = self
-            .provisional
-            .work
-            .table
-            .get("data.source")
-            .unwrap_or_default();
-        let data_info = data::inspect(
-            Path::new(source),
-            &file.draft,
-            hints,
-            self.saved_card.as_ref(),
-        )?;
+        let data_info = data::inspect(&self.source, &file.draft, hints, self.saved_card.as_ref())?;
         file.merge(&data_info.overrides)?;
         let mut job = PreparedJob::new(file, data_info.digest, data_info.notices)?;
         let (draft, spec, notices) = (&job.file.draft, &job.spec, &mut job.notices);
-        notices.extend(validate::validate(spec)?);
-        notices.extend(muster_models::fine_tuning::notices(spec).map_err(Error::with_causes)?);
+        let recipe = validate::local_recipe(spec)?;
+        notices.extend(validate::validate(spec, &recipe)?);
+        notices.extend(muster_models::fine_tuning::notices(&recipe).map_err(Error::with_causes)?);
         // The summary of the data file already reports what these keys contain.
         let is_detected = |key: &str| {
             [

@@ -1,9 +1,9 @@
 //! Completes a job's data settings. The data file is read once, and the values detected in it are
 //! added to the draft (the parsed but not yet validated job file).
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use muster_cluster::job::draft::Value;
+use muster_cluster::job::draft::{Value, resolve_path};
 use muster_cluster::job::{JobDraft, Override};
 use muster_data::inspection::{Inspection, format_of, inspect_file};
 use muster_data::spec::has_hints;
@@ -13,6 +13,7 @@ use muster_models::{Family, InputKind};
 
 use crate::error::Error;
 use crate::images;
+use crate::inputs::local_data;
 use crate::objective;
 use crate::shape::image_shape;
 
@@ -63,18 +64,28 @@ fn input_kind(draft: &JobDraft) -> InputKind {
     objective::family(draft).map_or(InputKind::Rows, Family::takes)
 }
 
+/// Returns the local path of the job's data, after downloading a URL. The path is empty if the job
+/// has no `data.source`, which is reported later.
+pub(crate) fn local_source(draft: &JobDraft, base_dir: &Path) -> Result<PathBuf, Error> {
+    let Some(source) = draft.text("data.source").filter(|text| !text.is_empty()) else {
+        return Ok(PathBuf::new());
+    };
+    local_data(&resolve_path(base_dir, source))
+        .map_err(|error| Error(format!("{}: {error}", draft.location("data.source"))))
+}
+
 /// Detects the data format for a language model or a folder, if the job specifies none.
-pub(crate) fn format(draft: &JobDraft, base_dir: &Path) -> Option<Override> {
-    if draft.value("data.format").is_none() && images::is_folder(draft, base_dir) {
+pub(crate) fn format(draft: &JobDraft, source: &Path) -> Option<Override> {
+    if draft.value("data.format").is_none() && source.is_dir() {
         let is_tokens = input_kind(draft) == InputKind::Tokens;
         let name = if is_tokens { "text" } else { "images" };
         return Some(Override::inferred("data.format", name));
     }
     let should_detect =
         input_kind(draft) == InputKind::Tokens && draft.value("data.format").is_none();
-    let source = base_dir.join(draft.text("data.source").filter(|_| should_detect)?);
+    draft.text("data.source").filter(|_| should_detect)?;
     // An unreadable file is reported later.
-    let name = format_of(&source).map_or("text", |format| format.name);
+    let name = format_of(source).map_or("text", |format| format.name);
     (name != "csv").then(|| Override::inferred("data.format", name))
 }
 

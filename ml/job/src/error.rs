@@ -6,7 +6,7 @@ use muster_data::DataError;
 /// A problem in a job file, its data or its saved model. The message says what is wrong, where,
 /// and what to do, with one line per problem.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
+#[error("{}", muster_storage::local_copy::with_origins(.0))]
 pub struct Error(pub(crate) String);
 
 impl Error {

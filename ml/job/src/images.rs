@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use muster_cluster::job::draft::{Value, resolve_path};
+use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Override};
 use muster_data::formats::images::ImagePreprocessing;
 use muster_data::inspection::Inspection;
@@ -10,14 +10,6 @@ use muster_data::{DataError, DataHints};
 use muster_inference::ModelCard;
 
 use crate::error::Error;
-
-/// Whether `data.source` is a folder.
-pub(crate) fn is_folder(draft: &JobDraft, base_dir: &Path) -> bool {
-    let source = draft
-        .text("data.source")
-        .filter(|source| !source.is_empty());
-    source.is_some_and(|source| resolve_path(base_dir, source).is_dir())
-}
 
 /// Rejects a folder for a format that reads one file, before the folder is hashed.
 pub(crate) fn check_source(source: &Path, hints: &DataHints) -> Result<(), DataError> {
@@ -55,13 +47,8 @@ pub(crate) fn shape(draft: &JobDraft, inspection: &Inspection) -> Result<Option<
 
 /// Adjusts the keys that a fine-tuning job inherits, if the job or the saved model reads images.
 /// New images are converted to the model's shape. Preprocessing of another format does not apply.
-pub(crate) fn adjust_inherited_keys(
-    draft: &JobDraft,
-    base_dir: &Path,
-    card: &ModelCard,
-    keys: &mut Vec<String>,
-) {
-    let is_folder = is_folder(draft, base_dir);
+pub(crate) fn adjust_inherited_keys(source: &Path, card: &ModelCard, keys: &mut Vec<String>) {
+    let is_folder = source.is_dir();
     if is_folder != card.images.is_some() {
         keys.retain(|key| !key.starts_with("data.") || key == "data.holdout");
     }

@@ -21,7 +21,8 @@
 //!
 //! The crate also validates submitted jobs for coordinators ([`resolver`]), estimates a model's
 //! memory and time for planning model parallelism ([`costs`]), and reads the settings of existing
-//! checkpoints ([`checkpoint_settings`]).
+//! checkpoints ([`checkpoint_settings`]). Inputs that are URLs are read from copies in the user's
+//! cache ([`local_data`], [`ModelLocation::open`]).
 //!
 //! Nothing here prints or contacts a coordinator.
 
@@ -32,6 +33,7 @@ mod discover;
 mod error;
 mod file;
 mod images;
+mod inputs;
 mod kind;
 mod objective;
 mod prepared;
@@ -43,6 +45,7 @@ pub use checked::CheckedJob;
 pub use discover::checkpoint_settings;
 pub use error::Error;
 pub use file::{JobFile, read_text};
+pub use inputs::{InputFiles, cache_checkpoint, local_data};
 pub use kind::resolver;
 pub use prepared::PreparedJob;
 pub use saved_model::{ModelLocation, model_at_path};

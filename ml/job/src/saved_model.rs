@@ -3,12 +3,13 @@
 
 use std::path::{Path, PathBuf};
 
-use muster_cluster::job::draft::Value;
+use muster_cluster::job::draft::{Value, resolve_path};
 use muster_cluster::job::{JobDraft, Override};
 use muster_data::Objective;
 use muster_data::formats::csv::InferenceRows;
 use muster_inference::{ModelCard, ParameterChoice, SavedModel};
 use muster_models::FAMILIES;
+use muster_trainer::inputs::local_model;
 
 use crate::error::Error;
 use crate::objective;
@@ -16,10 +17,21 @@ use crate::objective;
 /// The location of a saved model's files.
 #[derive(Debug)]
 pub struct ModelLocation {
-    /// An exported model file, or a folder of checkpoints.
+    /// An exported model file, or a folder of checkpoints. Either may be a URL.
     pub path: PathBuf,
     /// Whether a running job may still write and delete checkpoints there.
     pub is_running: bool,
+}
+
+impl ModelLocation {
+    /// Opens the model, after downloading it if it is in a bucket.
+    ///
+    /// # Errors
+    /// Returns an error if no model is found, or if it is truncated or modified.
+    pub fn open(&self, choice: ParameterChoice) -> Result<SavedModel, Error> {
+        let path = local_model(&self.path).map_err(Error::with_causes)?;
+        SavedModel::open(&path, choice).map_err(Error::with_causes)
+    }
 }
 
 /// Treats `model.from` as a path. For callers of [`crate::JobFile::check`] that do not look up
@@ -47,10 +59,12 @@ const INHERITED_DATA_KEYS: [&str; 8] = [
     "holdout",
 ];
 
-/// Adds the inherited settings to `overrides`, and returns the saved model's card.
+/// Adds the inherited settings to `overrides`, and returns the saved model's card. `source` is the
+/// local path of the job's data.
 pub(crate) fn inherit(
     draft: &JobDraft,
     base_dir: &Path,
+    source: &Path,
     locate: impl FnOnce(&str, &Path) -> Result<ModelLocation, String>,
     overrides: &mut Vec<Override>,
 ) -> Result<Option<ModelCard>, Error> {
@@ -63,14 +77,15 @@ pub(crate) fn inherit(
             "job {from:?} cannot start from itself; give this one another name"
         )));
     }
-    let location = locate(from, &base_dir.join(from)).map_err(invalid)?;
+    let location = locate(from, &resolve_path(base_dir, from)).map_err(invalid)?;
     if location.is_running {
         return Err(invalid(format!(
             "job {from} is still running, so its checkpoints may be deleted; start from a \
              file written by `muster export {from} FILE`"
         )));
     }
-    let saved = SavedModel::open(&location.path, ParameterChoice::Best)
+    let saved = location
+        .open(ParameterChoice::Best)
         .map_err(|error| invalid(error.to_string()))?;
     overrides.push(Override::inherited(
         "model.from",
@@ -131,11 +146,11 @@ pub(crate) fn inherit(
         .or(draft.value("data.targets"))
         .is_some();
     // A label that unsupervised learning left out is still the label.
-    if !selects_label && has_label(draft, base_dir, &card) {
+    if !selects_label && has_label(source, &card) {
         keys.push("data.label".to_owned());
         keys.extend(keeps_objective.then(|| "data.targets".to_owned()));
     }
-    crate::images::adjust_inherited_keys(draft, base_dir, &card, &mut keys);
+    crate::images::adjust_inherited_keys(source, &card, &mut keys);
     let unset = keys.iter().filter(|key| draft.value(key).is_none());
     overrides
         .extend(unset.filter_map(|key| Some(Override::inherited(key, card.settings.get(key)?))));
@@ -153,11 +168,10 @@ fn keeps_objective(draft: &JobDraft, saved: Objective) -> bool {
 }
 
 /// Whether the job's table has the saved model's columns, including its label column.
-fn has_label(draft: &JobDraft, base_dir: &Path, card: &ModelCard) -> bool {
-    let source = base_dir.join(draft.text("data.source").unwrap_or_default());
+fn has_label(source: &Path, card: &ModelCard) -> bool {
     let rows = card
         .inputs
         .as_ref()
-        .and_then(|inputs| InferenceRows::open(&source, inputs, &[]).ok());
+        .and_then(|inputs| InferenceRows::open(source, inputs, &[]).ok());
     rows.is_some_and(|rows| rows.has_label_columns())
 }

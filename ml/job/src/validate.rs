@@ -15,17 +15,22 @@ use muster_trainer::{Dataset, Trainer};
 
 use crate::error::Error;
 
-/// Loads the job's data, builds its model, and checks that they are compatible. Returns warnings. A
-/// `Recipe` holds the job's training settings as typed values.
-pub(crate) fn validate(spec: &JobSpec) -> Result<Vec<String>, Error> {
-    let recipe = Recipe::from_spec(spec).map_err(Error::with_causes)?;
+/// Returns the job's training settings as typed values, with local copies in place of URLs.
+pub(crate) fn local_recipe(spec: &JobSpec) -> Result<Recipe, Error> {
+    let mut recipe = Recipe::from_spec(spec).map_err(Error::with_causes)?;
+    muster_trainer::inputs::download_urls(&mut recipe).map_err(Error::with_causes)?;
+    Ok(recipe)
+}
+
+/// Loads the job's data, builds its model, and checks that they are compatible. Returns warnings.
+pub(crate) fn validate(spec: &JobSpec, recipe: &Recipe) -> Result<Vec<String>, Error> {
     let dataset = Dataset::load(&recipe.data).map_err(Error::with_causes)?;
-    if let Some(problem) = length_error(&recipe, &dataset) {
+    if let Some(problem) = length_error(recipe, &dataset) {
         return Err(Error(problem));
     }
-    let (mut warnings, num_samples) = (warnings(&recipe, &dataset), dataset.train_len());
-    let trainer = unallocated_trainer(&recipe, dataset)?;
-    let (table, samples) = (&recipe.table, SampleShape::from_recipe(&recipe));
+    let (mut warnings, num_samples) = (warnings(recipe, &dataset), dataset.train_len());
+    let trainer = unallocated_trainer(recipe, dataset)?;
+    let (table, samples) = (&recipe.table, SampleShape::from_recipe(recipe));
     let of_family = family_of(table)
         .and_then(|family| family.warnings(table, &samples, num_samples, trainer.total_steps()))
         .map_err(Error::with_causes)?;
@@ -73,7 +78,7 @@ pub fn costs(
     should_profile: impl FnOnce(&Model) -> bool,
 ) -> Result<(Model, Option<Timings>), Error> {
     muster_trainer::use_threads(num_threads);
-    let recipe = Recipe::from_spec(spec).map_err(Error::with_causes)?;
+    let recipe = local_recipe(spec)?;
     let dataset = Dataset::load(&recipe.data).map_err(Error::with_causes)?;
     let mut trainer = unallocated_trainer(&recipe, dataset)?;
     let (model, start) = (trainer.sizes().map_err(Error::with_causes)?, Instant::now());

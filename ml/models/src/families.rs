@@ -62,7 +62,7 @@ const COMMON_KEYS: [Key; 4] = [
     Key::of("from", Kind::Path, "\"model.safetensors\"")
         .optional()
         .affects(Affects::Nothing)
-        .about("Pretrained weights for fine-tuning: a Muster or PyTorch file, or a job name."),
+        .about("Pretrained weights for fine-tuning: a Muster or PyTorch file or URL, or a job."),
     Key::of("rename", Kind::TextList, "[\"0=fc1\", \"2=fc2\"]")
         .optional()
         .about("Layers of the pretrained model to rename, as \"old=new\" pairs."),

@@ -5,11 +5,10 @@
 mod frozen;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use muster_trainer::checkpoint::{ParameterChoice, SavedModel};
 use muster_trainer::data::quoted_list;
-use muster_trainer::job::{JobSpec, Resolved, Table, TableError};
+use muster_trainer::job::{Resolved, Table, TableError};
 use muster_trainer::recipe::Recipe;
 use muster_trainer::sequential::SequentialModel;
 use muster_trainer::{Dataset, Device, Learner, LearnerError, NotFinite, Objective};
@@ -123,17 +122,12 @@ fn load_pretrained(
     recipe: &Recipe,
 ) -> Result<Option<MatchedTensors>, LearnerError> {
     let table = &recipe.table;
-    let Some(path) = table.get("model.from") else {
+    let Some(path) = &recipe.pretrained else {
         return Ok(None);
     };
-    let saved =
-        SavedModel::open(Path::new(path), ParameterChoice::Best).map_err(pretrained_error)?;
-    if saved.digest() != table.text("model.from_digest")? {
-        return Err(pretrained_error(saved.error(
-            "the weights have changed since the job was submitted; restore them, or start \
-             over with --fresh",
-        )));
-    }
+    let saved = SavedModel::open(path, ParameterChoice::Best).map_err(pretrained_error)?;
+    let digest = table.text("model.from_digest")?;
+    saved.check_digest(digest).map_err(pretrained_error)?;
     let (family, layout) = (family_of(table)?, model.layout());
     // A language model's output layer is tied to its embedding, so it cannot be reinitialized.
     // An unsupervised model has no output layer.
@@ -167,11 +161,10 @@ fn load_pretrained(
 ///
 /// # Errors
 /// Returns an error if the saved model is incompatible with the job.
-pub fn notices(spec: &JobSpec) -> Result<Vec<String>, LearnerError> {
-    let recipe = Recipe::from_spec(spec)?;
-    let learner = crate::build(&recipe, Device::Cpu)?;
+pub fn notices(recipe: &Recipe) -> Result<Vec<String>, LearnerError> {
+    let learner = crate::build(recipe, Device::Cpu)?;
     let model = as_sequential(&*learner);
-    let Some(matched) = load_pretrained(model, &recipe)? else {
+    let Some(matched) = load_pretrained(model, recipe)? else {
         return Ok(Vec::new());
     };
     let mut reinitialized = Vec::new();

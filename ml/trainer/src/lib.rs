@@ -1,4 +1,4 @@
-//! The training computation of a rank, without networking or job control. Clocks are used only for
+//! The training computation of a rank, without collectives or job control. Clocks are used only for
 //! timing measurements.
 //!
 //! 1. [`learner`]: the trait that a model implements. [`sequential`]: the trait for models that can
@@ -19,7 +19,7 @@
 //!    read. [`finite`]: NaN and infinity detection.
 //! 9. `device` (feature `cube`): the same operations on device memory.
 //! 10. [`checkpoint`]: checkpoint files and saved models. [`best`]: best-model selection and early
-//!     stopping.
+//!     stopping. [`inputs`]: local copies of data and models that are stored elsewhere.
 //!
 //! The `muster-cluster` types used in this API, such as the job specification, are re-exported, so
 //! model authors need only this crate.
@@ -41,6 +41,7 @@ pub mod device;
 mod early_end;
 pub mod finite;
 pub mod flat_params;
+pub mod inputs;
 pub mod learner;
 pub mod metadata;
 pub mod optimizer;

@@ -3,6 +3,7 @@
 //! stay in the table for the model family to read.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use muster_cluster::job::key::{Affects, Key};
 use muster_cluster::job::spec::{MAX_SHARDS, MAX_STEPS};
@@ -23,6 +24,9 @@ pub struct Recipe {
     pub identity: String,
     /// The dataset settings.
     pub data: DataSpec,
+    /// The local path of the model in `model.from`. Like `data.source`, it may be replaced by the
+    /// path of a copy, while `table` keeps the job's own value.
+    pub pretrained: Option<PathBuf>,
     /// The `[train]` settings.
     pub train: TrainSpec,
     /// The optimizer and its hyperparameters.
@@ -260,6 +264,7 @@ impl Recipe {
         let mut recipe = Self {
             identity: String::new(),
             data: DataSpec::from_table(&table)?,
+            pretrained: table.get("model.from").map(PathBuf::from),
             train: TrainSpec::from_table(&table)?,
             optimizer: optimizers::from_table(&table)?,
             schedule: ScheduleSpec::from_table(&table)?,

@@ -35,6 +35,7 @@ mod failpoints;
 mod fault_injection;
 mod feed;
 mod feed_client;
+mod inputs;
 mod leave;
 mod lifecycle;
 mod memory;

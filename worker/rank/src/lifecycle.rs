@@ -14,6 +14,7 @@ use crate::devices::PreparedDevice;
 use crate::environment;
 use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
+use crate::inputs;
 use crate::prepare::{Build, Job, build_trainer, parse_job};
 use crate::private_folder;
 use crate::program;
@@ -37,7 +38,7 @@ pub(crate) fn run_lifecycle(
         let source_dir = program.folder.clone();
         environment::activate(program, &source_dir)?;
     }
-    let job = match job {
+    let mut job = match job {
         Job::Program(program) if program.num_shards.is_none() => {
             return program::run_lifecycle(shared, assignment, spec, program, host);
         }
@@ -48,6 +49,10 @@ pub(crate) fn run_lifecycle(
     shared
         .files
         .check_folder(&assignment.checkpoint_folder, host);
+    let _samples = match &mut job {
+        Job::Model(recipe) => Some(inputs::locate(shared, assignment, &spec, recipe)?),
+        Job::Program(_) => None,
+    };
     if assignment.cuda.is_some() && spec.workers.partition.is_partitioned() {
         // The first measurement must precede this process's own allocations on the GPU.
         (heap.free_memory)(true);

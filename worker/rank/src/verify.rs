@@ -52,7 +52,9 @@ pub fn verify(ledger: &v1::LedgerReply, build: Build) -> Result<Verified, Vec<St
     if let Ok(Some(program)) = ProgramSpec::from_table(&spec.work.table) {
         return verify_program(ledger, &program);
     }
-    let recipe = Recipe::from_spec(&spec).map_err(|error| single(error.to_string()))?;
+    let mut recipe = Recipe::from_spec(&spec).map_err(|error| single(error.to_string()))?;
+    muster_trainer::inputs::download_urls(&mut recipe)
+        .map_err(|error| single(error_chain(&error)))?;
     Dataset::check_file(&recipe.data).map_err(|error| single(error_chain(&error)))?;
     let dataset = Dataset::load(&recipe.data).map_err(|error| single(error_chain(&error)))?;
     let mut problems = Vec::new();

@@ -14,8 +14,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use muster_cluster::job::is_url;
 use muster_inference::evaluate::{Evaluation, Samples, Share, evaluate};
 use muster_inference::{Model, Objective};
+use muster_storage::local_copy::with_origins;
 
 use self::analyses::{Analyses, Prepared};
 use self::report::Report;
@@ -35,7 +37,7 @@ Examples: muster evaluate iris
 pub(crate) struct Evaluate {
     #[command(flatten)]
     model: ModelArguments,
-    /// A labelled table, a folder of images or a text file [default: the job's validation set]
+    /// A labelled table, a folder of images or a text file; may be a URL [default: the job's validation set]
     data: Option<PathBuf>,
     /// Treat DATA as the training file and evaluate only its validation split
     #[arg(long)]
@@ -63,16 +65,20 @@ pub(crate) struct Evaluate {
 impl Evaluate {
     pub(crate) fn run(self) -> Outcome {
         let model = self.model.open()?;
-        let samples = match (&self.data, model.card().settings.get("data.source")) {
-            (Some(path), _) if self.held_out => Samples::HeldOut(path),
-            (Some(path), _) => Samples::All(path),
-            (None, Some(source)) => Samples::HeldOut(Path::new(source)),
+        let location = match (&self.data, model.card().settings.get("data.source")) {
+            (Some(location), _) => location.as_path(),
+            (None, Some(source)) => Path::new(source),
             (None, None) => {
                 return Err(Failure::bad_input(
                     "an exported model does not record its data source; specify a data \
                      file, with --held-out if the model was trained on it",
                 ));
             }
+        };
+        let data = muster_job::local_data(location)?;
+        let samples = match self.held_out || self.data.is_none() {
+            true => Samples::HeldOut(&data),
+            false => Samples::All(&data),
         };
         let num_ranks = self.workers.map_or(1, |number| number.get().into());
         let evaluate_rank = |rank| {
@@ -85,7 +91,7 @@ impl Evaluate {
                 .unwrap_or(0);
             // Write a data error to the result file instead of failing, because restarting the rank
             // would not fix the error.
-            let result = evaluate_rank(rank).map_err(|failure| failure.text);
+            let result = evaluate_rank(rank).map_err(|failure| with_origins(&failure.text));
             fs::write(
                 folder.join(rank.to_string()),
                 serde_json::json!(result).to_string(),
@@ -98,7 +104,7 @@ impl Evaluate {
             1 => report(vec![evaluate_rank(0)?]),
             _ => crate::startup::block_on(async {
                 let mut signals = Signals::new()?;
-                let ranks = self.run_on_ranks(&model, samples, num_ranks, &mut signals);
+                let ranks = self.run_on_ranks(&model, samples, location, num_ranks, &mut signals);
                 let Some(results) = ranks.await? else {
                     return Ok(ExitCode::from(INTERRUPTED));
                 };
@@ -112,11 +118,13 @@ impl Evaluate {
         }
     }
 
-    /// Returns the result of each rank, or `None` if the user interrupted them.
+    /// Returns the result of each rank, or `None` if the user interrupted them. `location` is the
+    /// path or URL of the samples.
     async fn run_on_ranks(
         &self,
         model: &Model,
         samples: Samples<'_>,
+        location: &Path,
         num_ranks: usize,
         signals: &mut Signals,
     ) -> Result<Option<Vec<Evaluation>>, Failure> {
@@ -128,7 +136,10 @@ impl Evaluate {
         // Export once so that all ranks use the same parameters, even if the job is still training.
         let file = folder.path().join("model.safetensors");
         model.export(&file, false)?;
-        let data = samples.path();
+        let data = match is_url(&location.to_string_lossy()) {
+            true => location.to_owned(),
+            false => std::path::absolute(location)?,
+        };
         let mut command = ChildRun::command("run")?;
         command
             .args([
@@ -142,7 +153,7 @@ impl Evaluate {
             .arg("--")
             .arg(std::env::current_exe()?)
             .arg("evaluate")
-            .args([file, std::path::absolute(data)?]);
+            .args([file, data]);
         command.args(matches!(samples, Samples::HeldOut(_)).then_some("--held-out"));
         command.args([
             format!("--workers={num_ranks}"),

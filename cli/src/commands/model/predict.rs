@@ -20,7 +20,7 @@ use crate::render::output::{ModelOutput, eprint_line};
 pub(crate) struct Predict {
     #[command(flatten)]
     model: ModelArguments,
-    /// A table of any size in any format that jobs can read, or a folder of images
+    /// A table of any size in any format that jobs can read, or a folder of images; may be a URL
     data: PathBuf,
     /// Also print the probability of every class
     #[arg(long)]
@@ -40,13 +40,14 @@ pub(crate) struct Predict {
 impl Predict {
     pub(crate) fn run(self) -> Outcome {
         let (model, mut out) = (self.model.open()?, ModelOutput::new());
+        let data = muster_job::local_data(&self.data)?;
         let output_format = OutputFormat {
             is_json: self.json,
             has_probabilities: self.probabilities,
             is_for_spreadsheet: self.spreadsheet,
         };
         ignore_broken_pipe(
-            predict_outputs(&model, &self.data, output_format, &self.outputs, &mut out).and_then(
+            predict_outputs(&model, &data, output_format, &self.outputs, &mut out).and_then(
                 |notices| {
                     notices
                         .iter()

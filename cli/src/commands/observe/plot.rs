@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_inference::evaluate::Samples;
-use muster_inference::{Error, Map, Model, ParameterChoice, SavedModel};
+use muster_inference::{Error, Map, Model, ParameterChoice};
 
 use crate::commands::observe::metrics::names;
 use crate::failure::{Failure, Outcome};
@@ -89,7 +89,7 @@ impl Plot {
             return Err(Failure::bad_input("--map draws one model; specify one job"));
         };
         let location = self.locator.locate_model(job, Path::new(job))?;
-        let saved = SavedModel::open(&location.path, ParameterChoice::Best).map_err(Error::from)?;
+        let saved = location.open(ParameterChoice::Best)?;
         let kind = match &saved.card {
             Some(card) => format!("of the family {:?}", card.family),
             None => "not a built-in model".to_owned(),
@@ -106,13 +106,18 @@ impl Plot {
         let model = Model::from_saved(saved)?;
         let mut grid = Map::of(&model).ok_or_else(not_a_map)?;
         let card = model.card();
+        let mut count = |source: &str| {
+            let data =
+                muster_job::local_data(Path::new(source)).map_err(|error| error.to_string())?;
+            grid.count(&model, Samples::HeldOut(&data))
+                .map_err(|error| match error {
+                    Error::Unsuitable(_) => format!("{source} differs from the job's data"),
+                    error => Failure::from(error).text,
+                })
+        };
         if let Some(source) = card.settings.get("data.source")
-            && let Err(error) = grid.count(&model, Samples::HeldOut(Path::new(source)))
+            && let Err(reason) = count(source)
         {
-            let reason = match error {
-                Error::Unsuitable(_) => format!("{source} differs from the job's data"),
-                error => Failure::from(error).text,
-            };
             let reason = escape_control_chars(&reason);
             eprint_line(&format!("warning: the map has no sample counts: {reason}"));
         }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use muster_cluster::job::key::Default as KeyDefault;
-use muster_cluster::job::{JobDraft, Override};
+use muster_cluster::job::{JobDraft, Override, is_url};
 use muster_data::formats::csv::{self, ParserVersion};
 use muster_data::inspection::{self, Inspection};
 use muster_data::{DataError, DataHints, FORMATS, Format, Objective};
@@ -23,7 +23,7 @@ use crate::render::show;
 Examples: muster data iris.csv
           muster data titanic.csv --set data.label=Survived --set data.missing=mean")]
 pub(crate) struct Data {
-    /// A folder of images, or a table, text or token file that may be compressed with gzip, zstd, bzip2 or zip
+    /// A folder of images, or a table, text or token file that may be compressed with gzip, zstd, bzip2 or zip; may be a URL
     file: PathBuf,
     /// The file's format [default: detected from the file]
     #[arg(long, value_name = "FORMAT", value_parser = PossibleValuesParser::new(FORMATS.map(|format| format.name)))]
@@ -38,9 +38,10 @@ pub(crate) struct Data {
 
 impl Data {
     pub(crate) fn run(self) -> Outcome {
+        let file = muster_job::local_data(&self.file)?;
         let format = match &self.format {
             Some(name) => name.as_str(),
-            None => detect_format(&self.file, None)?.name,
+            None => detect_format(&file, None)?.name,
         };
         let mut set = vec![Override::inferred("data.format", format)];
         for text in &self.set {
@@ -51,9 +52,9 @@ impl Data {
         configure_detection(&mut hints, draft.text("model.family"));
         // --set can override the format.
         let format = hints.format;
-        let report = inspection::find(&self.file, &hints)?;
+        let report = inspection::find(&file, &hints)?;
         if format.is_images() {
-            muster_data::formats::images::check_pixels(&self.file, report.objective)?;
+            muster_data::formats::images::check_pixels(&file, report.objective)?;
         }
         let section = section(&self.file, format, &self.set, &report);
         if self.json {
@@ -110,6 +111,7 @@ pub(crate) fn toml_value(value: &str) -> String {
 fn section(file: &Path, format: &Format, set: &[String], report: &Inspection) -> String {
     let name = file
         .file_name()
+        .filter(|_| !is_url(&file.to_string_lossy()))
         .unwrap_or(file.as_os_str())
         .to_string_lossy();
     let text = |text: &str| serde_json::Value::from(text).to_string();

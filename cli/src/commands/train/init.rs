@@ -11,6 +11,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
+use muster_cluster::job::is_url;
 use muster_data::{MAX_TARGETS, MAX_WINDOW, Objective};
 use muster_models::FAMILIES;
 
@@ -25,7 +26,7 @@ use crate::render::output::{eprint_line, escape_control_chars, print_lines};
     after_help = "Example: muster init iris.csv; muster train iris.toml; muster predict iris new.csv"
 )]
 pub(crate) struct Init {
-    /// A table, text or token file, or a folder of images
+    /// A table, text or token file, or a folder of images; may be a URL
     data: PathBuf,
     /// The job file to write, which also names the job [default: the data file's name with .toml,
     /// in the current directory]
@@ -63,13 +64,15 @@ impl Init {
             .output
             .clone()
             .unwrap_or_else(|| format!("{name}.toml").into());
-        let source = match file.parent() == Some(Path::new("")) {
+        let data = muster_job::local_data(&self.data)?;
+        let is_url = is_url(&self.data.to_string_lossy());
+        let source = match is_url || file.parent() == Some(Path::new("")) {
             true => self.data.clone(),
             false => std::path::absolute(&self.data)?,
         };
         let options = draft::DraftOptions {
             name: &name,
-            data: &self.data,
+            data: &data,
             source: &source.to_string_lossy(),
             labels: &self.label,
             objective: self.objective()?,
@@ -77,7 +80,7 @@ impl Init {
             horizon: self.horizon,
             family: self.family.as_deref(),
         };
-        let (text, warnings, usage) = match detect_format(&self.data, self.family.as_deref())? {
+        let (text, warnings, usage) = match detect_format(&data, self.family.as_deref())? {
             format if format.is_tokens() => (
                 options.for_tokens(format)?,
                 Vec::new(),

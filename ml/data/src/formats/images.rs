@@ -18,10 +18,13 @@ mod reader;
 mod resize;
 mod write;
 
+use std::path::{Path, PathBuf};
+
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{Affects, JobDraft, Key, Kind};
 
 use super::{DataHints, Format, KeyError};
+use crate::error::DataError;
 
 pub use self::augmentation::Augmentation;
 pub use self::inspect::check_pixels;
@@ -64,6 +67,16 @@ const KEYS: [Key; 4] = [
         .affects(Affects::Steps)
         .about("Pads each training image by this many pixels, and crops it at a random position."),
 ];
+
+/// Returns the class folders and images that a job reads, relative to `folder`. A copy of only
+/// these has the same digest and samples.
+///
+/// # Errors
+/// Returns an error if the folder cannot be read.
+pub fn list(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
+    let listing = Listing::read(folder)?;
+    Ok([listing.folders, listing.images].concat())
+}
 
 fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
     let Some(Value::Integers(sizes)) = draft.value("data.shape") else {

@@ -74,8 +74,10 @@ impl ModelCard {
         Some(Self {
             version: if is_version_1 { 1 } else { Self::VERSION },
             family: table.get("model.family")?.to_owned(),
+            // A saved model is the same whether or not the job's inputs were uploaded.
             settings: table
                 .iter()
+                .filter(|(key, _)| !key.starts_with("input."))
                 .map(|(key, entry)| (key.to_owned(), entry.text.clone()))
                 .collect(),
             shape: data.shape.iter().map(|size| *size as usize).collect(),

@@ -123,6 +123,20 @@ impl SavedModel {
         self.hash_with_card("")
     }
 
+    /// Checks that the tensors have the [`digest`](Self::digest) that a job recorded.
+    ///
+    /// # Errors
+    /// Returns an error if they do not.
+    pub fn check_digest(&self, digest: &str) -> Result<(), SavedError> {
+        if self.digest() == digest {
+            return Ok(());
+        }
+        Err(self.error(
+            "the weights have changed since the job was submitted; restore them, or start over \
+             with --fresh",
+        ))
+    }
+
     fn hash_with_card(&self, card: &str) -> String {
         let mut hasher = ModelHasher::new(card);
         for (name, tensor) in &self.tensors {
