@@ -195,6 +195,8 @@ class RequirementsTest(LauncherTest):
         self.start_worker(1, UV_FIND_LINKS=f"{self.root}/index1")
         self.submit("tiny", "import time, tiny; print('value', tiny.VALUE); time.sleep(600)", max_ranks=2)
         self.wait_until(lambda: "value 1" in self.muster("logs", "job"))
+        # A late joiner installs the submitted version of this file.
+        self.write({"r.txt": "--no-index\nedited"})
         self.start_worker(2, UV_FIND_LINKS=f"{self.root}/index2")
         self.wait_until(lambda: self.muster("logs", "job").count("value") > 1)
         logs = self.muster("logs", "job")

@@ -128,6 +128,8 @@ fn worker_follows_names_that_resolve_late_and_then_move() {
     (0..3).for_each(|index| start_member(&mut cluster, index));
     wait_for_all_members(&cluster);
     cluster.wait_for_workers(1);
+    let log = fs::read_to_string(cluster.log_path(&names[0])).unwrap();
+    assert!(log.contains("can run commands on its workers"), "{log}");
     for (member, name) in names[..3].iter().enumerate() {
         // The old address stays silent, so no connection to it is reset.
         cluster.network().cut(cluster.machine(name));

@@ -148,11 +148,6 @@ impl Requirements {
         }
     }
 
-    fn add_toml(&mut self, file: &Path) -> Result<DocumentMut, String> {
-        let document = self.add_file(file)?.parse::<DocumentMut>();
-        document.map_err(|error| format!("{} is invalid: {}", file.display(), error.message()))
-    }
-
     fn add_requirements_file(&mut self, file: &Path, is_constraints: bool) -> Result<(), String> {
         // Files may include each other.
         if file
@@ -186,7 +181,10 @@ impl Requirements {
     }
 
     fn add_project(&mut self) -> Result<(), String> {
-        let project = self.add_toml(&self.file.clone())?;
+        let file = self.file.clone();
+        let project = self.add_file(&file)?.parse::<DocumentMut>();
+        let project = project
+            .map_err(|error| format!("{} is invalid: {}", file.display(), error.message()))?;
         let lock_file = self.folder.join("uv.lock");
         self.is_locked = lock_file.exists();
         if self.is_locked {
@@ -221,21 +219,21 @@ impl Requirements {
     }
 
     fn add_lock_file(&mut self, file: &Path) -> Result<(), String> {
-        let lock = self.add_toml(file)?;
-        let packages = lock.get("package").and_then(Item::as_array_of_tables);
-        let mut registries = BTreeSet::new();
-        for package in packages.into_iter().flatten() {
-            let source = |kind: &str| package.get("source")?.get(kind)?.as_str();
+        let lock = self.add_file(file)?;
+        // uv writes each source on one line. Parsing the whole file would slow down every start.
+        let sources = lock.lines().filter(|line| line.starts_with("source = "));
+        for line in sources.collect::<BTreeSet<_>>() {
+            let line = line.parse::<DocumentMut>().unwrap_or_default();
+            let source = |kind: &str| line.get("source")?.get(kind)?.as_str();
             if let Some(path) = ["editable", "directory", "path"]
                 .into_iter()
                 .find_map(source)
             {
                 self.add_local(path);
             }
-            registries.extend(source("registry").filter(|registry| !registry.contains("://")));
-        }
-        for registry in registries {
-            self.add_archives(&self.folder.join(registry));
+            if let Some(registry) = source("registry").filter(|path| !path.contains("://")) {
+                self.add_archives(&self.folder.join(registry));
+            }
         }
         Ok(())
     }
