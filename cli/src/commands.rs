@@ -14,7 +14,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 
 use self::access::{audit, login, token};
 use self::cluster::{chaos, coordinator, daemons, doctor, drain, nodes, up};
-use self::jobs::{cancel, job, ledger, ps, scale, show, submit, wait};
+use self::jobs::{cancel, download, job, ledger, ps, scale, show, submit, wait};
 use self::observe::{compare, dashboard, logs, metrics, plot, runs, stacks, top};
 use self::train::{data, init, plan, run};
 use crate::failure::{Failure, Outcome};
@@ -60,6 +60,13 @@ pub(crate) enum Command {
     /// Copy a rank's output to its log, with the job's secrets masked (started by workers)
     #[command(hide = true)]
     Mask,
+    /// Pack the files that a job wrote on this machine (started by workers)
+    #[command(hide = true)]
+    Outputs {
+        job: String,
+        /// The start of the cluster's id, in hex
+        cluster: String,
+    },
     Token(token::TokenCommand),
     Login(login::LoginCommand),
     Logout(login::Logout),
@@ -76,6 +83,7 @@ pub(crate) enum Command {
     Plot(plot::Plot),
     Cancel(cancel::Cancel),
     Wait(wait::Wait),
+    Download(download::Download),
     Scale(scale::Scale),
     Drain(drain::Drain),
     Job(job::Job),
@@ -117,6 +125,9 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Rank(rank) => return Ok(rank.run()),
         Command::Keep => return Ok(muster_program::keeper::keep()),
         Command::Mask => return Ok(muster_worker::mask_output()),
+        Command::Outputs { job, cluster } => {
+            muster_rank::write_outputs(&job, &cluster, std::io::stdout().lock())?;
+        }
         Command::Init(init) => return init.run(),
         Command::Predict(predict) => return predict.run(),
         Command::Evaluate(evaluate) => return evaluate.run(),
@@ -158,6 +169,7 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Compare(compare) => return block_on(compare.run()),
         Command::Cancel(cancel) => return block_on(cancel.run()),
         Command::Wait(wait) => return block_on(wait.run()),
+        Command::Download(download) => return block_on(download.run()),
         Command::Scale(scale) => return block_on(scale.run()),
         Command::Drain(drain) => return block_on(drain.run()),
         Command::Job(job) => return block_on(job.run()),

@@ -5,6 +5,7 @@ mod data_inputs;
 pub(crate) mod inputs;
 mod name;
 mod resume;
+pub(crate) mod snapshot;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -20,6 +21,7 @@ use crate::failure::Failure;
 use crate::render::output::eprint_line;
 use crate::run_locator::RunLocator;
 pub(crate) use name::first_unclaimed_name;
+use snapshot::SnapshotOptions;
 
 /// The job options that both `train` and `submit` take.
 #[derive(Clone, Debug, Default, Args)]
@@ -49,6 +51,8 @@ pub(crate) struct JobRequest {
     pub(crate) job: PreparedJob,
     /// Whether to start over instead of resuming.
     pub(crate) is_fresh: bool,
+    /// Set if a program's folder is sent to the workers.
+    pub(crate) snapshot: Option<SnapshotOptions>,
     /// The absolute path of the job file, or the working directory of a program that has none.
     origin: PathBuf,
     /// The value of `--max-data-size`.
@@ -128,6 +132,7 @@ pub(crate) fn prepare_text(
     Ok(JobRequest {
         job,
         is_fresh: arguments.fresh,
+        snapshot: None,
         origin,
         max_data_bytes: arguments.max_data_size,
     })
@@ -146,6 +151,7 @@ pub(crate) fn prepare_program(
     Ok(JobRequest {
         job,
         is_fresh,
+        snapshot: None,
         origin: folder,
         max_data_bytes: None,
     })

@@ -13,6 +13,7 @@ mod heap;
 mod jobfile;
 mod local;
 mod logging;
+mod outputs;
 mod reaper;
 mod render;
 mod run_locator;

@@ -2,13 +2,19 @@
 //!
 //! An archive holds only regular files and directories. It has no links, owners or times, so equal
 //! contents give equal bytes, and unpacking it cannot reach outside the destination.
+//!
+//! [`select`] chooses the files of a program's folder, and [`list`] those of an unpacked archive.
 
-use std::fs::{self, File};
+mod select;
+
+use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 
 use tar::{EntryType, Header};
+
+pub use self::select::{Selection, is_generated, select};
 
 /// Writes an archive of `files`, which are relative to `root` and may come in any order. A link is
 /// stored as the file that it points to. A directory is stored without its contents.
@@ -61,6 +67,40 @@ pub fn create_dirs(root: &Path, name: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns everything below `root`, with relative names in sorted order. Does not follow links, and
+/// omits the directories for whose path `skip` is true.
+///
+/// # Errors
+/// Returns an error that names a directory that cannot be read.
+pub fn list(root: &Path, skip: impl Fn(&Path) -> bool) -> io::Result<Vec<(PathBuf, Metadata)>> {
+    let (mut found, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+    while let Some(folder) = pending.pop() {
+        let path = root.join(&folder);
+        let entries = match fs::read_dir(&path) {
+            // A running job may delete its files at any time.
+            Err(error) if error.kind() == ErrorKind::NotFound && path != root => continue,
+            entries => entries.map_err(|error| with_path(&path, &error))?,
+        };
+        for entry in entries {
+            let entry = entry.map_err(|error| with_path(&path, &error))?;
+            let metadata = match entry.metadata() {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                metadata => metadata.map_err(|error| with_path(&entry.path(), &error))?,
+            };
+            let name = folder.join(entry.file_name());
+            if metadata.is_dir() {
+                if skip(&entry.path()) {
+                    continue;
+                }
+                pending.push(name.clone());
+            }
+            found.push((name, metadata));
+        }
+    }
+    found.sort_by(|(first, _), (second, _)| first.cmp(second));
+    Ok(found)
 }
 
 fn append(builder: &mut tar::Builder<impl Write>, root: &Path, name: &Path) -> io::Result<()> {

@@ -25,7 +25,7 @@ const MARK: &str = "PLANTED";
 const AWAIT: &str = "await() { while [ ! -e $1 ] && [ -e digits.csv.gz ]; do sleep 0.05; done; }";
 
 /// Returns a secure cluster with the submitters ann and ben, or `None` without real root.
-fn cluster_with_accounts() -> Option<Cluster> {
+pub(crate) fn cluster_with_accounts() -> Option<Cluster> {
     let mut probe = Command::new("unshare");
     probe.args(["--mount", "setpriv", &format!("--reuid={ANN}"), "true"]);
     if !probe.output().is_ok_and(|output| output.status.success()) {
@@ -49,7 +49,7 @@ fn cluster_with_accounts() -> Option<Cluster> {
 }
 
 /// Starts a worker that sees the test accounts and runs as `uid`. Returns its process id.
-fn start_worker(cluster: &mut Cluster, name: &str, uid: u32, state: &str) -> u32 {
+pub(crate) fn start_worker(cluster: &mut Cluster, name: &str, uid: u32, state: &str) -> u32 {
     // Another user may be unable to enter the build directory, so the binary is opened first.
     let script = format!(
         "mount --bind passwd /etc/passwd && mount --bind group /etc/group && exec setpriv \
@@ -77,7 +77,7 @@ fn start_worker(cluster: &mut Cluster, name: &str, uid: u32, state: &str) -> u32
     cluster.spawn(name, &mut command).id()
 }
 
-fn run_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> Output {
+pub(crate) fn run_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> Output {
     let mut command = cluster.muster_as(user);
     command
         .args(arguments)
@@ -87,7 +87,7 @@ fn run_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> Output {
 }
 
 #[track_caller]
-fn run_ok_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> String {
+pub(crate) fn run_ok_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> String {
     let output = run_as(cluster, user, arguments);
     assert!(output.status.success(), "{arguments:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()

@@ -47,6 +47,7 @@ mod resume;
 mod secure; // mutual TLS, tokens and roles
 mod settings; // resuming with changed settings
 mod signals;
+mod snapshots;
 mod stages; // pipeline parallelism
 mod standbys;
 mod stragglers;

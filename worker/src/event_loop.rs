@@ -305,6 +305,7 @@ impl EventLoop {
             TaskEvent::FromCoordinator(message) => {
                 if let FromCoordinator::Welcome(welcome) = &message {
                     self.heartbeat_interval = Duration::from_millis(welcome.heartbeat_ms.max(1));
+                    (self.launch.cluster_id).send_replace(welcome.cluster_id.clone());
                 }
                 if let FromCoordinator::Assignment(assignment) = &message
                     && muster_telemetry::is_enabled()

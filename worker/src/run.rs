@@ -130,6 +130,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         registry: inherited.registry,
         state_folder: folder.path().to_owned(),
         libraries,
+        cluster_id: tokio::sync::watch::Sender::default(),
         // Every local user can write to the checkpoint directory of a secure cluster.
         has_private_checkpoints: isolation != Isolation::None
             || identity.is_secure() && !options.exits_on_stdin_close,

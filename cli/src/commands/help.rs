@@ -13,7 +13,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Jobs",
         &[
-            "submit", "ps", "show", "wait", "cancel", "scale", "job", "ledger",
+            "submit", "ps", "show", "wait", "download", "cancel", "scale", "job", "ledger",
         ],
     ),
     (

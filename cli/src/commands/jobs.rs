@@ -1,6 +1,7 @@
 //! Commands that submit, inspect and control the jobs of a cluster.
 
 pub(crate) mod cancel;
+pub(crate) mod download;
 pub(crate) mod job;
 pub(crate) mod ledger;
 pub(crate) mod ps;

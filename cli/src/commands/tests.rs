@@ -40,6 +40,8 @@ fn valid_command_lines_parse() {
         "logs digits -f --events",
         "cancel digits --json",
         "wait digits --json",
+        "download digits --output results --force",
+        "submit job.toml --max-snapshot 1GB",
         "nodes --json --stale",
         "data rows.csv --format csv --set data.label=a --json",
         "doctor",

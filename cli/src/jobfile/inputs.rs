@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use muster_client::Client;
 
-use super::{JobRequest, data_inputs};
+use super::{JobRequest, data_inputs, snapshot};
 use crate::failure::Failure;
+use crate::render::output::eprint_line;
 
 /// Uploads a job's files, and returns their hashes by job key. An older coordinator gets none, and
 /// its workers read the files in place.
@@ -15,8 +16,12 @@ pub(crate) async fn upload(
 ) -> Result<BTreeMap<String, String>, Failure> {
     let mut inputs = BTreeMap::new();
     if !client.accepts_uploads().await? {
+        if request.job.is_program() {
+            eprint_line("warning: no code is sent, because the coordinator runs an older release");
+        }
         return Ok(inputs);
     }
     inputs.extend(data_inputs::upload(client, request).await?);
+    inputs.extend(snapshot::upload(client, request).await?);
     Ok(inputs)
 }

@@ -16,6 +16,7 @@ use super::run::Run;
 use crate::arguments::state_folder;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::JobRequest;
+use crate::jobfile::snapshot::SnapshotOptions;
 use crate::local::tasks::{Rendezvous, TaskOptions};
 use crate::local::{
     OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Signals, Supervisor, lock, previous_group_size,
@@ -34,14 +35,16 @@ pub(crate) struct LocalOptions {
     /// directory]
     #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
     state: Option<PathBuf>,
-    /// Additional machines to run ranks on, as ssh host names. All machines must have the data, the
-    /// program and muster at the same paths
+    /// Additional machines to run ranks on, as ssh host names. All machines must have muster at
+    /// the same path. A program's folder is sent to them
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     hosts: Vec<String>,
     /// Further environment variables to pass to the --hosts. Those of Python, PyTorch, NCCL,
     /// Hugging Face, OpenTelemetry and Muster are always passed
     #[arg(long, value_name = "NAME", value_delimiter = ',', requires = "hosts")]
     export: Vec<String>,
+    #[command(flatten)]
+    snapshot: SnapshotOptions,
     /// Print only events, one JSON object per line
     #[arg(long)]
     json: bool,
@@ -119,10 +122,11 @@ pub(crate) struct LocalJob<'a> {
 
 impl LocalJob<'_> {
     /// Runs the job until it finishes, then stops all child processes.
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(mut self) -> Outcome {
         if self.options.tree {
             muster_rank::exit_with_tree_root()?;
         }
+        self.request.snapshot = (!self.options.hosts.is_empty()).then_some(self.options.snapshot);
         let request = &self.request;
         // Only a program that manages its own checkpoints has a restart limit.
         let has_managed_state = request.job.spec.restarts.is_none();

@@ -1,6 +1,7 @@
 //! Drives one local run: starts the cluster, submits the job, reports its events and forwards stop
 //! requests. The supervisor restarts any child process that exits.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::process::ExitCode;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use muster_client::local_clusters::announce_for;
 use muster_client::{Client, Events, Options, json};
 use muster_program::node::Node;
+use muster_program::snapshot::ARCHIVE_INPUT;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::v1;
 use tokio::task::JoinHandle;
@@ -20,10 +22,11 @@ use super::gpu_pool::GpusByTask;
 use super::output::{JobFailure, Output, WORKER_NAME_PREFIX};
 use super::previous_run::PreviousRun;
 use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
-use crate::jobfile::JobRequest;
+use crate::jobfile::{JobRequest, snapshot};
 use crate::local::signals::{Signals, StopRequest};
 use crate::local::tasks::{Rendezvous, ServedCheckpoints, WorkerSettings};
 use crate::local::{ChildSpec, CoordinatorGroup, Supervisor, addresses, worker_spec};
+use crate::outputs::download_from_hosts;
 use crate::render::output::eprint_line;
 use crate::render::report::Reporter;
 
@@ -96,12 +99,17 @@ impl Run<'_> {
                 job.clone(),
             )))
         });
+        let inputs = tokio::select! {
+            input = snapshot::upload(&client, self.request) => BTreeMap::from_iter(input?),
+            _ = signals.next() => return Ok(self.report_early_interrupt()),
+        };
         let mut has_workers = false;
         loop {
             let submit = v1::Submit {
                 // `alone` guarantees that no process of the job is running. That is true until this
                 // run starts its workers, because this run holds the directory lock.
                 alone: !has_workers,
+                inputs: inputs.clone(),
                 ..self.request.to_proto()?
             };
             let reply = tokio::select! {
@@ -151,6 +159,13 @@ impl Run<'_> {
             // Resubmit the job, because the current run should continue.
             if state == "interrupted" && !stop_requested {
                 continue;
+            }
+            if inputs.contains_key(ARCHIVE_INPUT) {
+                // The hosts' workers exit with this run.
+                tokio::select! {
+                    () = download_from_hosts(&client, &job) => {}
+                    _ = signals.next() => {}
+                }
             }
             return Ok(self.exit_code(&state));
         }

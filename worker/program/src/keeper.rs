@@ -37,6 +37,7 @@ pub use processes::is_python;
 use processes::{children, group_handles};
 
 use crate::signals::{catch_stop_signals, is_stop_signal};
+use crate::snapshot::SharedSnapshot;
 
 /// The grace period after a stop signal kills a wrapper such as a shell script. It applies to the
 /// wrapped processes that handle the signal. The rank normally terminates them much earlier.
@@ -307,7 +308,14 @@ impl Keeper {
         }
     }
 
-    fn run(self: &Arc<Self>, launch: Launch) {
+    fn run(self: &Arc<Self>, mut launch: Launch) {
+        // The folder may have been edited since the last start.
+        if let Some(snapshot) = SharedSnapshot::from_variables(&launch.variables, &launch.folder) {
+            match snapshot.and_then(|snapshot| snapshot.command(&launch.command)) {
+                Ok(command) => launch.command = command,
+                Err(reason) => return report(&Report::Exited(ExitReason::NotStarted(reason))),
+            }
+        }
         let mut state = self.lock();
         if let Some(interpreter) = &mut state.interpreter {
             // If the interpreter has just exited, `on_event` starts the program.

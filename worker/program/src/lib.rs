@@ -15,6 +15,7 @@
 //! 11. [`signals`]: protects a program's supervising processes from the signals that stop a job.
 //! 12. [`idle`]: delays a standby's program briefly while all CPUs are busy.
 //! 13. [`requirements`]: the files that define a program's Python environment.
+//! 14. [`snapshot`]: makes a program in a shared folder run the code that was submitted.
 //!
 //! This crate does not manage worlds or talk to coordinators.
 //!
@@ -37,4 +38,5 @@ pub mod pmi;
 pub mod port;
 pub mod requirements;
 pub mod signals;
+pub mod snapshot;
 pub mod store;

@@ -10,6 +10,7 @@
 //!    checkpoints.
 //! 5. [`CheckpointServer`]: stores the checkpoints of ranks on machines without a shared file
 //!    system.
+//! 6. [`write_outputs`]: packs the files that a program wrote on this machine.
 //!
 //! Guarantees:
 //!
@@ -22,6 +23,7 @@ mod bucket;
 mod checkpoint_server;
 mod class;
 mod cluster_files;
+mod code;
 mod committed;
 mod connect;
 mod daemon_connection;
@@ -64,6 +66,7 @@ pub mod nccl {
 
 pub use checkpoint_server::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer};
 pub use class::{check_cpu_features, class, probe};
+pub use code::{OutputsSummary, write_outputs};
 pub use leave::leave;
 pub use parent_watch::exit_with_tree_root;
 pub use prepare::Build;

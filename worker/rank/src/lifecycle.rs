@@ -10,6 +10,7 @@ use muster_proto::v1;
 use muster_rank_engine::RankError;
 
 use crate::bucket;
+use crate::code;
 use crate::devices::PreparedDevice;
 use crate::environment;
 use crate::fault_injection::FaultInjector;
@@ -34,10 +35,15 @@ pub(crate) fn run_lifecycle(
 ) -> Result<(), RankError> {
     telemetry::begin(assignment);
     let (spec, mut job) = parse_job(assignment, class)?;
-    if let Job::Program(program) = &mut job {
-        let source_dir = program.folder.clone();
-        environment::activate(program, &source_dir)?;
-    }
+    // The submitted files stay in the cache while this value exists.
+    let _code = match &mut job {
+        Job::Program(program) => {
+            let code = code::prepare(shared, assignment, &spec, program)?;
+            environment::activate(program, &code.source_dir)?;
+            Some(code)
+        }
+        Job::Model(_) => None,
+    };
     let mut job = match job {
         Job::Program(program) if program.num_shards.is_none() => {
             return program::run_lifecycle(shared, assignment, spec, program, host);

@@ -13,6 +13,7 @@ use std::time::Duration;
 use muster_proto::{convert, v1};
 use muster_worker_core::agent::process_key;
 use tokio::process::{Child, Command};
+use tokio::sync::watch;
 
 use crate::account::Account;
 use crate::isolation::{Isolation, Refusal};
@@ -54,6 +55,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) isolation: Isolation,
     /// Whether the ranks make their checkpoint folders private, and refuse those of other users.
     pub(crate) has_private_checkpoints: bool,
+    /// The cluster's id; empty until a coordinator has welcomed this worker.
+    pub(crate) cluster_id: watch::Sender<Vec<u8>>,
 }
 
 /// The inputs that differ between processes.

@@ -145,6 +145,7 @@ fn launch_options(folder: &Path) -> LaunchOptions {
         libraries: Libraries::default(),
         isolation: crate::isolation::Isolation::None,
         has_private_checkpoints: false,
+        cluster_id: tokio::sync::watch::Sender::default(),
     }
 }
 

@@ -1,21 +1,44 @@
-//! Reads the files that a job has written to its private working directory.
+//! Reads the files that a job has written to its private working directory. A process under the
+//! job's account packs them, because the daemon must not open a path that a user chooses.
 
 use std::io;
+use std::process::Stdio;
+use std::time::Duration;
 
 use tokio::io::AsyncRead;
+use tokio::process::Command;
 
 use crate::child::LaunchOptions;
+use crate::isolation::Refusal;
+use crate::probe::invoked_name;
 
-/// Returns an archive of a job's outputs on this machine.
-#[expect(
-    clippy::unused_async,
-    reason = "no job has a private working directory yet"
-)]
+/// The time limit for a new daemon to learn the id of its cluster.
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns an archive of a job's outputs on this machine, in the format of `muster outputs`.
 pub(super) async fn open(
     job: &str,
-    _owner: &str,
-    _launch: &LaunchOptions,
+    owner: &str,
+    launch: &LaunchOptions,
 ) -> io::Result<impl AsyncRead + Send + Unpin + use<>> {
-    let message = format!("job {job} has no private working directory here");
-    Err::<tokio::io::Empty, _>(io::Error::other(message))
+    let account = launch.isolation.account_for(owner).await.map_err(
+        |(Refusal::Temporary(reason) | Refusal::Permanent(reason))| io::Error::other(reason),
+    )?;
+    let mut cluster_id = launch.cluster_id.subscribe();
+    let welcomed = tokio::time::timeout(WELCOME_TIMEOUT, cluster_id.wait_for(|id| id.len() >= 4));
+    let cluster = hex::encode(&welcomed.await?.map_err(io::Error::other)?[..4]);
+    let mut command = Command::new(&launch.program);
+    command
+        .arg0(invoked_name())
+        .args(["outputs", "--", job, &cluster])
+        .env_remove("MUSTER_TOKEN")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
+    if let Some(account) = &account {
+        account.configure(&mut command, None);
+    }
+    // The process exits once its output is complete or closed, and the runtime reaps it.
+    let output = command.spawn()?.stdout.take();
+    output.ok_or_else(|| io::ErrorKind::BrokenPipe.into())
 }

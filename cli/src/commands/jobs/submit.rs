@@ -12,6 +12,7 @@ use muster_proto::v1;
 use crate::commands::train::sweep;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::jobfile::snapshot::{SnapshotOptions, warn_if_outdated};
 use crate::jobfile::{JobArguments, JobRequest, inputs, prepare};
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 
@@ -28,6 +29,8 @@ pub(crate) struct Submit {
     #[arg(long, value_name = "NAME")]
     secret: Vec<String>,
     #[command(flatten)]
+    snapshot: SnapshotOptions,
+    #[command(flatten)]
     cluster: ClusterArguments,
     /// Print the response as JSON
     #[arg(long)]
@@ -38,18 +41,18 @@ impl Submit {
     pub(crate) async fn run(mut self) -> Outcome {
         self.job.locator.cluster = self.cluster.clone().into();
         if !sweep::is_sweep(&self.job) {
-            let request = prepare(&self.job, |_| Ok(None))?;
+            let mut request = prepare(&self.job, |_| Ok(None))?;
             recommend_secrets(&request);
-            return self.submit(&request).await;
+            return self.submit(&mut request).await;
         }
-        let (_, jobs) = sweep::variants(&self.job, Path::new(""))?;
+        let (_, mut jobs) = sweep::variants(&self.job, Path::new(""))?;
         if let Some(first) = jobs.first() {
             recommend_secrets(&first.request);
         }
-        for (index, job) in jobs.iter().enumerate() {
+        for (index, job) in jobs.iter_mut().enumerate() {
             // Once a job has been submitted, fail with exit code 1. Exit code 2 would wrongly imply
             // that nothing was changed.
-            self.submit(&job.request).await.map_err(|failure| {
+            self.submit(&mut job.request).await.map_err(|failure| {
                 if index > 0 {
                     Failure::failed(failure.text)
                 } else {
@@ -80,17 +83,22 @@ impl Submit {
         secrets.collect()
     }
 
-    async fn submit(&self, request: &JobRequest) -> Outcome {
+    async fn submit(&self, request: &mut JobRequest) -> Outcome {
+        request.snapshot = Some(self.snapshot);
         let secrets = self.secrets()?;
         let client = self.cluster.client_for_persistent_cluster()?;
         let submit = request.to_proto_for(&client).await?;
+        let inputs = inputs::upload(&client, request).await?;
         let submit = v1::Submit {
-            inputs: inputs::upload(&client, request).await?,
+            inputs: inputs.clone(),
             ..submit
         };
         let reply = client.submit_with_secrets(submit, secrets).await?;
         let status = json::submitted(reply.status());
         let (job, step) = (&reply.job, reply.step);
+        if reply.status() == v1::SubmitStatus::AlreadyRunning {
+            warn_if_outdated(&client, job, &inputs).await;
+        }
         if self.json {
             print_lines([
                 serde_json::json!({ "job": job, "status": status, "step": step }).to_string(),

@@ -11,6 +11,7 @@ import contextlib
 import faulthandler
 import gc
 import importlib
+import io
 import json
 import os
 import runpy
@@ -116,7 +117,8 @@ def run(arguments: list[str]) -> None:
     script = arguments[0]
     sys.argv = arguments
     sys.path[0] = os.path.dirname(os.path.realpath(script))
-    with open(script, "rb") as file:
+    # Unlike `open`, this returns the submitted version of a script that has been edited.
+    with io.open_code(os.path.abspath(script)) as file:
         code = compile(file.read(), script, "exec")
     names = sys.modules["__main__"].__dict__
     names.clear()

@@ -1,0 +1,200 @@
+//! Takes the snapshot of a program's folder and uploads it, so that every rank runs the code as it
+//! was at submission.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::env;
+use std::io::{self, BufWriter, Write as _};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use muster_client::Client;
+use muster_cluster::job::JobSpec;
+use muster_cluster::partition::format_bytes;
+use muster_cluster::text::format_count;
+use muster_program::snapshot::{ARCHIVE_INPUT, FileKind, INDEX_INPUT, Index, name_some};
+use muster_proto::convert;
+use muster_storage::archive::{self, Selection};
+
+use super::JobRequest;
+use crate::arguments::parse_size;
+use crate::failure::Failure;
+use crate::render::output::eprint_line;
+
+/// The size above which a structured text file counts as data, and is not hashed.
+const MAX_CONFIG_BYTES: u64 = 100_000;
+
+/// The options of the commands that send a program's folder to other machines.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct SnapshotOptions {
+    /// Size limit for the snapshot of a program's folder, which is sent to the other machines. A
+    /// larger folder must already exist on each of them
+    #[arg(long, value_name = "SIZE", default_value = "100MB", env = "MUSTER_MAX_SNAPSHOT", value_parser = parse_size)]
+    max_snapshot: u64,
+}
+
+/// Uploads the snapshot of a job's program, and returns the job's input for it. Returns `None` if
+/// the request asks for no snapshot, or none can be taken.
+pub(crate) async fn upload(
+    client: &Client,
+    request: &JobRequest,
+) -> Result<Option<(String, String)>, Failure> {
+    let spec = &request.job.spec;
+    let Some((options, folder)) = request.snapshot.zip(spec.table().get("program.folder")) else {
+        return Ok(None);
+    };
+    let unsent = |reason: &str| {
+        eprint_line(&format!(
+            "warning: the program's folder {folder} is not sent, so every machine must have it: \
+             {reason}"
+        ));
+    };
+    let root = Path::new(folder);
+    let selection = match archive::select(root, &own_paths(request), options.max_snapshot) {
+        Ok(selection) => selection,
+        Err(error) => {
+            unsent(&error.to_string());
+            return Ok(None);
+        }
+    };
+    let failed = |error| Failure::bad_input(format!("cannot take a snapshot of {folder}: {error}"));
+    let file = tempfile::NamedTempFile::new().map_err(failed)?;
+    if selection.bytes > options.max_snapshot {
+        let reason = describe_excess(&selection, options.max_snapshot);
+        unsent(&reason);
+        write_index(root, &selection, reason, file.as_file()).map_err(failed)?;
+        let upload = client.upload(file.path()).await?;
+        return Ok(Some((INDEX_INPUT.to_owned(), upload.digest)));
+    }
+    warn_of_omissions(spec, root, &selection);
+    let mut names = selection.folders;
+    names.extend(selection.files.iter().map(|(name, _)| name.clone()));
+    archive::pack(root, &names, BufWriter::new(file.as_file())).map_err(failed)?;
+    let upload = client.upload(file.path()).await?;
+    let count = format_count(selection.files.len() as u64, "file");
+    let (size, id) = (format_bytes(upload.bytes), &upload.digest[..12]);
+    eprint_line(&match upload.was_sent {
+        true => format!("sent snapshot {id} of {folder}: {count}, {size}"),
+        false => format!("sent nothing: the cluster has snapshot {id} of {folder} ({count})"),
+    });
+    Ok(Some((ARCHIVE_INPUT.to_owned(), upload.digest)))
+}
+
+/// Warns if a job that is already running has another snapshot than the one in `inputs`.
+pub(crate) async fn warn_if_outdated(
+    client: &Client,
+    job: &str,
+    inputs: &BTreeMap<String, String>,
+) {
+    let running = client.ledger(job).await.ok();
+    let running = running.and_then(|ledger| convert::job_from_proto(ledger.job_spec?).ok());
+    let Some(running) = running else { return };
+    let differs = |key: &str| {
+        let digest = inputs.get(key);
+        digest.is_some_and(|digest| running.input(key) != Some(digest.as_str()))
+    };
+    if differs(ARCHIVE_INPUT) || differs(INDEX_INPUT) {
+        eprint_line(&format!(
+            "warning: the program's folder has changed, but job {job} keeps the code that it was \
+             submitted with; to switch, run `muster cancel {job}` and submit it again"
+        ));
+    }
+}
+
+/// Returns Muster's own files and folders, which may lie inside the program's folder. The job file
+/// is among them: it is submitted separately, and its variables may be secret.
+fn own_paths(request: &JobRequest) -> Vec<PathBuf> {
+    let variable = |name| env::var_os(name).map(PathBuf::from);
+    let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
+    let paths = [
+        Some(request.origin.clone()),
+        request.job.spec.checkpoint.folder.clone(),
+        muster_client::state_folder().ok().flatten(),
+        muster_security::logins::folder().ok(),
+        variable(muster_security::logins::LOGIN_ENV_VAR),
+        variable("MUSTER_CACHE"),
+        cache.map(|cache| cache.join("muster")),
+    ];
+    paths.into_iter().flatten().collect()
+}
+
+/// Explains that a folder is over the limit, with its largest files and directories.
+fn describe_excess(selection: &Selection, max_bytes: u64) -> String {
+    let largest = |mut sizes: Vec<(String, u64)>| {
+        sizes.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        let first = sizes.iter().take(5);
+        let first = first.map(|(name, bytes)| format!("{name} ({})", format_bytes(*bytes)));
+        first.collect::<Vec<_>>().join(", ")
+    };
+    let (mut files, mut folders) = (Vec::new(), BTreeMap::<String, u64>::new());
+    for (name, bytes) in &selection.files {
+        let name = name.display().to_string();
+        if let Some((top, _)) = name.split_once('/') {
+            let total = folders.entry(format!("{top}/")).or_default();
+            *total = total.saturating_add(*bytes);
+        }
+        files.push((name, *bytes));
+    }
+    let folders = match folders.is_empty() {
+        true => String::new(),
+        false => format!(
+            "; largest folders: {}",
+            largest(folders.into_iter().collect())
+        ),
+    };
+    format!(
+        "it has {}{}, and the limit is {}; largest files: {}{folders}. List what the program does \
+         not need in .musterignore, or raise --max-snapshot",
+        if selection.is_partial {
+            "at least "
+        } else {
+            ""
+        },
+        format_bytes(selection.bytes),
+        format_bytes(max_bytes),
+        largest(files),
+    )
+}
+
+/// Writes the hashes of a folder's source files.
+fn write_index(
+    root: &Path,
+    selection: &Selection,
+    reason: String,
+    out: &std::fs::File,
+) -> io::Result<()> {
+    let sources = selection.files.iter().filter(|(name, bytes)| {
+        let kind = FileKind::of(&name.to_string_lossy());
+        // A data set may have a JSON file for each sample.
+        let is_setting = *bytes <= MAX_CONFIG_BYTES && name.extension() != Some("json".as_ref());
+        kind.is_code() || kind == FileKind::Config && is_setting
+    });
+    let index = Index {
+        over_limit: Some(reason),
+        ..Index::of(root, sources.map(|(name, _)| name.as_path()))?
+    };
+    let mut out = BufWriter::new(out);
+    serde_json::to_writer(&mut out, &index)?;
+    out.flush()
+}
+
+/// Names the files that the program may need, but that are not in its snapshot.
+fn warn_of_omissions(spec: &JobSpec, root: &Path, selection: &Selection) {
+    let skipped = selection.skipped.iter();
+    let skipped = skipped.map(|(name, reason)| format!("{} ({reason})", name.display()));
+    let mut omitted: Vec<String> = skipped.collect();
+    for word in spec.table().strings("program.command").unwrap_or_default() {
+        let path = root.join(&word);
+        let is_named = |name: &PathBuf| root.join(name) == path;
+        if path.is_file()
+            && path.starts_with(root)
+            && !selection.files.iter().any(|(name, _)| is_named(name))
+            && !selection.skipped.iter().any(|(name, _)| is_named(name))
+        {
+            omitted.push(format!("{word} (it is ignored, or outside the folder)"));
+        }
+    }
+    if !omitted.is_empty() {
+        eprint_line(&format!("warning: not sent: {}", name_some(&omitted)));
+    }
+}

@@ -1,0 +1,136 @@
+//! Outputs on private disks, collected by `muster download` and `muster run --hosts`.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::process::Command;
+
+use muster_tests::Signal;
+
+use super::{
+    JOB, assert_contains, cluster, hide_project, project, start_worker, submit, wait_for_log,
+    wait_for_output, write,
+};
+use crate::isolation::{self, run_as, run_ok_as};
+
+/// Returns each file below a folder as `NAME=CONTENTS`.
+fn contents(folder: &Path) -> Vec<String> {
+    let entries = muster_storage::archive::list(folder, |_| false).unwrap();
+    let files = entries.iter().filter(|(_, metadata)| !metadata.is_dir());
+    let describe = |name: &Path| {
+        let text = fs::read_to_string(folder.join(name)).unwrap();
+        format!("{}={}", name.display(), text.trim())
+    };
+    files.map(|(name, _)| describe(name)).collect()
+}
+
+#[test]
+fn outputs_of_all_workers_are_merged_without_overwriting_local_files() {
+    let mut cluster = cluster();
+    let job = "name = 'p'\nprogram.command = ['sh', 'run.sh']\nworkers = { min = 2, max = 2 }";
+    let script = "mkdir -p out; echo same > out/model; echo ${MUSTER_WORK##*-} > log
+        echo changed > input; ln -sf input link; echo wrote $RANK; exec sleep 100";
+    write(
+        &cluster,
+        &[("job.toml", job), ("run.sh", script), ("input", "")],
+    );
+    submit(&cluster, &[]);
+    hide_project(&cluster);
+    start_worker(&mut cluster, "a");
+    let worker = start_worker(&mut cluster, "b");
+    wait_for_log(&cluster, "wrote 0");
+    wait_for_log(&cluster, "wrote 1");
+    let download = |arguments: &[&str], code: i32| {
+        let output = cluster.run(&[&["download", "p"], arguments].concat());
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert_contains(&download(&[], 0), &["skipped links", "on b: link"]);
+    let folder = cluster.sandbox.path().join("muster-outputs/p");
+    let expected = [
+        "by-worker/a/log=a",
+        "by-worker/b/log=b",
+        "input=changed",
+        "out/model=same",
+    ];
+    assert_eq!(contents(&folder), expected);
+
+    let _ = cluster.run_ok(&["cancel", "p"]);
+    wait_for_output(&cluster, &["wait", "p"], "cancelled");
+    fs::write(folder.join("input"), "local").unwrap();
+    assert_contains(&download(&[], 1), &["p/input: a different file exists"]);
+    assert_eq!(contents(&folder)[2], "input=local");
+    download(&["--force"], 0);
+    assert_eq!(contents(&folder), expected);
+
+    cluster.sandbox.kill(worker, Signal::KILL);
+    wait_for_output(&cluster, &["nodes", "--json"], "\"connected\":false");
+    assert_contains(&download(&["-o", "rest"], 1), &["worker b is offline"]);
+    let rest = contents(&cluster.sandbox.path().join("rest"));
+    assert_eq!(rest, ["input=changed", "log=a", "out/model=same"]);
+}
+
+#[test]
+fn outputs_belong_to_the_jobs_account_and_other_users_cannot_download_them() {
+    let Some(mut cluster) = isolation::cluster_with_accounts() else {
+        return;
+    };
+    write(
+        &cluster,
+        &[("job.toml", JOB), ("run.sh", "id -un > result")],
+    );
+    run_ok_as(&cluster, "ann", &["submit", "project/job.toml"]);
+    hide_project(&cluster);
+    isolation::start_worker(&mut cluster, "w", 0, "state/w");
+    run_ok_as(&cluster, "ann", &["wait", "p"]);
+    let root = cluster.sandbox.path();
+    let uid = root.join("ann").metadata().unwrap().uid();
+    let work = root.join(format!("ann/.local/state/muster/work-{uid}"));
+    let work = work.metadata().unwrap();
+    assert_eq!((work.uid(), work.mode() & 0o777), (uid, 0o700));
+
+    let refused = run_as(&cluster, "ben", &["download", "p", "-o", "of-ben"]);
+    assert!(
+        !refused.status.success() && !root.join("of-ben").exists(),
+        "{refused:?}"
+    );
+    run_ok_as(&cluster, "ann", &["download", "p", "-o", "of-ann"]);
+    assert_eq!(contents(&root.join("of-ann")), ["result=ann"]);
+}
+
+#[test]
+fn run_on_hosts_sends_its_folder_and_brings_the_outputs_back() {
+    let probe = Command::new("unshare").args(["--mount", "true"]).output();
+    if !probe.is_ok_and(|output| output.status.success()) {
+        eprintln!("skipped: this test needs root and unshare");
+        return;
+    }
+    let cluster = muster_tests::Cluster::without_processes(super::BINARY);
+    let (root, folder) = (cluster.sandbox.path(), project(&cluster));
+    write(&cluster, &[("run.sh", "echo -n x >> runs-$RANK")]);
+    // A fake `ssh` to a machine on which the project's folder is empty.
+    let ssh = format!(
+        "#!/bin/sh\ncd /; exec unshare --mount sh -c 'mount -t tmpfs disk {} && exec sh'",
+        folder.display()
+    );
+    fs::write(root.join("ssh"), ssh).unwrap();
+    fs::set_permissions(root.join("ssh"), Permissions::from_mode(0o700)).unwrap();
+    let path = format!("{}:{}", root.display(), std::env::var("PATH").unwrap());
+    // The host keeps its working directory from one run to the next.
+    for expected in ["=x", "=xx"] {
+        let mut command = cluster.sandbox.muster();
+        command.args(["run", "--hosts", "a", "--name", "p", "--", "sh", "run.sh"]);
+        command.current_dir(&folder).env("PATH", &path);
+        command.env("SSH_CONNECTION", "127.0.0.1 1 127.0.0.1 22");
+        let output = command
+            .env("MUSTER_CACHE", root.join("cache"))
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let files = contents(&folder.join("muster-outputs/p"));
+        assert!(
+            files.len() == 1 && files[0].ends_with(expected),
+            "{files:?}"
+        );
+    }
+}

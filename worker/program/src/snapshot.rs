@@ -1,0 +1,244 @@
+//! The snapshot of a program's folder, which is taken when its job is submitted.
+//!
+//! A machine that has the folder runs the program there, so that its relative paths and `__file__`
+//! lead to the user's data. Only the code comes from the snapshot:
+//!
+//! - Python loads the submitted version of each script and module (`sitecustomize.py`).
+//! - An edited script or configuration file that the command names is replaced by its copy.
+//! - If neither is possible, the edited file is named and the program does not start.
+//!
+//! Other files are not checked, because the job itself may change them.
+
+mod index;
+#[cfg(test)]
+mod tests;
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+pub use index::{FileKind, Index, hash_file, name_some};
+
+/// The input of a job that holds the archive of its folder.
+pub const ARCHIVE_INPUT: &str = "program.folder";
+/// The input that holds only an [`Index`] of the source files, if the folder is too large.
+pub const INDEX_INPUT: &str = "program.sources";
+
+/// The subdirectory of an unpacked snapshot that has the submitted files, if they were sent.
+pub const FILES_DIR: &str = "files";
+/// The module that makes Python load the submitted code.
+pub const PYTHON_HOOK: &str = include_str!("snapshot/sitecustomize.py");
+
+const INDEX_FILE: &str = "index.json";
+const HOOK_DIR: &str = "python";
+const SNAPSHOT_ENV_VAR: &str = "MUSTER_PROGRAM_SNAPSHOT";
+const FOLDER_ENV_VAR: &str = "MUSTER_PROGRAM_FOLDER";
+
+/// The texts with which a shell script finds its own directory.
+const OWN_PATH_WORDS: [&str; 3] = ["$0", "${0", "BASH_SOURCE"];
+
+/// Completes an unpacked snapshot in the directory `root`.
+///
+/// # Errors
+/// Returns an error if a file cannot be written.
+pub fn install(root: &Path, index: &Index) -> io::Result<()> {
+    fs::write(root.join(INDEX_FILE), serde_json::to_vec(index)?)?;
+    fs::create_dir(root.join(HOOK_DIR))?;
+    fs::write(root.join(HOOK_DIR).join("sitecustomize.py"), PYTHON_HOOK)
+}
+
+/// Reads the index of the unpacked snapshot in `root`.
+///
+/// # Errors
+/// Returns an error if the index is missing or invalid.
+pub fn read_index(root: &Path) -> io::Result<Index> {
+    Ok(serde_json::from_slice(&fs::read(root.join(INDEX_FILE))?)?)
+}
+
+/// A snapshot, and the folder on this machine that it was taken from.
+#[derive(Debug)]
+pub struct SharedSnapshot {
+    /// The directory that [`install`] has completed.
+    pub root: PathBuf,
+    /// The program's working directory.
+    pub folder: PathBuf,
+    /// The submitted files.
+    pub index: Index,
+}
+
+impl SharedSnapshot {
+    /// Returns the snapshot of a program whose variables [`Self::add_variables`] has extended.
+    pub(crate) fn from_variables(
+        variables: &[(String, String)],
+        folder: &Path,
+    ) -> Option<Result<Self, String>> {
+        let (_, root) = variables
+            .iter()
+            .rfind(|(name, _)| name == SNAPSHOT_ENV_VAR)?;
+        let snapshot = read_index(root.as_ref()).map(|index| Self {
+            root: root.into(),
+            folder: folder.to_owned(),
+            index,
+        });
+        Some(snapshot.map_err(|error| format!("cannot read the submitted code in {root}: {error}")))
+    }
+
+    /// Adds the variables that make the keeper and Python use this snapshot.
+    pub fn add_variables(&self, variables: &mut Vec<(String, String)>) {
+        let own = variables.iter().rfind(|(name, _)| name == "PYTHONPATH");
+        let inherited = || std::env::var("PYTHONPATH").ok();
+        let mut path = self.root.join(HOOK_DIR).display().to_string();
+        match own.map(|(_, value)| value.clone()).or_else(inherited) {
+            Some(rest) if !rest.is_empty() => path = format!("{path}:{rest}"),
+            _ => {}
+        }
+        variables.extend([
+            ("PYTHONPATH".to_owned(), path),
+            (SNAPSHOT_ENV_VAR.to_owned(), self.root.display().to_string()),
+            (FOLDER_ENV_VAR.to_owned(), self.folder.display().to_string()),
+        ]);
+    }
+
+    /// Returns the files of these kinds that differ from their submitted version, or are missing.
+    #[must_use]
+    pub fn edited(&self, kinds: &[FileKind]) -> Vec<&str> {
+        let names = self.index.files.keys().map(String::as_str);
+        let names = names.filter(|name| kinds.contains(&FileKind::of(name)));
+        names.filter(|name| self.is_edited(name)).collect()
+    }
+
+    /// Returns the error for edited files whose submitted version cannot be used.
+    #[must_use]
+    pub fn refusal(&self, names: &[&str], cause: &str) -> String {
+        format!(
+            "{} in {} changed after the job was submitted, and the submitted version cannot run \
+             because {cause}; undo the change, or submit the job again",
+            name_some(names),
+            self.folder.display()
+        )
+    }
+
+    /// Returns a command that runs the submitted code.
+    ///
+    /// # Errors
+    /// Returns a message that names the edited file if there is no such command.
+    pub fn command(&self, command: &[String]) -> Result<Vec<String>, String> {
+        let mut redirected = command.to_vec();
+        // The texts that may start further scripts.
+        let mut scripts = Vec::new();
+        for (position, word) in command.iter().enumerate() {
+            let (option, value) = match word.split_once('=') {
+                Some((option, value)) if option.starts_with('-') => (option, value),
+                _ => (command[position.saturating_sub(1)].as_str(), word.as_str()),
+            };
+            let is_on_path = position == 0 && !word.contains('/');
+            let Some(name) = self.name_of(value).filter(|_| !is_on_path) else {
+                scripts.push(word.clone());
+                continue;
+            };
+            let kind = FileKind::of(name);
+            let is_script = kind == FileKind::Script || kind == FileKind::Other && position == 0;
+            let text = is_script.then(|| self.submitted_text(name));
+            let is_input = is_script || kind == FileKind::Config && is_config(option, name);
+            if is_input && self.is_edited(name) {
+                let copy = self.copy_to_run(name, text.as_deref().unwrap_or_default())?;
+                let prefix = &word[..word.len() - value.len()];
+                redirected[position] = format!("{prefix}{}", copy.display());
+            }
+            scripts.extend(text);
+        }
+        self.check_indirect_code(command, scripts)?;
+        Ok(redirected)
+    }
+
+    /// Returns the submitted copy of an edited file that the command names.
+    fn copy_to_run(&self, name: &str, text: &str) -> Result<PathBuf, String> {
+        if self.index.over_limit.is_some() {
+            return Err(self.refusal(&[name], "the folder was too large to be sent"));
+        }
+        // Such a script would look for its data, and write its outputs, next to the copy.
+        if OWN_PATH_WORDS.iter().any(|word| text.contains(word)) {
+            return Err(self.refusal(&[name], "it uses its own path"));
+        }
+        Ok(self.root.join(FILES_DIR).join(name))
+    }
+
+    /// Checks the code that `scripts` start, which is read from the folder.
+    fn check_indirect_code(
+        &self,
+        command: &[String],
+        mut scripts: Vec<String>,
+    ) -> Result<(), String> {
+        let mut others: Vec<&str> = self.index.files.keys().map(String::as_str).collect();
+        let named: Vec<&str> = command
+            .iter()
+            .filter_map(|word| self.name_of(word))
+            .collect();
+        others.retain(|name| FileKind::of(name) == FileKind::Script && !named.contains(name));
+        let mut skips_hook = disables_hook(&command.join(" "));
+        while let Some(text) = scripts.pop() {
+            skips_hook |= disables_hook(&text);
+            let lines = text.lines().filter(|line| !line.trim().starts_with('#'));
+            let words: Vec<&str> = lines
+                .flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && !"._-".contains(c)))
+                .collect();
+            let is_named = |name: &mut &str| {
+                name.rsplit('/')
+                    .next()
+                    .is_some_and(|last| words.contains(&last))
+            };
+            for name in others.extract_if(.., is_named) {
+                if self.is_edited(name) {
+                    return Err(self.refusal(&[name], "another script starts it"));
+                }
+                scripts.push(self.submitted_text(name));
+            }
+        }
+        let edited = skips_hook.then(|| self.edited(&[FileKind::Python]));
+        match edited.filter(|names| !names.is_empty()) {
+            Some(names) => Err(self.refusal(&names, "the command replaces or ignores PYTHONPATH")),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the name of the submitted file at a path, if there is one.
+    fn name_of(&self, path: &str) -> Option<&str> {
+        let path: PathBuf = self.folder.join(path).components().collect();
+        let name = path.strip_prefix(&self.folder).ok()?.to_str()?;
+        Some(self.index.files.get_key_value(name)?.0)
+    }
+
+    fn is_edited(&self, name: &str) -> bool {
+        hash_file(&self.folder.join(name)).ok().as_ref() != self.index.files.get(name)
+    }
+
+    /// Returns the text of a script, which is empty for a binary.
+    fn submitted_text(&self, name: &str) -> String {
+        let copy = fs::read_to_string(self.root.join(FILES_DIR).join(name));
+        let text = copy.or_else(|_| fs::read_to_string(self.folder.join(name)));
+        text.unwrap_or_default()
+    }
+}
+
+/// Whether a file in a structured format is a setting. It could also be a result that the program
+/// writes, which must not be redirected.
+fn is_config(option: &str, name: &str) -> bool {
+    let option = if option.starts_with('-') { option } else { "" };
+    let text = format!("{option} {name}").to_lowercase();
+    let mut words = text.split(|c: char| !c.is_alphabetic());
+    let is_output = words.any(|word| word.starts_with("out") || word.starts_with("save"));
+    let parts = ["conf", "cfg", "param", "recipe", "setting"];
+    parts.iter().any(|part| text.contains(part)) && !is_output
+}
+
+/// Whether a shell text starts Python without the `PYTHONPATH` that it has inherited.
+fn disables_hook(text: &str) -> bool {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let is_isolated = |pair: &[&str]| {
+        let flags = pair[1].strip_prefix('-').unwrap_or_default();
+        pair[0].contains("python") && flags.len() <= 3 && flags.contains(['I', 'E', 'S'])
+    };
+    let replaces =
+        |word: &&str| word.starts_with("PYTHONPATH=") && word.matches("PYTHONPATH").count() == 1;
+    words.windows(2).any(is_isolated) || words.iter().any(replaces)
+}

@@ -1,0 +1,186 @@
+//! Gives a rank's program the code that was submitted with its job.
+//!
+//! The snapshot is unpacked into the cache once per machine. If the machine has the submitter's
+//! folder, the program runs there (see `muster_program::snapshot`). Otherwise it runs in a working
+//! directory of its own, from which `muster download` collects its outputs.
+
+mod outputs;
+mod work_folder;
+
+use std::fs::File;
+use std::io::{self, BufReader, ErrorKind, Seek as _};
+use std::path::{Path, PathBuf};
+
+use muster_cluster::job::JobSpec;
+use muster_program::jobs::ProgramSpec;
+use muster_program::snapshot::{
+    self, ARCHIVE_INPUT, FILES_DIR, FileKind, INDEX_INPUT, Index, PYTHON_HOOK, SharedSnapshot,
+    name_some,
+};
+use muster_proto::v1;
+use muster_rank_engine::RankError;
+use muster_storage::archive;
+use muster_storage::cache::{Cache, Entry};
+
+use crate::shared::Shared;
+pub use outputs::{OutputsSummary, write_outputs};
+use work_folder::WorkFolder;
+
+/// The submitted files of a program.
+pub(crate) struct Code {
+    /// The directory that has them. It is the program's own folder if they were not sent.
+    pub(crate) source_dir: PathBuf,
+    _entry: Option<Entry>,
+}
+
+/// Fetches a job's snapshot, if it has one, and changes `program` so that it runs that code.
+pub(crate) fn prepare(
+    shared: &Shared,
+    assignment: &v1::Assignment,
+    spec: &JobSpec,
+    program: &mut ProgramSpec,
+) -> Result<Code, RankError> {
+    let folder = program.folder.clone();
+    let (digest, is_archive) = match (spec.input(ARCHIVE_INPUT), spec.input(INDEX_INPUT)) {
+        (Some(digest), _) => (digest, true),
+        (None, Some(digest)) => (digest, false),
+        (None, None) => {
+            return Ok(Code {
+                source_dir: folder,
+                _entry: None,
+            });
+        }
+    };
+    let (entry, index) = fetch(shared, digest, is_archive)?;
+    let (root, shown) = (entry.path().to_owned(), folder.display());
+    let source_dir = match is_archive {
+        true => root.join(FILES_DIR),
+        false => folder.clone(),
+    };
+    if index.describes(&folder) {
+        let snapshot = SharedSnapshot {
+            root,
+            folder,
+            index,
+        };
+        check_edits(&snapshot, &program.command).map_err(RankError::HostUnusable)?;
+        snapshot.add_variables(&mut program.variables);
+    } else if let Some(reason) = &index.over_limit {
+        return Err(RankError::HostUnusable(format!(
+            "this machine does not have the program's folder {shown}, which was not sent: {reason}"
+        )));
+    } else {
+        // The name of the checkpoint folder ends with the cluster's id.
+        let cluster = assignment.checkpoint_folder.rsplit('-').next();
+        let work = WorkFolder::locate(&assignment.job, cluster.unwrap_or_default());
+        let work = work.and_then(|work| work.fill(&source_dir, &index).map(|()| work.files()));
+        let work = work.map_err(|error| {
+            RankError::HostUnusable(format!(
+                "cannot create the job's working directory: {error}; set MUSTER_WORK to a \
+                 writable folder for this worker"
+            ))
+        })?;
+        tracing::info!(
+            "this machine does not have {shown}; running in {}",
+            work.display()
+        );
+        move_to(program, work);
+    }
+    Ok(Code {
+        source_dir,
+        _entry: Some(entry),
+    })
+}
+
+/// Returns the cache entry of an archive or an index.
+fn fetch(shared: &Shared, digest: &str, is_archive: bool) -> Result<(Entry, Index), RankError> {
+    let fetch = || {
+        let cache = Cache::for_user()?;
+        // Another release may share the cache.
+        let key = blake3::hash(format!("{digest} {is_archive} {PYTHON_HOOK}").as_bytes()).to_hex();
+        let entry = cache.entry_with_retry("code", &key, |root| {
+            let mut file = cache.temporary_file()?;
+            shared.files.fetch_input(digest, &mut file)?;
+            file.rewind()?;
+            snapshot::install(root, &unpack(file, root, is_archive)?)
+        })?;
+        let index = snapshot::read_index(entry.path())?;
+        Ok((entry, index))
+    };
+    fetch().map_err(|error: io::Error| {
+        let message = format!("cannot get the submitted code: {error}");
+        match error.kind() {
+            ErrorKind::InvalidData
+            | ErrorKind::StorageFull
+            | ErrorKind::PermissionDenied
+            | ErrorKind::ReadOnlyFilesystem => RankError::HostUnusable(message),
+            _ => RankError::Fault(message),
+        }
+    })
+}
+
+fn unpack(file: File, root: &Path, is_archive: bool) -> io::Result<Index> {
+    let file = BufReader::new(file);
+    if !is_archive {
+        return Ok(serde_json::from_reader(file)?);
+    }
+    let files = root.join(FILES_DIR);
+    archive::unpack(file, &files)?;
+    let entries = archive::list(&files, |_| false)?;
+    let names = entries.iter().filter(|(_, metadata)| metadata.is_file());
+    Index::of(&files, names.map(|(name, _)| name.as_path()))
+}
+
+/// Logs how the folder differs from its snapshot. Returns an error if edited code would run.
+fn check_edits(snapshot: &SharedSnapshot, command: &[String]) -> Result<(), String> {
+    let (code, folder) = (snapshot.edited(&FileKind::CODE), snapshot.folder.display());
+    if !code.is_empty() && snapshot.index.over_limit.is_some() {
+        return Err(snapshot.refusal(&code, "the folder was too large to be sent"));
+    }
+    let redirected = snapshot.command(command)?;
+    if !code.is_empty() {
+        let names = name_some(&code);
+        tracing::warn!("{names} in {folder} changed after submission; running the submitted code");
+    }
+    let mut others = snapshot.edited(&[FileKind::Config]);
+    let is_redirected = |name: &str| {
+        let copy = format!("/{FILES_DIR}/{name}");
+        redirected.iter().any(|word| word.ends_with(&copy))
+    };
+    others.retain(|name| !is_redirected(name));
+    let data = snapshot.index.files.keys().map(String::as_str);
+    let data = data.filter(|name| FileKind::of(name) == FileKind::Other);
+    others.extend(data.filter(|name| !snapshot.folder.join(name).exists()));
+    if !others.is_empty() {
+        tracing::warn!(
+            "{} in {folder} changed after submission; the program sees the change",
+            name_some(&others)
+        );
+    }
+    Ok(())
+}
+
+/// Makes `work` the program's folder, also in the absolute paths among its arguments and variables.
+fn move_to(program: &mut ProgramSpec, work: PathBuf) {
+    let folder: PathBuf = program.folder.components().collect();
+    let move_path = |part: &str| {
+        let text = part.trim_end_matches(['=', ':']);
+        let Ok(name) = Path::new(text).strip_prefix(&folder) else {
+            return part.to_owned();
+        };
+        // The machine may have what was not sent, such as an environment or a data set.
+        let is_local = !work.join(name).exists() && Path::new(text).exists();
+        if is_local || folder.parent().is_none() {
+            return part.to_owned();
+        }
+        // Keep a trailing slash, to which the program may append a name.
+        let rest = text.strip_prefix(&*folder.to_string_lossy());
+        let rest = rest.map_or_else(|| format!("/{}", name.display()), str::to_owned);
+        format!("{}{rest}{}", work.display(), &part[text.len()..])
+    };
+    let values = program.variables.iter_mut().map(|(_, value)| value);
+    for word in program.command.iter_mut().chain(values) {
+        *word = word.split_inclusive(['=', ':']).map(move_path).collect();
+    }
+    program.folder = work;
+}
