@@ -91,6 +91,15 @@ pub(crate) async fn collect(
     };
     let ranks = ledger.worlds.iter().flat_map(|world| &world.ranks);
     let workers: BTreeSet<&str> = ranks.map(|rank| rank.worker.as_str()).collect();
+    let mut collected = Collected {
+        program_folder: folder.to_owned(),
+        ..Collected::default()
+    };
+    // A job without a snapshot always runs in the submitter's folder.
+    if spec.iter().all(|spec| spec.inputs().next().is_none()) {
+        collected.shared_workers = workers.into_iter().map(str::to_owned).collect();
+        return Ok(collected);
+    }
     let nodes = client.nodes().await?.nodes;
     let failed = |error| Failure::failed(format!("{}: {error}", destination.display()));
     // Stage the files on the destination's disk, without creating a folder that may stay empty.
@@ -100,10 +109,6 @@ pub(crate) async fn collect(
         .prefix(".muster-download-")
         .tempdir_in(existing.unwrap_or(&absolute))
         .map_err(failed)?;
-    let mut collected = Collected {
-        program_folder: folder.to_owned(),
-        ..Collected::default()
-    };
     let mut versions = Versions::new();
     for (number, worker) in workers.into_iter().enumerate() {
         if !nodes

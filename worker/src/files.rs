@@ -29,6 +29,9 @@ use crate::host::HostOptions;
 use holder::Status;
 use transfers::Transfers;
 
+/// The variable that marks the workers of a run on one machine, which have no files to exchange.
+pub const ONE_MACHINE_ENV_VAR: &str = "MUSTER_TREE_ONE_MACHINE";
+
 /// The time for which a worker that is shutting down waits until its files have been copied. Spot
 /// instances and Kubernetes usually allow 30 s.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -72,8 +75,7 @@ impl Files {
             }
         };
         let holding = async {
-            // The workers of a run on one machine have nothing to exchange.
-            if !(self.launch.inherits_stdin && self.launch.host.is_loopback()) {
+            if std::env::var_os(ONE_MACHINE_ENV_VAR).is_none() {
                 holder::run(&transfers, &self.status, &self.launch, &host).await;
             }
         };

@@ -60,6 +60,7 @@ mod takeover;
 mod task_event;
 
 pub use error::Error;
+pub use files::ONE_MACHINE_ENV_VAR;
 pub use identity::unique_name;
 pub use masking::mask_output;
 pub use options::{Options, RunAs};

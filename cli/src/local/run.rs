@@ -222,6 +222,10 @@ impl Run<'_> {
                 worker_spec(self.folder, &name, join, token.as_deref(), &extra_arguments)?;
             spec.variables
                 .extend(self.node.map(Node::to_variable).transpose()?);
+            if self.rendezvous.is_none() {
+                let name = muster_worker::ONE_MACHINE_ENV_VAR.to_owned();
+                spec.variables.push((name, "1".to_owned()));
+            }
             specs.push(spec);
         }
         Ok(specs)

@@ -107,7 +107,10 @@ fn run_on_hosts_sends_its_folder_and_brings_the_outputs_back() {
     }
     let cluster = muster_tests::Cluster::without_processes(super::BINARY);
     let (root, folder) = (cluster.sandbox.path(), project(&cluster));
-    write(&cluster, &[("run.sh", "echo -n x >> runs-$RANK")]);
+    write(
+        &cluster,
+        &[("run.sh", "echo -n x >> runs"), (".gitignore", "runs")],
+    );
     // A fake `ssh` to a machine on which the project's folder is empty.
     let ssh = format!(
         "#!/bin/sh\ncd /; exec unshare --mount sh -c 'mount -t tmpfs disk {} && exec sh'",
@@ -117,7 +120,7 @@ fn run_on_hosts_sends_its_folder_and_brings_the_outputs_back() {
     fs::set_permissions(root.join("ssh"), Permissions::from_mode(0o700)).unwrap();
     let path = format!("{}:{}", root.display(), std::env::var("PATH").unwrap());
     // The host keeps its working directory from one run to the next.
-    for expected in ["=x", "=xx"] {
+    for expected in ["runs=x", "runs=xx"] {
         let mut command = cluster.sandbox.muster();
         command.args(["run", "--hosts", "a", "--name", "p", "--", "sh", "run.sh"]);
         command.current_dir(&folder).env("PATH", &path);
@@ -127,10 +130,6 @@ fn run_on_hosts_sends_its_folder_and_brings_the_outputs_back() {
             .output()
             .unwrap();
         assert!(output.status.success(), "{output:?}");
-        let files = contents(&folder.join("muster-outputs/p"));
-        assert!(
-            files.len() == 1 && files[0].ends_with(expected),
-            "{files:?}"
-        );
+        assert_eq!(contents(&folder.join("muster-outputs/p")), [expected]);
     }
 }
