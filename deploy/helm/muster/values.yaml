@@ -57,6 +57,7 @@ worker:
     requests: { cpu: "1", memory: 4Gi }
   runtimeClassName: ""
   nodeSelector: {}
+  # Replaces the default, which prefers a different node for each worker.
   affinity: {}
   tolerations:
     - { key: nvidia.com/gpu, operator: Exists, effect: NoSchedule }

@@ -44,7 +44,9 @@ spec:
     spec:
       {{- include "muster.pod" (list . $values) | nindent 6 }}
       serviceAccountName: {{ include "muster.workerAccount" . }}
-      affinity: {{ toJson $values.affinity }}
+      {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "muster.selector" $component | fromYaml)) }}
+      {{- $spread := dict "preferredDuringSchedulingIgnoredDuringExecution" (list (dict "weight" 100 "podAffinityTerm" $term)) }}
+      affinity: {{ toJson ($values.affinity | default (dict "podAntiAffinity" $spread)) }}
       {{- with $values.runtimeClassName }}
       runtimeClassName: {{ quote . }}
       {{- end }}
@@ -119,3 +121,18 @@ spec:
         {{- range $values.extraVolumes }}
         - {{ toJson . }}
         {{- end }}
+---
+# Evictions take one worker at a time, so the others keep the training state and the checkpoints.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "muster.labels" $component | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      {{- include "muster.selector" $component | nindent 6 }}
