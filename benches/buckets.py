@@ -90,7 +90,7 @@ def train(muster: str, megabytes: int, prefix: str, is_restore: bool) -> Sample:
     # Two hidden layers between 64 inputs and 10 classes. With AdamW, a parameter has 12 bytes of state.
     width = round((megabytes * 1e6 / 12 + 37**2) ** 0.5 - 37)
     settings = [f"model.hidden=[{width}, {width}]", "train.steps=1", "train.logical_shards=1"]
-    settings += ["schedule.warmup_steps=0", f"checkpoint.folder=s3://muster/{prefix}"]
+    settings += ["workers.max=1", "schedule.warmup_steps=0", f"checkpoint.folder=s3://muster/{prefix}"]
     first, last = ("read", "ready") if is_restore else ("write params", "written optimizer")
     failpoints = Failpoints()
     with tempfile.TemporaryDirectory() as state:

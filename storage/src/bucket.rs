@@ -20,6 +20,10 @@ use crate::store::{Children, Object, Store, check_name};
 use crate::variables::Variables;
 use client::{Client, block_on, within};
 
+/// The start of the name of the object that [`Store::check_writable`] writes and deletes. It
+/// remains if the process exits in between.
+pub const PROBE_PREFIX: &str = ".muster-probe-";
+
 /// The clients that use the process's environment, by bucket. Sharing them keeps connections open
 /// and credentials cached.
 static CLIENTS: Mutex<BTreeMap<String, Arc<Client>>> = Mutex::new(BTreeMap::new());
@@ -186,7 +190,7 @@ impl Store for Bucket {
 
     fn check_writable(&self) -> Result<(), Error> {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let name = format!(".muster-probe-{}-{}", std::process::id(), now.as_nanos());
+        let name = format!("{PROBE_PREFIX}{}-{}", std::process::id(), now.as_nanos());
         // Some servers create a missing bucket on the first write, so a listing comes first.
         let checked = self.children().and_then(|_| self.put(&name, &[b"probe"]));
         checked.map_err(|error| Error {

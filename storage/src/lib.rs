@@ -17,6 +17,7 @@ mod open;
 mod store;
 mod variables;
 
+pub use bucket::PROBE_PREFIX;
 pub use error::Error;
 pub use file_system::is_network_file_system;
 pub use folder::Folder;

@@ -232,6 +232,7 @@ fn run_outlives_its_credentials_and_keeps_its_last_checkpoint() {
         wait_for_description(&s3, 20);
         let key = s3.keys().pop().unwrap();
         let (folder, _) = key.rsplit_once('/').unwrap();
+        s3.put(&format!("{folder}/.muster-probe-17-0"), b"probe");
         s3.abandon_upload(&format!(
             "{folder}/step-00000020-params-{:016}.safetensors",
             0
@@ -240,13 +241,15 @@ fn run_outlives_its_credentials_and_keeps_its_last_checkpoint() {
     });
     let is_last = |event: &serde_json::Value| event["event"] == "unwritten" && event["step"] == 120;
     run.wait_for(is_last, TIMEOUT);
-    assert_eq!(s3.keys().len(), 3, "{:?}", s3.keys());
-    assert_eq!(steps(&s3, ""), BTreeSet::from([20]));
+    for kind in ["manifest", "params", "optimizer"] {
+        assert_eq!(steps(&s3, kind), BTreeSet::from([20]), "{kind}");
+    }
     std::fs::write(&file, profile("default", S3::OTHER_KEY)).unwrap();
     let outcome = run.finish();
     assert_undisturbed(&outcome, &sandbox);
     assert_contains(&reasons(&outcome, "unwritten"), &["s3://", "have expired"]);
     assert_eq!(steps(&s3, ""), BTreeSet::from([120]));
+    assert_eq!(s3.keys().len(), 3, "{:?}", s3.keys());
     assert_eq!(s3.uploads(), [""; 0]);
 }
 

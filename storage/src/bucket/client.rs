@@ -64,8 +64,9 @@ impl Client {
         let timeout = Duration::from_secs(seconds.into());
         let retry = RetryConfig {
             backoff: BackoffConfig {
+                init_backoff: Duration::from_millis(100),
+                max_backoff: Duration::from_secs(4),
                 base: 3.0,
-                ..BackoffConfig::default()
             },
             max_retries: 6,
             // Stop early enough to report the store's last answer instead of a timeout.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use muster_cluster::Step;
 use muster_cluster::job::is_url;
 use muster_storage::cache::Cache;
-use muster_storage::{Folder, Store};
+use muster_storage::{Folder, PROBE_PREFIX, Store};
 
 use super::description::{self, Description};
 use super::{Bytes, CheckpointError, FileKind, FileRef};
@@ -310,7 +310,8 @@ pub fn remove_retired(
     let mut stale = stale_descriptions(&descriptions, newest, is_referenced);
     let names = objects.into_iter().map(|object| object.name);
     stale.extend(names.filter(|name| {
-        parse_step(name).is_some_and(|step| step <= newest) && !is_referenced(name)
+        name.starts_with(PROBE_PREFIX)
+            || parse_step(name).is_some_and(|step| step <= newest) && !is_referenced(name)
     }));
     for name in &stale {
         let failed = io_error("remove retired checkpoint file", &folder.join(name));
