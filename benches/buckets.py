@@ -3,8 +3,8 @@
 sh scripts/test-s3.sh python3 benches/buckets.py MUSTER [MEGABYTES] [ROUNDS]
 
 A rank's failpoints mark the start and end of each phase. The upload includes encoding and hashing. The restore
-includes the download, the hash check and loading the state into the trainer. rclone runs with its defaults. No round
-is started that would end after three minutes.
+includes the download, the hash check and loading the state into the trainer, so its memory includes that state.
+rclone runs with its defaults. No round is started that would end after three minutes.
 """
 
 import os
