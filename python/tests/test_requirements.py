@@ -107,10 +107,11 @@ class RequirementsTest(LauncherTest):
     def start_worker(self, number, **variables):
         """Start a worker that has an address and a cache of its own."""
         options = ["--join", self.environment["MUSTER_COORDINATOR"], f"--name=w{number}", f"--host=127.0.0.{number}"]
-        self.start("worker", *options, MUSTER_CACHE=f"{self.root}/cache{number}", **variables)
+        return self.start("worker", *options, MUSTER_CACHE=f"{self.root}/cache{number}", **variables)
 
     def submit(self, requirements, code="import tiny", max_ranks=1):
         job = f"name = 'job'\nworkers = {{ min = 1, max = {max_ranks} }}\nprogram.requirements = 'r.txt'\n"
+        job += "program.restarts = 20\n"
         job += f"program.command = {json.dumps(['python', '-uc', code])}"
         self.write({"job.toml": job, "r.txt": f"--no-index\n{requirements}"})
         return self.muster("submit", "job.toml")
@@ -169,6 +170,20 @@ class RequirementsTest(LauncherTest):
         self.assertIn("No solution found", self.muster("logs", "job"))
         write_wheel(self.root / "later", "tiny", "1", {"tiny.py": ""})
         self.submit("tiny")
+        self.assertIn("completed", self.muster("wait", "job"))
+
+    def test_job_survives_a_failed_installation_after_losing_its_machine(self):
+        self.start_coordinator()
+        write_wheel(self.root / "index", "tiny", "1", {"tiny.py": ""})
+        first = self.start_worker(1, UV_FIND_LINKS=f"{self.root}/index")
+        self.submit("tiny", "import os, time, tiny; print('started'); time.sleep(int(os.getenv('SLEEP_S', 600)))")
+        self.wait_until(lambda: "] started" in self.muster("logs", "job"))
+        first.terminate()
+        first.wait(TIMEOUT_S)
+        (self.root / "later").mkdir()
+        self.start_worker(2, UV_FIND_LINKS=f"{self.root}/later", SLEEP_S="0")
+        self.wait_until(lambda: "No solution found" in self.muster("logs", "job"))
+        write_wheel(self.root / "later", "tiny", "1", {"tiny.py": ""})
         self.assertIn("completed", self.muster("wait", "job"))
 
     def test_worker_without_uv_says_how_to_install_it(self):

@@ -18,6 +18,7 @@ use muster_collective::Group;
 use muster_program::jobs::ProgramSpec;
 use muster_program::keeper::is_python;
 use muster_program::requirements::Requirements;
+use muster_proto::v1;
 use muster_rank_engine::RankError;
 use muster_storage::cache::{Cache, Entry};
 
@@ -37,9 +38,13 @@ struct Environment {
 /// `source_dir` holds the submitted version of the program's folder.
 ///
 /// # Errors
-/// Fails the job if uv cannot install the requirements. A missing file, a missing uv or an unusable
-/// cache rules out only this machine.
-pub(crate) fn activate(program: &mut ProgramSpec, source_dir: &Path) -> Result<(), RankError> {
+/// If uv cannot install the requirements, fails a new job, and otherwise only this process. A
+/// missing file, a missing uv or an unusable cache rules out only this machine.
+pub(crate) fn activate(
+    program: &mut ProgramSpec,
+    source_dir: &Path,
+    assignment: &v1::Assignment,
+) -> Result<(), RankError> {
     let Some(path) = &program.requirements else {
         return Ok(());
     };
@@ -59,9 +64,13 @@ pub(crate) fn activate(program: &mut ProgramSpec, source_dir: &Path) -> Result<(
             package::write(&site_packages(folder)?)
         })
     });
+    let is_new_job = assignment.generation == 1 && assignment.source.is_none();
     let entry = entry.map_err(|error| match failure {
-        Some(failure) if error.kind() != io::ErrorKind::StorageFull => failure,
-        _ => unusable(error.to_string()),
+        _ if error.kind() == io::ErrorKind::StorageFull => unusable(error.to_string()),
+        // The job has probably installed its requirements before, so the index may be briefly down.
+        Some(RankError::Failed(reason)) if !is_new_job => RankError::Fault(reason),
+        Some(failure) => failure,
+        None => unusable(error.to_string()),
     })?;
     let folder = entry.path();
     // The interpreter is a link to one outside the cache, which may have been removed since.

@@ -39,7 +39,7 @@ pub(crate) fn run_lifecycle(
     let _code = match &mut job {
         Job::Program(program) => {
             let code = code::prepare(shared, assignment, &spec, program)?;
-            environment::activate(program, &code.source_dir)?;
+            environment::activate(program, &code.source_dir, assignment)?;
             Some(code)
         }
         Job::Model(_) => None,
