@@ -10,6 +10,7 @@ mod commands;
 mod connect;
 mod failure;
 mod heap;
+mod held_checkpoints;
 mod jobfile;
 mod local;
 mod logging;

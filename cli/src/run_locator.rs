@@ -12,6 +12,7 @@ use muster_proto::v1;
 use crate::arguments::state_folder;
 use crate::connect::ReadArguments;
 use crate::failure::Failure;
+use crate::held_checkpoints;
 use crate::local::is_in_use;
 use crate::local::past_runs;
 use crate::steps::Steps;
@@ -88,6 +89,13 @@ impl RunLocator {
             local_events,
         ) {
             (Some(Ok(ledger)), _) => {
+                let newest = ledger.manifests.last();
+                if let Some(held) = newest.filter(|it| held_checkpoints::needs_download(it)) {
+                    return Ok(ModelLocation {
+                        path: held_checkpoints::model(&self.cluster, job, held)?,
+                        is_running: ledger.outcome.is_none(),
+                    });
+                }
                 let folders = ledger
                     .manifests
                     .last()

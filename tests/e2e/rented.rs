@@ -152,3 +152,29 @@ fn shared_checkpoint_folder_gets_no_copies() {
             .contains("two machines")
     );
 }
+
+#[test]
+fn only_machine_keeps_its_folder_and_the_coordinators_keep_a_copy() {
+    let test = "only_machine_keeps_its_folder_and_the_coordinators_keep_a_copy";
+    let Some(network) = Network::enter(test) else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    fleet.add_worker("w1");
+    fleet.submit(
+        "small.toml",
+        &[EXTENSIBLE[0], EXTENSIBLE[1], "workers.max=1"],
+    );
+    assert_undisturbed(&fleet, 120);
+    assert_eq!(fleet.holders("digits"), [["(coordinators)", "w1"]]);
+    let folders = fs::read_dir(fleet.disk_of("w1").join("checkpoints")).unwrap();
+    let name = folders.flatten().next().unwrap().file_name();
+    let folder = format!("checkpoints/{}", name.display());
+    fleet.run_on("w1", &["export", &folder, "model.safetensors"]);
+
+    fleet.destroy("w1");
+    fleet.add_worker_with("w2", &["--trust-checkpoint-folders"]);
+    extend(&fleet);
+    assert_undisturbed(&fleet, 150);
+    assert!(fleet.holders("digits").contains(&Vec::new()));
+}

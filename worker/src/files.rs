@@ -26,6 +26,7 @@ use tokio::sync::mpsc;
 
 use crate::child::LaunchOptions;
 use crate::host::HostOptions;
+use crate::options::Options;
 use holder::Status;
 use transfers::Transfers;
 
@@ -47,13 +48,17 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    pub(crate) fn new(worker: &str, resolver: LeaderResolver, launch: LaunchOptions) -> Arc<Self> {
+    pub(crate) fn new(
+        options: &Options,
+        resolver: LeaderResolver,
+        launch: LaunchOptions,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            worker: worker.to_owned(),
+            worker: options.name.clone(),
             store: FileStore::open(launch.state_folder.join("files")),
             resolver,
             launch,
-            status: Arc::default(),
+            status: Arc::new(Status::new(options.trusts_checkpoint_folders)),
         })
     }
 

@@ -35,6 +35,8 @@ pub struct Options {
     /// The directory for rank logs and for the state that the next daemon takes over. Only one
     /// daemon can use it at a time.
     pub state: PathBuf,
+    /// Whether ranks treat every checkpoint folder as shared, and never make copies.
+    pub trusts_checkpoint_folders: bool,
     /// The number of compute threads per rank. `None` divides the cores evenly among the ranks.
     pub threads: Option<usize>,
     /// The executable that ranks run.

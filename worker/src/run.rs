@@ -158,7 +158,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     devices::watch_health(gpus, report_faults).map_err(io_error("cannot monitor the GPUs"))?;
     let cancel = CancellationToken::new();
     let _cancel_on_drop = cancel.clone().drop_guard();
-    let files = Files::new(&options.name, resolver.clone(), launch.clone());
+    let files = Files::new(&options, resolver.clone(), launch.clone());
     let (file_requests, file_request_receiver) = mpsc::unbounded_channel();
     let mut event_loop = EventLoop::new(worker, launch, machine, events.clone());
     for (entry, handle) in inherited.adopted {

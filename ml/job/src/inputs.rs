@@ -6,14 +6,16 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter};
 use std::path::{Path, PathBuf};
 
+use muster_cluster::ids::JobName;
+use muster_cluster::job::Table;
+use muster_cluster::state::Manifest;
 use muster_data::formats::images;
 use muster_storage::archive;
-use muster_trainer::checkpoint::{Description, FileRef};
+use muster_trainer::checkpoint::Description;
 use muster_trainer::inputs;
 use tempfile::TempDir;
 
 use crate::error::Error;
-use crate::saved_model::ModelLocation;
 
 /// Returns the local path of the data file or image folder at `location`. A URL is downloaded into
 /// the cache, and a path is returned unchanged.
@@ -30,13 +32,19 @@ pub fn local_data(location: &Path) -> Result<PathBuf, Error> {
 /// # Errors
 /// Returns an error if a download fails or is corrupt, or if the cache's disk is full.
 pub fn cache_checkpoint(
-    description: &Description,
-    download: impl FnMut(&FileRef, &mut File) -> io::Result<()>,
-) -> Result<ModelLocation, Error> {
-    Ok(ModelLocation {
-        path: inputs::cache_model(description, download).map_err(Error::with_causes)?,
-        is_running: false,
-    })
+    job: JobName,
+    manifest: Manifest,
+    mut download: impl FnMut(&str, &mut File) -> io::Result<()>,
+) -> Result<PathBuf, Error> {
+    // Loading a model needs only the manifest.
+    let description = Description {
+        job,
+        settings: Table::default(),
+        manifest,
+        stamp_ms: 0,
+    };
+    let cached = inputs::cache_model(&description, |file, into| download(&file.name, into));
+    cached.map_err(Error::with_causes)
 }
 
 /// The files of an input that is sent to a cluster as an archive.

@@ -76,12 +76,19 @@ impl Fleet {
 
     /// Starts a worker on a new machine.
     pub(super) fn add_worker(&mut self, name: &str) {
+        self.add_worker_with(name, &[]);
+    }
+
+    pub(super) fn add_worker_with(&mut self, name: &str, arguments: &[&str]) {
         let machines = self.cluster.machines.as_mut().unwrap();
         let machine = machines.network.add_machine();
         machines.by_name.insert(name.to_owned(), machine);
         let mut command = self.muster();
         command.args(["worker", "--join", &self.cluster.address, "--name", name]);
-        command.arg("--state").arg(self.on_disk("worker"));
+        command
+            .arg("--state")
+            .arg(self.on_disk("worker"))
+            .args(arguments);
         if self.is_secure {
             let token = self.cluster.token("worker", &[]);
             command.args(["--token", &token, "--run-as", "worker"]);

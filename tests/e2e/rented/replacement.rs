@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use muster_tests::{Network, eventually};
+use muster_tests::{Network, S3, eventually};
 use serde_json::Value;
 
 use super::fleet::{Fleet, SUBMITTER, TIMEOUT};
@@ -107,6 +107,37 @@ fn replace_workers_of_a_trainer(mut fleet: Fleet, settings: &[&str]) {
     fleet.submit("project/job.toml", &["name=undisturbed", "workers.max=1"]);
     assert_eq!(fleet.cluster.hashes("undisturbed"), hashes);
     println!("{steps} steps, none lost; hashes {hashes:?}");
+}
+
+/// Starts an S3 server for a fleet, and returns it with the setting that uses it.
+fn add_bucket(fleet: &mut Fleet) -> (S3, String) {
+    let s3 = S3::bind(Network::HOST);
+    fleet.cluster.environment.extend(s3.variables());
+    let setting = format!("checkpoint.folder={}", s3.url("checkpoints"));
+    (s3, setting)
+}
+
+#[test]
+fn model_survives_the_replacement_of_every_worker_with_a_bucket() {
+    let test = "model_survives_the_replacement_of_every_worker_with_a_bucket";
+    if let Some(network) = Network::enter(test) {
+        let mut fleet = Fleet::new(network, &[]);
+        let (s3, setting) = add_bucket(&mut fleet);
+        replace_workers_of_a_built_in_model(fleet, &[&setting]);
+        assert!(s3.keys().iter().any(|key| key.contains("-params-")));
+    }
+}
+
+#[test]
+#[ignore = "needs transformers; scripts/test-rented.sh runs it"]
+fn trainer_survives_the_replacement_of_every_worker_with_a_bucket() {
+    let test = "trainer_survives_the_replacement_of_every_worker_with_a_bucket";
+    if let Some(network) = Network::enter(test) {
+        let mut fleet = Fleet::new(network, &["--secure"]);
+        let (s3, setting) = add_bucket(&mut fleet);
+        replace_workers_of_a_trainer(fleet, &[&setting]);
+        assert!(s3.keys().iter().any(|key| key.contains("-params-")));
+    }
 }
 
 #[test]

@@ -42,7 +42,7 @@ type ReportSender = mpsc::UnboundedSender<Report>;
 
 /// The state that the stream shares with the worker's other tasks. Plans outlast a stream, so that
 /// checkpoints are stored while there is no leader.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Status(watch::Sender<State>);
 
 #[derive(Debug, Default)]
@@ -52,6 +52,7 @@ struct State {
     plans: BTreeMap<String, v1::CheckpointPlan>,
     /// Whether the coordinators run a build that stores no files.
     is_unsupported: bool,
+    trusts_folders: bool,
     is_leaving: bool,
     is_released: bool,
 }
@@ -64,12 +65,22 @@ impl State {
 }
 
 impl Status {
+    pub(super) fn new(trusts_folders: bool) -> Self {
+        Self(watch::Sender::new(State {
+            trusts_folders,
+            ..State::default()
+        }))
+    }
+
     pub(super) fn plan(&self, job: &str) -> Option<v1::CheckpointPlan> {
         self.0.borrow().plans.get(job).cloned()
     }
 
     /// Reports a rank's checkpoint folder, and returns the leader's assessment of it.
     pub(super) async fn sharing(&self, probe: v1::FolderProbe, waits: bool) -> v1::FolderSharing {
+        if self.0.borrow().trusts_folders {
+            return v1::FolderSharing::Shared;
+        }
         self.0.send_modify(|state| {
             if state.probes.get(&probe.job) != Some(&probe) {
                 state.plans.remove(&probe.job);

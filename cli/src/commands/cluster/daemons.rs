@@ -68,6 +68,9 @@ pub(crate) struct Worker {
     /// [default: worker/NAME in MUSTER_STATE, or in muster in the XDG state directory]
     #[arg(long, value_name = "FOLDER")]
     state: Option<PathBuf>,
+    /// Write checkpoints only to their folder, without checking that other machines share it
+    #[arg(long)]
+    trust_checkpoint_folders: bool,
     /// Compute threads per rank [default: an equal share of the cores]
     #[arg(long, value_name = "N", value_parser = parse_nonzero::<std::num::NonZero<usize>>)]
     threads: Option<std::num::NonZero<usize>>,
@@ -114,6 +117,7 @@ impl Worker {
             host: self.host,
             interface: self.interface.filter(|name| !name.is_empty()),
             state,
+            trusts_checkpoint_folders: self.trust_checkpoint_folders,
             threads: self.threads.map(std::num::NonZero::get),
             program: CURRENT_EXE.into(),
             exits_on_stdin_close: self.tree,

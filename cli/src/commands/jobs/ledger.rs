@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::connect::ReadArguments;
 use crate::failure::{Failure, Outcome};
+use crate::held_checkpoints;
 use crate::render::output::print_lines;
 use crate::render::show;
 
@@ -62,7 +63,10 @@ impl Ledger {
         let mut attempts = 1;
         let problems = loop {
             let mut problems = faults(&ledger);
-            let result = muster_rank::verify(&ledger, muster_models::build);
+            let mut local = ledger.clone();
+            let result = held_checkpoints::localize(&self.cluster, &self.job, &mut local)
+                .map_err(|failure| vec![failure.text])
+                .and_then(|_copies| muster_rank::verify(&local, muster_models::build));
             match result {
                 Ok(verified) if problems.is_empty() => {
                     print_lines([if self.json {
