@@ -6,6 +6,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use muster_cluster::job::is_url;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::v1;
 
@@ -47,7 +48,7 @@ pub(crate) fn event_file(job: &str, state: Option<&Path>) -> Option<PathBuf> {
     newest_events(&folder, job).map(|(_, path)| path)
 }
 
-/// Returns the checkpoint directory recorded in this event file, if the run wrote checkpoints.
+/// Returns the checkpoint directory or URL in this event file, if the run wrote checkpoints.
 pub(crate) fn checkpoint_folder(events: &Path) -> Option<PathBuf> {
     let folder_from_event = |line: &str| {
         let event: Event =
@@ -79,11 +80,8 @@ pub(crate) fn checkpoint_folder(events: &Path) -> Option<PathBuf> {
         .nth(3)?
         .join("checkpoints")
         .join(recorded.file_name()?);
-    Some(if recorded.is_dir() {
-        recorded
-    } else {
-        relocated
-    })
+    let is_in_place = recorded.is_dir() || is_url(&recorded.to_string_lossy());
+    Some(if is_in_place { recorded } else { relocated })
 }
 
 /// Returns the most recently modified event file among the coordinators, with its modification

@@ -73,7 +73,7 @@ fn job_in_a_bucket_is_trained_verified_exported_and_fine_tuned() {
         .find(|key| key.contains("-params-"))
         .unwrap();
     let checkpoints = s3.url(key.rsplit_once('/').unwrap().0);
-    // The last line names the model.
+    // The summary on stderr names the model.
     let predict = |model: &str, data: &str| muster(&["predict", model, data]).replace(model, "");
     let expected = predict("m.safetensors", DATA);
     assert!(predict(&model, &data) == expected && predict(&checkpoints, &data) == expected);
@@ -91,6 +91,23 @@ fn job_in_a_bucket_is_trained_verified_exported_and_fine_tuned() {
         muster(&["submit", "tuned.toml", &settings[0], &settings[1]]);
         assert_eq!(cluster.hashes(name), expected);
     }
+}
+
+#[test]
+fn local_run_with_a_partitioned_model_in_a_bucket_is_found_by_name() {
+    let test = "local_run_with_a_partitioned_model_in_a_bucket_is_found_by_name";
+    let Some(s3) = S3::enter(test) else { return };
+    let sandbox = Sandbox::new(BINARY);
+    let muster = |line: &str| run(&sandbox, &s3, &line.split(' ').collect::<Vec<_>>(), 0);
+    let train = format!("train small.toml --workers=2 --set={SHORT}");
+    muster(&format!("{train} --set=name=plain"));
+    let folder = s3.url("runs");
+    muster(&format!(
+        "{train} --set=workers.partition=stages --set=checkpoint.folder={folder}"
+    ));
+    let predict =
+        |job: &str| muster(&format!("predict {job} {DATA} --probabilities")).replace(job, "");
+    assert!(predict("digits") == predict("plain"));
 }
 
 #[test]
