@@ -51,7 +51,7 @@ pub(crate) struct JobRequest {
     pub(crate) job: PreparedJob,
     /// Whether to start over instead of resuming.
     pub(crate) is_fresh: bool,
-    /// Set if a program's folder is sent to the workers.
+    /// Set if the job's code and data are sent to the workers.
     pub(crate) snapshot: Option<SnapshotOptions>,
     /// The absolute path of the job file, or the working directory of a program that has none.
     origin: PathBuf,

@@ -6,6 +6,7 @@
 mod urls;
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
@@ -221,6 +222,40 @@ fn job_whose_data_was_not_sent_runs_where_the_data_is() {
         event["worker"] == "a" && event.to_string().contains("could not read data file")
     };
     assert!(lost.iter().any(is_missing), "{lost:?}");
+}
+
+#[test]
+fn train_on_hosts_sends_its_data() {
+    let Some(_network) = Network::enter("train_on_hosts_sends_its_data") else {
+        return;
+    };
+    let sandbox = Sandbox::new(BINARY);
+    let root = sandbox.path();
+    fs::create_dir(root.join("private")).unwrap();
+    fs::rename(root.join(DATA), root.join("private").join(DATA)).unwrap();
+    // A fake `ssh` to a machine on which the data's folder and the cache are empty.
+    let ssh = format!(
+        "#!/bin/sh\nexport MUSTER_CACHE={0}/cache-a\n\
+         exec unshare --mount sh -c 'mount -t tmpfs disk {0}/private && exec sh'",
+        root.display()
+    );
+    fs::write(root.join("ssh"), ssh).unwrap();
+    fs::set_permissions(root.join("ssh"), fs::Permissions::from_mode(0o700)).unwrap();
+    let path = format!("{}:{}", root.display(), std::env::var("PATH").unwrap());
+    let outcome = (sandbox.train("small.toml").workers(2).arg("--hosts=a"))
+        .set(SHORT)
+        .set("workers.min=2")
+        .set(&format!("data.source=private/{DATA}"))
+        .env("PATH", &path)
+        .env("SSH_CONNECTION", "127.0.0.1 1 127.0.0.1 22")
+        .start()
+        .finish();
+    assert!(outcome.status.success(), "{}", outcome.stderr);
+    assert_eq!(
+        outcome.hashes(),
+        baseline_hashes(BINARY, "small.toml", &[SHORT])
+    );
+    assert!(root.join("cache-a/files-0/inputs").is_dir());
 }
 
 #[test]

@@ -15,6 +15,9 @@ pub(crate) async fn upload(
     request: &JobRequest,
 ) -> Result<BTreeMap<String, String>, Failure> {
     let mut inputs = BTreeMap::new();
+    if request.snapshot.is_none() {
+        return Ok(inputs);
+    }
     if !client.accepts_uploads().await? {
         if request.job.is_program() {
             eprint_line("warning: no code is sent, because the coordinator runs an older release");

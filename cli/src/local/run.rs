@@ -1,7 +1,6 @@
 //! Drives one local run: starts the cluster, submits the job, reports its events and forwards stop
 //! requests. The supervisor restarts any child process that exits.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::process::ExitCode;
@@ -22,7 +21,7 @@ use super::gpu_pool::GpusByTask;
 use super::output::{JobFailure, Output, WORKER_NAME_PREFIX};
 use super::previous_run::PreviousRun;
 use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
-use crate::jobfile::{JobRequest, snapshot};
+use crate::jobfile::{JobRequest, inputs};
 use crate::local::signals::{Signals, StopRequest};
 use crate::local::tasks::{Rendezvous, ServedCheckpoints, WorkerSettings};
 use crate::local::{ChildSpec, CoordinatorGroup, Supervisor, addresses, worker_spec};
@@ -100,7 +99,7 @@ impl Run<'_> {
             )))
         });
         let inputs = tokio::select! {
-            input = snapshot::upload(&client, self.request) => BTreeMap::from_iter(input?),
+            uploaded = inputs::upload(&client, self.request) => uploaded?,
             _ = signals.next() => return Ok(self.report_early_interrupt()),
         };
         let mut has_workers = false;
