@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use muster_cluster::ids::JobName;
+use muster_cluster::state::Manifest;
 use muster_proto::v1;
 use muster_storage::cache::{Cache, Entry};
 
@@ -48,8 +49,7 @@ pub(crate) fn localize(
     let manifests = ledger.manifests.iter_mut();
     let manifests = manifests.filter(|manifest| needs_download(manifest));
     let entries = manifests.map(|manifest| {
-        let hashes: Vec<&str> = manifest.files.iter().map(|file| &*file.hash).collect();
-        let key = hashes.join(" ");
+        let key = Manifest::from(manifest.clone()).hash();
         let entry = with_downloads(cluster, job, |download| {
             let fill = |folder: &Path| {
                 manifest.files.iter().try_for_each(|file| {
