@@ -274,6 +274,15 @@ fn corrupt_object_falls_back_to_an_earlier_checkpoint() {
     assert_undisturbed(&outcome, &second);
     assert_contains(&reasons(&outcome, "damaged"), &[&s3.url(&key), "corrupt"]);
     assert_eq!(outcome.steps().len(), 100);
+
+    // With only damaged checkpoints left, the job must not start over unnoticed.
+    for key in s3.keys().iter().filter(|key| key.contains("params")) {
+        s3.put(key, b"truncated");
+    }
+    let third = sandbox(&s3, &[]);
+    let refused = train(&third, &s3).start().finish();
+    assert_eq!(refused.status.code(), Some(1));
+    assert_contains(&refused.stderr, &["every checkpoint has a", "--fresh"]);
 }
 
 #[test]

@@ -17,16 +17,28 @@ pub(super) fn explain(error: &(dyn Error + 'static)) -> io::Error {
         return io::Error::new(ErrorKind::PermissionDenied, problem.to_string());
     }
     let cause = chain().last().unwrap_or(error).to_string();
+    // `object_store` keeps the types that hold the status and the body private.
+    let text = error.to_string();
+    let status = text.split_once("status code: ");
+    let status: Option<u16> = status.and_then(|(_, rest)| rest.get(..3)?.parse().ok());
+    let mut signs = [
+        "performing token request",
+        "federated token file",
+        "account get-access-token",
+    ]
+    .into_iter();
+    let is_token_failure = signs.any(|words| text.contains(words));
+    if is_token_failure && !matches!(status, Some(408 | 429 | 500..)) {
+        let message = "no access token could be obtained; set GOOGLE_APPLICATION_CREDENTIALS or \
+                       the AZURE_* credentials, or give the machine an identity";
+        return io::Error::new(ErrorKind::PermissionDenied, message);
+    }
     if chain().any(<dyn Error>::is::<HttpError>) {
         return io::Error::other(format!(
             "the connection to the store failed ({}); check the network and the endpoint",
             without_queries(&cause)
         ));
     }
-    // `object_store` keeps the type that holds the status and the body private.
-    let text = error.to_string();
-    let status = text.split_once("status code: ");
-    let status = status.and_then(|(_, rest)| rest.get(..3)?.parse().ok());
     match status {
         Some(status) => explain_response(status, &text),
         None if text.contains("error response") => explain_response(500, &text),
@@ -45,12 +57,16 @@ pub(super) fn explain_response(status: u16, body: &str) -> io::Error {
             NotFound,
             "the bucket does not exist; create it, or correct its name",
         ),
-        (_, "ExpiredToken" | "TokenRefreshRequired") => {
+        (_, "ExpiredToken" | "ExpiredTokenException" | "TokenRefreshRequired") => {
             (PermissionDenied, "the credentials have expired; renew them")
         }
         (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "InvalidToken") => (
             PermissionDenied,
             "the store rejected the credentials; check the access key and its secret",
+        ),
+        (_, "InvalidIdentityToken") => (
+            PermissionDenied,
+            "the web identity was rejected; check AWS_WEB_IDENTITY_TOKEN_FILE and AWS_ROLE_ARN",
         ),
         (_, "RequestTimeTooSkewed") => (
             PermissionDenied,

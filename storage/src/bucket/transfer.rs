@@ -26,8 +26,8 @@ const RANGE_BYTES: u64 = 32 << 20;
 /// The number of parts or ranges of one object that are in transit at a time.
 const CONCURRENCY: usize = 8;
 
-/// The number of attempts for a part, each with the retries of a single request. One failed part
-/// would waste all others.
+/// The number of attempts for a part or range, each with the retries of a single request. One that
+/// fails would waste all others.
 const PART_ATTEMPTS: usize = 3;
 
 impl Client {
@@ -93,24 +93,43 @@ impl Client {
         let mut whole = Some(whole);
         let receive = |index: u64| {
             let range = index * RANGE_BYTES..total.min((index + 1).saturating_mul(RANGE_BYTES));
-            let (opened, if_match) = (whole.take(), version.clone());
-            async move {
-                let options = GetOptions {
-                    range: Some(range.clone().into()),
-                    if_match,
-                    ..GetOptions::default()
-                };
-                let response = match opened {
-                    Some(response) => response,
-                    None => within(self.timeout, self.backend.get_opts(path, options)).await?,
-                };
-                self.receive(response, range, file).await
-            }
+            self.download_range(path, version.as_deref(), range, whole.take(), file)
         };
         let ranges = stream::iter(0..total.div_ceil(RANGE_BYTES)).map(receive);
         let ranges = ranges.buffer_unordered(CONCURRENCY);
         ranges.try_collect::<()>().await?;
         Ok(total)
+    }
+
+    /// Writes one range of an object to `file`. `opened` is a response that starts at this range.
+    async fn download_range(
+        &self,
+        path: &Path,
+        version: Option<&str>,
+        range: Range<u64>,
+        mut opened: Option<GetResult>,
+        file: &File,
+    ) -> io::Result<()> {
+        let mut attempt = 1;
+        loop {
+            let options = GetOptions {
+                range: Some(range.clone().into()),
+                if_match: version.map(str::to_owned),
+                ..GetOptions::default()
+            };
+            let response = match opened.take() {
+                Some(response) => Ok(response),
+                None => within(self.timeout, self.backend.get_opts(path, options)).await,
+            };
+            let result = match response {
+                Ok(response) => self.receive(response, range.clone(), file).await,
+                Err(error) => Err(error),
+            };
+            match result {
+                Err(error) if attempt < PART_ATTEMPTS && !is_persistent(&error) => attempt += 1,
+                result => return result,
+            }
+        }
     }
 
     /// Writes the start of a response to `range` of `file`. `object_store` resumes a broken body.

@@ -11,16 +11,18 @@ use std::time::{Duration, Instant};
 
 use muster_cluster::error_chain;
 use muster_proto::v1;
-use muster_rank_engine::starts_from_initial_values;
 use muster_trainer::checkpoint::{self, CheckpointError, is_bucket};
 use v1::rank_directive::Directive;
+use v1::rank_report::Report;
 use v1::to_rank::Message;
 
 use crate::shared::Shared;
 use crate::{committed, failpoints};
 
-/// The time for which a new run waits for the access check.
+/// The time for which a process waits for the access check: at the start of a run, and if it joins
+/// later. A refusal takes only one round trip.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(6);
+const JOIN_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time after which a directive no longer waits for another attempt to write a description.
 /// Schedulers typically kill a stopped run after 30 s.
@@ -28,13 +30,15 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(15);
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Checks before the first step of a run that this machine can write to the job's bucket.
+/// Checks that this machine can write to the job's bucket, since one rank that cannot would block
+/// every checkpoint. A replacement that a recovery is waiting for skips the check: training without
+/// checkpoints is better than not training.
 ///
 /// # Errors
 /// Returns the problem if it needs a person. An outage is not an error: training starts anyway.
 pub(crate) fn check_access(assignment: &v1::Assignment) -> Result<(), String> {
     let folder = PathBuf::from(&assignment.checkpoint_folder);
-    if !is_bucket(&folder) || !starts_from_initial_values(assignment) {
+    if !is_bucket(&folder) || assignment.recovery.is_some() {
         return Ok(());
     }
     let (sender, result) = channel();
@@ -43,8 +47,20 @@ pub(crate) fn check_access(assignment: &v1::Assignment) -> Result<(), String> {
     let _ = thread::Builder::new()
         .name("bucket".to_owned())
         .spawn(check);
-    let Ok(Err(error)) = result.recv_timeout(CHECK_TIMEOUT) else {
-        return Ok(());
+    let is_standby = assignment.generation == 0;
+    let timeout = if is_standby {
+        JOIN_CHECK_TIMEOUT
+    } else {
+        CHECK_TIMEOUT
+    };
+    let error = match result.recv_timeout(timeout) {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(error)) => error,
+        Err(_) => {
+            let folder = &assignment.checkpoint_folder;
+            tracing::warn!("{folder} has not answered yet; starting without an access check");
+            return Ok(());
+        }
     };
     if let CheckpointError::Io { source, .. } = &error
         && let ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidInput =
@@ -107,6 +123,19 @@ fn handle_commits(shared: &Shared, folder: &Path, messages: &Receiver<Message>) 
             && Instant::now() < deadline
         {
             thread::sleep(RETRY_INTERVAL);
+        }
+        let is_commit = |message: &Message| committed::from_message(message).is_some();
+        if let Some(commit) = undescribed.last().filter(|_| held.iter().any(is_commit)) {
+            let report = Report::CheckpointWriteFailed(v1::CheckpointWriteFailed {
+                step: commit.step,
+                reason: format!(
+                    "its files are stored, but its description cannot be written to {}; until it \
+                     is, only this cluster can resume from this checkpoint",
+                    folder.display()
+                ),
+                out_of_space: false,
+            });
+            shared.update(|control| control.report_best_effort(report));
         }
         for message in held {
             let failpoint = failpoints::after_directive(&message);

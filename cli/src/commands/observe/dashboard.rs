@@ -69,9 +69,10 @@ impl DashboardCommand {
         })?;
         let (address, key) = (listener.local_addr()?, secret()?);
         print_lines([format!("http://{address}/#key={key}")]);
+        let parser_client = client.clone();
         let write_access = WriteAccess {
             key,
-            parse_job: Arc::new(resolve_job),
+            parse_job: Arc::new(move |text: &str| resolve_job(text, &parser_client)),
         };
         let connection_filter = Arc::new(|stream: &_| {
             muster_coordinator::check_user(AllowedUsers::CurrentUser, stream)
@@ -86,8 +87,8 @@ impl DashboardCommand {
 }
 
 /// Resolves a job file entered in the dashboard. Paths in the file are relative to this command's
-/// working directory.
-fn resolve_job(text: &str) -> Result<ParsedJob, String> {
+/// working directory. Runs on one of the runtime's blocking threads.
+fn resolve_job(text: &str, client: &muster_client::Client) -> Result<ParsedJob, String> {
     let arguments = JobArguments {
         file: "job.toml".into(),
         ..JobArguments::default()
@@ -103,6 +104,7 @@ fn resolve_job(text: &str) -> Result<ParsedJob, String> {
     let settings = spec.table().settings().with_masked_variables();
     let settings = settings.iter().filter(|(key, _)| *key != "data.digest");
     let settings = settings.map(|(key, entry)| format!("{key} = {}", entry.text));
+    let submit = tokio::runtime::Handle::current().block_on(request.to_proto_for(client));
     Ok(ParsedJob {
         job: spec.name.to_string(),
         summary_lines: [workers]
@@ -110,7 +112,7 @@ fn resolve_job(text: &str) -> Result<ParsedJob, String> {
             .chain(request.job.notices.clone())
             .chain(settings)
             .collect(),
-        submit: request.to_proto().map_err(|failure| failure.text)?,
+        submit: submit.map_err(|failure| failure.text)?,
     })
 }
 

@@ -256,15 +256,31 @@ fn is_absent(folder: &Path, error: &CheckpointError) -> bool {
     }
 }
 
-/// Returns the descriptions of the complete checkpoints in one job's folder.
-fn complete_in(folder: &Path) -> Result<Vec<Description>, CheckpointError> {
-    let store = files::open(folder)?;
-    let objects = store.children()?.objects;
-    let all = read_all(&*store, folder, &objects)?.into_iter();
-    Ok(all
-        .map(|(_, description)| description)
-        .filter(|description| description.is_complete(&objects))
-        .collect())
+/// The checkpoints in one job's folder.
+struct Contents {
+    complete: Vec<Description>,
+    /// The checkpoints with a missing or truncated file.
+    incomplete: Vec<Description>,
+    has_corrupt_description: bool,
+}
+
+impl Contents {
+    fn read(folder: &Path) -> Result<Self, CheckpointError> {
+        let store = files::open(folder)?;
+        let objects = store.children()?.objects;
+        let intact = read_all(&*store, folder, &objects)?;
+        let steps = objects.iter().filter_map(|object| parse_step(&object.name));
+        let has_corrupt_description = steps.count() > intact.len();
+        let (complete, incomplete) = intact
+            .into_iter()
+            .map(|(_, description)| description)
+            .partition(|description| description.is_complete(&objects));
+        Ok(Self {
+            complete,
+            incomplete,
+            has_corrupt_description,
+        })
+    }
 }
 
 /// Finds the newest complete checkpoint under `folder` that `accept` matches, from any cluster.
@@ -272,7 +288,8 @@ fn complete_in(folder: &Path) -> Result<Vec<Description>, CheckpointError> {
 /// corrupt. If `job` is given, only that job's folders are searched.
 ///
 /// # Errors
-/// Returns an error if a checkpoint may have been missed because the store failed.
+/// Returns an error if a checkpoint may have been missed because the store failed, or if a bucket
+/// has only damaged checkpoints of the job.
 pub fn newest(
     folder: &Path,
     job: Option<&JobName>,
@@ -287,14 +304,31 @@ pub fn newest(
         Err(error) if !files::is_bucket(folder) && is_absent(folder, &error) => return Ok(None),
         children => children?.folders,
     };
-    let mut candidates = Vec::new();
+    let (mut candidates, mut damaged) = (Vec::new(), None);
     for name in names.iter().filter(|name| name.starts_with(&prefix)) {
-        match complete_in(&folder.join(name)) {
-            Err(error) if is_absent(folder, &error) => {}
-            complete => candidates.extend(complete?.into_iter().filter(&accept)),
+        let contents = match Contents::read(&folder.join(name)) {
+            Err(error) if is_absent(folder, &error) => continue,
+            contents => contents?,
+        };
+        // Another job's name may start with this one's. A cluster id has no hyphen.
+        let is_own = !name[prefix.len()..].contains('-');
+        if contents.incomplete.iter().any(&accept) || is_own && contents.has_corrupt_description {
+            damaged = Some(folder.join(name));
         }
+        candidates.extend(contents.complete.into_iter().filter(&accept));
     }
-    Ok(newest_run(&candidates))
+    // A local folder may lack files because other machines hold them.
+    match damaged.filter(|_| candidates.is_empty() && files::is_bucket(folder)) {
+        Some(path) => Err(CheckpointError::Io {
+            action: "resume from",
+            path,
+            source: std::io::Error::new(
+                ErrorKind::InvalidData,
+                "every checkpoint has a missing, truncated or corrupt file",
+            ),
+        }),
+        None => Ok(newest_run(&candidates)),
+    }
 }
 
 fn newest_run(candidates: &[Description]) -> Option<FoundCheckpoints> {
