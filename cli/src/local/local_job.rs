@@ -35,8 +35,8 @@ pub(crate) struct LocalOptions {
     /// directory]
     #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
     state: Option<PathBuf>,
-    /// Additional machines to run ranks on, as ssh host names. All machines must have muster and
-    /// a built-in model's data at the same paths. A program's folder is sent to them
+    /// Additional machines to run ranks on, as ssh host names. All machines must have muster at
+    /// the same path. A program's folder or a built-in model's data is sent to them
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     hosts: Vec<String>,
     /// Further environment variables to pass to the --hosts. Those of Python, PyTorch, NCCL,
