@@ -41,7 +41,11 @@ impl Fleet {
             pids: BTreeMap::new(),
         };
         let checkpoints = fleet.checkpoints();
-        let arguments = [arguments, &["--checkpoints", &checkpoints]].concat();
+        let arguments = [
+            arguments,
+            &["--checkpoints", &checkpoints, "--gather-ms=200"],
+        ]
+        .concat();
         fleet.cluster.start_coordinator_with(&arguments);
         fleet
     }

@@ -53,7 +53,15 @@ fn assert_no_step_lost(fleet: &Fleet, job: &str) -> u64 {
 
 fn replace_workers_of_a_built_in_model(mut fleet: Fleet, settings: &[&str]) {
     ORIGINAL.into_iter().for_each(|name| fleet.add_worker(name));
-    let endless = [&[EXTENSIBLE[0], "train.steps=1000000"], settings].concat();
+    let endless = [
+        &[
+            EXTENSIBLE[0],
+            "train.steps=1000000",
+            "checkpoint.every_steps=20",
+        ],
+        settings,
+    ]
+    .concat();
     fleet.submit("small.toml", &endless);
     replace_every_worker(&mut fleet, "digits");
     let _ = fleet.cluster.run_ok(&["cancel", "digits"]);
