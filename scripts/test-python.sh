@@ -30,9 +30,9 @@ if [ "${1:-}" = --install-only ]; then
 fi
 if [ -x "$tools/bin/ruff" ]; then
     "$tools/bin/ruff" check --no-cache --config python/pyproject.toml --extend-exclude examples/gpt2 \
-        python benches examples tests/gpu/jobs tests/kubernetes
+        python benches examples tests/gpu/jobs tests/kubernetes worker/program/src/snapshot
     "$tools/bin/ruff" format --no-cache --config python/pyproject.toml --check --extend-exclude examples/gpt2 \
-        python benches examples tests/gpu/jobs tests/kubernetes
+        python benches examples tests/gpu/jobs tests/kubernetes worker/program/src/snapshot
 else
     echo "SKIPPED: the linter is not there; --install-only fetches it"
 fi
@@ -41,7 +41,8 @@ if [ -d "$tools-mypy" ]; then
     MYPYPATH=python:examples/gallery:tests/kubernetes PYTHONPATH=$tools-mypy python3 -m mypy --config-file python/pyproject.toml \
         --cache-dir "$tools-mypy/cache" --explicit-package-bases --exclude examples/gpt2/ \
         --no-site-packages --ignore-missing-imports --allow-subclassing-any --allow-untyped-decorators \
-        --no-warn-return-any --no-warn-unused-ignores python/muster benches/kill_curve.py examples tests/kubernetes
+        --no-warn-return-any --no-warn-unused-ignores python/muster benches/kill_curve.py benches/buckets.py \
+        worker/program/src/snapshot/sitecustomize.py examples tests/kubernetes
 else
     echo "SKIPPED: mypy is not installed; run this script with --install-only"
 fi

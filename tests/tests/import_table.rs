@@ -109,6 +109,7 @@ fn isolated_dependencies_are_imported_only_where_allowed() {
         [
             "burn",
             "cudarc",
+            "object_store",
             "opentelemetry",
             "raft",
             "raft-engine",
