@@ -4,9 +4,8 @@ import os
 import time
 from pathlib import Path
 
-from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments, set_seed
-
 from muster.transformers import Trainer
+from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments, set_seed
 
 CONTEXT = 32
 
