@@ -63,11 +63,16 @@ pub(crate) async fn download_from_hosts(client: &Client, job: &str) {
         eprint_line(&format!("warning: {problem}"));
     }
     if !problems.is_empty() {
-        eprint_line(&format!(
-            "note: a host without the program's folder keeps the outputs in work-UID/{job}-ID/files \
-             in its state directory"
-        ));
+        print_location_on_hosts(job);
     }
+}
+
+/// Prints where the hosts of `muster run --hosts` keep outputs that were not downloaded.
+pub(crate) fn print_location_on_hosts(job: &str) {
+    eprint_line(&format!(
+        "note: a host without the program's folder keeps the outputs in work-UID/{job}-ID/files \
+         in its state directory"
+    ));
 }
 
 /// Downloads the outputs of every worker in a job's ledger.
@@ -109,6 +114,10 @@ pub(crate) async fn collect(
         .prefix(".muster-download-")
         .tempdir_in(existing.unwrap_or(&absolute))
         .map_err(failed)?;
+    let last_ranks = ledger
+        .worlds
+        .last()
+        .map_or(&[][..], |world| &world.ranks[..]);
     let mut versions = Versions::new();
     for (number, worker) in workers.into_iter().enumerate() {
         if !nodes
@@ -116,11 +125,15 @@ pub(crate) async fn collect(
             .any(|node| node.worker == worker && node.connected)
         {
             let problem = format!("worker {worker} is offline, so any files on it are missing");
-            collected.problems.push(problem);
+            // A job on spot machines loses workers as a matter of course.
+            match last_ranks.iter().any(|rank| rank.worker == worker) {
+                true => collected.problems.push(problem),
+                false => eprint_line(&format!("warning: {problem}; it had left the job earlier")),
+            }
             continue;
         }
         let into = staging.path().join(number.to_string());
-        match fetch(client, job, worker, &into).await {
+        match fetch(client, job, worker, &into, &mut collected.problems).await {
             Ok(None) => collected.shared_workers.push(worker.to_owned()),
             Ok(Some(names)) => {
                 for name in names {
@@ -150,11 +163,13 @@ pub(crate) async fn collect(
 type Versions<'a> = BTreeMap<PathBuf, Vec<(&'a str, PathBuf)>>;
 
 /// Unpacks a worker's outputs and returns their names, or `None` if it has no working directory.
+/// Adds a message to `problems` for each file that the worker could not read.
 async fn fetch(
     client: &Client,
     job: &str,
     worker: &str,
     into: &Path,
+    problems: &mut Vec<String>,
 ) -> io::Result<Option<Vec<PathBuf>>> {
     let mut file = tempfile::tempfile_in(into.parent().unwrap_or(into))?;
     let downloaded = client.download_outputs(job, worker, &mut file).await;
@@ -174,7 +189,14 @@ async fn fetch(
     archive::unpack(BufReader::new(file), into)?;
     let entries = archive::list(into, |_| false)?.into_iter();
     let files = entries.filter(|(_, metadata)| metadata.is_file());
-    Ok(Some(files.map(|(name, _)| name).collect()))
+    let mut names: Vec<PathBuf> = files.map(|(name, _)| name).collect();
+    names.retain(|name| !summary.unread.contains_key(&*name.to_string_lossy()));
+    for (name, reason) in &summary.unread {
+        problems.push(format!(
+            "cannot read {name} in {folder} on {worker}: {reason}"
+        ));
+    }
+    Ok(Some(names))
 }
 
 /// Returns the final name of each staged file. Identical copies become one file.

@@ -16,6 +16,8 @@ use tar::{EntryType, Header};
 
 pub use self::select::{Selection, is_generated, select};
 
+const SHRANK: &str = "the file shrank while it was read; try again";
+
 /// Writes an archive of `files`, which are relative to `root` and may come in any order. A link is
 /// stored as the file that it points to. A directory is stored without its contents.
 ///
@@ -30,6 +32,34 @@ pub fn pack(root: &Path, files: &[PathBuf], out: impl Write) -> io::Result<()> {
         append(&mut builder, root, name).map_err(|error| with_path(&root.join(name), &error))?;
     }
     builder.into_inner()?.flush()
+}
+
+/// Writes an archive of regular files that may change meanwhile, and omits those that have vanished.
+/// Returns the files that could not be read. The reader must discard any entry for one of them.
+///
+/// # Errors
+/// Returns an error if a name leaves `root`, or reading or writing fails in the middle of a file.
+pub fn pack_readable(
+    root: &Path,
+    files: &[PathBuf],
+    out: impl Write,
+) -> io::Result<Vec<(PathBuf, io::Error)>> {
+    let (mut builder, mut failures) = (tar::Builder::new(out), Vec::new());
+    for name in files {
+        check_name(name)?;
+        match File::open(root.join(name)) {
+            Ok(file) => {
+                let appended = append_file(&mut builder, name, file);
+                if !appended.map_err(|error| with_path(&root.join(name), &error))? {
+                    failures.push((name.clone(), invalid(SHRANK)));
+                }
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => failures.push((name.clone(), error)),
+        }
+    }
+    builder.into_inner()?.flush()?;
+    Ok(failures)
 }
 
 /// Unpacks an untrusted archive into a directory, which is created if necessary. No existing file
@@ -107,31 +137,43 @@ fn append(builder: &mut tar::Builder<impl Write>, root: &Path, name: &Path) -> i
     check_name(name)?;
     let path = root.join(name);
     let metadata = path.metadata()?;
-    let is_executable = metadata.is_dir() || metadata.permissions().mode() & 0o100 != 0;
-    let mut header = Header::new_gnu();
-    header.set_mode(if is_executable { 0o755 } else { 0o644 });
-    header.set_uid(0);
-    header.set_gid(0);
-    header.set_mtime(0);
     if metadata.is_dir() {
-        header.set_entry_type(EntryType::Directory);
-        header.set_size(0);
+        let mut header = header(EntryType::Directory, true, 0);
         return builder.append_data(&mut header, name, io::empty());
     }
     if !metadata.is_file() {
         return Err(invalid("not a regular file"));
     }
-    let file = File::open(path)?;
-    // The path may name a new file by now.
-    let size = file.metadata()?.len();
-    header.set_entry_type(EntryType::Regular);
-    header.set_size(size);
-    let mut contents = file.take(size);
-    builder.append_data(&mut header, name, &mut contents)?;
-    match contents.limit() {
-        0 => Ok(()),
-        _ => Err(invalid("the file shrank while it was read; try again")),
+    match append_file(builder, name, File::open(path)?)? {
+        true => Ok(()),
+        false => Err(invalid(SHRANK)),
     }
+}
+
+/// Appends a file. Returns false if it shrank meanwhile, so that its entry is padded with zeros.
+fn append_file(
+    builder: &mut tar::Builder<impl Write>,
+    name: &Path,
+    file: File,
+) -> io::Result<bool> {
+    let metadata = file.metadata()?;
+    let (is_executable, size) = (metadata.permissions().mode() & 0o100 != 0, metadata.len());
+    let mut header = header(EntryType::Regular, is_executable, size);
+    let mut contents = file.take(size);
+    let padded = (&mut contents).chain(io::repeat(0)).take(size);
+    builder.append_data(&mut header, name, padded)?;
+    Ok(contents.limit() == 0)
+}
+
+fn header(kind: EntryType, is_executable: bool, size: u64) -> Header {
+    let mut header = Header::new_gnu();
+    header.set_mode(if is_executable { 0o755 } else { 0o644 });
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_mtime(0);
+    header.set_entry_type(kind);
+    header.set_size(size);
+    header
 }
 
 fn extract(entry: &mut tar::Entry<'_, impl Read>, into: &Path, name: &Path) -> io::Result<()> {
@@ -235,6 +277,19 @@ mod tests {
         }
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
         assert!(packed(&into, &["../outside"]).is_err());
+    }
+
+    #[test]
+    fn vanished_and_unreadable_files_do_not_fail_the_others() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        fs::write(root.join("a"), "text").unwrap();
+        symlink("cycle", root.join("cycle")).unwrap();
+        let (names, mut archive) = (["gone", "cycle", "a"].map(PathBuf::from), Vec::new());
+        let failures = pack_readable(root, &names, &mut archive).unwrap();
+        let failed: Vec<PathBuf> = failures.into_iter().map(|(name, _)| name).collect();
+        assert_eq!(failed, [PathBuf::from("cycle")]);
+        assert_eq!(archive, packed(root, &["a"]).unwrap());
     }
 
     #[test]

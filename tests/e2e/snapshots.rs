@@ -195,6 +195,51 @@ fn fixed_script_resumes_with_the_files_of_the_failed_run() {
 }
 
 #[test]
+fn resubmission_keeps_an_output_that_its_snapshot_replaces() {
+    let mut cluster = cluster();
+    write(
+        &cluster,
+        &[("job.toml", JOB), ("run.sh", "echo newer > ckpt")],
+    );
+    submit(&cluster, &[]);
+    hide_project(&cluster);
+    start_worker(&mut cluster, "w");
+    let _ = cluster.run_ok(&["wait", "p"]);
+
+    let _ = cluster.run_ok(&["drain", "w"]);
+    restore_project(&cluster);
+    let script = "echo found $(cat ckpt ckpt.replaced-*)";
+    write(&cluster, &[("run.sh", script), ("ckpt", "older\n")]);
+    submit(&cluster, &[]);
+    hide_project(&cluster);
+    let _ = cluster.run_ok(&["drain", "w", "--undo"]);
+    let log = wait_for_log(&cluster, "found older newer");
+    assert_contains(&log, &["the new snapshot replaces ckpt"]);
+}
+
+#[test]
+fn separate_copy_of_the_folder_runs_only_if_the_folder_was_too_large() {
+    for (limit, expected) in [("1MB", "data submitted"), ("100kB", "data local")] {
+        let mut cluster = cluster();
+        let (script, big) = (("run.sh", "echo data $(cat data)"), "x".repeat(300_000));
+        write(
+            &cluster,
+            &[
+                ("job.toml", JOB),
+                script,
+                ("data", "submitted"),
+                ("big", &big),
+            ],
+        );
+        submit(&cluster, &["--max-snapshot", limit]);
+        hide_project(&cluster);
+        write(&cluster, &[script, ("data", "local")]);
+        start_worker(&mut cluster, "w");
+        wait_for_log(&cluster, expected);
+    }
+}
+
+#[test]
 fn folder_over_the_limit_is_refused_on_a_machine_that_lacks_it() {
     let mut cluster = cluster();
     let data = "x".repeat(300_000);

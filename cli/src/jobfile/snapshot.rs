@@ -6,13 +6,16 @@ use std::collections::BTreeMap;
 use std::env;
 use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use clap::Args;
 use muster_client::Client;
 use muster_cluster::job::JobSpec;
 use muster_cluster::partition::format_bytes;
 use muster_cluster::text::format_count;
-use muster_program::snapshot::{ARCHIVE_INPUT, FileKind, INDEX_INPUT, Index, name_some};
+use muster_program::snapshot::{
+    ARCHIVE_INPUT, FileKind, INDEX_INPUT, Index, ORIGIN_INPUT, Origin, name_some,
+};
 use muster_proto::convert;
 use muster_storage::archive::{self, Selection};
 
@@ -33,16 +36,38 @@ pub(crate) struct SnapshotOptions {
     max_snapshot: u64,
 }
 
-/// Uploads the snapshot of a job's program, and returns the job's input for it. Returns `None` if
+/// The digests of uploaded files, by job key.
+type Inputs = BTreeMap<String, String>;
+
+/// Returns the snapshots that this command has taken, by folder. The jobs of a sweep share one, even
+/// if the first of them already writes to the folder.
+fn taken() -> MutexGuard<'static, BTreeMap<String, Inputs>> {
+    static TAKEN: Mutex<BTreeMap<String, Inputs>> = Mutex::new(BTreeMap::new());
+    TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Uploads the snapshot of a job's program, and returns the job's inputs for it. There are none if
 /// the request asks for no snapshot, or none can be taken.
-pub(crate) async fn upload(
-    client: &Client,
-    request: &JobRequest,
-) -> Result<Option<(String, String)>, Failure> {
+pub(crate) async fn upload(client: &Client, request: &JobRequest) -> Result<Inputs, Failure> {
     let spec = &request.job.spec;
     let Some((options, folder)) = request.snapshot.zip(spec.table().get("program.folder")) else {
-        return Ok(None);
+        return Ok(Inputs::new());
     };
+    let known = taken().get(folder).cloned();
+    if let Some(inputs) = known {
+        return Ok(inputs);
+    }
+    let inputs = take(client, request, options, folder).await?;
+    taken().insert(folder.to_owned(), inputs.clone());
+    Ok(inputs)
+}
+
+async fn take(
+    client: &Client,
+    request: &JobRequest,
+    options: SnapshotOptions,
+    folder: &str,
+) -> Result<Inputs, Failure> {
     let unsent = |reason: &str| {
         eprint_line(&format!(
             "warning: the program's folder {folder} is not sent, so every machine must have it: \
@@ -54,19 +79,23 @@ pub(crate) async fn upload(
         Ok(selection) => selection,
         Err(error) => {
             unsent(&error.to_string());
-            return Ok(None);
+            return Ok(Inputs::new());
         }
     };
     let failed = |error| Failure::bad_input(format!("cannot take a snapshot of {folder}: {error}"));
+    let origin = write_origin(root, &selection).map_err(failed)?;
+    let origin = client.upload(origin.path()).await?.digest;
+    let mut inputs = Inputs::from([(ORIGIN_INPUT.to_owned(), origin)]);
     let file = tempfile::NamedTempFile::new().map_err(failed)?;
     if selection.bytes > options.max_snapshot {
         let reason = describe_excess(&selection, options.max_snapshot);
         unsent(&reason);
         write_index(root, &selection, reason, file.as_file()).map_err(failed)?;
         let upload = client.upload(file.path()).await?;
-        return Ok(Some((INDEX_INPUT.to_owned(), upload.digest)));
+        inputs.insert(INDEX_INPUT.to_owned(), upload.digest);
+        return Ok(inputs);
     }
-    warn_of_omissions(spec, root, &selection);
+    warn_of_omissions(&request.job.spec, root, &selection);
     let mut names = selection.folders;
     names.extend(selection.files.iter().map(|(name, _)| name.clone()));
     archive::pack(root, &names, BufWriter::new(file.as_file())).map_err(failed)?;
@@ -77,7 +106,16 @@ pub(crate) async fn upload(
         true => format!("sent snapshot {id} of {folder}: {count}, {size}"),
         false => format!("sent nothing: the cluster has snapshot {id} of {folder} ({count})"),
     });
-    Ok(Some((ARCHIVE_INPUT.to_owned(), upload.digest)))
+    inputs.insert(ARCHIVE_INPUT.to_owned(), upload.digest);
+    Ok(inputs)
+}
+
+/// Returns a file with the identity of the folder.
+fn write_origin(root: &Path, selection: &Selection) -> io::Result<tempfile::NamedTempFile> {
+    let origin = Origin::of(root, selection.files.iter().map(|(name, _)| name.as_path()))?;
+    let mut file = tempfile::NamedTempFile::new()?;
+    file.write_all(&serde_json::to_vec(&origin)?)?;
+    Ok(file)
 }
 
 /// Warns if a job that is already running has another snapshot than the one in `inputs`.

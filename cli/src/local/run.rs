@@ -25,7 +25,7 @@ use crate::jobfile::{JobRequest, inputs};
 use crate::local::signals::{Signals, StopRequest};
 use crate::local::tasks::{Rendezvous, ServedCheckpoints, WorkerSettings};
 use crate::local::{ChildSpec, CoordinatorGroup, Supervisor, addresses, worker_spec};
-use crate::outputs::download_from_hosts;
+use crate::outputs::{download_from_hosts, print_location_on_hosts};
 use crate::render::output::eprint_line;
 use crate::render::report::Reporter;
 
@@ -118,6 +118,9 @@ impl Run<'_> {
             };
             let first_event = match reply.status() {
                 v1::SubmitStatus::AlreadyFinished => {
+                    if inputs.contains_key(ARCHIVE_INPUT) {
+                        print_location_on_hosts(&job);
+                    }
                     return self
                         .report_already_finished(&client, &job, reply.first_event)
                         .await;
@@ -163,7 +166,10 @@ impl Run<'_> {
                 // The hosts' workers exit with this run.
                 tokio::select! {
                     () = download_from_hosts(&client, &job) => {}
-                    _ = signals.next() => {}
+                    _ = signals.next() => {
+                        eprint_line("warning: the download of the hosts' outputs was interrupted");
+                        print_location_on_hosts(&job);
+                    }
                 }
             }
             return Ok(self.exit_code(&state));

@@ -9,8 +9,11 @@ use super::{
 
 /// Reads an ignored file and writes an output next to itself. Imports `late` only once `go` exists.
 const SCRIPT: &str = r#"
-import os, pathlib, time
+import inspect, os, pathlib, time
 import early
+def kernel():
+    return "A "
+assert kernel() + '"' in inspect.getsource(kernel)
 here, rank, size = pathlib.Path(__file__).parent, os.environ["RANK"], os.environ["WORLD_SIZE"]
 print(f"started {rank} of {size}")
 while not os.path.exists("go"):
@@ -82,9 +85,13 @@ fn restarted_shell_script_runs_its_submitted_version_in_the_shared_folder() {
 fn folder_over_the_limit_runs_in_place_and_its_sources_are_checked() {
     let mut cluster = cluster();
     write(&cluster, &PYTHON_FILES);
-    write(&cluster, &[("big", &"x".repeat(300_000))]);
+    write(&cluster, &[("big", &"x".repeat(300_000)), ("plot.py", "")]);
     let limit = ["--max-snapshot", "100kB", "--set", "program.restarts=0"];
     submit(&cluster, &limit);
+    write(
+        &cluster,
+        &[("plot.py", "# The job does not use this file.")],
+    );
     start_worker(&mut cluster, "w");
     wait_for_log(&cluster, "started 0 of 1");
     write(&cluster, &[("late.py", "VERSION = 'B'"), ("go", "")]);

@@ -10,6 +10,7 @@
 //! Other files are not checked, because the job itself may change them.
 
 mod index;
+mod origin;
 #[cfg(test)]
 mod tests;
 
@@ -18,11 +19,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use index::{FileKind, Index, hash_file, name_some};
+pub use origin::{Origin, is_trusted};
 
 /// The input of a job that holds the archive of its folder.
 pub const ARCHIVE_INPUT: &str = "program.folder";
 /// The input that holds only an [`Index`] of the source files, if the folder is too large.
 pub const INDEX_INPUT: &str = "program.sources";
+/// The input that holds the folder's [`Origin`], as JSON.
+pub const ORIGIN_INPUT: &str = "program.origin";
 
 /// The subdirectory of an unpacked snapshot that has the submitted files, if they were sent.
 pub const FILES_DIR: &str = "files";
@@ -31,11 +35,26 @@ pub const PYTHON_HOOK: &str = include_str!("snapshot/sitecustomize.py");
 
 const INDEX_FILE: &str = "index.json";
 const HOOK_DIR: &str = "python";
+/// The subdirectory with the copies of configuration files that programs get, and may overwrite.
+const CONFIGS_DIR: &str = "configs";
 const SNAPSHOT_ENV_VAR: &str = "MUSTER_PROGRAM_SNAPSHOT";
 const FOLDER_ENV_VAR: &str = "MUSTER_PROGRAM_FOLDER";
 
 /// The texts with which a shell script finds its own directory.
 const OWN_PATH_WORDS: [&str; 3] = ["$0", "${0", "BASH_SOURCE"];
+
+/// The words that mark a file as a setting, in the singular.
+const CONFIG_WORDS: [&str; 9] = [
+    "conf",
+    "config",
+    "configuration",
+    "cfg",
+    "param",
+    "parameter",
+    "hparam",
+    "recipe",
+    "setting",
+];
 
 /// Completes an unpacked snapshot in the directory `root`.
 ///
@@ -139,7 +158,10 @@ impl SharedSnapshot {
             let kind = FileKind::of(name);
             let is_script = kind == FileKind::Script || kind == FileKind::Other && position == 0;
             let text = is_script.then(|| self.submitted_text(name));
-            let is_input = is_script || kind == FileKind::Config && is_config(option, name);
+            let is_input = is_script
+                || kind == FileKind::Config && is_config(option, name)
+                // Without a copy, Python's hook could only fail the program after it has started.
+                || kind == FileKind::Python && self.index.over_limit.is_some();
             if is_input && self.is_edited(name) {
                 let copy = self.copy_to_run(name, text.as_deref().unwrap_or_default())?;
                 let prefix = &word[..word.len() - value.len()];
@@ -160,7 +182,30 @@ impl SharedSnapshot {
         if OWN_PATH_WORDS.iter().any(|word| text.contains(word)) {
             return Err(self.refusal(&[name], "it uses its own path"));
         }
-        Ok(self.root.join(FILES_DIR).join(name))
+        if FileKind::of(name) != FileKind::Config {
+            return Ok(self.root.join(FILES_DIR).join(name));
+        }
+        match self.copy_configs() {
+            Ok(()) => Ok(self.root.join(CONFIGS_DIR).join(name)),
+            Err(error) => Err(self.refusal(&[name], &format!("it cannot be copied ({error})"))),
+        }
+    }
+
+    /// Restores the copies of all configuration files, which may include each other. A program that
+    /// writes to its copy then cannot damage the snapshot.
+    fn copy_configs(&self) -> io::Result<()> {
+        let partial = self.root.join(format!("partial-{}", std::process::id()));
+        for (name, hash) in &self.index.files {
+            let copy = self.root.join(CONFIGS_DIR).join(name);
+            if FileKind::of(name) == FileKind::Config
+                && hash_file(&copy).ok().as_ref() != Some(hash)
+            {
+                fs::create_dir_all(copy.parent().unwrap_or(&copy))?;
+                fs::copy(self.root.join(FILES_DIR).join(name), &partial)?;
+                fs::rename(&partial, copy)?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks the code that `scripts` start, which is read from the folder.
@@ -223,12 +268,11 @@ impl SharedSnapshot {
 /// Whether a file in a structured format is a setting. It could also be a result that the program
 /// writes, which must not be redirected.
 fn is_config(option: &str, name: &str) -> bool {
-    let option = if option.starts_with('-') { option } else { "" };
-    let text = format!("{option} {name}").to_lowercase();
-    let mut words = text.split(|c: char| !c.is_alphabetic());
-    let is_output = words.any(|word| word.starts_with("out") || word.starts_with("save"));
-    let parts = ["conf", "cfg", "param", "recipe", "setting"];
-    parts.iter().any(|part| text.contains(part)) && !is_output
+    let has_option = option.starts_with('-') && !["-c", "--"].contains(&option);
+    let text = if has_option { option } else { name }.to_lowercase();
+    let words = || text.split(|c: char| !c.is_alphabetic());
+    let is_output = words().any(|word| word.starts_with("out") || word.starts_with("save"));
+    words().any(|word| CONFIG_WORDS.contains(&word.trim_end_matches('s'))) && !is_output
 }
 
 /// Whether a shell text starts Python without the `PYTHONPATH` that it has inherited.

@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 use muster_cluster::job::JobSpec;
 use muster_program::jobs::ProgramSpec;
 use muster_program::snapshot::{
-    self, ARCHIVE_INPUT, FILES_DIR, FileKind, INDEX_INPUT, Index, PYTHON_HOOK, SharedSnapshot,
-    name_some,
+    self, ARCHIVE_INPUT, FILES_DIR, FileKind, INDEX_INPUT, Index, ORIGIN_INPUT, Origin,
+    PYTHON_HOOK, SharedSnapshot, name_some,
 };
 use muster_proto::v1;
 use muster_rank_engine::RankError;
-use muster_storage::archive;
 use muster_storage::cache::{Cache, Entry};
+use muster_storage::{archive, is_network_file_system};
 
 use crate::shared::Shared;
 pub use outputs::{OutputsSummary, write_outputs};
@@ -57,7 +57,9 @@ pub(crate) fn prepare(
         true => root.join(FILES_DIR),
         false => folder.clone(),
     };
-    if index.describes(&folder) {
+    let (is_in_place, finding) = examine(shared, spec, &index, &folder)?;
+    if is_in_place {
+        tracing::info!("running in {shown}: {finding}");
         let snapshot = SharedSnapshot {
             root,
             folder,
@@ -67,7 +69,8 @@ pub(crate) fn prepare(
         snapshot.add_variables(&mut program.variables);
     } else if let Some(reason) = &index.over_limit {
         return Err(RankError::HostUnusable(format!(
-            "this machine does not have the program's folder {shown}, which was not sent: {reason}"
+            "this machine does not have the program's folder {shown} ({finding}), which was not \
+             sent: {reason}"
         )));
     } else {
         // The name of the checkpoint folder ends with the cluster's id.
@@ -81,7 +84,7 @@ pub(crate) fn prepare(
             ))
         })?;
         tracing::info!(
-            "this machine does not have {shown}; running in {}",
+            "this machine does not have {shown} ({finding}); running in {}",
             work.display()
         );
         move_to(program, work);
@@ -90,6 +93,43 @@ pub(crate) fn prepare(
         source_dir,
         _entry: Some(entry),
     })
+}
+
+/// Returns whether the program runs in `folder`, and the reason.
+fn examine(
+    shared: &Shared,
+    spec: &JobSpec,
+    index: &Index,
+    folder: &Path,
+) -> Result<(bool, &'static str), RankError> {
+    if !index.describes(folder) {
+        return Ok((false, "the submitted files are missing"));
+    }
+    let origin = spec
+        .input(ORIGIN_INPUT)
+        .map(|digest| -> io::Result<Origin> {
+            let mut file = Cache::for_user()?.temporary_file()?;
+            shared.files.fetch_input(digest, &mut file)?;
+            file.rewind()?;
+            Ok(serde_json::from_reader(BufReader::new(file))?)
+        });
+    let origin = origin.transpose().map_err(|error| fetch_error(&error))?;
+    let origin = origin.as_ref();
+    let is_on_network = is_network_file_system(folder);
+    Ok(
+        if origin.is_some_and(|origin| origin.is(folder, is_on_network)) {
+            (true, "it is the submitter's folder")
+        } else if index.over_limit.is_none() {
+            (false, "the folder at that path is a separate copy")
+        } else if snapshot::is_trusted(folder, origin) {
+            (
+                true,
+                "it is a copy of the submitter's folder, which was too large to be sent",
+            )
+        } else {
+            (false, "another user controls the folder at that path")
+        },
+    )
 }
 
 /// Returns the cache entry of an archive or an index.
@@ -107,16 +147,18 @@ fn fetch(shared: &Shared, digest: &str, is_archive: bool) -> Result<(Entry, Inde
         let index = snapshot::read_index(entry.path())?;
         Ok((entry, index))
     };
-    fetch().map_err(|error: io::Error| {
-        let message = format!("cannot get the submitted code: {error}");
-        match error.kind() {
-            ErrorKind::InvalidData
-            | ErrorKind::StorageFull
-            | ErrorKind::PermissionDenied
-            | ErrorKind::ReadOnlyFilesystem => RankError::HostUnusable(message),
-            _ => RankError::Fault(message),
-        }
-    })
+    fetch().map_err(|error: io::Error| fetch_error(&error))
+}
+
+fn fetch_error(error: &io::Error) -> RankError {
+    let message = format!("cannot get the submitted code: {error}");
+    match error.kind() {
+        ErrorKind::InvalidData
+        | ErrorKind::StorageFull
+        | ErrorKind::PermissionDenied
+        | ErrorKind::ReadOnlyFilesystem => RankError::HostUnusable(message),
+        _ => RankError::Fault(message),
+    }
 }
 
 fn unpack(file: File, root: &Path, is_archive: bool) -> io::Result<Index> {
@@ -134,18 +176,20 @@ fn unpack(file: File, root: &Path, is_archive: bool) -> io::Result<Index> {
 /// Logs how the folder differs from its snapshot. Returns an error if edited code would run.
 fn check_edits(snapshot: &SharedSnapshot, command: &[String]) -> Result<(), String> {
     let (code, folder) = (snapshot.edited(&FileKind::CODE), snapshot.folder.display());
-    if !code.is_empty() && snapshot.index.over_limit.is_some() {
-        return Err(snapshot.refusal(&code, "the folder was too large to be sent"));
-    }
     let redirected = snapshot.command(command)?;
     if !code.is_empty() {
         let names = name_some(&code);
-        tracing::warn!("{names} in {folder} changed after submission; running the submitted code");
+        let effect = match snapshot.index.over_limit {
+            Some(_) => "the program fails if it imports an edited file",
+            None => "running the submitted code",
+        };
+        tracing::warn!("{names} in {folder} changed after submission; {effect}");
     }
     let mut others = snapshot.edited(&[FileKind::Config]);
     let is_redirected = |name: &str| {
-        let copy = format!("/{FILES_DIR}/{name}");
-        redirected.iter().any(|word| word.ends_with(&copy))
+        let ending = format!("/{name}");
+        let mut words = redirected.iter().zip(command);
+        words.any(|(new, old)| new != old && new.ends_with(&ending))
     };
     others.retain(|name| !is_redirected(name));
     let data = snapshot.index.files.keys().map(String::as_str);

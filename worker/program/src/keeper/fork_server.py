@@ -118,8 +118,10 @@ def run(arguments: list[str]) -> None:
     sys.argv = arguments
     sys.path[0] = os.path.dirname(os.path.realpath(script))
     # Unlike `open`, this returns the submitted version of a script that has been edited.
-    with io.open_code(os.path.abspath(script)) as file:
-        code = compile(file.read(), script, "exec")
+    path = os.path.abspath(script)
+    with io.open_code(path) as file:
+        # `inspect` reads the file under whose name the code is compiled.
+        code = compile(file.read(), script if file.name == path else file.name, "exec")
     names = sys.modules["__main__"].__dict__
     names.clear()
     names.update(

@@ -69,8 +69,8 @@ impl Index {
         Ok(index)
     }
 
-    /// Whether `folder` is a version of the submitted folder: it has at least half of the code. A
-    /// directory such as `/workspace` may exist on every machine without being shared.
+    /// Whether `folder` looks like the submitted folder: it has at least half of the code. It may
+    /// still be an unrelated copy, which [`super::Origin`] detects.
     #[must_use]
     pub fn describes(&self, folder: &Path) -> bool {
         let mut names: Vec<&String> = self.files.keys().collect();

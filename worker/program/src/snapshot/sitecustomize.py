@@ -104,12 +104,14 @@ def _restart_if_script_is_edited():
 
 
 def _run_script():
-    import runpy
-
     del sys.argv[0]
     if sys.path[0] == os.path.realpath(_HERE):
         sys.path[0] = os.path.dirname(os.path.realpath(sys.argv[0]))
-    runpy.run_path(os.path.abspath(sys.argv[0]), run_name="__main__")
+    main = sys.modules["__main__"] = type(sys)("__main__")
+    main.__file__ = os.path.abspath(sys.argv[0])
+    # `inspect`, and so `triton.jit` and `torch.jit.script`, read the file under whose name the code is compiled.
+    source = _replacement(main.__file__) or main.__file__
+    exec(compile(_read(source), source, "exec"), main.__dict__)
 
 
 def _import_shadowed_module():

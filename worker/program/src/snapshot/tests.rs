@@ -2,7 +2,7 @@
 
 use super::*;
 
-const FILES: [(&str, &str); 8] = [
+const FILES: [(&str, &str); 9] = [
     ("run.sh", "# see notes.sh\npython train.py"),
     ("outer.sh", ". lib/inner.sh"),
     ("lib/inner.sh", ""),
@@ -11,13 +11,14 @@ const FILES: [(&str, &str); 8] = [
     ("train.py", ""),
     ("small.yaml", ""),
     ("result.json", ""),
+    ("best_params.json", ""),
 ];
 
-/// Returns the command that runs after a file was edited, with `COPY` for the snapshot's directory.
+/// Returns the command that runs after a file was edited, with `COPY` and `CONFIGS` for the copies.
 fn command_after_editing(edited: &str, command: &str) -> Result<String, String> {
     let temporary = tempfile::tempdir().unwrap();
     let (root, folder) = (temporary.path().join("a"), temporary.path().join("b"));
-    let copy = root.join(FILES_DIR);
+    let (copy, configs) = (root.join(FILES_DIR), root.join(CONFIGS_DIR));
     for parent in [&copy, &folder] {
         fs::create_dir_all(parent.join("lib")).unwrap();
         for (name, text) in FILES {
@@ -33,6 +34,7 @@ fn command_after_editing(edited: &str, command: &str) -> Result<String, String> 
         index,
     };
     let command = snapshot.command(&command)?.join(" ");
+    let command = command.replace(configs.to_str().unwrap(), "CONFIGS");
     Ok(command.replace(copy.to_str().unwrap(), "COPY"))
 }
 
@@ -46,14 +48,24 @@ fn edited_scripts_and_settings_are_replaced_but_outputs_are_not() {
         (
             "small.yaml",
             "a --cfg=small.yaml",
-            "a --cfg=COPY/small.yaml",
+            "a --cfg=CONFIGS/small.yaml",
         ),
         (
             "small.yaml",
             "a --cfg small.yaml",
-            "a --cfg COPY/small.yaml",
+            "a --cfg CONFIGS/small.yaml",
         ),
         ("result.json", "a result.json", "a result.json"),
+        (
+            "result.json",
+            "a --confusion result.json",
+            "a --confusion result.json",
+        ),
+        (
+            "best_params.json",
+            "a --result best_params.json",
+            "a --result best_params.json",
+        ),
     ] {
         assert_eq!(command_after_editing(edited, command).unwrap(), expected);
     }

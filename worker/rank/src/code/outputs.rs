@@ -4,8 +4,10 @@
 //! The result is an archive, a line break, and an [`OutputsSummary`] as JSON. The summary comes last
 //! so that it can report an error in the middle of the archive.
 
-use std::fs::File;
-use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufWriter, ErrorKind, Read as _, Seek as _, SeekFrom, Write};
 use std::path::Path;
 
 use muster_program::snapshot::{hash_file, name_some};
@@ -17,6 +19,9 @@ use super::work_folder::WorkFolder;
 /// The maximum size of a summary, which names only a few paths.
 const MAX_SUMMARY_BYTES: u64 = 256 << 10;
 
+/// The number of unreadable files above which the whole download fails, so that the summary fits.
+const MAX_UNREAD_FILES: usize = 50;
+
 /// The result of packing a job's outputs on one machine.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct OutputsSummary {
@@ -24,6 +29,10 @@ pub struct OutputsSummary {
     pub folder: Option<String>,
     /// The links and special files that were left out, if any.
     pub skipped: Option<String>,
+    /// The files and directories that could not be read, with the reasons. The archive may have a
+    /// damaged entry for such a file.
+    #[serde(default)]
+    pub unread: BTreeMap<String, String>,
     /// The reason why the archive is incomplete, if it is.
     pub error: Option<String>,
 }
@@ -76,7 +85,18 @@ fn pack(work: &WorkFolder, summary: &mut OutputsSummary, out: impl Write) -> io:
         hash.is_some_and(|hash| hash_file(&root.join(name)).is_ok_and(|found| found == *hash))
     };
     let (mut outputs, mut skipped) = (Vec::new(), Vec::new());
-    for (name, metadata) in archive::list(&root, archive::is_generated)? {
+    let unread = RefCell::new(Vec::new());
+    let is_skipped = |folder: &Path| {
+        archive::is_generated(folder)
+            || fs::read_dir(folder).err().is_some_and(|error| {
+                if error.kind() != ErrorKind::NotFound {
+                    let name = folder.strip_prefix(&root).unwrap_or(folder);
+                    unread.borrow_mut().push((name.to_owned(), error));
+                }
+                true
+            })
+    };
+    for (name, metadata) in archive::list(&root, is_skipped)? {
         if !metadata.is_file() && !metadata.is_dir() {
             skipped.push(name.display().to_string());
         } else if metadata.is_file() && !is_submitted(&name) {
@@ -84,5 +104,17 @@ fn pack(work: &WorkFolder, summary: &mut OutputsSummary, out: impl Write) -> io:
         }
     }
     summary.skipped = (!skipped.is_empty()).then(|| name_some(&skipped));
-    archive::pack(&root, &outputs, out)
+    let mut unread = unread.into_inner();
+    unread.extend(archive::pack_readable(&root, &outputs, out)?);
+    if let Some((name, error)) = unread.get(MAX_UNREAD_FILES) {
+        let (count, name) = (unread.len(), name.display());
+        let message = format!("cannot read {count} files, such as {name}: {error}");
+        return Err(io::Error::other(message));
+    }
+    for (name, error) in unread {
+        summary
+            .unread
+            .insert(name.display().to_string(), error.to_string());
+    }
+    Ok(())
 }

@@ -59,7 +59,7 @@ impl WorkFolder {
 
     /// Installs the snapshot that is unpacked in `source`. Code always gets its submitted version.
     /// Another file is replaced only if it differs from the last snapshot's, since the job may have
-    /// updated it.
+    /// updated it. If both have changed, the job's version is kept under another name.
     pub(super) fn fill(&self, source: &Path, index: &Index) -> io::Result<()> {
         self.try_fill(source, index)
             .map_err(|error| with_path(&self.0, &error))
@@ -74,7 +74,8 @@ impl WorkFolder {
         let lock = File::create(self.0.join("lock"))?;
         lock.lock()?;
 
-        let mut kept = self.submitted()?;
+        let previous = self.submitted()?;
+        let mut kept = previous.clone();
         let is_new = kept != *index;
         let is_intact =
             |name: &str, hash: &str| hash_file(&files.join(name)).is_ok_and(|found| found == hash);
@@ -100,7 +101,21 @@ impl WorkFolder {
             if !kept.files.contains_key(name)
                 || FileKind::of(name).is_code() && !is_intact(name, hash)
             {
-                let copied = self.copy(&source.join(name), &files.join(name));
+                let path = files.join(name);
+                if !FileKind::of(name).is_code()
+                    && let Ok(found) = hash_file(&path)
+                    && found != *hash
+                    && previous.files.get(name) != Some(&found)
+                {
+                    let backup = format!("{name}.replaced-{}", &found[..8]);
+                    let renamed = fs::rename(&path, files.join(&backup));
+                    renamed.map_err(|error| with_path(name.as_ref(), &error))?;
+                    tracing::warn!(
+                        "the new snapshot replaces {name}, which the job has written; the job's \
+                         version is kept as {backup}"
+                    );
+                }
+                let copied = self.copy(&source.join(name), &path);
                 copied.map_err(|error| with_path(name.as_ref(), &error))?;
             }
         }
