@@ -5,16 +5,24 @@ in the program's folder, so ``__file__`` still leads to the user's data. If the 
 are only hashes, and an edited file is an error.
 """
 
+from __future__ import annotations
+
 import io
 import os
 import sys
-from importlib.machinery import PathFinder, SourceFileLoader
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+
+# Importing `typing` would slow down the start of every Python process.
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from types import CodeType
 
 _HERE = os.path.dirname(os.path.abspath(__file__))
 _FILES = os.path.join(os.path.dirname(_HERE), "files")
 _FOLDER = os.environ.get("MUSTER_PROGRAM_FOLDER", _FILES)
 _PREFIXES = [os.path.join(resolve(_FOLDER), "") for resolve in (os.path.abspath, os.path.realpath)]
-_HASHES = None
+_HASHES: dict[str, str] | None = None
 if not os.path.isdir(_FILES):
     import hashlib
     import json
@@ -25,15 +33,19 @@ if not os.path.isdir(_FILES):
 _get_code, _open_code = SourceFileLoader.get_code, io.open_code
 
 
-def _read(path):
+def _read(path: str) -> bytes | None:
     try:
-        with open(path, "rb") as file:
-            return file.read()
+        return _read_existing(path)
     except OSError:
         return None
 
 
-def _name_in_folder(path):
+def _read_existing(path: str) -> bytes:
+    with open(path, "rb") as file:
+        return file.read()
+
+
+def _name_in_folder(path: str) -> str | None:
     """Returns a path relative to the program's folder, or None if it lies outside."""
     try:
         path = os.path.join(os.path.abspath(path), "")
@@ -42,7 +54,7 @@ def _name_in_folder(path):
     return next((path[len(prefix) : -1] for prefix in _PREFIXES if path.startswith(prefix)), None)
 
 
-def _replacement(path):
+def _replacement(path: str) -> str | None:
     """Returns the submitted copy of a file that has been edited or deleted, and None for any other file."""
     name = _name_in_folder(path)
     if not name:
@@ -57,7 +69,7 @@ def _replacement(path):
     return None
 
 
-def _get_submitted_code(loader, name):
+def _get_submitted_code(loader: SourceFileLoader, name: str) -> CodeType | None:
     path = loader.get_filename(name)
     copy = _replacement(path)
     if copy is None:
@@ -67,14 +79,14 @@ def _get_submitted_code(loader, name):
         if copy is None:
             return code
     # The bytecode cache belongs to the edited file. Tracebacks and `inspect` show the lines of the copy.
-    return loader.source_to_code(_read(copy), copy)
+    return loader.source_to_code(_read_existing(copy), copy)
 
 
 class _DeletedModuleFinder:
     """Finds the submitted modules that are no longer in the folder."""
 
     @staticmethod
-    def find_spec(name, path=None, target=None):
+    def find_spec(name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
         entries, last = list(sys.path if path is None else path), name.rpartition(".")[2]
         for position, entry in enumerate(entries):
             if _name_in_folder(entry) is None:
@@ -90,7 +102,7 @@ class _DeletedModuleFinder:
         return None
 
 
-def _restart_if_script_is_edited():
+def _restart_if_script_is_edited() -> None:
     """The interpreter reads its script without any hook, so an edited one is started through `_run_script`."""
     try:
         if sys.argv[0] in ("", "-", "-c", "-m") or _replacement(sys.argv[0]) is None:
@@ -99,11 +111,12 @@ def _restart_if_script_is_edited():
         # Python would report an exception in this module, and then run the script.
         print(f"RuntimeError: {error}", file=sys.stderr, flush=True)
         os._exit(1)
-    words = _read("/proc/self/cmdline").split(b"\0")[:-1]
-    os.execv(sys.executable, [sys.executable, *words[1 : -len(sys.argv)], __file__, *sys.argv])
+    words = _read_existing("/proc/self/cmdline").split(b"\0")[:-1]
+    options = map(os.fsdecode, words[1 : -len(sys.argv)])
+    os.execv(sys.executable, [sys.executable, *options, __file__, *sys.argv])
 
 
-def _run_script():
+def _run_script() -> None:
     del sys.argv[0]
     if sys.path[0] == os.path.realpath(_HERE):
         sys.path[0] = os.path.dirname(os.path.realpath(sys.argv[0]))
@@ -111,10 +124,10 @@ def _run_script():
     main.__file__ = os.path.abspath(sys.argv[0])
     # `inspect`, and so `triton.jit` and `torch.jit.script`, read the file under whose name the code is compiled.
     source = _replacement(main.__file__) or main.__file__
-    exec(compile(_read(source), source, "exec"), main.__dict__)
+    exec(compile(_read_existing(source), source, "exec"), main.__dict__)
 
 
-def _import_shadowed_module():
+def _import_shadowed_module() -> None:
     """Imports the sitecustomize module that this one hides, if there is one."""
     sys.path[:] = [entry for entry in sys.path if entry != _HERE]
     own = sys.modules.pop(__name__)
@@ -131,7 +144,7 @@ if __name__ == "__main__":
     _run_script()
 else:
     _restart_if_script_is_edited()
-    SourceFileLoader.get_code = _get_submitted_code
+    SourceFileLoader.get_code = _get_submitted_code  # type: ignore[method-assign, assignment]
     # `runpy` opens scripts with this function, for example in the processes that `multiprocessing` spawns.
     io.open_code = lambda path: _open_code(_replacement(path) or path)
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _DeletedModuleFinder)
