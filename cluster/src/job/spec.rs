@@ -197,8 +197,8 @@ const CHECKPOINT_KEYS: [Key; 3] = [
     Key::of("folder", Kind::Path, "\"checkpoints\"")
         .optional()
         .about(
-            "Checkpoint folder, relative to this file, with one subfolder per job; default: \
-             inside the state folder.",
+            "Checkpoint folder, relative to this file, or a URL such as s3://bucket/runs, with one \
+             subfolder per job; default: inside the state folder.",
         ),
     Key::integer("every_steps", 1, MAX_STEPS, "100")
         .default_to_example()
