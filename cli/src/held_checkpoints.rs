@@ -39,8 +39,8 @@ pub(crate) fn model(
     })
 }
 
-/// Points the manifests of a ledger to local copies of their files, where necessary. The copies stay
-/// for as long as the returned entries.
+/// Points the manifests of a ledger to local copies of their files, where necessary. The copies
+/// stay for as long as the returned entries.
 pub(crate) fn localize(
     cluster: &ReadArguments,
     job: &str,

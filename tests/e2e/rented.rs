@@ -178,3 +178,28 @@ fn only_machine_keeps_its_folder_and_the_coordinators_keep_a_copy() {
     assert_undisturbed(&fleet, 150);
     assert!(fleet.holders("digits").contains(&Vec::new()));
 }
+
+#[test]
+fn new_worker_fetches_the_data_from_a_peer() {
+    let Some(network) = Network::enter("new_worker_fetches_the_data_from_a_peer") else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    fleet.add_worker("w1");
+    fleet.submit("small.toml", &[EXTENSIBLE[0], "train.steps=1000000"]);
+    let wait_for_ranks = |fleet: &Fleet, num_ranks: u64| {
+        eventually(TIMEOUT, "the ranks to train", || {
+            let shown = fleet.cluster.json(&["show", "digits", "--json"]);
+            (shown["world_size"] == num_ranks && shown["step"].as_u64() > Some(0)).then_some(())
+        });
+    };
+    wait_for_ranks(&fleet, 1);
+    for folder in fs::read_dir(fleet.cluster.data().join("files")).unwrap() {
+        let folder = folder.unwrap();
+        if folder.file_name().to_string_lossy().starts_with("inputs-") {
+            fs::remove_dir_all(folder.path()).unwrap();
+        }
+    }
+    fleet.add_worker("w2");
+    wait_for_ranks(&fleet, 2);
+}

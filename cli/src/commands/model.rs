@@ -28,7 +28,8 @@ use crate::run_locator::{RunLocator, has_extension};
 /// The options that select a model.
 #[derive(Debug, Args)]
 struct ModelArguments {
-    /// A job name, a job file, an exported model, or a checkpoint directory; the last two may be URLs
+    /// A job name, a job file, an exported model, or a checkpoint directory; the last two may be
+    /// URLs
     #[arg(value_name = "JOB|FILE")]
     model: PathBuf,
     /// Use the job's latest parameters instead of those with the best validation result

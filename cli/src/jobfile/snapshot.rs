@@ -39,8 +39,8 @@ pub(crate) struct SnapshotOptions {
 /// The digests of uploaded files, by job key.
 type Inputs = BTreeMap<String, String>;
 
-/// Returns the snapshots that this command has taken, by folder. The jobs of a sweep share one, even
-/// if the first of them already writes to the folder.
+/// Returns the snapshots that this command has taken, by folder. The jobs of a sweep share one,
+/// even if the first of them already writes to the folder.
 fn taken() -> MutexGuard<'static, BTreeMap<String, Inputs>> {
     static TAKEN: Mutex<BTreeMap<String, Inputs>> = Mutex::new(BTreeMap::new());
     TAKEN.lock().unwrap_or_else(PoisonError::into_inner)

@@ -115,7 +115,8 @@ fn millis(micros: u32) -> String {
     }
 }
 
-/// Returns a checkpoint's folder, and the machines that keep its files if that folder is not shared.
+/// Returns a checkpoint's folder, and the machines that keep its files if that folder is not
+/// shared.
 fn checkpoint_place(manifest: &v1::Manifest) -> String {
     let holders = manifest.files.iter().flat_map(|file| &file.holders);
     let holders: std::collections::BTreeSet<&str> = holders.map(String::as_str).collect();

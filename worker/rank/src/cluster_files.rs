@@ -42,7 +42,8 @@ impl ClusterFiles {
     }
 
     /// Finds out whether the job's other machines see the same checkpoint folder. That is not
-    /// needed for a URL, for a cluster on one machine, or for a run whose launcher serves the folder.
+    /// needed for a URL, for a cluster on one machine, or for a run whose launcher serves the
+    /// folder.
     pub(crate) fn check_folder(&self, folder: &str, host: IpAddr) {
         let path = Path::new(folder);
         if !path.is_absolute() || host.is_loopback() || std::env::var_os("MUSTER_TREE").is_some() {

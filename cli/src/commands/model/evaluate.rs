@@ -37,7 +37,8 @@ Examples: muster evaluate iris
 pub(crate) struct Evaluate {
     #[command(flatten)]
     model: ModelArguments,
-    /// A labelled table, a folder of images or a text file; may be a URL [default: the job's validation set]
+    /// A labelled table, a folder of images or a text file; may be a URL [default: the job's
+    /// validation set]
     data: Option<PathBuf>,
     /// Treat DATA as the training file and evaluate only its validation split
     #[arg(long)]

@@ -23,7 +23,8 @@ use crate::render::show;
 Examples: muster data iris.csv
           muster data titanic.csv --set data.label=Survived --set data.missing=mean")]
 pub(crate) struct Data {
-    /// A folder of images, or a table, text or token file that may be compressed with gzip, zstd, bzip2 or zip; may be a URL
+    /// A folder of images, or a table, text or token file that may be compressed with gzip, zstd,
+    /// bzip2 or zip; may be a URL
     file: PathBuf,
     /// The file's format [default: detected from the file]
     #[arg(long, value_name = "FORMAT", value_parser = PossibleValuesParser::new(FORMATS.map(|format| format.name)))]

@@ -1,8 +1,8 @@
 //! Packs the files that a job has created or changed in its working directory. This runs under the
 //! job's account, because root must not open a path that a user chooses.
 //!
-//! The result is an archive, a line break, and an [`OutputsSummary`] as JSON. The summary comes last
-//! so that it can report an error in the middle of the archive.
+//! The result is an archive, a line break, and an [`OutputsSummary`] as JSON. The summary comes
+//! last so that it can report an error in the middle of the archive.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
