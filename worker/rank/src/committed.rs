@@ -30,6 +30,11 @@ pub(crate) fn describe(committed: &v1::CheckpointCommitted, folder: &Path) -> bo
     let (Some(manifest), Ok(job)) = (&metadata.manifest, convert::job_name(&metadata.job)) else {
         return true;
     };
+    let is_elsewhere =
+        |file: &v1::FileRef| !file.holders.is_empty() && !folder.join(&file.name).exists();
+    if manifest.files.iter().any(is_elsewhere) {
+        return true;
+    }
     let description = checkpoint::Description {
         job,
         settings: convert::table_from_proto(metadata.settings.clone().unwrap_or_default()),
@@ -50,7 +55,10 @@ pub(crate) fn describe(committed: &v1::CheckpointCommitted, folder: &Path) -> bo
 
 /// Removes the files of checkpoints that are not retained.
 pub(crate) fn remove_retired(committed: &v1::CheckpointCommitted, folder: &Path) {
-    if let Err(error) = checkpoint::remove_retired(folder, &committed.keep) {
+    // A folder that is not shared may not exist on this machine.
+    if let Err(error) = checkpoint::remove_retired(folder, &committed.keep)
+        && (checkpoint::is_bucket(folder) || folder.exists())
+    {
         tracing::warn!(
             error = error_chain(&error),
             "old checkpoint files could not be removed"
