@@ -34,9 +34,8 @@ pub fn pack(root: &Path, files: &[PathBuf], out: impl Write) -> io::Result<()> {
     builder.into_inner()?.flush()
 }
 
-/// Writes an archive of regular files that may change meanwhile, and omits those that have
-/// vanished. Returns the files that could not be read. The reader must discard any entry for one of
-/// them.
+/// Writes an archive of regular files that may change meanwhile, and omits those that have vanished.
+/// Returns the files that could not be read. The reader must discard any entry for one of them.
 ///
 /// # Errors
 /// Returns an error if a name leaves `root`, or reading or writing fails in the middle of a file.

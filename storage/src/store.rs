@@ -11,8 +11,7 @@ use crate::error::{Error, invalid};
 ///
 /// All methods block, and may be called from any thread, also inside a Tokio runtime.
 pub trait Store: Debug + Send + Sync {
-    /// Durably stores the concatenation of `parts`. Readers see the old object or the whole new
-    /// one.
+    /// Durably stores the concatenation of `parts`. Readers see the old object or the whole new one.
     ///
     /// # Errors
     /// Returns an error if the object may not be durable.

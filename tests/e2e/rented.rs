@@ -62,7 +62,7 @@ fn checkpoints_on_private_disks_are_usable_from_every_machine() {
     let from_file = ["predict", "model.safetensors", "digits.csv.gz"];
     assert_eq!(fleet.run_on(SUBMITTER, &from_file), predictions);
     let verified = fleet.run_on(SUBMITTER, &["ledger", "digits", "--verify"]);
-    assert!(verified.starts_with("verified"), "{verified}");
+    assert!(verified.contains("verified up to step 120"), "{verified}");
 
     // A lost copy is replaced: first by the coordinators, as no other worker is left.
     fleet.destroy("w1");

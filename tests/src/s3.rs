@@ -61,8 +61,7 @@ impl S3 {
     /// The secret of both keys.
     pub const SECRET: &str = "made-up-secret";
 
-    /// Like [`Network::enter`] followed by [`Self::start`], so that no request can leave the
-    /// machine.
+    /// Like [`Network::enter`] followed by [`Self::start`], so that no request can leave the machine.
     #[must_use]
     pub fn enter(test: &str) -> Option<Self> {
         // A real server comes with a namespace.
@@ -138,8 +137,8 @@ impl S3 {
             .collect()
     }
 
-    /// Fails the next `count` requests whose first line and credentials contain all of `words`,
-    /// such as `"PUT params"` or an access key id.
+    /// Fails the next `count` requests whose first line and credentials contain all of `words`, such
+    /// as `"PUT params"` or an access key id.
     pub fn inject(&self, fault: S3Fault, count: usize, words: &str) {
         let fault = (fault, count, words.to_owned());
         self.server.lock().faults.push(fault);

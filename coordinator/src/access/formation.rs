@@ -43,8 +43,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Obtains the keys of a member with an empty data directory, waiting for the other members if
-/// necessary. If the member has replaced another, now or earlier, changes `options.group` to its
-/// new id. Does nothing without pre-shared tokens, or with `--join`.
+/// necessary. If the member has replaced another, now or earlier, changes `options.group` to its new
+/// id. Does nothing without pre-shared tokens, or with `--join`.
 pub(crate) async fn form(
     options: &mut Options,
     tokens: &PresharedTokens,

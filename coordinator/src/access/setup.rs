@@ -35,8 +35,8 @@ pub struct Security {
     pub certificate_lifetime: Duration,
     /// Further host names and addresses for this member's certificate.
     pub hosts: Vec<String>,
-    /// Tokens that the cluster accepts from its first start. With them, a group forms by itself,
-    /// and replaces a member that has lost its data. They require `is_requested`.
+    /// Tokens that the cluster accepts from its first start. With them, a group forms by itself, and
+    /// replaces a member that has lost its data. They require `is_requested`.
     pub preshared: PresharedTokens,
 }
 

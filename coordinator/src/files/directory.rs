@@ -85,8 +85,8 @@ impl Worker {
 }
 
 impl State {
-    /// Returns some of the workers that have a file. Each `reader` gets its own order. A worker
-    /// that is shutting down is no longer `online`, but still serves its files.
+    /// Returns some of the workers that have a file. Each `reader` gets its own order. A worker that
+    /// is shutting down is no longer `online`, but still serves its files.
     pub(super) fn sources(
         &self,
         key: &v1::FileKey,

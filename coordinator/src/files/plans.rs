@@ -58,8 +58,8 @@ impl Plans {
     }
 }
 
-/// Sends the plans that have changed. `folder` is the job's folder in the file stores, and
-/// `holders` are sorted by name.
+/// Sends the plans that have changed. `folder` is the job's folder in the file stores, and `holders`
+/// are sorted by name.
 pub(super) fn send(
     directory: &Directory,
     job: &Job,

@@ -136,8 +136,7 @@ impl Requirements {
         let bytes = read_regular_file(file);
         let bytes = bytes.map_err(|error| format!("cannot read {}: {error}", file.display()))?;
         self.add_bytes("file", &bytes);
-        // This also decodes the UTF-16 that `pip freeze` writes in PowerShell, as far as it is
-        // ASCII.
+        // This also decodes the UTF-16 that `pip freeze` writes in PowerShell, as far as it is ASCII.
         Ok(String::from_utf8_lossy(&bytes).replace(['\0', '\u{feff}', '\u{fffd}'], ""))
     }
 

@@ -1,8 +1,7 @@
 //! Tells the submitter's folder from a copy of it at the same path.
 //!
 //! Device numbers differ between the clients of a network file system, and inode numbers and owners
-//! may differ too. A file's status change time is the same on all of them, and no copy preserves
-//! it.
+//! may differ too. A file's status change time is the same on all of them, and no copy preserves it.
 
 use std::fs::Metadata;
 use std::io;
