@@ -173,6 +173,8 @@ fn only_machine_keeps_its_folder_and_the_coordinators_keep_a_copy() {
     fleet.run_on("w1", &["export", &folder, "model.safetensors"]);
 
     fleet.destroy("w1");
+    // A job that is placed on the destroyed machine would wait for it to return.
+    fleet.cluster.wait_for_workers(0);
     fleet.add_worker_with("w2", &["--trust-checkpoint-folders"]);
     extend(&fleet);
     assert_undisturbed(&fleet, 150);
