@@ -9,21 +9,41 @@
 
 ``python train.py`` trains in a single process. ``muster run --nproc 4 --shards 8 -- python train.py`` trains on four
 ranks with bitwise-identical results. If any rank is killed, training continues from the same step.
+
+``muster.client`` submits jobs to a cluster, and does not need PyTorch.
 """
 
 import os
-
-from muster._local_rank import hide_local_rank_from_accelerate
-from muster._random import seed_if_unseeded
-from muster._run import Run
-from muster._signals import install_handlers
-from muster._step import Step
-from muster._stream import Stream
+import traceback
+from typing import TYPE_CHECKING
 
 __all__ = ["Run", "Step", "Stream"]
 
-# cuBLAS reads this once, at initialization. Without it, some reductions are nondeterministic.
-os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-seed_if_unseeded()
-install_handlers()
-hide_local_rank_from_accelerate()
+
+def _is_imported_for_client() -> bool:
+    """Whether Python is running this file only as the parent package of ``muster.client``."""
+    # The import system has no public way to tell. If this private name changes, the client imports an installed torch.
+    frames = (frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "_find_and_load")
+    return any(frame.f_locals.get("name") == "muster.client" for frame in frames)
+
+
+if TYPE_CHECKING:
+    from muster._training import Run, Step, Stream
+else:
+
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module 'muster' has no attribute {name!r}")
+        from muster import _training
+
+        return getattr(_training, name)
+
+    # A plain `import muster` cannot be lazy, because it must seed before the program creates its model. The ranks of a
+    # job need that seed whichever module they import first.
+    if "MUSTER_RANK_JOB" in os.environ or not _is_imported_for_client():
+        try:
+            from muster._training import Run, Step, Stream
+        except ModuleNotFoundError as error:
+            # Without PyTorch, `from muster import client` works, and `muster.Run` raises this error.
+            if error.name != "torch":
+                raise

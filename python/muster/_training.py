@@ -1,0 +1,18 @@
+"""The training API. Importing this module imports PyTorch, and prepares the process for reproducible training."""
+
+import os
+
+from muster._local_rank import hide_local_rank_from_accelerate
+from muster._random import seed_if_unseeded
+from muster._run import Run
+from muster._signals import install_handlers
+from muster._step import Step
+from muster._stream import Stream
+
+__all__ = ["Run", "Step", "Stream"]
+
+# cuBLAS reads this once, at initialization. Without it, some reductions are nondeterministic.
+os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+seed_if_unseeded()
+install_handlers()
+hide_local_rank_from_accelerate()
