@@ -151,6 +151,11 @@ impl JobDraft {
         reader.error.or(())
     }
 
+    /// Removes the keys whose paths `is_removed` selects.
+    pub fn remove_keys(&mut self, is_removed: impl Fn(&str) -> bool) {
+        self.values.retain(|path, _| !is_removed(path));
+    }
+
     /// Returns the canonical text that a client submits, with the name filled in and overrides
     /// merged. [`JobDraft::parse`] reads it back to an equal draft.
     #[must_use]

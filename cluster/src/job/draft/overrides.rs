@@ -8,8 +8,16 @@ use crate::job::error::{Error, escaped, quoted};
 pub struct Override {
     pub(super) path: String,
     pub(super) text: String,
-    /// The source of the override, printed before the key in error messages.
-    origin: &'static str,
+    origin: Origin,
+}
+
+/// The source of an override, for error messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    /// Text that is printed before the key.
+    Prefix(&'static str),
+    /// A command-line option that is printed instead of the key.
+    Flag(&'static str),
 }
 
 impl Override {
@@ -23,7 +31,7 @@ impl Override {
             Some((path, value)) if !path.trim().is_empty() => Ok(Self {
                 path: path.trim().to_owned(),
                 text: value.trim().to_owned(),
-                origin: "--set",
+                origin: Origin::Prefix("--set"),
             }),
             _ => Err(Error::new(
                 "--set",
@@ -41,7 +49,7 @@ impl Override {
         Self {
             path: path.to_owned(),
             text: text.to_owned(),
-            origin: "the data file's",
+            origin: Origin::Prefix("the data file's"),
         }
     }
 
@@ -49,14 +57,26 @@ impl Override {
     #[must_use]
     pub fn inherited(path: &str, text: &str) -> Self {
         Self {
-            origin: "the saved model's",
+            origin: Origin::Prefix("the saved model's"),
+            ..Self::inferred(path, text)
+        }
+    }
+
+    /// Creates an override for a command-line option that sets one key, such as `--priority`.
+    #[must_use]
+    pub fn for_flag(flag: &'static str, path: &str, text: &str) -> Self {
+        Self {
+            origin: Origin::Flag(flag),
             ..Self::inferred(path, text)
         }
     }
 
     /// Returns the location to show in error messages.
     pub(super) fn location(&self) -> String {
-        format!("{} {}", self.origin, escaped(&self.path))
+        match self.origin {
+            Origin::Prefix(prefix) => format!("{prefix} {}", escaped(&self.path)),
+            Origin::Flag(flag) => flag.to_owned(),
+        }
     }
 }
 
