@@ -116,7 +116,11 @@ impl Store for Bucket {
 
     fn get(&self, name: &str, into: &mut File) -> Result<u64, Error> {
         self.run("read", Some(name), async move |path| {
-            into.set_len(0)?;
+            // After a truncation, ext4 writes the file to disk when it is closed, even if the file
+            // is unlinked (`auto_da_alloc`). Closing a temporary copy would wait for that.
+            if into.metadata()?.len() > 0 {
+                into.set_len(0)?;
+            }
             into.rewind()?;
             self.client.download(&path, into).await
         })
