@@ -23,6 +23,7 @@ mod description;
 mod error;
 mod files;
 mod format;
+mod parallel;
 mod reader;
 mod saved;
 mod tensors;

@@ -18,7 +18,7 @@ use muster_storage::cache::Cache;
 use muster_storage::{Folder, PROBE_PREFIX, Store};
 
 use super::description::{self, Description};
-use super::{Bytes, CheckpointError, FileKind, FileRef};
+use super::{Bytes, CheckpointError, FileKind, FileRef, parallel};
 
 const SUFFIX: &str = ".safetensors";
 const HEX_DIGITS: usize = 16;
@@ -168,7 +168,7 @@ pub fn map_verified(
 /// Returns an error if the copy cannot be read, or differs from `file`.
 pub fn map_download(copy: fs::File, file: &FileRef) -> io::Result<Bytes> {
     let bytes = map_file(copy, file.bytes)?;
-    if blake3::hash(&bytes).to_hex().as_str() != file.hash {
+    if parallel::hash(&bytes).to_hex().as_str() != file.hash {
         let message = format!("{} does not match its recorded hash", file.name);
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
@@ -265,7 +265,7 @@ fn load_checked(
     if bytes.len() as u64 != file.bytes {
         return Err(wrong_size(bytes.len() as u64));
     }
-    let found = blake3::hash(&bytes).to_hex().to_string();
+    let found = parallel::hash(&bytes).to_hex().to_string();
     if found != file.hash {
         return Err(CheckpointError::WrongHash {
             path: path.to_owned(),

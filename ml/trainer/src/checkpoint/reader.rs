@@ -12,7 +12,7 @@ use safetensors::tensor::{SafeTensors, TensorView};
 use serde::Deserialize;
 
 use super::format::{BEST_VECTOR, Header, METADATA_KEY, TensorSlice, VERSION, tensor_slices};
-use super::{CheckpointError, FileKind, Files};
+use super::{CheckpointError, FileKind, Files, parallel};
 use crate::flat_params::Layout;
 use crate::segments::{self, SegmentLayout};
 use crate::snapshot::Progress;
@@ -78,26 +78,35 @@ impl<'a> Reader<'a> {
 
     /// Reads the `requested` range of the parameter buffer.
     pub(crate) fn parameters(&self, requested: Range<usize>) -> Result<Vec<f32>, CheckpointError> {
-        let (layout, mut values) = (self.layout, vec![0.0; requested.len()]);
+        const PART_LEN: usize = parallel::PART_BYTES / size_of::<f32>();
+        let mut values = vec![0.0; requested.len()];
+        let num_bytes = size_of_val(values.as_slice());
+        let parts = requested.step_by(PART_LEN).zip(values.chunks_mut(PART_LEN));
+        let results = parallel::map(parts, num_bytes, |(start, part)| {
+            self.read_parameters(&(start..start + part.len()), part)
+        });
+        results.into_iter().collect::<Result<(), _>>()?;
+        Ok(values)
+    }
+
+    fn read_parameters(
+        &self,
+        requested: &Range<usize>,
+        out: &mut [f32],
+    ) -> Result<(), CheckpointError> {
+        let layout = self.layout;
         if self.primary.file == FileKind::Params {
-            self.primary.read(
-                tensor_slices(layout, None, 0..layout.len()),
-                &requested,
-                &mut values,
-            )?;
-            return Ok(values);
+            let tensors = tensor_slices(layout, None, 0..layout.len());
+            return self.primary.read(tensors, requested, out);
         }
         for segment in segments::all() {
             let range = SegmentLayout::new(layout.len()).range(segment);
-            if !intersect(&range, &requested).is_empty() {
-                self.open(FileKind::Partitioned(segment))?.read(
-                    tensor_slices(layout, None, range),
-                    &requested,
-                    &mut values,
-                )?;
+            if !intersect(&range, requested).is_empty() {
+                let file = self.open(FileKind::Partitioned(segment))?;
+                file.read(tensor_slices(layout, None, range), requested, out)?;
             }
         }
-        Ok(values)
+        Ok(())
     }
 
     /// Reads the segments in `indices` from an optimizer state whose vectors are named `vectors`.
@@ -143,8 +152,11 @@ impl<'a> Reader<'a> {
                     .count(),
             )?;
         }
-        let segments = indices.iter().map(|&segment| {
-            let requested = SegmentLayout::new(layout.len()).range(segment);
+        let range_of = |segment: u32| SegmentLayout::new(layout.len()).range(segment);
+        let len: usize = indices.iter().map(|&segment| range_of(segment).len()).sum();
+        let num_bytes = len * vectors.len() * size_of::<f32>();
+        let segments = parallel::map(indices.iter(), num_bytes, |&segment| {
+            let requested = range_of(segment);
             let (file, range) = match &single_file {
                 Some(single_file) => (single_file, 0..layout.len()),
                 None => (
@@ -165,7 +177,7 @@ impl<'a> Reader<'a> {
             }
             Ok((segment, values))
         });
-        segments.collect()
+        segments.into_iter().collect()
     }
 
     fn open_segment(

@@ -5,6 +5,7 @@
 //! slices of the state).
 
 mod folder;
+mod large;
 mod partitioned;
 
 use std::collections::BTreeMap;
