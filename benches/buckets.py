@@ -5,7 +5,7 @@ sh scripts/test-s3.sh python3 benches/buckets.py MUSTER [MEGABYTES] [ROUNDS]
 A rank's failpoints mark the start and end of each phase. The upload includes encoding and hashing. The restore
 includes the download, the hash check and loading the state into the trainer, so its memory includes that state.
 The download is the part of the restore up to the end of the hash check. rclone's copy is compared with both.
-rclone runs with its defaults. No round is started that would end after three minutes.
+rclone runs with its defaults. No round is started that would end after five minutes.
 """
 
 import os
@@ -22,7 +22,7 @@ from queue import Empty, Queue
 from statistics import median
 
 JOB = Path(__file__).resolve().parents[1] / "examples/digits/mlp.toml"
-TIME_LIMIT_S = 180
+TIME_LIMIT_S = 300
 ANONYMOUS, MAPPED = ("RssAnon:",), ("RssFile:", "RssShmem:")
 
 
