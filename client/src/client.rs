@@ -7,6 +7,7 @@
 
 mod access;
 mod files;
+mod queue;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;

@@ -8,20 +8,22 @@
 //! commands are detected by these two numbers.
 
 mod actors;
+mod admission;
+mod queue;
 mod stored_text;
 mod submit;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::stored_text::{STOPPED_WHILE_QUEUED, with_changes};
-use crate::access::AccessCommand;
+use self::stored_text::{STOPPED_WHILE_QUEUED, joined, with_changes};
+use crate::access::{AccessCommand, Actor};
 use crate::command::{Command, StampedCommand};
 use crate::device::{Device, NumericsClass};
 use crate::ids::{Generation, JobName, ProcessId, RequestId, WorkerName};
 use crate::state::{
-    ClusterState, DeviceLocation, Job, LedgerEntry, Manifest, Outcome, Phase, StopReason,
-    SuspectShards, World,
+    ClusterState, DeviceLocation, Job, LedgerEntry, Manifest, Outcome, OutcomeKind, Phase,
+    StopReason, SuspectShards, World,
 };
 
 pub use crate::response::{CommandResult, Effect, Refusal};
@@ -38,7 +40,7 @@ impl ClusterState {
         }
         let response = match stamped.actor {
             Some(actor) => self.apply_as(actor, stamped.command, stamped.stamp_ms),
-            None => self.apply_command(stamped.command, stamped.stamp_ms),
+            None => self.apply_command(None, stamped.command, stamped.stamp_ms),
         };
         if let Some(request) = stamped.request {
             self.responses.insert(request, &response, self.stamp_ms);
@@ -69,8 +71,16 @@ impl ClusterState {
         self.open.len()
     }
 
-    /// Inserts a job as is, for example when restoring a snapshot.
+    /// Inserts a job as is, for example when restoring a snapshot. Restore the policy and the usage
+    /// first.
     pub fn restore_job(&mut self, name: JobName, job: Job) {
+        if let Some(charge) = self.charge(&job) {
+            self.usage.add(charge, self.stamp_ms);
+        }
+        self.insert_job(name, job);
+    }
+
+    fn insert_job(&mut self, name: JobName, job: Job) {
         if !job.has_ended() {
             self.open.insert(name.clone());
         }
@@ -86,11 +96,34 @@ impl ClusterState {
         }
     }
 
+    fn apply_command(
+        &mut self,
+        actor: Option<&Actor>,
+        command: Command,
+        entry_ms: u64,
+    ) -> CommandResult {
+        let name = command.job();
+        let charge = name
+            .as_ref()
+            .and_then(|name| self.charge(self.jobs.get(name)?));
+        let response = self.dispatch(actor, command, entry_ms);
+        if let Some(name) = name {
+            self.record_change(&name, charge);
+        }
+        response
+    }
+
     /// Tokens expire by `entry_ms`, the entry's own time. The state's clock never moves backwards,
     /// so one leader with a wrong clock would otherwise expire every later token.
-    fn apply_command(&mut self, command: Command, entry_ms: u64) -> CommandResult {
+    fn dispatch(
+        &mut self,
+        actor: Option<&Actor>,
+        command: Command,
+        entry_ms: u64,
+    ) -> CommandResult {
         match command {
-            Command::Submit { submission, spec } => self.submit(submission, spec),
+            Command::Submit { submission, spec } => self.submit(actor, submission, spec),
+            Command::Queue(command) => self.apply_queue_command(actor, command),
             Command::Stop { job, reason } => self.stop(&job, reason),
             Command::RegisterWorker { worker, node } => {
                 // The incarnation number increases each time the worker daemon restarts.
@@ -218,6 +251,7 @@ impl ClusterState {
             }
             Phase::Running | Phase::Stopping(_) => {
                 job.phase = Phase::Stopping(reason);
+                job.queue.eviction = None;
                 Ok(Effect::Stopping {
                     job: name.clone(),
                     is_stopped: false,
@@ -278,6 +312,8 @@ impl ClusterState {
         }
         if job.phase == Phase::Queued {
             job.phase = Phase::Running;
+            job.queue.running_since_ms = Some(stamp_ms);
+            job.queue.eviction = None;
         }
         let reason = match job.previous_settings.take() {
             Some(previous) if digests_variables => {
@@ -395,8 +431,9 @@ impl ClusterState {
         &mut self,
         name: &JobName,
         generation: Generation,
-        outcome: Outcome,
+        mut outcome: Outcome,
     ) -> CommandResult {
+        let stamp_ms = self.stamp_ms;
         let job = self.job_mut(name)?;
         // Only a running world can end a job. A resubmitted job keeps its generation until it gets
         // a new world, and a duplicate outcome from the previous world must not end it.
@@ -407,6 +444,15 @@ impl ClusterState {
                 actual: generation,
                 current: job.generation,
             });
+        }
+        if let Some(eviction) = &job.queue.eviction
+            && outcome.kind == OutcomeKind::Interrupted
+        {
+            if eviction.requeues {
+                job.requeue(stamp_ms);
+                return Ok(Effect::Suspended { job: name.clone() });
+            }
+            outcome.reason = joined(&eviction.reason, &outcome.reason);
         }
         job.end(outcome);
         self.open.remove(name);

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use crate::access::{AccessCommand, Actor, JobSecrets};
 use crate::ids::{Generation, History, JobName, ProcessId, Step, WorkerName};
 use crate::job::{Error, JobSpec};
-use crate::state::{DeviceLocation, Manifest, SuspectShards, World};
+use crate::policy::Policy;
+use crate::state::{DeviceLocation, Eviction, Manifest, SuspectShards, World};
 
 pub use crate::device::NumericsClass;
 pub use crate::ids::RequestId;
@@ -163,6 +164,54 @@ pub enum Command {
     },
     /// Changes the tokens, credentials or roots of a secure cluster.
     Access(AccessCommand),
+    /// Changes the queue.
+    Queue(QueueCommand),
+}
+
+/// A change to the queue.
+#[derive(Clone, Debug, PartialEq)]
+pub enum QueueCommand {
+    /// Changes a job's scheduling settings.
+    Update {
+        /// A job that has not ended.
+        job: JobName,
+        /// The settings to change.
+        update: JobUpdate,
+    },
+    /// Replaces the policy.
+    SetPolicy(Arc<Policy>),
+    /// Stops a running job after a checkpoint, to suspend it or because of its time limit.
+    Evict {
+        /// A job that is running.
+        job: JobName,
+        /// The generation that the decision was made for. The command is refused for another one.
+        generation: Generation,
+        /// The reason, and whether the job returns to the queue.
+        eviction: Eviction,
+    },
+    /// Cancels a job whose dependency can no longer be met.
+    CancelDependent {
+        /// A queued job.
+        job: JobName,
+        /// The reason, in one sentence.
+        reason: String,
+    },
+    /// Removes finished jobs that exceed the policy's retention limits.
+    Forget {
+        /// The end time of each job. A job that has been submitted again since is kept.
+        jobs: BTreeMap<JobName, u64>,
+    },
+}
+
+/// A change to a job's scheduling settings. `None` keeps the current value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct JobUpdate {
+    /// The new priority.
+    pub priority: Option<i32>,
+    /// The new time limit.
+    pub time_limit_ms: Option<u64>,
+    /// Whether to hold or release the job.
+    pub is_held: Option<bool>,
 }
 
 impl Command {
@@ -173,8 +222,8 @@ impl Command {
         Command::Submit { submission, spec }
     }
 
-    /// Returns the job that the command refers to, or `None` for worker and access commands and
-    /// for submissions that are not parsed yet.
+    /// Returns the job that the command refers to, or `None` for cluster-wide commands and for
+    /// submissions that are not parsed yet.
     #[must_use]
     pub fn job(&self) -> Option<JobName> {
         match self {
@@ -189,9 +238,31 @@ impl Command {
             | Command::CommitManifest { job, .. }
             | Command::RejectManifest { job, .. }
             | Command::RecordHolders { job, .. }
-            | Command::Finish { job, .. } => Some(job.clone()),
-            Command::RegisterWorker { .. } | Command::Drain { .. } | Command::Access(_) => None,
+            | Command::Finish { job, .. }
+            | Command::Queue(
+                QueueCommand::Update { job, .. }
+                | QueueCommand::Evict { job, .. }
+                | QueueCommand::CancelDependent { job, .. },
+            ) => Some(job.clone()),
+            Command::RegisterWorker { .. }
+            | Command::Drain { .. }
+            | Command::Access(_)
+            | Command::Queue(QueueCommand::SetPolicy(_) | QueueCommand::Forget { .. }) => None,
         }
+    }
+
+    /// Returns every job that must be in the state when the command is applied, even if it has
+    /// ended: the command's own job, and the dependencies of a submission.
+    #[must_use]
+    pub fn required_jobs(&self) -> Vec<JobName> {
+        let mut jobs = Vec::from_iter(self.job());
+        if let Command::Submit {
+            spec: Some(spec), ..
+        } = self
+        {
+            jobs.extend(spec.queue.after.keys().cloned());
+        }
+        jobs
     }
 }
 

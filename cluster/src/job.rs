@@ -12,11 +12,12 @@
 //! the schema. This crate defines only the control plane's keys and knows nothing about models,
 //! optimizers or data formats. It opens no files: the caller supplies the text.
 
-mod closest_match;
+pub(crate) mod closest_match;
 pub mod draft;
-mod error;
+pub(crate) mod error;
 mod inputs;
 pub mod key;
+pub mod queue;
 pub mod resolve;
 pub mod schema;
 pub mod spec;

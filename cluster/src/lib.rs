@@ -9,7 +9,7 @@
 //!    optimizer state across ranks.
 //! 3. [`device`]: compute devices, and which of them compute bitwise-identical results.
 //! 4. [`job`]: job configuration, from the user's file (`JobDraft`) to the validated form that the
-//!    control plane stores (`JobSpec`).
+//!    control plane stores (`JobSpec`); [`policy`]: the admin's configuration of the queue.
 //! 5. [`response`]: the results of commands; [`response_cache`]: the cache of results for retries;
 //!    [`access`]: the roles, tokens and credentials of a secure cluster.
 //! 6. [`state`]: the state that Raft replicates; [`command`]: the commands that change it;
@@ -34,6 +34,8 @@ pub mod ids;
 pub mod job;
 pub mod partition;
 pub mod plan;
+pub mod policy;
+pub mod quantity;
 pub mod response;
 pub mod response_cache;
 pub mod segments;

@@ -39,7 +39,7 @@ pub enum Effect {
         /// Whether the job has already stopped, because it had no world.
         is_stopped: bool,
     },
-    /// A worker was registered, or an access command was applied.
+    /// A worker was registered, or another command without details to report was applied.
     Registered,
     /// A job has a new world.
     WorldStarted {
@@ -90,6 +90,11 @@ pub enum Effect {
         /// The step of the checkpoint.
         step: Step,
     },
+    /// A job was suspended, and is queued again.
+    Suspended {
+        /// The job, which has released its devices.
+        job: JobName,
+    },
     /// A job ended.
     Finished {
         /// The job, which has released its devices.
@@ -115,6 +120,9 @@ pub enum Refusal {
     /// A token or a credential cannot be used or changed. The string explains why.
     #[error("{0}")]
     Access(String),
+    /// A job's queue settings conflict with the policy or with other jobs. The string explains why.
+    #[error("{0}")]
+    Queue(String),
     /// The submission is not a valid job. The string explains why.
     #[error("{0}")]
     BadJob(String),

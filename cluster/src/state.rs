@@ -7,6 +7,8 @@ mod hash;
 mod ledger;
 mod manifest;
 mod outcome;
+mod queue;
+mod usage;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,13 +17,18 @@ use std::sync::Arc;
 use crate::access::{Access, AuditLog, JobSecrets};
 use crate::device::{Device, Gpu, NumericsClass};
 use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, RankId, Step, WorkerName};
+use crate::job::queue::Labels;
 use crate::job::{JobSpec, Table};
+use crate::policy::Policy;
 use crate::response_cache::ResponseCache;
 use crate::segments::NUM_SEGMENTS;
 
 pub use ledger::LedgerEntry;
 pub use manifest::{FileRef, FoundCheckpoints, Manifest};
 pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
+pub use queue::{Eviction, QueueState};
+pub(crate) use usage::Charge;
+pub use usage::{Account, Usage};
 pub use world::{
     CatchUp, DeviceLocation, Placement, RankRecovery, RecoveryPlan, SuspectShards, World,
 };
@@ -47,6 +54,10 @@ pub struct ClusterState {
     pub access: Arc<Access>,
     /// The latest requests of a secure cluster's clients.
     pub audit: AuditLog,
+    /// The admin's configuration of the queue.
+    pub policy: Arc<Policy>,
+    /// The device time of each user and team.
+    pub usage: Usage,
 }
 
 /// A machine, as registered by its worker.
@@ -65,6 +76,8 @@ pub struct Node {
     pub host: String,
     /// The only user whose jobs the worker accepts, if it cannot isolate users from each other.
     pub only_owner: Option<String>,
+    /// The labels by which jobs select the worker.
+    pub labels: Labels,
 }
 
 impl Node {
@@ -136,6 +149,8 @@ pub struct Job {
     pub submitted_ms: u64,
     /// The key and the encrypted secrets of the latest submission, until the job ends.
     pub secrets: JobSecrets,
+    /// The queue's record of the latest submission.
+    pub queue: QueueState,
 }
 
 /// The phase of a job.
@@ -147,6 +162,8 @@ pub struct Job {
 ///              |      Stopping -> Ended(interrupted | cancelled)
 ///              +---------------------+
 /// ```
+///
+/// A job that the queue suspends goes from `Stopping` directly to `Queued`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Phase {
     /// The job is waiting for a world.
@@ -173,10 +190,13 @@ impl Phase {
 }
 
 impl Job {
-    /// Whether the job may start processes on a worker: the worker accepts its owner, and the job
-    /// has not excluded the worker.
+    /// Whether the job may start processes on a worker: the worker accepts its owner and has its
+    /// labels, and the job has not excluded the worker.
     pub(crate) fn can_run_on(&self, worker: &WorkerName, node: &Node) -> bool {
-        node.accepts_jobs_of(&self.spec.owner) && !self.excluded_workers.contains_key(worker)
+        let mut labels = self.spec.queue.labels.iter();
+        node.accepts_jobs_of(&self.spec.owner)
+            && !self.excluded_workers.contains_key(worker)
+            && labels.all(|(key, value)| node.labels.get(key) == Some(value))
     }
 
     /// Returns the newest checkpoint. Without one, a world starts from the initial parameters.
@@ -191,6 +211,17 @@ impl Job {
     pub fn committed_step(&self) -> Step {
         self.latest_manifest()
             .map_or(Step(0), |manifest| manifest.step)
+    }
+
+    /// Returns the numerics class that produced the checkpoint from which the next world starts. A
+    /// world that starts from the initial parameters may use any class.
+    pub(crate) fn class_of_checkpoint(&self) -> Option<&NumericsClass> {
+        let generation = self.latest_manifest()?.generation;
+        let mut worlds = self.ledger.iter().rev();
+        worlds
+            .find(|entry| entry.generation == generation)?
+            .class
+            .as_ref()
     }
 
     /// Returns the outcome of a job whose only remaining state is its last checkpoint.
@@ -233,6 +264,12 @@ impl Job {
         matches!(self.phase, Phase::Ended(_))
     }
 
+    /// Returns whether the job has run to completion.
+    #[must_use]
+    pub fn has_completed(&self) -> bool {
+        matches!(&self.phase, Phase::Ended(outcome) if outcome.kind == OutcomeKind::Completed)
+    }
+
     /// Iterates over the worker and device of each of the job's processes. Until the next world, a
     /// replacement process is listed with the same device as the process that exited.
     pub fn occupied_devices(&self) -> impl Iterator<Item = (&WorkerName, Device)> {
@@ -268,6 +305,7 @@ impl Job {
         self.world = None;
         self.standbys.clear();
         self.secrets = JobSecrets::default();
+        self.queue.eviction = None;
     }
 
     /// Returns whether `world` is a valid restart from the last checkpoint with new processes.

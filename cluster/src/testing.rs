@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::command::{Command, SUBMISSION_RULES_VERSION, Submission};
 use crate::device::{Device, DeviceSpec, Gpu, NumericsClass};
 use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, Step, WorkerName};
+use crate::job::queue::{Condition, QueueSpec, parse_label, parse_time_limit_ms};
 use crate::job::spec::{CheckpointSpec, Partition, Redundancy, StopSpec, WorkersSpec};
 use crate::job::table::identity;
 use crate::job::{Affects, JobSpec, Table, TrainingSettings};
@@ -34,6 +35,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             keep: 2,
         },
         restarts: None,
+        queue: QueueSpec::default(),
         work: TrainingSettings::default(),
     };
     let table = &mut spec.work.table;
@@ -52,6 +54,18 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             "workers.partition" => spec.workers.partition = value.parse().unwrap(),
             "program.restarts" => spec.restarts = Some(value.parse().unwrap()),
             "workers.device" => spec.workers.device = value.parse().unwrap(),
+            "user" => spec.owner = value.to_owned(),
+            "priority" => spec.queue.priority = value.parse().unwrap(),
+            "team" => spec.queue.team = Some(value.to_owned()),
+            "time_limit" => spec.queue.time_limit_ms = Some(parse_time_limit_ms(value).unwrap()),
+            "after" => spec.queue.after.extend([(job(value), Condition::Success)]),
+            "after_failure" => spec.queue.after.extend([(job(value), Condition::Failure)]),
+            "after_any" => spec.queue.after.extend([(job(value), Condition::Any)]),
+            "label" => spec.queue.labels.extend([parse_label(value).unwrap()]),
+            "gpu_model" => spec.queue.gpu_model = Some(value.to_owned()),
+            "hold" => spec.queue.starts_held = value.parse().unwrap(),
+            "array" => spec.queue.array = Some(job(value)),
+            "array_limit" => spec.queue.array_limit = Some(value.parse().unwrap()),
             "workers.encrypt" => spec.work.table.set(key, value, Affects::Nothing),
             "checkpoint.folder" => spec.checkpoint.folder = Some(value.into()),
             "model.width" | "train.seed" => spec.work.table.set(key, value, Affects::State),
@@ -133,6 +147,7 @@ pub(crate) fn node(incarnation: u64, num_devices: u32, build: &str) -> Node {
         },
         host: "127.0.0.1".to_owned(),
         only_owner: None,
+        labels: BTreeMap::new(),
     }
 }
 

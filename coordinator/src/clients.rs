@@ -6,6 +6,7 @@
 mod curves;
 mod follow;
 mod lists;
+mod queue;
 
 use std::pin::Pin;
 
@@ -371,6 +372,35 @@ impl Clients for ClientsService {
         Ok(Response::new(
             self.read_curves(&caller, request, allow_stale).await?,
         ))
+    }
+
+    async fn update_job(
+        &self,
+        request: Request<v1::UpdateJobRequest>,
+    ) -> Result<Response<v1::UpdateJobReply>, Status> {
+        self.change_job(request).await.map(Response::new)
+    }
+
+    async fn set_policy(
+        &self,
+        request: Request<v1::SetPolicyRequest>,
+    ) -> Result<Response<v1::SetPolicyReply>, Status> {
+        self.change_policy(request).await.map(Response::new)
+    }
+
+    async fn show_policy(
+        &self,
+        request: Request<v1::ShowPolicyRequest>,
+    ) -> Result<Response<v1::Policy>, Status> {
+        let policy = self.read_policy(allows_stale(&request)).await;
+        policy.map(Response::new)
+    }
+
+    async fn show_usage(
+        &self,
+        request: Request<v1::ShowUsageRequest>,
+    ) -> Result<Response<v1::UsageReply>, Status> {
+        self.read_usage(request).await.map(Response::new)
     }
 
     async fn events(

@@ -47,6 +47,7 @@ pub(crate) fn event_summary(event: &EventKind) -> Option<String> {
             "skipped the checkpoint of step {step} because rank {rank} on {worker} cannot \
              write its files: {reason}"
         ),
+        EventKind::Suspended { step, reason } => format!("queued again at step {step}: {reason}"),
         EventKind::Stalled { reason, .. } => reason.clone(),
         EventKind::Lost {
             rank,

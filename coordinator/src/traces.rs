@@ -93,6 +93,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
         EventKind::Partition { name, .. } => {
             vec![instant_span(format!("partition: {name}"), current_parent)]
         }
+        EventKind::Suspended { reason, .. } => vec![instant_span(reason.clone(), current_parent)],
         EventKind::Damaged { reason, .. }
         | EventKind::Unwritten { reason, .. }
         | EventKind::Stalled { reason, .. }

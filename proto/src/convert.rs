@@ -13,6 +13,7 @@ mod error;
 mod layout;
 mod legacy;
 mod peers;
+mod queue;
 mod spec;
 mod state;
 mod values;
@@ -34,6 +35,7 @@ pub use access::{actor, revoke_target};
 pub use error::BadMessage;
 pub use layout::{decode_layout, encode_layout};
 pub use peers::{addresses, peers};
+pub use queue::{job_update, usage_from_proto, usage_to_proto};
 pub use spec::{job_from_proto, job_to_proto, table_from_proto, table_to_proto};
 pub use state::{
     decode_job_state, decode_member, decode_snapshot, encode_job_state, encode_member,
@@ -94,10 +96,11 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
         Command::Submit { submission, spec } => {
             job_spec = spec.as_deref().map(job_to_proto);
             secrets = access::secrets_to_proto(&submission.secrets);
-            Wire::Submit(match spec {
-                Some(_) => without_text(submission),
-                None => submission.into(),
-            })
+            match &job_spec {
+                Some(job) if job.queue.is_some() => Wire::SubmitWithQueue(without_text(submission)),
+                Some(_) => Wire::Submit(without_text(submission)),
+                None => Wire::Submit(submission.into()),
+            }
         }
         Command::Stop { job, reason } => Wire::Stop(v1::Stop {
             job: job.to_string(),
@@ -202,6 +205,7 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
             outcome,
         } => Wire::Finish(finish(job, *generation, outcome)),
         Command::Access(command) => Wire::Access(command.into()),
+        Command::Queue(command) => Wire::Queue(queue::command_to_proto(command)),
     };
     let request_id = stamped
         .request
@@ -223,7 +227,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
     let request = request_id(&message.request_id)?;
     let digests_variables = matches!(message.command, Some(Wire::StartWorldWithDigests(_)));
     let command = match message.command.ok_or(BadMessage::Missing("command"))? {
-        Wire::Submit(submit) => {
+        Wire::Submit(submit) | Wire::SubmitWithQueue(submit) => {
             let submission = Submission {
                 secrets: access::secrets_from_proto(message.secrets),
                 ..Submission::from(submit)
@@ -309,6 +313,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
             outcome: outcome(finish)?,
         },
         Wire::Access(command) => Command::Access(command.try_into()?),
+        Wire::Queue(command) => Command::Queue(queue::command_from_proto(command)?),
     };
     Ok(StampedCommand {
         stamp_ms: message.stamp_ms,

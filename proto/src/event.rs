@@ -193,6 +193,13 @@ pub enum EventKind {
         /// The evidence that its results are incorrect.
         reason: String,
     },
+    /// The job was preempted or held, and is queued again. It resumes by itself.
+    Suspended {
+        /// The step of the checkpoint from which the job will resume.
+        step: u64,
+        /// The reason, in one sentence.
+        reason: String,
+    },
     /// The job finished or was stopped. This is the last event of a submission.
     Finished {
         /// `completed`, `interrupted`, `cancelled` or `failed`.
@@ -252,7 +259,7 @@ pub struct RankTime {
     pub waiting_for_checkpoint_s: f64,
     /// Loading samples.
     pub data_s: f64,
-    /// Time before the first world was created.
+    /// Time before the first world was created, and time for which the job was suspended.
     pub queued_s: f64,
 }
 

@@ -301,6 +301,7 @@ impl Worker {
                 host: "127.0.0.1".to_owned(),
                 gpus: Vec::new(),
                 only_owner: None,
+                labels: Default::default(),
             }),
             ranks: Vec::new(),
         });

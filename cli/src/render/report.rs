@@ -253,6 +253,9 @@ fn describe(kind: &EventKind) -> Option<String> {
         EventKind::Stalled {
             stalled_s, reason, ..
         } => Some(format!("no step for {stalled_s} s; {reason}")),
+        EventKind::Suspended { step, reason } => {
+            Some(format!("{reason}; the job will resume from step {step}"))
+        }
         EventKind::Distrusted { worker, reason } => Some(format!(
             "worker {worker} is excluded from the job: {reason}"
         )),

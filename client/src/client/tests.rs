@@ -97,6 +97,34 @@ impl Clients for FakeCoordinator {
         Ok(Response::new(v1::SubmitReply::default()))
     }
 
+    async fn update_job(
+        &self,
+        _: Request<v1::UpdateJobRequest>,
+    ) -> Result<Response<v1::UpdateJobReply>, Status> {
+        not_implemented()
+    }
+
+    async fn set_policy(
+        &self,
+        _: Request<v1::SetPolicyRequest>,
+    ) -> Result<Response<v1::SetPolicyReply>, Status> {
+        not_implemented()
+    }
+
+    async fn show_policy(
+        &self,
+        _: Request<v1::ShowPolicyRequest>,
+    ) -> Result<Response<v1::Policy>, Status> {
+        not_implemented()
+    }
+
+    async fn show_usage(
+        &self,
+        _: Request<v1::ShowUsageRequest>,
+    ) -> Result<Response<v1::UsageReply>, Status> {
+        not_implemented()
+    }
+
     async fn list_jobs(
         &self,
         request: Request<v1::ListJobsRequest>,

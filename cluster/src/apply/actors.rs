@@ -3,7 +3,7 @@
 
 use super::{CommandResult, Refusal};
 use crate::access::{Actor, AuditRecord, check_name};
-use crate::command::Command;
+use crate::command::{Command, QueueCommand};
 use crate::state::{ClusterState, StopReason};
 
 impl ClusterState {
@@ -38,7 +38,7 @@ impl ClusterState {
         };
         let response = match command.job().filter(is_foreign) {
             Some(job) => Err(Refusal::ForeignJob(job.to_string())),
-            None => self.apply_command(command, entry_ms),
+            None => self.apply_command(Some(&actor), command, entry_ms),
         };
         self.audit.push(AuditRecord {
             seq: self.audit.next_seq(),
@@ -74,6 +74,23 @@ fn describe(command: &Command) -> (String, String) {
             (action, worker.to_string())
         }
         Command::Access(command) => command.describe(),
+        Command::Queue(QueueCommand::Update { update, .. }) => {
+            let action = match update.is_held {
+                Some(true) => "hold",
+                Some(false) => "release",
+                None => "update",
+            };
+            let priority = update.priority.map(|value| format!(" priority={value}"));
+            let limit = (update.time_limit_ms).map(|ms| format!(" time_limit_ms={ms}"));
+            (
+                action,
+                [Some(job), priority, limit].into_iter().flatten().collect(),
+            )
+        }
+        Command::Queue(QueueCommand::SetPolicy(policy)) => match policy.text {
+            Some(_) => ("set-policy", job),
+            None => ("clear-policy", job),
+        },
         // The leader proposes these itself, without an actor.
         Command::RegisterWorker { .. }
         | Command::StartWorld { .. }
@@ -83,6 +100,7 @@ fn describe(command: &Command) -> (String, String) {
         | Command::CommitManifest { .. }
         | Command::RejectManifest { .. }
         | Command::RecordHolders { .. }
+        | Command::Queue(_)
         | Command::Finish { .. } => ("internal", job),
     };
     (action.to_owned(), target)

@@ -13,6 +13,14 @@ use crate::job::table::Entry;
 /// The outcome's reason for a job that was stopped while it was queued.
 pub(super) const STOPPED_WHILE_QUEUED: &str = "it had no world";
 
+/// Appends the reason that the ranks reported, if any, to the queue's reason for stopping a job.
+pub(super) fn joined(eviction: &str, reported: &str) -> String {
+    match reported {
+        "" => eviction.to_owned(),
+        _ => format!("{eviction}; {reported}"),
+    }
+}
+
 /// Appends the settings that changed since the previous world to the new world's reason.
 pub(super) fn with_changes(reason: String, changes: &[Change]) -> String {
     if changes.is_empty() {

@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{CommandResult, Effect, Refusal};
-use crate::access::JobSecrets;
-use crate::command::Submission;
+use crate::access::{Actor, JobSecrets};
+use crate::command::{JobUpdate, Submission};
 use crate::ids::{Generation, History, ProcessId, Step};
 use crate::job::JobSpec;
 use crate::job::spec::{ENCRYPT_PATH, StopSpec, WorkersSpec};
 use crate::job::table::{Change, Table};
-use crate::state::{ClusterState, FoundCheckpoints, Job, OutcomeKind, Phase};
+use crate::state::{ClusterState, FoundCheckpoints, Job, OutcomeKind, Phase, QueueState};
 
 /// The history id for imported checkpoints, such as those that another cluster committed. A job's
 /// own history id starts at 1 and increases at each rollback or resubmission, so it never collides
@@ -26,27 +26,47 @@ const FOREIGN_HISTORY: History = History(0);
 impl ClusterState {
     pub(super) fn submit(
         &mut self,
+        actor: Option<&Actor>,
         mut submission: Submission,
         spec: Option<Box<JobSpec>>,
     ) -> CommandResult {
+        let Some(spec) = spec.map(|spec| *spec) else {
+            let message = "no coordinator has parsed the submitted job; submit it again";
+            return Err(Refusal::BadJob(message.to_owned()));
+        };
+        let stays_open = !submission.fresh && !submission.has_no_processes;
+        let open = self
+            .jobs
+            .get(&spec.name)
+            .filter(|job| stays_open && !job.has_ended());
+        let (queue, update) = match open {
+            Some(job) => (
+                QueueState::default(),
+                self.readmit(actor, &job.spec.queue, &spec)?,
+            ),
+            None => (self.admit(actor, &spec)?, JobUpdate::default()),
+        };
         let secrets = std::mem::take(&mut submission.secrets);
         let effect = self.submit_spec(submission, spec)?;
         match &effect {
-            Effect::Queued { job, .. } => self.job_mut(job)?.secrets = secrets,
-            // The running ranks keep their key. Processes that start later get the new values.
-            Effect::AlreadyRunning { job } if !secrets.sealed.is_empty() => {
-                self.job_mut(job)?.secrets.sealed = secrets.sealed;
+            Effect::Queued { job, .. } => {
+                let job = self.job_mut(job)?;
+                (job.secrets, job.queue) = (secrets, queue);
+            }
+            Effect::AlreadyRunning { job } => {
+                let job = self.job_mut(job)?;
+                job.update(update);
+                // The running ranks keep their key. Processes that start later get the new values.
+                if !secrets.sealed.is_empty() {
+                    job.secrets.sealed = secrets.sealed;
+                }
             }
             _ => {}
         }
         Ok(effect)
     }
 
-    fn submit_spec(&mut self, submission: Submission, spec: Option<Box<JobSpec>>) -> CommandResult {
-        let Some(spec) = spec.map(|spec| *spec) else {
-            let message = "no coordinator has parsed the submitted job; submit it again";
-            return Err(Refusal::BadJob(message.to_owned()));
-        };
+    fn submit_spec(&mut self, submission: Submission, spec: JobSpec) -> CommandResult {
         let is_fresh = submission.fresh;
         if submission.rules_version == 0 {
             return self.submit_by_legacy_rules(is_fresh, spec);
@@ -62,7 +82,7 @@ impl ClusterState {
                 job.import_checkpoints(*found);
             }
             let from = job.committed_step();
-            self.restore_job(name.clone(), job);
+            self.insert_job(name.clone(), job);
             return Ok(Effect::Queued { job: name, from });
         };
         let changes = job.spec.table().changed(spec.table());
@@ -90,7 +110,9 @@ impl ClusterState {
                 return Err(Refusal::IdentityMismatch { job: name, changes });
             }
             // No process is left that could continue with the old settings.
-            let replaces_job = has_no_processes && is_changed(&job.spec, &spec);
+            // A time limit starts again too, because the time between runs must not count.
+            let replaces_job = has_no_processes
+                && (is_changed(&job.spec, &spec) || spec.queue.time_limit_ms.is_some());
             if !job.has_ended() && !replaces_job {
                 if job.spec.work.identity != spec.work.identity {
                     return Err(Refusal::SettingsMismatch { job: name, changes });
@@ -180,6 +202,7 @@ fn new_job(spec: JobSpec, submitted_ms: u64) -> Job {
         num_submissions: 1,
         submitted_ms,
         secrets: JobSecrets::default(),
+        queue: QueueState::default(),
     }
 }
 

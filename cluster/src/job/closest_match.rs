@@ -5,7 +5,7 @@
 /// A word is close if it differs only in case, is a prefix (`eps`), is a substring or superstring
 /// (`batch_size` for `global_batch_size`), matches the initials (`lr`), or has a
 /// Damerau-Levenshtein similarity of at least 60%.
-pub(super) fn closest_match<'a>(
+pub(crate) fn closest_match<'a>(
     word: &str,
     candidates: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {

@@ -31,21 +31,21 @@ impl Error {
         error
     }
 
-    pub(super) fn push(&mut self, location: &str, message: impl fmt::Display) {
+    pub(crate) fn push(&mut self, location: &str, message: impl fmt::Display) {
         if !self.is_full() {
             self.lines.push(one_line(&format!("{location}: {message}")));
         }
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.lines.len() == Self::MAX_LINES
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.lines.is_empty()
     }
 
-    pub(super) fn or<T>(self, value: T) -> Result<T, Self> {
+    pub(crate) fn or<T>(self, value: T) -> Result<T, Self> {
         if self.is_empty() {
             Ok(value)
         } else {
@@ -63,12 +63,12 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 /// Returns `text` quoted and shortened, with terminal control characters escaped.
-pub(super) fn quoted(text: &str) -> String {
+pub(crate) fn quoted(text: &str) -> String {
     format!("{:?}", shortened(text))
 }
 
 /// Like [`quoted`], but without the quotes. Used for key and section names.
-pub(super) fn escaped(text: &str) -> String {
+pub(crate) fn escaped(text: &str) -> String {
     shortened(text).escape_debug().to_string()
 }
 

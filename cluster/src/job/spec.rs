@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::error::Error;
 use super::key::{Affects, Key, Kind};
+use super::queue::{self, QueueSpec};
 use super::resolve::Resolved;
 use super::schema::Section;
 use super::table::{Table, TableError};
@@ -43,6 +44,8 @@ pub struct JobSpec {
     /// The maximum number of times that all ranks restart together after some of them exit early.
     /// `None` if the job instead recovers from the training state that the surviving ranks hold.
     pub restarts: Option<u32>,
+    /// The scheduling settings.
+    pub queue: QueueSpec,
     /// The settings that the ranks interpret.
     pub work: TrainingSettings,
 }
@@ -222,7 +225,7 @@ pub fn top_level() -> Section {
 
 /// Returns the job file sections that the control plane interprets itself.
 #[must_use]
-pub fn sections() -> [Section; 2] {
+pub fn sections() -> [Section; 3] {
     let section = |name, keys: &[Key]| Section {
         name,
         // Placement and storage settings do not affect the results.
@@ -235,6 +238,7 @@ pub fn sections() -> [Section; 2] {
     [
         section("workers", &WORKERS_KEYS),
         section("checkpoint", &CHECKPOINT_KEYS),
+        section("queue", &queue::KEYS),
     ]
 }
 
@@ -288,6 +292,7 @@ impl JobSpec {
                 resolved.refuse("workers.partition", problem);
             }
         }
+        let queue = QueueSpec::read(&mut resolved);
         let mut table = resolved.finish()?;
         let invalid = |error: &dyn std::fmt::Display| Error::new("the job", error);
         let ControlPlaneSettings {
@@ -312,6 +317,7 @@ impl JobSpec {
             workers,
             checkpoint,
             restarts: None,
+            queue,
             work: TrainingSettings { identity, table },
         })
     }

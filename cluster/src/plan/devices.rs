@@ -3,6 +3,7 @@
 //! All ranks of a world (a job's process group) must share a numerics class: the same build and
 //! kind of hardware. `placement` and `standby` pick the individual devices.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -21,6 +22,8 @@ pub(super) struct Devices {
     slots: BTreeMap<WorkerName, i64>,
     /// The free GPU indices of each worker that has GPUs.
     gpus: BTreeMap<WorkerName, BTreeSet<u32>>,
+    /// Whether any CPU slot is free, and whether any GPU is. Computed on first use.
+    has_any: OnceCell<(bool, bool)>,
 }
 
 impl Devices {
@@ -50,12 +53,39 @@ impl Devices {
 
     /// Returns whether any free device matches `spec`.
     pub(super) fn can_serve(&self, spec: DeviceSpec) -> bool {
-        let slots = || self.slots.values().any(|slots| *slots > 0);
-        let gpus = || self.gpus.values().any(|gpus| !gpus.is_empty());
+        let (slots, gpus) = *self.has_any.get_or_init(|| {
+            let slots = self.slots.values().any(|slots| *slots > 0);
+            (slots, self.gpus.values().any(|gpus| !gpus.is_empty()))
+        });
         match spec {
-            DeviceSpec::Cpu => slots(),
-            DeviceSpec::Cuda(_) => gpus(),
-            DeviceSpec::Auto => slots() || gpus(),
+            DeviceSpec::Cpu => slots,
+            DeviceSpec::Cuda(_) => gpus,
+            DeviceSpec::Auto => slots || gpus,
+        }
+    }
+
+    /// Returns the free devices for which `keep` is true.
+    pub(super) fn filtered(&self, keep: impl Fn(&WorkerName, Device) -> bool) -> Self {
+        let mut kept = self.clone();
+        kept.has_any.take();
+        for (worker, slots) in &mut kept.slots {
+            if *slots > 0 && !keep(worker, Device::Cpu) {
+                *slots = 0;
+            }
+        }
+        for (worker, gpus) in &mut kept.gpus {
+            gpus.retain(|index| keep(worker, Device::Cuda(*index)));
+        }
+        kept
+    }
+
+    /// Returns the number of a worker's free CPU slots, or 1 for a free GPU.
+    pub(super) fn count(&self, worker: &WorkerName, device: Device) -> u32 {
+        match device {
+            Device::Cpu => u32::try_from(self.slots(worker)).unwrap_or_default(),
+            Device::Cuda(index) => {
+                u32::from((self.gpus.get(worker)).is_some_and(|gpus| gpus.contains(&index)))
+            }
         }
     }
 
@@ -74,7 +104,7 @@ impl Devices {
         &self,
         worker: &WorkerName,
         node: &'a Node,
-        kind: Kind,
+        kind: Kind<'_>,
     ) -> BTreeMap<&'a NumericsClass, Vec<u32>> {
         let mut by_class: BTreeMap<_, Vec<u32>> = BTreeMap::new();
         let Some(free) = self.gpus.get(worker) else {
@@ -89,6 +119,7 @@ impl Devices {
 
     /// Marks a device as in use.
     pub(super) fn take(&mut self, location: &DeviceLocation) {
+        self.has_any.take();
         match location.device {
             Device::Cpu => {
                 if let Some(slots) = self.slots.get_mut(&location.worker) {
@@ -109,9 +140,10 @@ impl Devices {
         &mut self,
         worker: &WorkerName,
         node: &Node,
-        kind: Kind,
+        kind: Kind<'_>,
         is_match: impl Fn(Pool<'_>) -> bool,
     ) -> bool {
+        self.has_any.take();
         let mut had_any = false;
         if kind == Kind::Slots {
             let slots = self.slots.get_mut(worker);
@@ -133,6 +165,7 @@ impl Devices {
     /// Marks a job's devices as free before all its processes are replaced. Skips devices that no
     /// longer exist on their worker.
     pub(super) fn release(&mut self, state: &ClusterState, job: &Job) {
+        self.has_any.take();
         for (worker, device) in job.occupied_devices() {
             match device {
                 Device::Cpu => {
@@ -176,8 +209,8 @@ pub(super) fn is_local(node: &Node) -> bool {
 }
 
 /// The kind of device for a world. A world never mixes kinds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind<'a> {
     /// CPU slots.
     Slots,
     /// Healthy GPUs.
@@ -186,18 +219,31 @@ pub(super) enum Kind {
         index: Option<u32>,
         /// Whether the job is a user's program, which needs no CUDA support in the worker's build.
         is_program: bool,
+        /// If given, only GPUs whose model name contains this text, ignoring case.
+        model: Option<&'a str>,
     },
 }
 
-impl Kind {
+impl<'a> Kind<'a> {
+    /// Returns the kind of a job's world that has a rank on `device`.
+    pub(super) fn of(device: Device, spec: &'a JobSpec) -> Self {
+        match device {
+            Device::Cpu => Kind::Slots,
+            Device::Cuda(_) => Kind::gpus_for(spec),
+        }
+    }
+
     /// Returns the kind of a job's worlds if they run on GPUs.
-    pub(super) fn gpus_for(spec: &JobSpec) -> Self {
+    pub(super) fn gpus_for(spec: &'a JobSpec) -> Self {
         let index = match spec.workers.device {
             DeviceSpec::Cuda(index) => index,
             DeviceSpec::Cpu | DeviceSpec::Auto => None,
         };
-        let is_program = spec.is_program();
-        Kind::Gpus { index, is_program }
+        Kind::Gpus {
+            index,
+            is_program: spec.is_program(),
+            model: spec.queue.gpu_model.as_deref(),
+        }
     }
 
     /// Returns the plural noun for messages.
@@ -215,10 +261,19 @@ impl Kind {
     pub(super) fn allows_gpu(self, gpu: &Gpu) -> bool {
         match self {
             Kind::Slots => false,
-            Kind::Gpus { index, is_program } => {
+            Kind::Gpus {
+                index,
+                is_program,
+                model,
+            } => {
+                let is_in_name = |model: &str| {
+                    let mut parts = gpu.name.as_bytes().windows(model.len().max(1));
+                    parts.any(|part| part.eq_ignore_ascii_case(model.as_bytes()))
+                };
                 gpu.fault.is_none()
                     && (is_program || !gpu.is_for_programs_only)
                     && index.is_none_or(|index| index == gpu.index)
+                    && model.is_none_or(is_in_name)
             }
         }
     }
@@ -226,17 +281,18 @@ impl Kind {
 
 /// Chooses the kind of device for a job's next world. For `device = "auto"`, also returns the
 /// reason.
-pub(super) fn choose_kind(
+pub(super) fn choose_kind<'a>(
     state: &ClusterState,
     observed: &Observed,
-    job: &Job,
+    job: &'a Job,
     last_class: Option<&NumericsClass>,
     (timeouts, now_ms): (Timeouts, u64),
-) -> (Kind, Option<String>) {
+) -> (Kind<'a>, Option<String>) {
     let on_gpus = Kind::gpus_for(&job.spec);
     match job.spec.workers.device {
         DeviceSpec::Cpu => return (Kind::Slots, None),
         DeviceSpec::Cuda(_) => return (on_gpus, None),
+        DeviceSpec::Auto if job.spec.queue.gpu_model.is_some() => return (on_gpus, None),
         DeviceSpec::Auto => {}
     }
     // Count all devices, not only the free ones: a job must not be placed on CPUs when another job
@@ -292,8 +348,11 @@ pub(super) fn choose_kind(
 
 /// Explains which registered GPUs a world of this kind cannot use, as a trailing clause. It is empty
 /// for CPU slots, and if the cluster has GPUs that are all usable.
-pub(super) fn unusable_gpus(state: &ClusterState, kind: Kind) -> String {
-    let Kind::Gpus { index, is_program } = kind else {
+pub(super) fn unusable_gpus(state: &ClusterState, kind: Kind<'_>) -> String {
+    let Kind::Gpus {
+        index, is_program, ..
+    } = kind
+    else {
         return String::new();
     };
     let nodes = state.nodes.iter();

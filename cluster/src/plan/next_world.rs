@@ -241,7 +241,14 @@ impl<'a> NextWorld<'a> {
         // acknowledged yet.
         let must_leave =
             |survivor: &Survivor<'_>| self.running.must_leave(&survivor.placement.location.worker);
-        survivors.sort_by_key(|survivor| (!self.is_at_step(survivor), must_leave(survivor)));
+        survivors.sort_by_key(|survivor| {
+            let is_preempted = self.running.is_preempted(survivor.placement.process);
+            (
+                !self.is_at_step(survivor),
+                must_leave(survivor),
+                is_preempted,
+            )
+        });
         survivors.truncate(max);
         let leaving = self.hand_over(&mut survivors, joining.len());
         survivors.sort_by_key(|survivor| (survivor.report.step.is_none(), survivor.rank));

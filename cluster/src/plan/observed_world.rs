@@ -33,6 +33,8 @@ pub struct ObservedWorld {
     pub progressed: bool,
     /// The highest number of applied steps in the step records, which may arrive late or never.
     pub applied_steps: Option<Step>,
+    /// The job's total number of steps according to those records; 0 if unknown.
+    pub total_steps: u64,
     /// The time at which the job had enough workers for its next world and began to wait for more.
     pub waiting_for_ranks_since_ms: Option<u64>,
     /// The progress of each standby.
@@ -140,6 +142,13 @@ impl Failures {
 }
 
 impl ObservedWorld {
+    /// Returns the time that the job's remaining steps take at its current speed, if known.
+    pub(super) fn remaining_ms(&self) -> Option<u64> {
+        let num_steps = self.total_steps.checked_sub(self.applied_steps?.0)?;
+        let step_us = Some(self.speed.step_us).filter(|step_us| *step_us > 0)?;
+        Some(num_steps.saturating_mul(step_us.into()) / 1000)
+    }
+
     /// Records the exit code of a rank's program; 0 means that the program did not fail.
     pub fn record_program_exit(&mut self, rank: RankId, exit_code: u32) {
         if self.program_failure.is_none() && self.exits.is_empty() {

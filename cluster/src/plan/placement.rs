@@ -2,13 +2,14 @@
 //! explains why the job must wait.
 //!
 //! The devices must come from one pool: they share a numerics class (the same build and kind of
-//! hardware), and their workers can reach each other. `plan` and `reservations` decide the order in
+//! hardware), and their workers can reach each other. `queue` and `reservations` decide the order in
 //! which jobs are served.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::devices::{self, Devices, Kind, Pool};
+use super::locality;
 use super::observed_world::ObservedWorld;
 use super::rank_order::group_by_machine;
 use super::reservations::QueuePosition;
@@ -19,7 +20,7 @@ use crate::command::Command;
 use crate::device::{Device, NumericsClass};
 use crate::ids::{JobName, ProcessId, WorkerName};
 use crate::job::variables;
-use crate::state::{ClusterState, DeviceLocation, Job, Placement, SuspectShards, World};
+use crate::state::{ClusterState, DeviceLocation, Job, Node, Placement, SuspectShards, World};
 use crate::tree;
 
 /// A request to start all ranks of a job as new processes.
@@ -35,7 +36,9 @@ pub(super) struct WorldRequest<'a> {
     /// The logical shards (fixed slices of the global batch) suspected of crashing ranks.
     pub(super) suspect_shards: Option<SuspectShards>,
     /// The kind of device to run on.
-    pub(super) kind: Kind,
+    pub(super) kind: Kind<'a>,
+    /// The maximum number of ranks.
+    pub(super) max: u32,
     /// The reason for choosing `kind`, if the job left the choice to the planner.
     pub(super) kind_reason: Option<String>,
     /// The job's position in the queue.
@@ -45,6 +48,7 @@ pub(super) struct WorldRequest<'a> {
 /// A worker with its free devices of one class.
 struct FreeWorker<'a> {
     name: &'a WorkerName,
+    node: &'a Node,
     slots: u32,
     /// The GPU indices. Either this or `slots` is used, never both.
     gpus: Vec<u32>,
@@ -105,7 +109,7 @@ struct CandidateScore<'a> {
 pub(super) fn no_free_devices(
     state: &ClusterState,
     job: &Job,
-    kind: Kind,
+    kind: Kind<'_>,
     kind_reason: Option<&str>,
     position: QueuePosition<'_>,
     is_reserved: bool,
@@ -128,7 +132,12 @@ pub(super) fn no_free_devices(
 }
 
 /// Returns the message that too few devices are free, or that the cluster has too few in total.
-fn shortage_message(job: &Job, kind: Kind, num_free: u32, position: QueuePosition<'_>) -> String {
+fn shortage_message(
+    job: &Job,
+    kind: Kind<'_>,
+    num_free: u32,
+    position: QueuePosition<'_>,
+) -> String {
     let (min, noun) = (job.spec.workers.min, kind.noun());
     match position.capacity {
         capacity if (1..min).contains(&capacity) => {
@@ -161,11 +170,12 @@ pub(super) fn place_world(
         observed_world,
         suspect_shards,
         kind,
+        max,
         kind_reason,
         position,
     } = request;
-    let (min, max) = (job.spec.workers.min, job.spec.workers.max);
-    let last_class = class_of_checkpoint(job);
+    let min = job.spec.workers.min;
+    let last_class = job.class_of_checkpoint();
     let failure_counts = match (observed_world, &job.world) {
         (Some(observed_world), Some(world)) => observed_world.failures_after(world, now_ms),
         _ => BTreeMap::new(),
@@ -183,6 +193,11 @@ pub(super) fn place_world(
     };
     let mut pools = candidates(state, free, job, kind);
     for candidate in &mut pools {
+        locality::pack(
+            &mut candidate.workers,
+            candidate.num_devices.min(max),
+            |worker| (worker.node, worker.num_devices()),
+        );
         let num_failures = |worker| failures(worker).map_or(0, |failures| failures.count);
         candidate
             .workers
@@ -321,23 +336,12 @@ pub(super) fn place_world(
     })
 }
 
-/// Returns the numerics class that produced the checkpoint from which the next world starts. A
-/// world that starts from the initial parameters may use any class.
-pub(super) fn class_of_checkpoint(job: &Job) -> Option<&NumericsClass> {
-    let generation = job.latest_manifest()?.generation;
-    let mut worlds = job.ledger.iter().rev();
-    worlds
-        .find(|entry| entry.generation == generation)?
-        .class
-        .as_ref()
-}
-
 /// Returns one candidate for each pool that has free devices.
 fn candidates<'a>(
     state: &'a ClusterState,
     free: &Devices,
     job: &Job,
-    kind: Kind,
+    kind: Kind<'_>,
 ) -> Vec<Candidate<'a>> {
     let mut by_pool: BTreeMap<Pool<'a>, Vec<FreeWorker<'a>>> = BTreeMap::new();
     for worker in free.workers() {
@@ -350,6 +354,7 @@ fn candidates<'a>(
         let mut add = |class, slots, gpus| {
             let free_worker = FreeWorker {
                 name: worker,
+                node,
                 slots,
                 gpus,
             };

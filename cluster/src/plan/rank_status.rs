@@ -23,6 +23,18 @@ pub(super) struct RunningJob<'a> {
     pub(super) observed: &'a Observed,
     pub(super) timeouts: Timeouts,
     pub(super) now_ms: u64,
+    /// The queue's limit on the job's processes, if it has set one.
+    pub(super) limit: Option<Limit<'a>>,
+}
+
+/// A limit on the number of a job's processes.
+#[derive(Clone, Copy)]
+pub(super) struct Limit<'a> {
+    pub(super) num_processes: u32,
+    /// The processes that must be the first to leave.
+    pub(super) leaving: &'a BTreeSet<ProcessId>,
+    /// The reason why they must leave, as a clause; empty if there are none.
+    pub(super) cause: &'a str,
 }
 
 /// The status of one rank of a world.
@@ -47,6 +59,37 @@ enum Presence {
 }
 
 impl<'a> RunningJob<'a> {
+    pub(super) fn new(
+        name: &'a JobName,
+        job: &'a Job,
+        state: &'a ClusterState,
+        observed: &'a Observed,
+        (timeouts, now_ms): (Timeouts, u64),
+    ) -> Self {
+        let observed_world = observed.worlds.get(name);
+        Self {
+            name,
+            job,
+            observed_world: observed_world.filter(|world| world.generation == job.generation),
+            state,
+            observed,
+            timeouts,
+            now_ms,
+            limit: None,
+        }
+    }
+
+    /// Returns the number of processes to run, given that the job wants `num_wanted`.
+    pub(super) fn limited(&self, num_wanted: u32) -> u32 {
+        let limit = self.limit.map_or(u32::MAX, |limit| limit.num_processes);
+        num_wanted.min(limit.max(self.job.spec.workers.min))
+    }
+
+    /// Returns whether the queue has given the device of a process to another job.
+    pub(super) fn is_preempted(&self, process: ProcessId) -> bool {
+        (self.limit).is_some_and(|limit| limit.leaving.contains(&process))
+    }
+
     /// Returns the first program failure in the job's current world.
     pub(super) fn program_failure(&self) -> Option<ProgramFailure> {
         self.observed_world?.program_failure
@@ -66,7 +109,7 @@ impl<'a> RunningJob<'a> {
         let (workers, required) = (self.job.spec.workers, self.required_ranks());
         (
             required.max(workers.min as usize),
-            required.max(workers.max as usize),
+            required.max(self.limited(workers.max) as usize),
         )
     }
 
@@ -240,9 +283,10 @@ impl<'a> RunningJob<'a> {
 
     /// Iterates over the usable standbys with their progress, oldest first.
     fn usable_standbys(&self) -> impl Iterator<Item = (ProcessId, &'a Standby)> {
-        let usable = self.job.standbys.iter().filter(|(_, location)| {
+        let usable = self.job.standbys.iter().filter(|(process, location)| {
             let is_connected = matches!(self.presence(location), Presence::Connected);
             is_connected
+                && !self.is_preempted(**process)
                 && !self.must_leave(&location.worker)
                 && self.device_fault(location).is_none()
         });

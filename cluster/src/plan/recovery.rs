@@ -181,7 +181,12 @@ fn reconfiguration_reason(
     }
     if size > max {
         let ranks = format_count(max as u64, "rank");
-        return Some(format!("scaling down to {ranks}"));
+        let cause = running.limit.map_or("", |limit| limit.cause);
+        return Some(
+            format!("scaling down to {ranks} {cause}")
+                .trim_end()
+                .to_owned(),
+        );
     }
     if let Some(joining) = ready.first().filter(|_| size < max) {
         let worker = &running.job.standbys[joining].worker;

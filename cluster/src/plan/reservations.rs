@@ -1,26 +1,21 @@
 //! First-come, first-served reservations. Free devices are reserved for jobs that are waiting for
-//! more, so that later, smaller jobs cannot starve them. `placement` picks the devices that a job
-//! gets.
+//! more, so that later, smaller jobs cannot starve them. If `queue` has allotted the devices, none
+//! are reserved here. `placement` picks the devices that a job gets.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::devices::{Devices, Kind, Pool};
 use super::observed::Observed;
+use super::requirements::{Classifier, Demand, Requirements};
 use super::timeouts::Timeouts;
+use super::verdict::Wait;
 use crate::command::Command;
-use crate::ids::{JobName, WorkerName};
-use crate::state::{ClusterState, Job, Node, Placement};
-
-/// The time, in multiples of the failure detection timeout, for which a disconnected worker still
-/// counts towards capacity. The worker may be restarting, or the leader may be new.
-const GRACE_PERIODS: u64 = 30;
+use crate::ids::JobName;
+use crate::state::{ClusterState, DeviceLocation, Job};
 
 /// The number of devices in each pool (devices that one job can use together), including busy ones.
 type Capacity<'a> = Rc<BTreeMap<Pool<'a>, u32>>;
-
-/// A job's kind of device, and its owner if some worker accepts only that user.
-type CapacityKey<'a> = (Kind, Option<&'a str>);
 
 /// The free devices, and the jobs that some of them are reserved for.
 pub(super) struct Reservations<'a> {
@@ -33,11 +28,11 @@ pub(super) struct Reservations<'a> {
     /// The free devices that are not reserved; `None` if no job is waiting.
     unreserved: Option<Devices>,
     /// The jobs that have reservations, in submission order.
-    waiting: Vec<(Kind, &'a JobName)>,
-    /// The users who have a worker that accepts only their jobs.
-    only_owners: BTreeSet<&'a str>,
-    /// The cached capacities for jobs that exclude no workers.
-    capacity_cache: Vec<(CapacityKey<'a>, Capacity<'a>)>,
+    waiting: Vec<(Kind<'a>, &'a JobName)>,
+    classifier: Classifier<'a>,
+    capacities: BTreeMap<Requirements<'a>, Capacity<'a>>,
+    /// The reasons why queued jobs wait, which hold until a device is taken or reserved.
+    waits: BTreeMap<Demand<'a>, Wait>,
 }
 
 /// The queue position of a job that finds too few devices, used to explain the wait.
@@ -63,10 +58,9 @@ impl<'a> Reservations<'a> {
             free: Devices::free(state, observed),
             unreserved: None,
             waiting: Vec::new(),
-            only_owners: (state.nodes.values())
-                .filter_map(|node| node.only_owner.as_deref())
-                .collect(),
-            capacity_cache: Vec::new(),
+            classifier: Classifier::new(state),
+            capacities: BTreeMap::new(),
+            waits: BTreeMap::new(),
         }
     }
 
@@ -83,7 +77,7 @@ impl<'a> Reservations<'a> {
     }
 
     /// Returns the queue position of a job that finds too few devices.
-    pub(super) fn position(&mut self, job: &Job, kind: Kind) -> QueuePosition<'a> {
+    pub(super) fn position(&mut self, job: &'a Job, kind: Kind<'a>) -> QueuePosition<'a> {
         let capacity = self.capacity(job, kind).values().copied().max();
         QueuePosition {
             capacity: capacity.unwrap_or_default(),
@@ -91,9 +85,21 @@ impl<'a> Reservations<'a> {
         }
     }
 
+    /// Returns the reason why a queued job waits, if that is known from a job with the same demand.
+    pub(super) fn known_wait(&self, job: &'a Job) -> Option<Wait> {
+        self.waits.get(&self.classifier.demand(job)).cloned()
+    }
+
+    /// Records the reason why a queued job waits. Call this before [`Self::reserve`].
+    pub(super) fn record_wait(&mut self, job: &'a Job, wait: &Wait) {
+        if !wait.waits_for_more_ranks {
+            self.waits.insert(self.classifier.demand(job), wait.clone());
+        }
+    }
+
     /// Reserves the devices that a waiting job could use, so that later jobs do not get them. A job
     /// that is too large for the cluster reserves nothing.
-    pub(super) fn reserve(&mut self, name: &'a JobName, job: &Job, kind: Kind) {
+    pub(super) fn reserve(&mut self, name: &'a JobName, job: &'a Job, kind: Kind<'a>) {
         let capacity = self.capacity(job, kind);
         let min = job.spec.workers.min;
         let fits = |pool: Pool<'_>| capacity.get(&pool).is_some_and(|count| *count >= min);
@@ -107,14 +113,17 @@ impl<'a> Reservations<'a> {
             reserves_any |= unreserved.reserve(worker, node, kind, fits);
         }
         self.unreserved = Some(unreserved);
+        if reserves_any {
+            self.waits.clear();
+        }
         if reserves_any && self.first_waiting(kind).is_none() {
             self.waiting.push((kind, name));
         }
     }
 
     /// Returns the first job that has reserved devices of this kind.
-    fn first_waiting(&self, kind: Kind) -> Option<&'a JobName> {
-        let is_same_kind = |other: Kind| (other == Kind::Slots) == (kind == Kind::Slots);
+    fn first_waiting(&self, kind: Kind<'_>) -> Option<&'a JobName> {
+        let is_same_kind = |other: Kind<'_>| (other == Kind::Slots) == (kind == Kind::Slots);
         let mut waiting = self
             .waiting
             .iter()
@@ -122,12 +131,13 @@ impl<'a> Reservations<'a> {
         waiting.next().map(|(_, name)| *name)
     }
 
-    /// Allocates the devices of a queued job's new world.
-    pub(super) fn start_world(&mut self, command: &Command) {
-        for rank in placements_in(command) {
-            self.free.take(&rank.location);
+    /// Allocates the devices of a queued job's new world, or of a new standby.
+    pub(super) fn take(&mut self, command: &Command) {
+        for location in locations_in(command) {
+            self.waits.clear();
+            self.free.take(location);
             if let Some(unreserved) = &mut self.unreserved {
-                unreserved.take(&rank.location);
+                unreserved.take(location);
             }
         }
     }
@@ -136,56 +146,26 @@ impl<'a> Reservations<'a> {
     /// remain free.
     pub(super) fn replace_world(&mut self, command: &Command, remaining: Devices) {
         self.free = remaining;
+        self.waits.clear();
         // Devices that the job released stay out of `unreserved`, so that later jobs cannot jump
         // the queue.
         if let Some(unreserved) = &mut self.unreserved {
-            for rank in placements_in(command) {
-                unreserved.take(&rank.location);
-            }
+            locations_in(command).for_each(|location| unreserved.take(location));
         }
     }
 
-    /// Lets a running job choose a device for one more standby. A standby is a process that waits
-    /// to join. A job that is short of ranks may use any free device. Other jobs may use only
-    /// unreserved devices.
-    pub(super) fn choose_standby(
-        &mut self,
-        is_short_of_ranks: impl FnOnce() -> bool,
-        choose: impl FnOnce(&mut Devices) -> Option<Command>,
-    ) -> Option<Command> {
-        let Some(unreserved) = &mut self.unreserved else {
-            return choose(&mut self.free);
-        };
-        let (from, other) = if is_short_of_ranks() {
-            (&mut self.free, unreserved)
-        } else {
-            (unreserved, &mut self.free)
-        };
-        let command = choose(from);
-        if let Some(Command::StartStandby { location, .. }) = &command {
-            other.take(location);
-        }
-        command
-    }
-
-    fn capacity(&mut self, job: &Job, kind: Kind) -> Capacity<'a> {
-        let is_cacheable = job.excluded_workers.is_empty();
-        // Jobs of users who have no worker of their own all see the same workers.
-        let owner = self.only_owners.get(job.spec.owner.as_str()).copied();
-        let cached = self
-            .capacity_cache
-            .iter()
-            .find(|(cached, _)| *cached == (kind, owner));
-        if let Some((_, cached)) = cached.filter(|_| is_cacheable) {
+    fn capacity(&mut self, job: &'a Job, kind: Kind<'a>) -> Capacity<'a> {
+        let requirements = self.classifier.requirements(job, kind);
+        if let Some(cached) = self.capacities.get(&requirements) {
             return Rc::clone(cached);
         }
         let mut counts: BTreeMap<Pool<'a>, u32> = BTreeMap::new();
         let state = self.state;
         for (worker, node) in &state.nodes {
-            let is_excluded = state.draining.contains(worker)
-                || self.observed.leaving.contains(worker)
-                || !job.can_run_on(worker, node);
-            if is_excluded || !self.is_expected(worker, node) {
+            let clock = (self.timeouts, self.now_ms);
+            if !job.can_run_on(worker, node)
+                || !self.observed.counts_as_capacity(state, worker, node, clock)
+            {
                 continue;
             }
             if kind == Kind::Slots {
@@ -197,29 +177,17 @@ impl<'a> Reservations<'a> {
             }
         }
         let counts = Rc::new(counts);
-        if is_cacheable {
-            self.capacity_cache
-                .push(((kind, owner), Rc::clone(&counts)));
-        }
+        self.capacities.insert(requirements, Rc::clone(&counts));
         counts
-    }
-
-    /// Returns whether a worker is connected or may reconnect shortly.
-    fn is_expected(&self, worker: &WorkerName, node: &Node) -> bool {
-        if let Some(current) = self.observed.connected.get(worker) {
-            return *current == node.incarnation;
-        }
-        let since = self.observed.silent_since_ms.get(worker);
-        since.is_some_and(|since| {
-            let silent_ms = self.now_ms.saturating_sub(*since);
-            silent_ms <= self.timeouts.detect_ms.saturating_mul(GRACE_PERIODS)
-        })
     }
 }
 
-fn placements_in(command: &Command) -> &[Placement] {
-    match command {
-        Command::StartWorld { world, .. } => &world.ranks,
-        _ => &[],
-    }
+/// Iterates over the locations of the processes that a command starts.
+fn locations_in(command: &Command) -> impl Iterator<Item = &DeviceLocation> {
+    let (ranks, standby) = match command {
+        Command::StartWorld { world, .. } => (&world.ranks[..], None),
+        Command::StartStandby { location, .. } => (&[][..], Some(location)),
+        _ => (&[][..], None),
+    };
+    ranks.iter().map(|rank| &rank.location).chain(standby)
 }

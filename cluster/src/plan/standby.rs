@@ -7,25 +7,30 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::devices::{Devices, Kind, is_local};
-use super::exclusion;
 use super::observed_world::{ObservedWorld, Standby};
 use super::rank_status::{RankStatus, RunningJob};
+use super::{exclusion, locality};
 use crate::command::Command;
-use crate::device::{Device, NumericsClass};
+use crate::device::{Device, DeviceSpec, NumericsClass};
 use crate::ids::{ProcessId, RankId, WorkerName};
-use crate::state::{DeviceLocation, Node, Phase, World};
+use crate::state::{DeviceLocation, Node, Phase, Placement, World};
 
 /// The score of a worker as the host of a new standby. Fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct LocationScore<'a> {
     num_failures: Reverse<u32>,
+    shares_host: bool,
+    shares_rack: bool,
     num_free: i64,
     worker: Reverse<&'a WorkerName>,
 }
 
-/// Returns the command that starts or stops the next standby, if any. A new standby's device is
-/// taken from `free`.
-pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Command> {
+/// Returns the command that starts or stops the next standby, if any. `locate` finds the device for
+/// a new one.
+pub(super) fn next(
+    running: &RunningJob<'_>,
+    locate: impl FnOnce() -> Option<DeviceLocation>,
+) -> Option<Command> {
     let job = running.job;
     let world = job.world.as_ref()?;
     let end_standby = |process: ProcessId, reason: String| Command::EndStandby {
@@ -66,18 +71,10 @@ pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Comma
     if job.standbys.len() == wanted {
         return None;
     }
-    let (worker, device) = best_location(running, world, free)?;
-    let incarnation = running.state.nodes[&worker].incarnation;
-    let location = DeviceLocation {
-        worker,
-        incarnation,
-        device,
-    };
-    free.take(&location);
     Some(Command::StartStandby {
         job: running.name.clone(),
         process: job.newest_process.next(),
-        location,
+        location: locate()?,
     })
 }
 
@@ -92,6 +89,9 @@ fn unusable_reason(
         .and_then(|observations| observations.standbys.get(&process));
     if let Some(Standby::Gone(cause)) = standby {
         return Some(cause.clone());
+    }
+    if let Some(limit) = running.limit.filter(|_| running.is_preempted(process)) {
+        return Some(format!("stopped {}", limit.cause));
     }
     let leave_reason = || {
         let worker = &location.worker;
@@ -112,37 +112,53 @@ pub(super) fn is_short_of_ranks(running: &RunningJob<'_>) -> bool {
 
 /// Returns the number of standbys wanted in addition to the ranks that stay.
 fn num_wanted(running: &RunningJob<'_>, world: &World) -> usize {
-    let max = running.bounds().1 + running.job.spec.workers.spares as usize;
+    let workers = running.job.spec.workers;
+    let max = running.required_ranks().max(workers.max as usize) as u32 + workers.spares;
+    let max = running.required_ranks().max(running.limited(max) as usize);
     max.saturating_sub(num_staying(running, world))
 }
 
 fn num_staying(running: &RunningJob<'_>, world: &World) -> usize {
-    let statuses = running.statuses(world);
-    let ranks = world.ranks.iter().zip(statuses);
-    let staying = ranks.filter(|(placement, status)| {
-        let is_lost = matches!(status, RankStatus::Unreachable(_) | RankStatus::Gone(_));
-        let unavailable = running.unavailable_reason(&placement.location);
-        !is_lost && unavailable.is_none() && !running.must_leave(&placement.location.worker)
-    });
+    let staying = ranks(running, world).filter(|(_, _, is_staying)| *is_staying);
     staying.count()
+}
+
+/// Iterates over the ranks of a world, each with whether it is expected to be in the next one.
+pub(super) fn ranks<'w>(
+    running: &RunningJob<'_>,
+    world: &'w World,
+) -> impl Iterator<Item = (RankId, &'w Placement, bool)> {
+    let ranks = (0u32..).map(RankId).zip(&world.ranks);
+    ranks
+        .zip(running.statuses(world))
+        .map(|((rank, placement), status)| {
+            let is_lost = matches!(status, RankStatus::Unreachable(_) | RankStatus::Gone(_));
+            let is_available = running.unavailable_reason(&placement.location).is_none();
+            let must_leave = running.must_leave(&placement.location.worker);
+            (rank, placement, !is_lost && is_available && !must_leave)
+        })
 }
 
 /// Chooses the worker and device for a new standby, in the job's numerics class (the same build and
 /// kind of hardware). Skips workers that are in backoff after startup failures, and workers whose
 /// machine currently cannot run the job.
-fn best_location(
-    running: &RunningJob<'_>,
-    world: &World,
-    free: &Devices,
-) -> Option<(WorkerName, Device)> {
-    let class = running.job.ledger.last()?.class.as_ref()?;
-    let kind = match world.ranks.first()?.location.device {
-        Device::Cpu => Kind::Slots,
-        Device::Cuda(_) => Kind::gpus_for(&running.job.spec),
-    };
+pub(super) fn best_location(running: &RunningJob<'_>, free: &Devices) -> Option<DeviceLocation> {
+    let (job, world) = (running.job, running.job.world.as_ref()?);
+    let class = job.ledger.last()?.class.as_ref()?;
+    let first = &world.ranks.first()?.location;
+    let kind = Kind::of(first.device, &job.spec);
     let freed = FreedDevices::new(running, world);
+    if !has_free_device(running, free) && freed.num_slots.is_empty() && freed.gpus.is_empty() {
+        return None;
+    }
     let nodes = &running.state.nodes;
-    let is_world_local = is_local(nodes.get(&world.ranks.first()?.location.worker)?);
+    let is_world_local = is_local(nodes.get(&first.worker)?);
+    // A hot spare is of more use away from the ranks whose failure it covers.
+    let is_spare = num_staying(running, world) + job.standbys.len() >= running.bounds().1;
+    let neighbors = world.ranks.iter().filter(|_| !is_spare);
+    let neighbors = neighbors.filter_map(|rank| nodes.get(&rank.location.worker));
+    let hosts: BTreeSet<&String> = neighbors.clone().map(|node| &node.host).collect();
+    let racks: BTreeSet<&str> = neighbors.filter_map(locality::rack).collect();
     let scores = free.workers().filter_map(|worker| {
         let node = nodes.get(worker);
         let node = node.filter(|node| is_local(node) == is_world_local);
@@ -161,13 +177,28 @@ fn best_location(
         let is_usable = !is_backing_off && !is_host_unusable && !running.must_leave(worker);
         let score = LocationScore {
             num_failures: Reverse(failures.map_or(0, |failures| failures.count)),
+            shares_host: hosts.contains(&node.host),
+            shares_rack: locality::rack(node).is_some_and(|rack| racks.contains(rack)),
             num_free,
             worker: Reverse(worker),
         };
         is_usable.then_some((score, device))
     });
     let best = scores.max_by(|(score, _), (other, _)| score.cmp(other));
-    best.map(|(best, device)| (best.worker.0.clone(), device))
+    best.map(|(best, device)| DeviceLocation {
+        worker: best.worker.0.clone(),
+        incarnation: nodes[best.worker.0].incarnation,
+        device,
+    })
+}
+
+/// Returns whether any device of the kind that the job runs on is free.
+fn has_free_device(running: &RunningJob<'_>, free: &Devices) -> bool {
+    let mut devices = running.job.occupied_devices();
+    free.can_serve(match devices.next() {
+        Some((_, Device::Cuda(_))) => DeviceSpec::Cuda(None),
+        _ => DeviceSpec::Cpu,
+    })
 }
 
 /// The devices of ranks that have exited. They belong to the job until its next world, so only its
@@ -209,7 +240,7 @@ impl<'a> FreedDevices<'a> {
         worker: &WorkerName,
         node: &Node,
         class: &NumericsClass,
-        kind: Kind,
+        kind: Kind<'_>,
     ) -> Option<(i64, Device)> {
         if kind == Kind::Slots {
             let exited = self.num_slots.get(worker).copied().unwrap_or_default();

@@ -99,4 +99,16 @@ scenarios! {
     stop
     stop_during_recovery
     submit_again
+    priority_shrinks
+    priority_suspends
+    priority_scripts
+    quotas
+    caps
+    fair_share
+    backfill
+    dependencies
+    holds_and_arrays
+    selectors
+    locality
+    admission
 }

@@ -87,6 +87,7 @@ impl Archive {
             name: name.to_string(),
             state: job.state.to_vec(),
             event_bytes: job.event_bytes,
+            ended_ms: 0,
         })
     }
 

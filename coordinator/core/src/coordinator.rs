@@ -13,7 +13,7 @@ use std::sync::Arc;
 use muster_cluster::access::Actor;
 use muster_cluster::command::{Command, RequestId, StampedCommand};
 use muster_cluster::ids::{Generation, JobName, ProcessId, WorkerName};
-use muster_cluster::plan::{CloseDirective, Observed, Timeouts, Wait};
+use muster_cluster::plan::{CloseDirective, Observed, QueueStatus, Timeouts, Wait};
 use muster_cluster::state::{ClusterState, Job, World};
 use muster_consensus::{Recovered, Replica, ReplicaId};
 use muster_proto::convert::LogEntry;
@@ -95,6 +95,7 @@ pub struct Coordinator {
     send_budget: SendBudget,
     worlds: BTreeMap<JobName, WorldTracker>,
     waits: BTreeMap<JobName, Wait>,
+    queue: BTreeMap<JobName, QueueStatus>,
     /// For each job, the generation of the world whose ranks must stop training, and whether they
     /// stop immediately or after the current step.
     closing: BTreeMap<JobName, (Generation, CloseDirective)>,
@@ -160,6 +161,7 @@ impl Coordinator {
             send_budget: SendBudget::default(),
             worlds: BTreeMap::new(),
             waits: BTreeMap::new(),
+            queue: BTreeMap::new(),
             closing: BTreeMap::new(),
             unresponsive: BTreeMap::new(),
             observations: PendingObservations::default(),
@@ -245,6 +247,10 @@ impl Coordinator {
 
     pub(crate) fn wait_reason(&self, job: &JobName) -> Option<String> {
         self.waits.get(job).map(|wait| wait.reason.clone())
+    }
+
+    pub(crate) fn queue_status(&self, job: &JobName) -> Option<&QueueStatus> {
+        self.queue.get(job)
     }
 
     /// Returns the progress of an open job.

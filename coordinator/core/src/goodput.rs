@@ -4,7 +4,8 @@
 //! A *world* is a job's process group, and is replaced whenever the set of ranks changes. Worlds
 //! are numbered by generation. A rank is counted from the creation of its world until the next
 //! world is created or the job ends. A queued job is counted with the size of its first world.
-//! Until that world exists, the job's minimum size is used.
+//! Until that world exists, the job's minimum size is used. A suspended job counts as queued, with
+//! the size of its last world.
 //!
 //! ```text
 //! submitted      created            first step       last step   rank lost   created, or ended
@@ -77,6 +78,8 @@ struct WorldTime {
     /// The rank-seconds that the ranks spent waiting for each other in the first step.
     rendezvous_s: f64,
     lost_s: Option<f64>,
+    /// The time at which the job returned to the queue from this world.
+    suspended_s: Option<f64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -133,6 +136,7 @@ impl Goodput {
                     step: *from_step,
                     rendezvous_s: 0.0,
                     lost_s: None,
+                    suspended_s: None,
                 });
             }
             EventKind::Step {
@@ -157,6 +161,12 @@ impl Goodput {
                     self.checkpointed.entry(*step).or_default(),
                     earlier_steps.into_values().fold(RankTime::default(), sum),
                 );
+            }
+            EventKind::Suspended { step, .. } => {
+                self.discard_after(*step);
+                if let Some(world) = self.worlds.last_mut() {
+                    world.suspended_s = Some(event.time);
+                }
             }
             EventKind::Finished { state, step, .. } => self.finish(event.time, state, *step),
             EventKind::Rank { .. }
@@ -250,6 +260,13 @@ impl Goodput {
         for (index, world) in self.worlds.iter().enumerate() {
             let next = self.worlds.get(index + 1);
             let until_s = next.map_or(end_s, |next| next.created_s);
+            if let Some(time_s) = world.suspended_s {
+                let is_clean = true;
+                let end = Some(JobEnd { time_s, is_clean });
+                world.add_non_step_time(&mut time, time_s, None, None, end);
+                time.queued_s += (until_s - time_s).max(0.0) * world.size;
+                continue;
+            }
             let is_current = next.is_none() && self.end.is_none();
             let closed_s = if is_current { status.closed_s } else { None };
             world.add_non_step_time(&mut time, until_s, next, closed_s, self.end);

@@ -34,6 +34,7 @@ mod goodput;
 mod job_progress;
 pub mod links;
 pub mod members;
+mod queue_view;
 pub mod ranks;
 pub mod snapshot;
 mod stall;

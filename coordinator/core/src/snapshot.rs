@@ -102,6 +102,8 @@ impl Snapshot {
             ended: Vec::new(),
             access: self.is_secure().then(|| self.state.access.as_ref().into()),
             audit: Vec::new(),
+            policy: (self.state.policy.text.is_some()).then(|| self.state.policy.as_ref().into()),
+            usage: convert::usage_to_proto(&self.state.usage),
         }
     }
 
@@ -144,6 +146,8 @@ impl Snapshot {
         for record in message.audit {
             state.audit.push(record.try_into()?);
         }
+        state.policy = Arc::new(message.policy.map(Into::into).unwrap_or_default());
+        state.usage = convert::usage_from_proto(message.usage);
         for mut job in message.jobs {
             let job_progress = JobProgress::from_proto(job.progress.take().unwrap_or_default());
             let (name, job) =

@@ -215,6 +215,7 @@ impl Coordinator {
                         .map(|gpu| gpu_view(gpu, busy_gpus.get(&(worker, gpu.index)).copied()))
                         .collect(),
                     machine: link.and_then(|link| link.machine.clone()),
+                    labels: node.labels.clone(),
                 }
             })
             .collect()
@@ -288,7 +289,10 @@ impl Coordinator {
             Phase::Ended(outcome) => outcome.reason.clone(),
             _ => {
                 let stall = || self.stall_reason(name, job, progress);
-                self.wait_reason(name).or_else(stall).unwrap_or_default()
+                let eviction = job.queue.eviction.iter();
+                let reasons = eviction.map(|eviction| eviction.reason.clone());
+                let reasons = reasons.chain(self.wait_reason(name).or_else(stall));
+                reasons.collect::<Vec<_>>().join("; ")
             }
         };
         let outcome = match &job.phase {
@@ -324,6 +328,7 @@ impl Coordinator {
             standbys: self.standby_views(name, job),
             arrangement: self.arrangement(name, job).cloned(),
             owner: job.spec.owner.clone(),
+            queue: Some(self.queue_view(name, job)),
             step_us: self
                 .current_tracker(name, job)
                 .map_or(0, |tracker| tracker.observed.speed.step_us),

@@ -142,6 +142,9 @@ fn add_event(curve_set: &mut CurveSet<'_>, event: &Event) -> Result<(), Error> {
             };
             curve_set.mark(mark("end", *step, text));
         }
+        EventKind::Suspended { step, reason } => {
+            curve_set.mark(mark("world", *step, reason.clone()));
+        }
         EventKind::Damaged { reason, .. }
         | EventKind::Unwritten { reason, .. }
         | EventKind::Stalled { reason, .. }

@@ -30,15 +30,14 @@ pub(super) fn rule(path: &str) -> Option<Rule> {
             "ServerReflectionInfo",
         ) => &Role::ALL,
         // Coordinators read metrics from the leader, and jobs for a dashboard that has no login.
-        ("Clients", "ListNodes" | "Curves" | "ListJobs" | "ShowJob" | "Logs")
+        ("Clients", "ListNodes" | "Curves" | "ListJobs" | "ShowJob" | "Logs" | "ShowUsage")
         | ("Operators", "Group") => &[Viewer, Submitter, Admin, Coordinator],
-        ("Clients", "ShowLedger" | "Events") => &[Viewer, Submitter, Admin],
-        ("Clients", "SubmitJob" | "StopJob" | "ScaleJob" | "AbandonState" | "TellStacks") => {
-            &[Submitter, Admin]
-        }
+        ("Clients", "ShowLedger" | "Events" | "ShowPolicy") => &[Viewer, Submitter, Admin],
+        ("Clients", "SubmitJob" | "StopJob" | "ScaleJob" | "AbandonState" | "TellStacks")
+        | ("Clients", "UpdateJob") => &[Submitter, Admin],
         // A coordinator's key creates the first admin, and replaces a lost one.
         ("Access", "CreateToken") => &[Admin, Coordinator],
-        ("Clients", "DrainNode")
+        ("Clients", "DrainNode" | "SetPolicy")
         | ("Operators", "ChangeGroup" | "Transfer" | "TestHooks" | "Backup")
         | ("Access", "ListTokens" | "Revoke" | "RotateCa" | "Audit") => &[Admin],
         ("Files", "Has") => &[Submitter, Admin],

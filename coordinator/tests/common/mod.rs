@@ -414,6 +414,7 @@ fn resolve_job(
             keep: 3,
         },
         restarts: None,
+        queue: Default::default(),
         work: TrainingSettings::default(),
     })
 }

@@ -49,6 +49,7 @@ pub(super) fn rebuild_job(
         workers,
         checkpoint,
         restarts: None,
+        queue: Default::default(),
         work: TrainingSettings {
             identity: String::new(),
             table,

@@ -14,6 +14,7 @@ use muster_cluster::job::{Affects, JobSpec, Table, TrainingSettings};
 use v1::job::Stop;
 
 use super::error::{BadMessage, invalid};
+use super::queue::{spec_from_proto, spec_to_proto};
 use super::values::job_name;
 use crate::v1;
 
@@ -29,6 +30,7 @@ pub fn job_to_proto(spec: &JobSpec) -> v1::Job {
         workers,
         checkpoint,
         restarts,
+        queue,
         work: TrainingSettings { identity, table },
     } = spec;
     v1::Job {
@@ -45,6 +47,7 @@ pub fn job_to_proto(spec: &JobSpec) -> v1::Job {
         identity: identity.clone(),
         table: Some(table_to_proto(table)),
         restarts: *restarts,
+        queue: spec_to_proto(queue),
     }
 }
 
@@ -67,6 +70,7 @@ pub fn job_from_proto(message: v1::Job) -> Result<JobSpec, BadMessage> {
         workers: workers_from_proto(message.workers.or(message.encrypted_workers))?,
         checkpoint: checkpoint_from_proto(message.checkpoint)?,
         restarts: message.restarts,
+        queue: spec_from_proto(message.queue.unwrap_or_default())?,
         work: TrainingSettings {
             identity: message.identity,
             table: table_from_proto(message.table.unwrap_or_default()),

@@ -24,6 +24,7 @@ use prost::{DecodeError, Message as _};
 use super::access::{secrets_from_proto, secrets_to_proto};
 use super::error::{BadMessage, invalid};
 use super::legacy;
+use super::queue::{state_from_proto, state_to_proto};
 use super::spec::{job_from_proto, job_to_proto, table_from_proto, table_to_proto};
 use super::values::{finish, job_name, outcome, request_id, worker_name};
 use super::world::placements;
@@ -156,6 +157,7 @@ pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
         previous_settings: job.previous_settings.as_ref().map(table_to_proto),
         job_spec: Some(job_to_proto(&job.spec)),
         secrets: secrets_to_proto(&job.secrets),
+        queue: Some(state_to_proto(&job.queue)),
     }
 }
 
@@ -203,6 +205,12 @@ pub fn job_from_snapshot(
     for view in message.distrusted {
         distrusted.insert(worker_name(&view.worker)?, view.reason);
     }
+    let mut queue = state_from_proto(message.queue.unwrap_or_default())?;
+    // Earlier builds did not record when a job left the queue.
+    if message.world.is_some() && queue.running_since_ms.is_none() {
+        let mut starts_ms = ledger.iter().map(|world| world.stamp_ms);
+        queue.running_since_ms = starts_ms.find(|start_ms| *start_ms >= message.submitted_ms);
+    }
     let job = Job {
         spec,
         phase,
@@ -222,6 +230,7 @@ pub fn job_from_snapshot(
         num_submissions: message.num_submissions,
         submitted_ms: message.submitted_ms,
         secrets: secrets_from_proto(message.secrets),
+        queue,
     };
     Ok((name, job))
 }
@@ -283,6 +292,7 @@ pub fn response_to_proto(
             | Effect::WorkerExcluded { .. }
             | Effect::ManifestCommitted { .. }
             | Effect::ManifestRejected { .. }
+            | Effect::Suspended { .. }
             | Effect::Finished { .. },
         ) => Wire::Done(true),
     };

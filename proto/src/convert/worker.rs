@@ -9,6 +9,7 @@ use muster_cluster::ids::{Incarnation, WorkerName};
 use muster_cluster::state::Node;
 
 use super::error::BadMessage;
+use super::queue::labels_from_proto;
 use crate::v1;
 
 /// Converts a worker's registration to a message.
@@ -22,6 +23,7 @@ pub fn register(worker: &WorkerName, node: &Node) -> v1::RegisterWorker {
         host: node.host.clone(),
         gpus: node.gpus.iter().map(Into::into).collect(),
         only_owner: node.only_owner.clone(),
+        labels: node.labels.clone(),
     }
 }
 
@@ -52,6 +54,7 @@ pub fn node(message: v1::RegisterWorker) -> Result<Node, BadMessage> {
         gpus,
         host: message.host,
         only_owner: message.only_owner,
+        labels: labels_from_proto(message.labels)?,
     })
 }
 
@@ -155,6 +158,7 @@ mod tests {
             gpus: indices.iter().map(gpu).collect(),
             host: "10.0.0.2".to_owned(),
             only_owner: None,
+            labels: Default::default(),
         }
     }
 

@@ -76,6 +76,7 @@ impl Worker {
             host: "127.0.0.1".to_owned(),
             gpus: Vec::new(),
             only_owner: None,
+            labels: Default::default(),
         };
         let node = Node::Worker { host, incarnation };
         env.net

@@ -20,7 +20,7 @@ impl ClusterState {
     ) -> CommandResult {
         let name = spec.name.clone();
         let Some(job) = self.jobs.get_mut(&name).map(Arc::make_mut) else {
-            self.restore_job(name.clone(), new_job(spec, self.stamp_ms));
+            self.insert_job(name.clone(), new_job(spec, self.stamp_ms));
             return Ok(Effect::Queued {
                 job: name,
                 from: Step(0),

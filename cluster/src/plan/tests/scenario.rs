@@ -45,8 +45,11 @@
 //! damaged j1 step=100 [history=1]     a checkpoint turned out to be corrupt
 //! end j1 step=1000                    the world completed the job
 //! ```
+//!
+//! [`queue`] describes the events of the queue.
 
 mod line;
+mod queue;
 mod text;
 
 use std::collections::BTreeMap;
@@ -60,7 +63,7 @@ use crate::plan::{
 use crate::state::{ClusterState, OutcomeKind, Phase, StopReason, World};
 use crate::testing::{job, manifest, outcome, submit_with, worker};
 use line::Line;
-use text::{describe, format_gpu, format_suspect_shards};
+use text::{describe, describe_response, format_gpu, format_suspect_shards};
 
 /// Runs a scenario, and returns the same text with the actual results of each block.
 pub(super) fn run_scenario(text: &str) -> String {
@@ -103,7 +106,10 @@ impl Scenario {
         let name = line.words.first().copied().unwrap_or_default();
         let now_ms = self.now_ms;
         match verb {
-            "at" => self.now_ms = name.parse().unwrap(),
+            "at" => {
+                self.now_ms = name.parse().unwrap();
+                self.observed.wall_ms = self.now_ms;
+            }
             "worker" => {
                 let last = self
                     .state
@@ -271,7 +277,7 @@ impl Scenario {
                     out,
                 );
             }
-            _ => panic!("{text:?}: unknown event; see the header of scenario.rs"),
+            _ => self.on_queue_event(verb, &line, out),
         }
     }
 
@@ -310,6 +316,7 @@ impl Scenario {
             silent_since_ms: workers.map(|name| (name.clone(), self.now_ms)).collect(),
             leaving: self.observed.leaving.clone(),
             worlds: worlds.collect(),
+            wall_ms: self.now_ms,
         };
     }
 
@@ -356,46 +363,9 @@ impl Scenario {
     }
 
     fn command(&mut self, command: Command, out: &mut String) {
-        use crate::apply::Effect;
-        let text = match self.apply(command) {
-            Ok(Effect::Registered) => return,
-            Ok(Effect::Queued { job, from }) => format!("{job} is queued, from step {from}"),
-            Ok(Effect::AlreadyFinished { job, step }) => {
-                format!("{job} has already finished at step {step}")
-            }
-            Ok(Effect::AlreadyRunning { job }) => format!("{job} is already running"),
-            Ok(Effect::Stopping {
-                job,
-                is_stopped: true,
-            }) => format!("{job} stops immediately"),
-            Ok(Effect::Stopping { job, .. }) => format!("{job} stops at the next step boundary"),
-            Ok(Effect::ManifestCommitted { job, step }) => {
-                format!("{job} has a checkpoint at step {step}")
-            }
-            Ok(Effect::ManifestRejected { job, step }) => {
-                format!("{job} drops its checkpoint at step {step}")
-            }
-            Ok(Effect::Finished { job }) => format!("{job} has ended"),
-            Ok(Effect::Scaled { job, max }) => format!("{job} is scaled to at most {max} ranks"),
-            Ok(Effect::StateAbandoned { job }) => {
-                format!("{job} stops waiting for unreachable ranks")
-            }
-            Ok(Effect::Drained {
-                worker,
-                is_draining,
-            }) => match is_draining {
-                true => format!("{worker} is draining"),
-                false => format!("{worker} is back in service"),
-            },
-            Ok(
-                effect @ (Effect::WorldStarted { .. }
-                | Effect::StandbyStarted
-                | Effect::StandbyEnded
-                | Effect::WorkerExcluded { .. }),
-            ) => panic!("only the planner causes {effect:?}"),
-            Err(refusal) => format!("refused: {refusal}"),
-        };
-        writeln!(out, "{text}").unwrap();
+        if let Some(text) = describe_response(self.apply(command)) {
+            writeln!(out, "{text}").unwrap();
+        }
     }
 
     /// Applies decisions until none are left. Devices that one job releases may serve another job
@@ -486,6 +456,7 @@ impl Scenario {
                 reason,
                 ..
             } => writeln!(out, "{job} excludes {worker}    ({reason})").unwrap(),
+            Command::Queue(command) => writeln!(out, "{}", queue::describe(command)).unwrap(),
             other => panic!("the planner never proposes {other:?}"),
         }
         self.apply(command)

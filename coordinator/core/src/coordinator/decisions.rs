@@ -68,6 +68,7 @@ impl Coordinator {
             }
         }
         self.waits = plan.waits;
+        self.queue = plan.queue;
         self.unresponsive = plan.unresponsive;
         self.closing.clear();
         for (name, closing) in plan.closing {
@@ -77,14 +78,8 @@ impl Coordinator {
             }
         }
         for command in plan.commands {
-            if let Command::StartWorld { job, .. }
-            | Command::StartStandby { job, .. }
-            | Command::EndStandby { job, .. }
-            | Command::ExcludeWorker { job, .. }
-            | Command::Finish { job, .. } = &command
-                && !deferred.contains(job)
-            {
-                self.propose_once(ProposalKind::Plan(job.clone()), command, outputs);
+            if let Some(job) = command.job().filter(|job| !deferred.contains(job)) {
+                self.propose_once(ProposalKind::Plan(job), command, outputs);
             }
         }
     }
@@ -92,8 +87,8 @@ impl Coordinator {
     /// Checks a client's command before it is proposed, and returns the reason to refuse it, if
     /// any.
     ///
-    /// - `Submit` is refused if the job is invalid. Otherwise the validated spec is stored in the
-    ///   command, so that all replicas and ranks use the same spec.
+    /// - `Submit` is refused if the job is invalid, or if its user has too many jobs. Otherwise the
+    ///   validated spec is stored in the command, so that all replicas and ranks use the same spec.
     /// - `AbandonState` is refused if it would not change the plan. Only the leader has the
     ///   observations needed to check this.
     ///
@@ -114,11 +109,12 @@ impl Coordinator {
         let job = match command {
             Command::AbandonState { job } => job,
             Command::Submit { submission, spec } => {
-                match self.resolve_submission(submission, spec.take()) {
-                    Ok(resolved) => *spec = Some(resolved),
-                    Err(error) => return Some(Refusal::BadJob(error.to_string())),
-                }
-                return None;
+                return match self.resolve_submission(submission, spec.take()) {
+                    Ok(resolved) => {
+                        (self.state.check_job_limit(actor, spec.insert(resolved))).err()
+                    }
+                    Err(error) => Some(Refusal::BadJob(error.to_string())),
+                };
             }
             _ => return None,
         };
@@ -207,6 +203,7 @@ impl Coordinator {
             }
         }
         self.observed.connected = connected;
+        self.observed.wall_ms = now.wall_ms;
         // A worker whose new registration has not been applied yet may offer fewer devices than the
         // state shows.
         let is_registered = |link: &Link| self.state.nodes.get(&link.worker) == Some(&link.node);

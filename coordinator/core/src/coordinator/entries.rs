@@ -64,16 +64,16 @@ impl Coordinator {
             let response = self.state.apply(stamped);
             return self.finish_proposal(request, response, outputs);
         }
-        let name = stamped.command.job();
-        if let Some(name) = &name
-            && let Err(error) = self.unarchive(name)
-        {
-            let reason = format!("job {name} was written by an incompatible version: {error}");
-            outputs.push(Output::Broken { reason });
-            return;
+        let names = stamped.command.required_jobs();
+        for name in &names {
+            if let Err(error) = self.unarchive(name) {
+                let reason = format!("job {name} was written by an incompatible version: {error}");
+                outputs.push(Output::Broken { reason });
+                return;
+            }
         }
         self.change_state(stamped, request, outputs);
-        if let Some(name) = name {
+        for name in names {
             self.archive_if_ended(name);
         }
     }

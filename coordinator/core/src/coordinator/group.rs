@@ -391,6 +391,7 @@ impl Coordinator {
         self.links.clear();
         self.worlds.clear();
         self.waits.clear();
+        self.queue.clear();
         self.closing.clear();
         self.unresponsive.clear();
         self.in_flight.clear();

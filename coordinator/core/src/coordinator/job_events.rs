@@ -16,6 +16,7 @@ use muster_proto::event::{Event, EventKind};
 
 use super::{Coordinator, Output, ms_to_seconds};
 use crate::goodput::LiveStatus;
+use crate::queue_view::goodput_s;
 
 impl Coordinator {
     /// Publishes the events of an applied command. `command` is `None` for a submission, because
@@ -70,6 +71,11 @@ impl Coordinator {
                 step: step.0,
                 reason: reason.clone(),
             },
+            (Effect::Suspended { .. }, _) => EventKind::Suspended {
+                step: job.committed_step().0,
+                reason: (job.queue.eviction.as_ref())
+                    .map_or_else(String::new, |eviction| eviction.reason.clone()),
+            },
             (Effect::Finished { .. }, _)
             | (
                 Effect::Stopping {
@@ -82,6 +88,14 @@ impl Coordinator {
             },
             _ => return,
         };
+        if let EventKind::Finished { rank_time, .. } = &payload {
+            let key = self.state.account_of(job);
+            if let Some(account) = self.state.usage.accounts.get_mut(&key) {
+                let (useful_s, measured_s) = goodput_s(job, *rank_time);
+                account.useful_s += useful_s;
+                account.measured_s += measured_s;
+            }
+        }
         let event = |history: History, payload| Event {
             time: self.time_s(),
             job: name.to_string(),
@@ -195,6 +209,7 @@ fn affected_job(effect: &Effect) -> Option<&JobName> {
         | Effect::WorkerExcluded { job, .. }
         | Effect::ManifestCommitted { job, .. }
         | Effect::ManifestRejected { job, .. }
+        | Effect::Suspended { job }
         | Effect::Finished { job } => Some(job),
         Effect::AlreadyFinished { .. }
         | Effect::AlreadyRunning { .. }

@@ -469,6 +469,7 @@ impl Coordinator {
         observed.progressed |= is_latest_generation;
         if let v1::step_record::Record::Applied(applied) = record {
             observed.applied_steps = observed.applied_steps.max(Some(Step(applied.step)));
+            observed.total_steps = applied.total_steps;
             if is_latest_generation {
                 timings.record(world, applied, &mut observed.speed);
             }

@@ -62,6 +62,7 @@ impl WorldTime {
             step: self.step,
             rendezvous_s: self.rendezvous_s,
             lost_s: self.lost_s,
+            suspended_s: self.suspended_s,
         }
     }
 
@@ -78,6 +79,7 @@ impl WorldTime {
             step: world.step,
             rendezvous_s: world.rendezvous_s,
             lost_s: world.lost_s,
+            suspended_s: world.suspended_s,
         }
     }
 }

@@ -31,6 +31,7 @@ pub(in crate::convert) fn spec() -> JobSpec {
             keep: 2,
         },
         restarts: None,
+        queue: Default::default(),
         work: TrainingSettings {
             identity: "1d".to_owned(),
             table,

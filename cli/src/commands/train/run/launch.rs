@@ -177,7 +177,7 @@ impl<'a> Launch<'a> {
         run_on_nodes(nodes, local, async |rendezvous, ranks_per_node| {
             self.node.index = Some(0);
             self.ranks = self.ranks.on_nodes(ranks_per_node, (nodes.min, nodes.max));
-            self.run(Some(rendezvous)).await
+            Box::pin(self.run(Some(rendezvous))).await
         })
         .await
     }

@@ -1,6 +1,7 @@
 //! Parses one line of a scenario into words, numbers and a rank's report.
 
 use crate::ids::{ProcessId, RankId, Step};
+use crate::job::queue::parse_label;
 use crate::plan::CloseReport;
 use crate::state::Node;
 use crate::testing::{gpus, node};
@@ -57,6 +58,11 @@ impl<'a> Line<'a> {
             host.clone_into(&mut node.host);
         }
         node.only_owner = self.find("only").map(str::to_owned);
+        let labels = self
+            .words
+            .iter()
+            .filter_map(|word| word.strip_prefix("label="));
+        node.labels = labels.map(|label| parse_label(label).unwrap()).collect();
         let model = self.find("gpu").unwrap_or("a");
         node.gpus = gpus(number("gpus").unwrap_or(0), model, build);
         for gpu in &mut node.gpus {

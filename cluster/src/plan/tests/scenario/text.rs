@@ -2,10 +2,54 @@
 
 use std::collections::BTreeMap;
 
+use crate::apply::{CommandResult, Effect};
 use crate::device::Device;
 use crate::ids::RankId;
 use crate::segments::Holders;
 use crate::state::{CatchUp, RankRecovery, RecoveryPlan, SuspectShards, World};
+
+/// Formats the response to a user's command; `None` if it has nothing to report.
+pub(super) fn describe_response(response: CommandResult) -> Option<String> {
+    Some(match response {
+        Ok(Effect::Registered) => return None,
+        Ok(Effect::Queued { job, from }) => format!("{job} is queued, from step {from}"),
+        Ok(Effect::AlreadyFinished { job, step }) => {
+            format!("{job} has already finished at step {step}")
+        }
+        Ok(Effect::AlreadyRunning { job }) => format!("{job} is already running"),
+        Ok(Effect::Stopping {
+            job,
+            is_stopped: true,
+        }) => format!("{job} stops immediately"),
+        Ok(Effect::Stopping { job, .. }) => format!("{job} stops at the next step boundary"),
+        Ok(Effect::ManifestCommitted { job, step }) => {
+            format!("{job} has a checkpoint at step {step}")
+        }
+        Ok(Effect::ManifestRejected { job, step }) => {
+            format!("{job} drops its checkpoint at step {step}")
+        }
+        Ok(Effect::Suspended { job }) => format!("{job} is queued again"),
+        Ok(Effect::Finished { job }) => format!("{job} has ended"),
+        Ok(Effect::Scaled { job, max }) => format!("{job} is scaled to at most {max} ranks"),
+        Ok(Effect::StateAbandoned { job }) => {
+            format!("{job} stops waiting for unreachable ranks")
+        }
+        Ok(Effect::Drained {
+            worker,
+            is_draining,
+        }) => match is_draining {
+            true => format!("{worker} is draining"),
+            false => format!("{worker} is back in service"),
+        },
+        Ok(
+            effect @ (Effect::WorldStarted { .. }
+            | Effect::StandbyStarted
+            | Effect::StandbyEnded
+            | Effect::WorkerExcluded { .. }),
+        ) => panic!("only the planner causes {effect:?}"),
+        Err(refusal) => format!("refused: {refusal}"),
+    })
+}
 
 /// Formats a world (process group): its number, its first step, and each rank's logical shards
 /// (fixed slices of the global batch).

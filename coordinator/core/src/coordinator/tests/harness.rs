@@ -215,6 +215,7 @@ impl Harness {
             host: "127.0.0.1".to_owned(),
             gpus,
             only_owner: None,
+            labels: Default::default(),
         };
         let hello = v1::WorkerHello {
             reads_job_spec: true,
@@ -432,6 +433,7 @@ pub(super) fn resolve_job(
         workers,
         checkpoint,
         restarts: None,
+        queue: Default::default(),
         work: TrainingSettings {
             identity: submission.data_digest.clone(),
             table,

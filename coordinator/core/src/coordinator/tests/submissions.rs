@@ -92,6 +92,7 @@ fn worker_on_an_older_build_gets_no_ranks_until_restarted() {
         host: "127.0.0.1".to_owned(),
         gpus: Vec::new(),
         only_owner: None,
+        labels: Default::default(),
     };
     let hello = v1::WorkerHello {
         worker: Some(worker),

@@ -11,6 +11,7 @@ fn worker_a_on(incarnation: u64, host: &str) -> v1::RegisterWorker {
         host: host.to_owned(),
         gpus: Vec::new(),
         only_owner: None,
+        labels: Default::default(),
     }
 }
 

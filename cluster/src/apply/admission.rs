@@ -1,0 +1,224 @@
+//! Checks a submission's queue settings against the policy and the other jobs.
+
+use std::collections::BTreeMap;
+
+use super::Refusal;
+use crate::access::{Actor, Role};
+use crate::command::JobUpdate;
+use crate::ids::JobName;
+use crate::job::JobSpec;
+use crate::job::queue::QueueSpec;
+use crate::state::{ClusterState, Phase, QueueState};
+
+impl ClusterState {
+    /// Refuses a new job of a user who has too many open jobs. The leader checks this before it
+    /// proposes a submission, so that a flood of submissions does not reach the log.
+    ///
+    /// # Errors
+    /// Returns the refusal.
+    pub fn check_job_limit(&self, actor: Option<&Actor>, spec: &JobSpec) -> Result<(), Refusal> {
+        let (policy, owner) = (&self.policy, &spec.owner);
+        let limit = policy.max_jobs_per_user;
+        if (policy.text.is_none() && !has_role(actor, Role::Submitter))
+            || self.open.contains(&spec.name)
+            || self.usage.num_jobs_of(owner) < u64::from(limit)
+        {
+            return Ok(());
+        }
+        Err(Refusal::Queue(format!(
+            "user {owner:?} has reached the limit of {limit} queued and running jobs; wait for \
+             some to end, cancel some, or ask an admin to raise max_jobs_per_user"
+        )))
+    }
+
+    /// Checks a submission that would queue a job, and returns the job's initial state.
+    pub(super) fn admit(
+        &self,
+        actor: Option<&Actor>,
+        spec: &JobSpec,
+    ) -> Result<QueueState, Refusal> {
+        self.check_priority(actor, &spec.owner, spec.queue.priority)?;
+        self.check_team(actor, spec)?;
+        self.check_cycle(spec)?;
+        let mut pending = BTreeMap::new();
+        for (name, condition) in &spec.queue.after {
+            let Some(job) = self.jobs.get(name) else {
+                return Err(Refusal::Queue(format!(
+                    "job {} depends on job {name}, which does not exist; submit that job first",
+                    spec.name
+                )));
+            };
+            if actor.is_some_and(|actor| !actor.can_access_job_of(&job.spec.owner)) {
+                return Err(Refusal::ForeignJob(name.to_string()));
+            } else if !job.has_ended() {
+                pending.insert(name.clone(), *condition);
+            } else if !condition.is_met(job.has_completed()) {
+                return Err(Refusal::Queue(format!(
+                    "job {} needs job {name} to {}, but it has already ended ({}); submit that job \
+                     again, or remove the dependency",
+                    spec.name,
+                    condition.verb(),
+                    job.phase.as_str()
+                )));
+            }
+        }
+        Ok(QueueState {
+            is_held: spec.queue.starts_held,
+            pending,
+            ..QueueState::default()
+        })
+    }
+
+    /// Checks the submission of a job that is already open, and returns the changes to apply. A
+    /// setting that the submission omits keeps its value.
+    pub(super) fn readmit(
+        &self,
+        actor: Option<&Actor>,
+        old: &QueueSpec,
+        spec: &JobSpec,
+    ) -> Result<JobUpdate, Refusal> {
+        self.check_cycle(spec)?;
+        let new = &spec.queue;
+        fn differs<T: PartialEq + Default>(old: &T, new: &T) -> bool {
+            new != old && *new != T::default()
+        }
+        let changes = [
+            ("team", differs(&old.team, &new.team)),
+            ("list of dependencies", differs(&old.after, &new.after)),
+            ("list of labels", differs(&old.labels, &new.labels)),
+            ("GPU model", differs(&old.gpu_model, &new.gpu_model)),
+            ("array", differs(&old.array, &new.array)),
+            ("array limit", differs(&old.array_limit, &new.array_limit)),
+        ];
+        if let Some((setting, _)) = changes.iter().find(|(_, differs)| *differs) {
+            return Err(Refusal::Queue(format!(
+                "job {0} was submitted with a different {setting}; run `muster cancel {0}` and \
+                 submit it again once it has stopped",
+                spec.name
+            )));
+        }
+        let update = JobUpdate {
+            priority: Some(new.priority).filter(|priority| *priority != 0),
+            time_limit_ms: new.time_limit_ms,
+            is_held: (new.starts_held && !old.starts_held).then_some(true),
+        };
+        self.check_update(actor, &spec.name, update)?;
+        Ok(update)
+    }
+
+    pub(super) fn check_update(
+        &self,
+        actor: Option<&Actor>,
+        name: &JobName,
+        update: JobUpdate,
+    ) -> Result<(), Refusal> {
+        let job = self.jobs.get(name);
+        let job = job.ok_or_else(|| Refusal::UnknownJob(name.to_string()))?;
+        let old = &job.spec.queue;
+        if let Phase::Ended(outcome) = &job.phase {
+            return Err(Refusal::Queue(format!(
+                "job {name} has already ended ({}); submit it again with the new settings",
+                outcome.kind.as_str()
+            )));
+        }
+        if let Some(priority) = update.priority.filter(|new| *new > old.priority) {
+            self.check_priority(actor, &job.spec.owner, priority)?;
+        }
+        // Otherwise a user could jump the queue by backfill with a short limit, and then raise it.
+        let limits = old.time_limit_ms.zip(update.time_limit_ms);
+        if limits.is_some_and(|(old, new)| new > old)
+            && job.has_world()
+            && has_role(actor, Role::Submitter)
+        {
+            return Err(Refusal::Queue(format!(
+                "only an admin can raise the time limit of job {name} while it is running; it \
+                 saves a checkpoint at its limit, and resumes if you submit it again"
+            )));
+        }
+        Ok(())
+    }
+
+    fn check_priority(
+        &self,
+        actor: Option<&Actor>,
+        owner: &str,
+        priority: i32,
+    ) -> Result<(), Refusal> {
+        let default = has_role(actor, Role::Submitter).then_some(0);
+        match self.policy.max_priority_of(owner).or(default) {
+            Some(max) if priority > max && !has_role(actor, Role::Admin) => {
+                Err(Refusal::Queue(format!(
+                    "priority {priority} is above the limit of {max} for user {owner:?}; choose a \
+                     lower one, or ask an admin to raise max_priority in the queue policy"
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_team(&self, actor: Option<&Actor>, spec: &JobSpec) -> Result<(), Refusal> {
+        let teams = &self.policy.teams;
+        let name = self.policy.team_of(spec);
+        let problem = match (&spec.queue.team, teams.get(name)) {
+            (Some(named), _) if named != name => {
+                format!("no team named {named}; run `muster usage` to list the teams")
+            }
+            (_, Some(team))
+                if !team.members.is_empty()
+                    && !team.members.contains(&spec.owner)
+                    && !has_role(actor, Role::Admin) =>
+            {
+                let owner = &spec.owner;
+                format!("user {owner:?} is not a member of team {name}; ask an admin to be added")
+            }
+            (_, Some(team)) if team.cap.is_some_and(|cap| cap < spec.workers.min) => format!(
+                "job {} needs {} devices, but team {name} has a cap of {}; lower workers.min, or \
+                 ask an admin to raise the cap",
+                spec.name,
+                spec.workers.min,
+                team.cap.unwrap_or_default()
+            ),
+            _ => return Ok(()),
+        };
+        Err(Refusal::Queue(problem))
+    }
+
+    fn check_cycle(&self, spec: &JobSpec) -> Result<(), Refusal> {
+        const MAX_NAMED: usize = 8;
+        // For each job that the search has reached, the job that waits for it.
+        let mut dependents: BTreeMap<&JobName, &JobName> = BTreeMap::new();
+        let mut unexplored = vec![(&spec.name, &spec.queue.after)];
+        while let Some((dependent, dependencies)) = unexplored.pop() {
+            if dependencies.contains_key(&spec.name) {
+                let path =
+                    std::iter::successors(Some(dependent), |name| dependents.get(*name).copied());
+                let mut names: Vec<&str> = path.map(JobName::as_str).collect();
+                names.reverse();
+                if names.len() > MAX_NAMED {
+                    names.splice(MAX_NAMED - 1.., ["..."]);
+                }
+                return Err(Refusal::Queue(format!(
+                    "the dependencies form a cycle ({} -> {}); remove one of them",
+                    names.join(" -> "),
+                    spec.name
+                )));
+            }
+            // Only an open job has dependents, so only an open job can be in a longer cycle.
+            for name in dependencies
+                .keys()
+                .filter(|_| self.open.contains(&spec.name))
+            {
+                let job = self.jobs.get(name).filter(|job| !job.has_ended());
+                if let Some(job) = job.filter(|_| !dependents.contains_key(name)) {
+                    dependents.insert(name, dependent);
+                    unexplored.push((name, &job.queue.pending));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn has_role(actor: Option<&Actor>, role: Role) -> bool {
+    actor.is_some_and(|actor| actor.role == role)
+}

@@ -1,0 +1,235 @@
+//! The `[queue]` section of a job file: when and where the job may run. None of its keys affects
+//! the job's results.
+
+use std::collections::BTreeMap;
+
+use super::error::quoted;
+use super::key::{Key, Kind};
+use super::resolve::Resolved;
+use crate::ids::JobName;
+use crate::quantity::parse_duration_ms;
+
+/// Priorities range from the negative of this value to this value.
+pub const MAX_PRIORITY: i32 = 1_000;
+/// The maximum number of jobs in an array, and of dependencies of one job.
+pub const MAX_ARRAY_SIZE: u32 = 1_000;
+/// The maximum number of labels of a worker or a job.
+pub const MAX_LABELS: usize = 64;
+
+/// A worker's labels, or the labels that a job requires, by key.
+pub type Labels = BTreeMap<String, String>;
+
+/// A job's scheduling settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QueueSpec {
+    /// Jobs with a higher priority go first, and preempt jobs with a lower one.
+    pub priority: i32,
+    /// The team that the job is charged to; `None` selects the owner's team.
+    pub team: Option<String>,
+    /// The longest time that the job may run, excluding the time in the queue.
+    pub time_limit_ms: Option<u64>,
+    /// The jobs that must end first, each with the required outcome.
+    pub after: BTreeMap<JobName, Condition>,
+    /// The labels that the job's workers must have.
+    pub labels: Labels,
+    /// Text that the model name of the job's GPUs must contain, ignoring case.
+    pub gpu_model: Option<String>,
+    /// Whether the job is submitted on hold.
+    pub starts_held: bool,
+    /// The name of the array that the job belongs to.
+    pub array: Option<JobName>,
+    /// The maximum number of the array's jobs that run at the same time.
+    pub array_limit: Option<u32>,
+}
+
+/// The outcome that a job requires of a job that it depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// The job completed.
+    Success,
+    /// The job failed, was cancelled or interrupted, or reached its time limit.
+    Failure,
+    /// The job ended in any way.
+    Any,
+}
+
+impl Condition {
+    /// Whether a job that has ended meets the condition.
+    #[must_use]
+    pub fn is_met(self, has_completed: bool) -> bool {
+        self == Condition::Any || has_completed == (self == Condition::Success)
+    }
+
+    /// Returns the verb for messages such as "waiting for job prepare to complete".
+    #[must_use]
+    pub fn verb(self) -> &'static str {
+        match self {
+            Condition::Success => "complete",
+            Condition::Failure => "fail",
+            Condition::Any => "end",
+        }
+    }
+}
+
+pub(super) const KEYS: [Key; 11] = [
+    Key::of("priority", Kind::TextOrNumber, "10").optional().about(
+        "Priority from -1000 to 1000; a job goes before, shrinks and suspends jobs with a lower \
+         one; default: 0.",
+    ),
+    Key::of("team", Kind::Text, "\"vision\"")
+        .optional()
+        .about("Team whose quota and fair share the job uses; default: the user's team."),
+    Key::of("time_limit", Kind::Text, "\"2h\"").optional().about(
+        "Running time after which the job saves a checkpoint and stops; enables backfill; default: \
+         no limit.",
+    ),
+    Key::of("after", Kind::TextList, "[\"prepare\"]")
+        .optional()
+        .about("Jobs that must complete before this job starts."),
+    Key::of("after_failure", Kind::TextList, "[\"first-try\"]")
+        .optional()
+        .about("Jobs that must end without completing before this job starts."),
+    Key::of("after_any", Kind::TextList, "[\"nightly\"]")
+        .optional()
+        .about("Jobs that must end, in any way, before this job starts."),
+    Key::of("labels", Kind::TextList, "[\"zone=east\"]")
+        .optional()
+        .about("Labels that the job's workers must have (see `muster worker --label`)."),
+    Key::of("gpu_model", Kind::Text, "\"H100\"")
+        .optional()
+        .about("Text that the model name of the job's GPUs must contain, ignoring case."),
+    Key::of("hold", Kind::Flag, "false")
+        .default_to_example()
+        .about("Keep the job in the queue until `muster release`."),
+    Key::of("array", Kind::Text, "\"sweep\"")
+        .optional()
+        .about("Name of the job array that the job belongs to; set by `muster submit --array`."),
+    Key::integer("array_limit", 1, MAX_ARRAY_SIZE as u64, "4")
+        .optional()
+        .about("Maximum number of the array's jobs that run at the same time."),
+];
+
+impl QueueSpec {
+    /// Reads the section, and records an error for each invalid value.
+    pub(super) fn read(resolved: &mut Resolved<'_>) -> Self {
+        let mut spec = Self {
+            priority: parse(resolved, "queue.priority", parse_priority).unwrap_or(0),
+            team: parse(resolved, "queue.team", parse_name).map(|name| name.to_string()),
+            time_limit_ms: parse(resolved, "queue.time_limit", parse_time_limit_ms),
+            gpu_model: parse(resolved, "queue.gpu_model", parse_gpu_model),
+            starts_held: resolved.table.get("queue.hold") == Some("true"),
+            array: parse(resolved, "queue.array", parse_name),
+            array_limit: resolved.table.value("queue.array_limit").ok(),
+            ..Self::default()
+        };
+        for (path, condition) in [
+            ("queue.after", Condition::Success),
+            ("queue.after_failure", Condition::Failure),
+            ("queue.after_any", Condition::Any),
+        ] {
+            for job in parse_list(resolved, path, MAX_ARRAY_SIZE as usize, parse_name) {
+                let other = spec.after.insert(job.clone(), condition);
+                if other.is_some_and(|other| other != condition) {
+                    let message = format!("job {job} is listed with two conditions; keep one");
+                    resolved.refuse(path, message);
+                }
+            }
+        }
+        for (key, value) in parse_list(resolved, "queue.labels", MAX_LABELS, parse_label) {
+            let other = spec.labels.insert(key.clone(), value.clone());
+            if other.is_some_and(|other| other != value) {
+                let message = format!("label {key} has two values, but a worker has one; keep one");
+                resolved.refuse("queue.labels", message);
+            }
+        }
+        if spec.gpu_model.is_some() && resolved.table.get("workers.device") == Some("cpu") {
+            let message = "gpu_model requires GPUs; set workers.device = \"cuda\"";
+            resolved.refuse("queue.gpu_model", message);
+        }
+        if spec.array_limit.is_some() && spec.array.is_none() {
+            let message = "array_limit requires an array; use `muster submit --array 0-9%2`";
+            resolved.refuse("queue.array_limit", message);
+        }
+        spec
+    }
+}
+
+/// Parses a priority.
+///
+/// # Errors
+/// Returns the expected format.
+pub fn parse_priority(text: &str) -> Result<i32, &'static str> {
+    let priority = text.parse().ok();
+    let priority = priority.filter(|priority| (-MAX_PRIORITY..=MAX_PRIORITY).contains(priority));
+    priority.ok_or("expected an integer from -1000 to 1000")
+}
+
+/// Parses a time limit.
+///
+/// # Errors
+/// Returns the expected format.
+pub fn parse_time_limit_ms(text: &str) -> Result<u64, &'static str> {
+    match parse_duration_ms(text)? {
+        0 => Err("expected a duration above zero"),
+        ms => Ok(ms),
+    }
+}
+
+/// Parses `KEY=VALUE`.
+///
+/// # Errors
+/// Returns the expected format.
+pub fn parse_label(text: &str) -> Result<(String, String), &'static str> {
+    let is_valid = |part: &str| {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+        (1..=63).contains(&part.len()) && part.chars().all(is_allowed)
+    };
+    match text.split_once('=') {
+        Some((key, value)) if is_valid(key) && is_valid(value) => Ok((key.into(), value.into())),
+        _ => Err("expected KEY=VALUE, each 1 to 63 letters, digits, '-', '_', '.' or '/'"),
+    }
+}
+
+/// Parses the name of a job, an array or a team, which all follow the same rule.
+pub(crate) fn parse_name(text: &str) -> Result<JobName, &'static str> {
+    JobName::new(text).map_err(
+        |_| "expected 1 to 63 letters, digits, '-', '_' or '.', starting with a letter or digit",
+    )
+}
+
+fn parse_gpu_model(text: &str) -> Result<String, &'static str> {
+    let is_printable = text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
+    let is_valid = is_printable && text.len() <= 63 && !text.trim().is_empty();
+    is_valid
+        .then(|| text.trim().to_owned())
+        .ok_or("expected 1 to 63 printable ASCII characters, such as \"H100\"")
+}
+
+fn parse<T>(
+    resolved: &mut Resolved<'_>,
+    path: &str,
+    parse: fn(&str) -> Result<T, &'static str>,
+) -> Option<T> {
+    let text = resolved.table.get(path)?;
+    let value = parse(text).map_err(|expected| format!("{path} is {}; {expected}", quoted(text)));
+    value.map_err(|error| resolved.refuse(path, error)).ok()
+}
+
+fn parse_list<T>(
+    resolved: &mut Resolved<'_>,
+    path: &str,
+    max_len: usize,
+    parse: fn(&str) -> Result<T, &'static str>,
+) -> Vec<T> {
+    let texts = resolved.table.strings(path).unwrap_or_default();
+    let parse = |text: &String| {
+        parse(text).map_err(|expected| format!("{path} contains {}; {expected}", quoted(text)))
+    };
+    let values = match texts.len() {
+        len if len > max_len => Err(format!("{path} has {len} items; the limit is {max_len}")),
+        _ => texts.iter().map(parse).collect(),
+    };
+    values
+        .map_err(|error| resolved.refuse(path, error))
+        .unwrap_or_default()
+}

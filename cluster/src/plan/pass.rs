@@ -1,0 +1,361 @@
+//! One planning pass: carries out the queue's decision for each job in turn, by starting, recovering
+//! or resizing its world (process group).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::next_world::last_failure;
+use super::observed::Observed;
+use super::observed_world::ObservedWorld;
+use super::placement::{self, WorldRequest, place_world};
+use super::queue::{self, Action, Allotment, Decision, QueueStatus, Schedule};
+use super::rank_status::{Limit, RunningJob};
+use super::reservations::Reservations;
+use super::timeouts::Timeouts;
+use super::verdict::{CloseDirective, Verdict, Wait};
+use super::{balance, devices, exclusion, recovery, standby, suspect_shards};
+use crate::command::{Command, QueueCommand};
+use crate::ids::{JobName, ProcessId, Step};
+use crate::state::{ClusterState, Job, Outcome, Phase, SuspectShards};
+
+/// A job fails after this many consecutive worlds have ended without applying a step.
+pub const MAX_WORLDS_WITHOUT_PROGRESS: u32 = 5;
+
+/// The number of workers that one pass examines at most for new processes, so that a long queue on
+/// a large cluster does not delay heartbeats. The next pass follows as soon as they are committed.
+const MAX_WORKERS_SEARCHED: usize = 20_000;
+
+/// The leader's decisions for all jobs.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Plan {
+    /// The commands to propose.
+    pub commands: Vec<Command>,
+    /// The reason why each waiting job waits.
+    pub waits: BTreeMap<JobName, Wait>,
+    /// The worlds to close.
+    pub closing: BTreeMap<JobName, CloseDirective>,
+    /// Unresponsive processes that block a job. Their workers must kill them, so that replacements
+    /// can use their devices.
+    pub unresponsive: BTreeMap<JobName, BTreeSet<ProcessId>>,
+    /// The jobs whose logical shards (fixed slices of the global batch) should be rebalanced if the
+    /// imbalance persists.
+    pub imbalanced: BTreeSet<JobName>,
+    /// The place in the queue of each job that waits or is limited.
+    pub queue: BTreeMap<JobName, QueueStatus>,
+}
+
+/// Computes the decisions for every job.
+#[must_use]
+pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_ms: u64) -> Plan {
+    let schedule = queue::schedule(state, observed, timeouts, now_ms);
+    let mut pass = Pass {
+        plan: Plan::default(),
+        state,
+        observed,
+        clock: (timeouts, now_ms),
+        schedule: &schedule,
+        reservations: Reservations::new(state, observed, (timeouts, now_ms)),
+        num_searches_left: (MAX_WORKERS_SEARCHED / state.nodes.len().max(1)).max(1),
+    };
+    for decision in &schedule.decisions {
+        pass.carry_out(decision);
+    }
+    let decisions = schedule.decisions.iter();
+    let queue = decisions.filter(|decision| decision.status != QueueStatus::default());
+    let queue = queue.map(|decision| (decision.name.clone(), decision.status.clone()));
+    Plan {
+        queue: queue.collect(),
+        ..pass.plan
+    }
+}
+
+/// The state of one planning pass.
+struct Pass<'a> {
+    plan: Plan,
+    state: &'a ClusterState,
+    observed: &'a Observed,
+    clock: (Timeouts, u64),
+    schedule: &'a Schedule<'a>,
+    reservations: Reservations<'a>,
+    /// The number of new worlds and standbys that the pass may still place.
+    num_searches_left: usize,
+}
+
+impl<'a> Pass<'a> {
+    fn carry_out(&mut self, decision: &'a Decision<'a>) {
+        let Decision { name, job, .. } = *decision;
+        let allotment = match &decision.action {
+            Action::Unrestricted => None,
+            Action::Allot(allotment) => Some(allotment),
+            Action::Wait(reason) => return self.plan.wait(name, reason.clone()),
+            Action::Evict(eviction) => {
+                return self.plan.commands.push(Command::Queue(QueueCommand::Evict {
+                    job: name.clone(),
+                    generation: job.generation,
+                    eviction: eviction.clone(),
+                }));
+            }
+            Action::Cancel(reason) => {
+                let (job, reason) = (name.clone(), reason.clone());
+                let cancel = QueueCommand::CancelDependent { job, reason };
+                return self.plan.commands.push(Command::Queue(cancel));
+            }
+        };
+        let running = RunningJob {
+            limit: allotment.map(|allotment| Limit {
+                num_processes: allotment.limit,
+                leaving: &allotment.leaving,
+                cause: &allotment.cause,
+            }),
+            ..RunningJob::new(name, job, self.state, self.observed, self.clock)
+        };
+        match job.phase {
+            Phase::Queued => self.start(&running, allotment),
+            Phase::Running | Phase::Stopping(_) => self.supervise(&running, allotment),
+            Phase::Ended(_) => {}
+        }
+    }
+
+    /// Starts a queued job, or records why it waits.
+    fn start(&mut self, queued: &RunningJob<'a>, allotment: Option<&Allotment>) {
+        let (name, job, reservations) = (queued.name, queued.job, &mut self.reservations);
+        let is_gathering = waiting_for_ranks_since_ms(queued).is_some();
+        let is_ordinary = allotment.is_none() && !is_gathering;
+        let wait = if let Some(wait) = reservations.known_wait(job).filter(|_| is_ordinary) {
+            wait
+        } else if !reservations.unreserved().can_serve(job.spec.workers.device) {
+            // No suitable device is free, so skip the search for a placement.
+            let (kind, reason) =
+                devices::choose_kind(self.state, self.observed, job, None, self.clock);
+            let is_reserved = reservations.free().can_serve(job.spec.workers.device);
+            let (reason, position) = (reason.as_deref(), reservations.position(job, kind));
+            let wait =
+                placement::no_free_devices(self.state, job, kind, reason, position, is_reserved);
+            reservations.record_wait(job, &wait);
+            wait
+        } else if self.num_searches_left == 0 {
+            Wait {
+                waits_for_more_ranks: is_gathering,
+                reason: "waiting for the jobs ahead of it to start".to_owned(),
+            }
+        } else {
+            let reason = match job.committed_step() {
+                Step(0) => "job started".to_owned(),
+                step => format!("resuming from the checkpoint at step {step}"),
+            };
+            return self.place(queued, allotment, reason, None);
+        };
+        self.plan.waits.insert(name.clone(), wait);
+    }
+
+    /// Decides whether a job's world continues, is recovered, or is replaced from a checkpoint.
+    fn supervise(&mut self, running: &RunningJob<'a>, allotment: Option<&Allotment>) {
+        let (job, observed_world) = (running.job, running.observed_world);
+        if let Some(command) = exclusion::next(running) {
+            // Decide on the job's world only after the exclusion is committed.
+            return self.plan.commands.push(command);
+        }
+        let (reason, suspect_shards) = match recovery::decide(running) {
+            Verdict::FallBack(reason, suspect_shards) => (reason, suspect_shards),
+            // Standbys (processes that wait to join) are planned once the new world exists.
+            Verdict::Recover(command) => return self.plan.commands.push(command),
+            verdict => {
+                self.plan.keep_running(running, verdict);
+                return self.plan_standby(running, allotment);
+            }
+        };
+        let outcome = final_outcome(job, observed_world, &reason).or_else(|| {
+            suspect_shards::failure_outcome(job, observed_world, suspect_shards.as_ref(), &reason)
+        });
+        if let Some(outcome) = outcome {
+            return self.plan.commands.push(Command::Finish {
+                job: running.name.clone(),
+                generation: job.generation,
+                outcome,
+            });
+        }
+        // A step before the checkpoint will not run again, so its shards need no tracking.
+        let suspect_shards = suspect_shards.filter(|shards| shards.step >= job.committed_step());
+        self.place(running, allotment, reason, suspect_shards);
+    }
+
+    /// Starts a world of new processes, or records why the job waits.
+    fn place(
+        &mut self,
+        running: &RunningJob<'a>,
+        allotment: Option<&Allotment>,
+        reason: String,
+        suspect_shards: Option<SuspectShards>,
+    ) {
+        let (name, job, state) = (running.name, running.job, self.state);
+        // A failed world keeps its devices until the next world is committed. Later jobs in the
+        // queue must not get them.
+        let is_new = job.phase == Phase::Queued;
+        let mut available = match (is_new, allotment) {
+            (true, Some(allotment)) => self.allotted_devices(allotment),
+            (true, None) => self.reservations.unreserved().clone(),
+            (false, _) => self.reservations.free().clone(),
+        };
+        available.release(state, job);
+        let last_class = job.class_of_checkpoint();
+        let (kind, kind_reason) =
+            devices::choose_kind(state, self.observed, job, last_class, self.clock);
+        let request = WorldRequest {
+            name,
+            job,
+            reason,
+            since: waiting_for_ranks_since_ms(running),
+            observed_world: running.observed_world,
+            suspect_shards,
+            kind,
+            max: running.limited(job.spec.workers.max),
+            kind_reason,
+            position: self.reservations.position(job, kind),
+        };
+        match place_world(&mut available, state, request, self.clock) {
+            Ok(command) => {
+                if is_new {
+                    self.num_searches_left -= 1;
+                    self.reservations.take(&command);
+                } else {
+                    self.reservations.replace_world(&command, available);
+                }
+                self.plan.commands.push(command);
+            }
+            Err(wait) => {
+                if is_new && allotment.is_none() {
+                    self.reservations.record_wait(job, &wait);
+                }
+                if !self.schedule.is_allotted {
+                    self.reservations.reserve(name, job, kind);
+                }
+                self.plan.waits.insert(name.clone(), wait);
+            }
+        }
+    }
+
+    /// Starts or stops one standby. A job that is short of ranks may use any free device.
+    fn plan_standby(&mut self, running: &RunningJob<'a>, allotment: Option<&Allotment>) {
+        let command = standby::next(running, || {
+            let locate = |free| standby::best_location(running, free);
+            match allotment.filter(|allotment| !allotment.groups.is_empty()) {
+                _ if standby::is_short_of_ranks(running) => locate(self.reservations.free()),
+                _ if self.num_searches_left == 0 => None,
+                Some(allotment) => {
+                    standby::best_location(running, &self.allotted_devices(allotment))
+                }
+                None => locate(self.reservations.unreserved()),
+            }
+        });
+        if let Some(command @ Command::StartStandby { .. }) = &command {
+            self.num_searches_left = self.num_searches_left.saturating_sub(1);
+            self.reservations.take(command);
+        }
+        self.plan.commands.extend(command);
+    }
+
+    fn allotted_devices(&self, allotment: &Allotment) -> devices::Devices {
+        let free = self.reservations.free();
+        free.filtered(|worker, device| self.schedule.permits(allotment, worker, device))
+    }
+}
+
+/// Returns the time since which a job has had enough workers, and has been waiting for more.
+fn waiting_for_ranks_since_ms(running: &RunningJob<'_>) -> Option<u64> {
+    let observed_world = match running.job.phase {
+        // A queued job has no world, so there is no generation to compare.
+        Phase::Queued => running.observed.worlds.get(running.name),
+        _ => running.observed_world,
+    };
+    observed_world?.waiting_for_ranks_since_ms
+}
+
+impl Plan {
+    /// Records in `observed_world` when each of the job's current decisions was first made.
+    pub fn record_in(&self, observed_world: &mut ObservedWorld, job: &JobName, now_ms: u64) {
+        if let Some(CloseDirective::Now(_)) = self.closing.get(job) {
+            observed_world.closing_since_ms.get_or_insert(now_ms);
+        }
+        let update_since = |is_active: bool, since: &mut Option<u64>| {
+            *since = is_active.then(|| since.unwrap_or(now_ms));
+        };
+        let waits_for_more_ranks = self
+            .waits
+            .get(job)
+            .is_some_and(|wait| wait.waits_for_more_ranks);
+        update_since(
+            waits_for_more_ranks,
+            &mut observed_world.waiting_for_ranks_since_ms,
+        );
+        update_since(
+            self.imbalanced.contains(job),
+            &mut observed_world.speed.imbalanced_since_ms,
+        );
+    }
+
+    fn wait(&mut self, job: &JobName, reason: String) {
+        let wait = Wait {
+            waits_for_more_ranks: false,
+            reason,
+        };
+        self.waits.insert(job.clone(), wait);
+    }
+
+    /// Adds the decisions for a job whose ranks continue or may continue.
+    fn keep_running(&mut self, running: &RunningJob<'_>, verdict: Verdict) {
+        let is_stable = matches!(
+            verdict,
+            Verdict::Healthy | Verdict::Close(CloseDirective::AfterStep(_), None)
+        );
+        if is_stable && balance::find_imbalance(running).is_some() {
+            self.imbalanced.insert(running.name.clone());
+        }
+        let name = running.name;
+        let (closing, message) = match verdict {
+            Verdict::Close(closing, message) => (closing, message),
+            Verdict::Wait {
+                closing,
+                message,
+                unresponsive,
+            } => {
+                if !unresponsive.is_empty() {
+                    self.unresponsive.insert(name.clone(), unresponsive);
+                }
+                (closing, Some(message))
+            }
+            Verdict::Healthy | Verdict::Recover(_) | Verdict::FallBack(..) => return,
+        };
+        self.closing.insert(name.clone(), closing);
+        if let Some(message) = message {
+            self.wait(name, message);
+        }
+    }
+}
+
+/// Returns the outcome of a job whose world is lost, or `None` if the job gets another world.
+fn final_outcome(
+    job: &Job,
+    observed_world: Option<&ObservedWorld>,
+    reason: &str,
+) -> Option<Outcome> {
+    if let Phase::Stopping(stop) = job.phase {
+        let reason =
+            format!("the job lost its ranks before it could write another checkpoint: {reason}");
+        return Some(job.outcome_at_checkpoint(stop.into(), reason));
+    }
+    let progressed = observed_world.is_some_and(|observations| observations.progressed);
+    let num_without_progress = job.num_worlds_without_progress.saturating_add(1);
+    let max = job
+        .spec
+        .restarts
+        .map_or(MAX_WORLDS_WITHOUT_PROGRESS, |max| max.saturating_add(1));
+    let is_exhausted = !progressed && num_without_progress >= max;
+    is_exhausted.then(|| {
+        let reason = match job.spec.restarts {
+            Some(_) => last_failure(reason, num_without_progress),
+            None => format!(
+                "{num_without_progress} consecutive attempts completed no step; last failure: {reason}"
+            ),
+        };
+        job.failed(reason, observed_world.and_then(|observations| observations.program_failure))
+    })
+}

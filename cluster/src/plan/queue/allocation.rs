@@ -1,0 +1,239 @@
+//! The devices that each job and team holds, as one planning pass changes them. Releases are
+//! logged, so that a preemption that does not free enough devices can be undone.
+
+use std::rc::Rc;
+
+use super::inventory::{DeviceSet, GroupId, Inventory};
+use crate::ids::{JobName, ProcessId};
+use crate::policy::Policy;
+use crate::state::Job;
+
+/// The weight of past usage in a share, relative to the devices held now. With a factor of `g`, the
+/// long-run shares on `n` devices differ from the weights by at most about `0.5 / (g * n)`.
+const PAST_USAGE_FACTOR: f64 = 4.0;
+
+/// An index into [`Allocation::jobs`]. Lower indices have a higher priority or an earlier
+/// submission.
+pub(super) type JobId = usize;
+
+/// The assignment of devices to jobs.
+pub(super) struct Allocation<'a> {
+    pub(super) policy: &'a Policy,
+    /// Milliseconds since the epoch.
+    pub(super) now_ms: u64,
+    pub(super) jobs: Vec<Claimant<'a>>,
+    pub(super) accounts: Vec<Account<'a>>,
+    /// The unassigned devices of each group.
+    pub(super) unassigned: Vec<Unassigned>,
+    changes: Vec<Change>,
+}
+
+/// A job that competes for devices.
+pub(super) struct Claimant<'a> {
+    pub(super) name: &'a JobName,
+    pub(super) job: &'a Job,
+    /// The index of the job's decision.
+    pub(super) decision: usize,
+    pub(super) account: usize,
+    pub(super) priority: i32,
+    pub(super) min: u32,
+    /// The number of devices up to which the job grows.
+    pub(super) num_wanted: u32,
+    /// The pools that the job can start in, or the one that it runs in.
+    pub(super) sets: Vec<Rc<DeviceSet<'a>>>,
+    /// The job's devices: first those of ranks, then those of standbys, and then new ones.
+    pub(super) seats: Vec<Seat<'a>>,
+    /// The number of seats that are not released.
+    pub(super) num_held: u32,
+    /// Whether the job has run for the policy's minimum time.
+    pub(super) has_run_long_enough: bool,
+    /// Whether the job has also kept its ranks for that time.
+    pub(super) is_settled: bool,
+    /// The time at which the job reaches its time limit, if it runs from now on.
+    pub(super) deadline_ms: Option<u64>,
+    /// The deadline, or an earlier end that the job's speed predicts.
+    pub(super) expected_end_ms: Option<u64>,
+    pub(super) suspended: Option<Cause<'a>>,
+}
+
+/// One device of a job.
+#[derive(Clone, Copy)]
+pub(super) struct Seat<'a> {
+    /// `None` if no other job could use the device.
+    pub(super) group: Option<GroupId>,
+    pub(super) occupant: Occupant,
+    pub(super) released: Option<Cause<'a>>,
+}
+
+/// The current use of a job's device.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occupant {
+    Rank(ProcessId),
+    Standby(ProcessId),
+    /// The device is free, and this pass has assigned it.
+    Nobody,
+    /// This pass has assigned the device, but another job has yet to release it.
+    OtherJob,
+}
+
+/// The reason for taking a device from a job.
+#[derive(Clone, Copy)]
+pub(super) enum Cause<'a> {
+    Priority(&'a JobName),
+    FairShare(&'a JobName),
+    /// The named team reclaims its quota.
+    Quota(&'a str),
+    /// The named team is above its cap.
+    Cap(&'a str),
+}
+
+/// A team or, under fair share without teams, a user.
+pub(super) struct Account<'a> {
+    pub(super) name: &'a str,
+    pub(super) quota: u32,
+    pub(super) cap: u32,
+    pub(super) weight: f64,
+    /// The account's part of the recent usage, as a number of devices.
+    pub(super) past_usage: f64,
+    /// The number of its jobs' seats that are not released.
+    pub(super) num_held: u32,
+    /// The number of devices that its processes occupy, including those that are leaving.
+    pub(super) num_occupied: u32,
+}
+
+/// The devices of one group that no job holds.
+#[derive(Clone, Copy)]
+pub(super) struct Unassigned {
+    pub(super) num_free: u32,
+    /// The number of devices whose processes have yet to leave.
+    pub(super) num_releasing: u32,
+}
+
+enum Change {
+    Release { job: JobId, seat: usize },
+    Suspend { job: JobId },
+}
+
+impl Account<'_> {
+    /// Returns the account's share of the cluster with its `nth` device. The device goes to the
+    /// account for which this is lowest (the Sainte-Laguë method).
+    pub(super) fn share(&self, nth: u32) -> f64 {
+        (f64::from(nth) - 0.5 + PAST_USAGE_FACTOR * self.past_usage) / self.weight
+    }
+}
+
+impl Seat<'_> {
+    /// Returns the job's process on the device, if it has one.
+    pub(super) fn process(&self) -> Option<ProcessId> {
+        match self.occupant {
+            Occupant::Rank(process) | Occupant::Standby(process) => Some(process),
+            Occupant::Nobody | Occupant::OtherJob => None,
+        }
+    }
+
+    pub(super) fn is_held_in(&self, groups: &[GroupId]) -> bool {
+        let is_in_groups = |group| groups.binary_search(&group).is_ok();
+        self.released.is_none() && self.group.is_some_and(is_in_groups)
+    }
+}
+
+impl<'a> Allocation<'a> {
+    pub(super) fn new(policy: &'a Policy, inventory: &Inventory<'a>, now_ms: u64) -> Self {
+        let unassigned = inventory.groups.iter().map(|group| Unassigned {
+            num_free: group.num_free,
+            num_releasing: 0,
+        });
+        Self {
+            policy,
+            now_ms,
+            jobs: Vec::new(),
+            accounts: Vec::new(),
+            unassigned: unassigned.collect(),
+            changes: Vec::new(),
+        }
+    }
+
+    /// Iterates over the jobs that have no world.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = JobId> {
+        (0..self.jobs.len()).filter(|job| !self.jobs[*job].job.has_world())
+    }
+
+    /// Counts the devices of these groups that are free or about to be.
+    pub(super) fn num_available(&self, groups: &[GroupId]) -> u32 {
+        let counts = groups.iter().map(|group| self.unassigned[*group]);
+        counts.fold(0, |sum: u32, count| {
+            (sum.saturating_add(count.num_free)).saturating_add(count.num_releasing)
+        })
+    }
+
+    /// Assigns one available device to a job, preferring a free one. Returns its group.
+    pub(super) fn assign(&mut self, job: JobId, groups: &[GroupId]) -> Option<GroupId> {
+        let find = |count: fn(&Unassigned) -> u32| {
+            (groups.iter().copied()).find(|group| count(&self.unassigned[*group]) > 0)
+        };
+        let (group, occupant) = match find(|count| count.num_free) {
+            Some(group) => (group, Occupant::Nobody),
+            None => (find(|count| count.num_releasing)?, Occupant::OtherJob),
+        };
+        self.jobs[job].seats.push(Seat {
+            group: Some(group),
+            occupant,
+            released: None,
+        });
+        self.count_seat(job, self.jobs[job].seats.len() - 1, 1);
+        // Earlier releases are final now, because their devices may have been assigned.
+        self.changes.clear();
+        Some(group)
+    }
+
+    /// Takes a device from a job, unless it is already released.
+    pub(super) fn release(&mut self, job: JobId, seat: usize, cause: Cause<'a>) {
+        let released = &mut self.jobs[job].seats[seat].released;
+        if released.is_none() {
+            *released = Some(cause);
+            self.count_seat(job, seat, -1);
+            self.changes.push(Change::Release { job, seat });
+        }
+    }
+
+    /// Takes all devices from a job.
+    pub(super) fn suspend(&mut self, job: JobId, cause: Cause<'a>) {
+        for seat in 0..self.jobs[job].seats.len() {
+            self.release(job, seat, cause);
+        }
+        self.jobs[job].suspended = Some(cause);
+        self.changes.push(Change::Suspend { job });
+    }
+
+    /// Returns a point to which [`Self::undo`] can return, until the next [`Self::assign`].
+    pub(super) fn mark(&self) -> usize {
+        self.changes.len()
+    }
+
+    pub(super) fn undo(&mut self, mark: usize) {
+        for change in self.changes.split_off(mark) {
+            match change {
+                Change::Release { job, seat } => {
+                    self.jobs[job].seats[seat].released = None;
+                    self.count_seat(job, seat, 1);
+                }
+                Change::Suspend { job } => self.jobs[job].suspended = None,
+            }
+        }
+    }
+
+    /// Updates the counts for a seat that its job gains (1) or loses (-1).
+    fn count_seat(&mut self, job: JobId, seat: usize, change: i32) {
+        let job = &mut self.jobs[job];
+        let (account, seat) = (&mut self.accounts[job.account], job.seats[seat]);
+        job.num_held = job.num_held.saturating_add_signed(change);
+        account.num_held = account.num_held.saturating_add_signed(change);
+        if let Some(group) = seat.group {
+            let count = match seat.occupant {
+                Occupant::Nobody => &mut self.unassigned[group].num_free,
+                _ => &mut self.unassigned[group].num_releasing,
+            };
+            *count = count.saturating_add_signed(-change);
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Reserves devices for the first job that cannot start, and lets later jobs use them if that does
+//! not delay it (EASY backfill, after Lifka, "The ANL/IBM SP scheduling system", 1995).
+
+use super::allocation::{Allocation, JobId};
+use super::inventory::GroupId;
+use super::preemption::{Claim, Purpose, Victims};
+
+/// The reservations of one pass. Each group of devices has at most one.
+pub(super) struct Reservations {
+    all: Vec<Reservation>,
+    by_group: Vec<Option<usize>>,
+}
+
+struct Reservation {
+    job: JobId,
+    num_devices: u32,
+    /// Whether the job is within its team's quota.
+    is_guaranteed: bool,
+    /// The time by which time limits free enough devices; `None` if they never do.
+    start_ms: Option<u64>,
+    /// The number of devices that the job will not need then.
+    num_extra: u32,
+}
+
+impl Reservations {
+    pub(super) fn new(allocation: &Allocation<'_>) -> Self {
+        Self {
+            all: Vec::new(),
+            by_group: vec![None; allocation.unassigned.len()],
+        }
+    }
+
+    /// Reserves the groups of a job's failed claim, except those that are already reserved. Returns
+    /// whether the job waits only for other jobs to reach their minimum run time.
+    pub(super) fn reserve(
+        &mut self,
+        allocation: &mut Allocation<'_>,
+        victims: &mut Victims,
+        job: JobId,
+        claim: Claim<'_>,
+    ) -> bool {
+        if (claim.groups.iter()).all(|group| self.by_group[*group].is_some()) {
+            return false;
+        }
+        let mut reservation = Reservation {
+            job,
+            num_devices: claim.num_devices,
+            is_guaranteed: claim.is_guaranteed(allocation),
+            start_ms: None,
+            num_extra: 0,
+        };
+        let (mark, purpose) = (allocation.mark(), Purpose::StartLater(job));
+        // If only the minimum run time is in the way, nothing may start: a new job would get its
+        // own minimum run time.
+        let is_imminent = victims.make_room(allocation, Claim { purpose, ..claim });
+        if !is_imminent {
+            let holders = allocation.jobs.iter().filter_map(|holder| {
+                let seats = holder.seats.iter();
+                let num_held = seats.filter(|seat| seat.is_held_in(claim.groups)).count();
+                Some((
+                    holder.deadline_ms.filter(|_| num_held > 0)?,
+                    num_held as u32,
+                ))
+            });
+            let mut holders: Vec<(u64, u32)> = holders.collect();
+            holders.sort_unstable();
+            let mut num_available = allocation.num_available(claim.groups);
+            for (deadline_ms, num_held) in holders {
+                num_available += num_held;
+                if let Some(num_extra) = num_available.checked_sub(claim.num_devices) {
+                    (reservation.start_ms, reservation.num_extra) = (Some(deadline_ms), num_extra);
+                    break;
+                }
+            }
+        }
+        allocation.undo(mark);
+        for group in claim.groups {
+            self.by_group[*group].get_or_insert(self.all.len());
+        }
+        self.all.push(reservation);
+        is_imminent
+    }
+
+    /// Returns the groups of a claim that the job may use.
+    pub(super) fn usable(
+        &self,
+        allocation: &Allocation<'_>,
+        job: JobId,
+        claim: Claim<'_>,
+    ) -> Vec<GroupId> {
+        let is_usable = |group: &GroupId| {
+            self.by_group[*group].is_none_or(|index| {
+                let reservation = &self.all[index];
+                claim.num_devices <= reservation.num_extra
+                    || reservation.is_unaffected_by(allocation, job, claim.purpose)
+            })
+        };
+        claim.groups.iter().copied().filter(is_usable).collect()
+    }
+
+    /// Records that a job was assigned a device of a group.
+    pub(super) fn record(
+        &mut self,
+        allocation: &Allocation<'_>,
+        job: JobId,
+        purpose: Purpose,
+        group: GroupId,
+    ) {
+        if let Some(reservation) = self.by_group[group].map(|index| &mut self.all[index])
+            && !reservation.is_unaffected_by(allocation, job, purpose)
+        {
+            reservation.num_extra = reservation.num_extra.saturating_sub(1);
+        }
+    }
+
+    /// Returns the first job that has reserved one of these groups.
+    pub(super) fn first_holder(&self, groups: &[GroupId]) -> Option<JobId> {
+        let indices = groups.iter().filter_map(|group| self.by_group[*group]);
+        indices.min().map(|index| self.all[index].job)
+    }
+}
+
+impl Reservation {
+    /// Whether a job returns its new devices in time, or need not respect the reservation.
+    fn is_unaffected_by(&self, allocation: &Allocation<'_>, job: JobId, purpose: Purpose) -> bool {
+        let (holder, other) = (&allocation.jobs[self.job], &allocation.jobs[job]);
+        let times = other.deadline_ms.zip(self.start_ms);
+        let can_be_shrunk = || {
+            let claim = Claim {
+                purpose: Purpose::Start(self.job),
+                account: holder.account,
+                num_devices: self.num_devices,
+                groups: &[],
+                ceiling: allocation.accounts[holder.account].cap,
+            };
+            other.job.spec.restarts.is_none() && claim.shrink_cause(allocation, job).is_some()
+        };
+        times.is_some_and(|(deadline_ms, start_ms)| deadline_ms <= start_ms)
+            || (other.priority > holder.priority && !self.is_guaranteed)
+            || (purpose == Purpose::Grow(job) && can_be_shrunk())
+    }
+}

@@ -1,0 +1,241 @@
+//! Describes the jobs that compete for devices, and their teams, at the start of a pass.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use super::allocation::{Account, Allocation, Claimant, Occupant, Seat};
+use super::decision::{Action, Decision};
+use super::inventory::{DeviceSet, Inventory};
+use crate::plan::devices::{Kind, is_local};
+use crate::plan::rank_status::RunningJob;
+use crate::plan::standby;
+use crate::policy::{Policy, Team};
+use crate::state::{DeviceLocation, Job, Phase, World};
+
+/// Past usage counts fully once the cluster has been busy for about this part of a half-life. A few
+/// seconds of usage on a new cluster must not decide who gets it for days.
+const WARM_UP_HALF_LIVES: f64 = 0.01;
+
+/// Adds the jobs that passed the gates, and counts the devices of those that are stopping. A job
+/// that is too large for the cluster does not compete.
+pub(super) fn add_all<'a>(
+    allocation: &mut Allocation<'a>,
+    inventory: &mut Inventory<'a>,
+    decisions: &mut [Decision<'a>],
+) {
+    let (policy, now_ms) = (allocation.policy, allocation.now_ms);
+    let mut accounts: BTreeMap<&str, usize> = BTreeMap::new();
+    for (index, decision) in decisions.iter_mut().enumerate() {
+        let (job, is_active) = (decision.job, decision.action == Action::Unrestricted);
+        let name = account_name(policy, &job.spec.owner, policy.team_of(&job.spec));
+        let account = *accounts.entry(name).or_insert_with(|| {
+            allocation.accounts.push(new_account(policy, name));
+            allocation.accounts.len() - 1
+        });
+        let remaining_ms = |limit_ms: u64| limit_ms.saturating_sub(job.queue.run_ms(now_ms));
+        let deadline_ms = (job.spec.queue.time_limit_ms)
+            .map(|limit_ms| now_ms.saturating_add(remaining_ms(limit_ms)));
+        let is_old = |since_ms: u64| now_ms.saturating_sub(since_ms) >= policy.min_run_ms;
+        let mut claimant = Claimant {
+            name: decision.name,
+            job,
+            decision: index,
+            account,
+            priority: job.spec.queue.priority,
+            min: job.spec.workers.min,
+            num_wanted: job.spec.workers.max,
+            sets: Vec::new(),
+            seats: Vec::new(),
+            num_held: 0,
+            has_run_long_enough: job.queue.running_since_ms.is_none_or(is_old),
+            is_settled: job.ledger.last().is_none_or(|world| is_old(world.stamp_ms)),
+            deadline_ms,
+            expected_end_ms: deadline_ms,
+            suspended: None,
+        };
+        let account = &mut allocation.accounts[account];
+        match &job.world {
+            None if is_active => match sets_to_start_in(inventory, job) {
+                Ok(sets) => claimant.sets = sets,
+                Err(action) => {
+                    decision.action = action;
+                    continue;
+                }
+            },
+            None => continue,
+            Some(world) if is_active && job.phase == Phase::Running => {
+                let num_leaving = add_running(&mut claimant, inventory, world, now_ms);
+                account.num_held += claimant.num_held;
+                account.num_occupied += claimant.num_held + num_leaving;
+            }
+            Some(_) => {
+                for (worker, device) in job.occupied_devices() {
+                    account.num_occupied += 1;
+                    if let Some(group) = inventory.group_of(worker, device) {
+                        allocation.unassigned[group].num_releasing += 1;
+                    }
+                }
+                continue;
+            }
+        }
+        allocation.jobs.push(claimant);
+    }
+    if policy.fair_share {
+        add_past_usage(allocation, inventory, &accounts);
+    }
+}
+
+fn account_name<'a>(policy: &Policy, user: &'a str, team: &'a str) -> &'a str {
+    match (policy.teams.is_empty(), policy.fair_share) {
+        (false, _) => team,
+        (true, true) => user,
+        (true, false) => "",
+    }
+}
+
+fn new_account<'a>(policy: &Policy, name: &'a str) -> Account<'a> {
+    let default = Team::default();
+    let team = policy.teams.get(name).unwrap_or(&default);
+    Account {
+        name,
+        quota: team.quota,
+        cap: team.cap.unwrap_or(u32::MAX),
+        weight: team.weight,
+        past_usage: 0.0,
+        num_held: 0,
+        num_occupied: 0,
+    }
+}
+
+/// Splits the devices in use among the accounts that have jobs, in proportion to their recent usage.
+fn add_past_usage(
+    allocation: &mut Allocation<'_>,
+    inventory: &Inventory<'_>,
+    accounts: &BTreeMap<&str, usize>,
+) {
+    let policy = allocation.policy;
+    let mut total_ms = 0.0;
+    for ((user, team), usage) in &inventory.state.usage.accounts {
+        if let Some(account) = accounts.get(account_name(policy, user, team)) {
+            let usage = usage.at(allocation.now_ms, policy.half_life_ms);
+            allocation.accounts[*account].past_usage += usage.recent_device_ms;
+            total_ms += usage.recent_device_ms;
+        }
+    }
+    // Idle devices of a kind that no job wants must not change the shares.
+    let sets = allocation.jobs.iter().flat_map(|job| &job.sets);
+    let num_devices = sets.map(|set| set.capacity).max().unwrap_or(1);
+    let warm_up_ms = WARM_UP_HALF_LIVES * policy.half_life_ms as f64;
+    for account in &mut allocation.accounts {
+        account.past_usage /= total_ms / f64::from(num_devices) + warm_up_ms;
+    }
+}
+
+/// Returns the pools that are large enough for a queued job, or its action if there are none.
+fn sets_to_start_in<'a>(
+    inventory: &mut Inventory<'a>,
+    job: &'a Job,
+) -> Result<Vec<Rc<DeviceSet<'a>>>, Action> {
+    let (kind, min) = (inventory.choose_kind(job), job.spec.workers.min);
+    let all = inventory.sets_for(job, kind);
+    let sets = all.iter().filter(|set| set.capacity >= min);
+    let mut sets: Vec<_> = sets.cloned().collect();
+    // Preemption must not change a job's results, so it waits for its own numerics class.
+    let has_own_class = |set: &Rc<DeviceSet<'_>>| Some(set.pool.class) == job.class_of_checkpoint();
+    if job.queue.eviction.is_some() && sets.iter().any(has_own_class) {
+        sets.retain(has_own_class);
+    }
+    if !sets.is_empty() {
+        return Ok(sets);
+    }
+    let spec = &job.spec.queue;
+    let labels = (spec.labels.iter()).map(|(key, value)| format!("{key}={value}"));
+    let model = spec.gpu_model.iter();
+    let selector: Vec<String> =
+        (labels.chain(model.map(|model| format!("model {model:?}")))).collect();
+    if selector.is_empty() {
+        // The placement explains the shortage in more detail.
+        return Err(Action::Unrestricted);
+    }
+    let (noun, selector) = (kind.noun(), selector.join(", "));
+    let shortage = match all.iter().map(|set| set.capacity).max() {
+        Some(capacity) => format!("{min} needed, but the cluster has only {capacity}"),
+        None => "the cluster has none (see `muster nodes`)".to_owned(),
+    };
+    let reason = format!("waiting for {noun} with {selector}: {shortage}");
+    Err(Action::Wait(reason))
+}
+
+/// Fills in the devices and limits of a running job. Returns the number of its other ranks, which
+/// are leaving or unreachable.
+fn add_running<'a>(
+    claimant: &mut Claimant<'a>,
+    inventory: &mut Inventory<'a>,
+    world: &'a World,
+    now_ms: u64,
+) -> u32 {
+    let (job, state) = (claimant.job, inventory.state);
+    let running = RunningJob::new(
+        claimant.name,
+        job,
+        state,
+        inventory.observed,
+        inventory.clock,
+    );
+    let seat = |location: &DeviceLocation, occupant| Seat {
+        group: inventory.group_of(&location.worker, location.device),
+        occupant,
+        released: None,
+    };
+    let mut standbys: Vec<&DeviceLocation> = job.standbys.values().collect();
+    let (mut vacant, mut num_leaving) = (Vec::new(), 0);
+    for (rank, placement, is_staying) in standby::ranks(&running, world) {
+        let (location, process) = (&placement.location, placement.process);
+        let is_same_device = |other: &&DeviceLocation| {
+            (&other.worker, other.device) == (&location.worker, location.device)
+        };
+        if is_staying {
+            claimant.seats.push(seat(location, Occupant::Rank(process)));
+        } else if !running.has_exited(rank, placement) {
+            num_leaving += 1;
+        } else if let Some(index) = standbys.iter().position(is_same_device) {
+            standbys.swap_remove(index);
+        } else if !running.must_leave(&location.worker) {
+            // The device stays with the job until its next world, for the rank's replacement.
+            let seat = seat(location, Occupant::Standby(process));
+            vacant.extend(seat.group.map(|_| seat));
+        }
+    }
+    let standbys = job.standbys.iter();
+    (claimant.seats).extend(standbys.map(|(id, location)| seat(location, Occupant::Standby(*id))));
+    claimant.seats.extend(vacant);
+    claimant.num_held = claimant.seats.len() as u32;
+
+    let (min, max) = running.bounds();
+    // The user may raise `workers.min` above the size of a running world. That preempts nobody.
+    claimant.min = min.min(world.ranks.len().max(running.required_ranks())) as u32;
+    claimant.num_wanted = max as u32 + job.spec.workers.spares;
+    if job.spec.restarts.is_some() && !claimant.is_settled {
+        // A script restarts whenever it is resized.
+        claimant.num_wanted = claimant.num_wanted.min(claimant.num_held);
+    }
+    if let Some(observed) = running.observed_world {
+        if !observed.failures.is_empty() || !observed.unusable_hosts.is_empty() {
+            // The job may be unable to use the devices that it is given.
+            claimant.num_wanted = claimant.num_wanted.min(claimant.num_held + 1);
+        }
+        let end_ms = observed.remaining_ms().map(|ms| now_ms.saturating_add(ms));
+        claimant.expected_end_ms = end_ms.into_iter().chain(claimant.deadline_ms).min();
+    }
+
+    let class = job.ledger.last().and_then(|entry| entry.class.as_ref());
+    if let Some(first) = world.ranks.first().map(|rank| &rank.location) {
+        let is_local = state.nodes.get(&first.worker).is_some_and(is_local);
+        let sets = inventory
+            .sets_for(job, Kind::of(first.device, &job.spec))
+            .iter();
+        let own = sets.filter(|set| Some(set.pool.class) == class && set.pool.is_local == is_local);
+        claimant.sets = own.cloned().collect();
+    }
+    num_leaving
+}

@@ -1,0 +1,59 @@
+//! The queue's decision about one job.
+
+use std::collections::BTreeSet;
+
+use crate::ids::{JobName, ProcessId};
+use crate::state::{Eviction, Job};
+
+/// The queue's decision about one job.
+#[derive(Debug)]
+pub struct Decision<'a> {
+    /// The job's name.
+    pub name: &'a JobName,
+    /// The job's state.
+    pub job: &'a Job,
+    /// The action to take.
+    pub action: Action,
+    /// The job's place in the queue, for users.
+    pub status: QueueStatus,
+}
+
+/// An action of the queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// The queue sets no limit. The job may still have to wait for suitable devices.
+    Unrestricted,
+    /// The job starts or continues with a number of devices.
+    Allot(Allotment),
+    /// The job stays in the queue, for this reason.
+    Wait(String),
+    /// The job stops after a checkpoint.
+    Evict(Eviction),
+    /// The job can never start, for this reason.
+    Cancel(String),
+}
+
+/// The devices that a job may use now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Allotment {
+    /// The maximum number of processes, including hot spares. At least `workers.min`.
+    pub limit: u32,
+    /// The processes whose devices the job must release.
+    pub leaving: BTreeSet<ProcessId>,
+    /// The reason for releasing them, as a clause such as "for job x, which has a higher priority".
+    /// Empty if there are none.
+    pub cause: String,
+    /// The groups of the free devices that the job may add.
+    pub(in crate::plan) groups: Vec<usize>,
+}
+
+/// A job's place in the queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QueueStatus {
+    /// The position among the jobs that wait only for devices, starting at 1.
+    pub position: Option<u32>,
+    /// The expected start, in milliseconds since the epoch, if it can be predicted.
+    pub estimated_start_ms: Option<u64>,
+    /// The job's number of ranks and the reason for it, if the queue holds it below `workers.max`.
+    pub limit: Option<(u32, String)>,
+}

@@ -1,0 +1,342 @@
+//! Serves the jobs' requests for devices in order:
+//!
+//! 1. Teams above their cap give up devices.
+//! 2. Running jobs that have lost ranks return to their minimum.
+//! 3. Each team starts and grows jobs within its quota.
+//! 4. The remaining requests follow by priority, and then by fair share or submission time.
+//!
+//! A job starts with its minimum, and grows by one device per request.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::rc::Rc;
+
+use super::allocation::{Allocation, JobId};
+use super::backfill::Reservations;
+use super::inventory::DeviceSet;
+use super::preemption::{Claim, Purpose, Victims};
+
+/// The reason why a job gets no devices.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    /// Too few devices are free.
+    Shortage { num_free: u32 },
+    /// Another job goes first.
+    Ahead(JobId),
+    /// The jobs that it will preempt have not had their minimum run time.
+    MinRunTime,
+    /// The job's team has reached its cap.
+    Cap,
+}
+
+/// The jobs that have no world, in the order in which they were served. Those without an obstacle
+/// were assigned devices.
+pub(super) type Queue = Vec<(JobId, Option<Obstacle>)>;
+
+/// The open requests of one account.
+#[derive(Default)]
+struct Requests {
+    starts: VecDeque<JobId>,
+    /// The jobs that can grow, by priority and then, under fair share, from the smallest.
+    growth: BinaryHeap<(i32, Reverse<(u32, JobId)>)>,
+    /// The devices that the account's waiting jobs will take before its next one.
+    num_queued_devices: u32,
+    /// The job that waits for the team's cap, which later jobs must not overtake.
+    first_at_cap: Option<JobId>,
+    /// For each set of devices, the job that waits for the team's other jobs to leave its quota.
+    first_at_quota: BTreeMap<usize, JobId>,
+}
+
+/// The properties of a claim that decide whether preemption can satisfy it, apart from its size.
+type ClaimKey = (usize, usize, usize, i32, u32, bool);
+
+struct Service<'s, 'a> {
+    allocation: &'s mut Allocation<'a>,
+    victims: Victims,
+    reservations: Reservations,
+    requests: Vec<Requests>,
+    /// The smallest number of devices for which each kind of claim has failed.
+    failures: BTreeMap<ClaimKey, u32>,
+    queue: Queue,
+}
+
+/// Assigns the devices, and returns the queue.
+pub(super) fn serve(allocation: &mut Allocation<'_>) -> Queue {
+    let (accounts, jobs) = (0..allocation.accounts.len(), 0..allocation.jobs.len());
+    let mut service = Service {
+        victims: Victims::new(allocation),
+        reservations: Reservations::new(allocation),
+        requests: accounts.clone().map(|_| Requests::default()).collect(),
+        failures: BTreeMap::new(),
+        queue: Vec::new(),
+        allocation,
+    };
+    for account in accounts.clone() {
+        service.enforce_cap(account);
+    }
+    for job in jobs {
+        service.add_requests(job);
+    }
+    for account in accounts.clone() {
+        service.serve_quota(account);
+    }
+    let turns = accounts.filter_map(|account| service.next_turn(account));
+    let mut turns: BinaryHeap<_> = turns.collect();
+    while let Some((_, account, purpose)) = turns.pop() {
+        match purpose {
+            Turn::Start => service.start_next(account),
+            Turn::Grow => service.grow_next(account),
+        }
+        turns.extend(service.next_turn(account));
+    }
+    service.queue
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Turn {
+    Start,
+    Grow,
+}
+
+/// The order in which accounts take turns, from the greatest. Fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TurnScore {
+    priority: i32,
+    /// The bits of a positive float, which have the same order; 0 without fair share.
+    share: Reverse<u64>,
+    job: Reverse<JobId>,
+}
+
+impl<'a> Service<'_, 'a> {
+    fn enforce_cap(&mut self, account: usize) {
+        let claim = Claim {
+            purpose: Purpose::Cap,
+            account,
+            num_devices: 0,
+            groups: &[],
+            ceiling: self.allocation.accounts[account].cap,
+        };
+        // A partial result stands: the remaining jobs have not had their minimum run time.
+        self.victims.make_room(self.allocation, claim);
+    }
+
+    fn add_requests(&mut self, job: JobId) {
+        let claimant = &self.allocation.jobs[job];
+        if !claimant.job.has_world() {
+            return self.requests[claimant.account].starts.push_back(job);
+        }
+        let is_short = claimant.suspended.is_none() && claimant.num_held < claimant.min;
+        if let Some(set) = claimant.sets.first().cloned().filter(|_| is_short) {
+            let claim = self.claim(Purpose::Start(job), job, &set);
+            if !self.take(job, &set, claim) {
+                self.reserve(job);
+                return;
+            }
+        }
+        self.request_growth(job);
+    }
+
+    fn request_growth(&mut self, job: JobId) {
+        let claimant = &self.allocation.jobs[job];
+        if (claimant.min..claimant.num_wanted).contains(&claimant.num_held) {
+            let size = claimant.num_held * u32::from(self.allocation.policy.fair_share);
+            let growth = &mut self.requests[claimant.account].growth;
+            growth.push((claimant.priority, Reverse((size, job))));
+        }
+    }
+
+    fn serve_quota(&mut self, account: usize) {
+        let quota = self.allocation.accounts[account].quota;
+        let num_unused =
+            |service: &Self| quota.saturating_sub(service.allocation.accounts[account].num_held);
+        let mut later = VecDeque::new();
+        let mut is_blocked = quota == 0;
+        for job in std::mem::take(&mut self.requests[account].starts) {
+            let min = self.allocation.jobs[job].min;
+            // Smaller jobs must not keep the quota from a job that fits in it.
+            is_blocked |= (num_unused(self) + 1..=quota).contains(&min);
+            if is_blocked || min > quota {
+                later.push_back(job);
+            } else {
+                is_blocked = !self.start(job);
+            }
+        }
+        self.requests[account].starts = later;
+        while !is_blocked && num_unused(self) > 0 && !self.requests[account].growth.is_empty() {
+            self.grow_next(account);
+        }
+    }
+
+    fn next_turn(&self, account: usize) -> Option<(TurnScore, usize, Turn)> {
+        let (requests, jobs) = (&self.requests[account], &self.allocation.jobs);
+        let is_fair = self.allocation.policy.fair_share;
+        let start = requests.starts.front().copied();
+        let growth = requests.growth.peek().map(|(_, Reverse((_, job)))| *job);
+        let grows_first = |(start, growth): (JobId, JobId)| match is_fair {
+            true => jobs[growth].priority > jobs[start].priority,
+            false => growth < start,
+        };
+        let (turn, job, num_ahead) = match start {
+            Some(job) if !start.zip(growth).is_some_and(grows_first) => {
+                (Turn::Start, job, requests.num_queued_devices)
+            }
+            _ => (Turn::Grow, growth?, 0),
+        };
+        let state = &self.allocation.accounts[account];
+        let share = state.share((state.num_held + 1).saturating_add(num_ahead));
+        let score = TurnScore {
+            priority: jobs[job].priority,
+            share: Reverse(if is_fair { share.to_bits() } else { 0 }),
+            job: Reverse(job),
+        };
+        Some((score, account, turn))
+    }
+
+    fn start_next(&mut self, account: usize) {
+        if let Some(job) = self.requests[account].starts.pop_front() {
+            self.start(job);
+        }
+    }
+
+    /// Adds a job to the queue, and returns whether it was assigned its minimum.
+    fn start(&mut self, job: JobId) -> bool {
+        let obstacle = self.try_start(job).err();
+        self.queue.push((job, obstacle));
+        let claimant = &self.allocation.jobs[job];
+        if obstacle.is_some() {
+            let num_queued = &mut self.requests[claimant.account].num_queued_devices;
+            *num_queued = num_queued.saturating_add(claimant.min);
+        } else if claimant.num_wanted > claimant.min {
+            self.victims.add_elastic(job);
+            self.request_growth(job);
+        }
+        obstacle.is_none()
+    }
+
+    fn try_start(&mut self, job: JobId) -> Result<(), Obstacle> {
+        let claimant = &self.allocation.jobs[job];
+        let (account, min, mut sets) = (claimant.account, claimant.min, claimant.sets.clone());
+        let (requests, team) = (&self.requests[account], &self.allocation.accounts[account]);
+        let (quota, cap, num_needed) = (team.quota, team.cap, team.num_held + min);
+        let at_quota = (sets.iter()).find_map(|set| requests.first_at_quota.get(&set.id));
+        if let Some(first) = requests.first_at_cap.or(at_quota.copied()) {
+            return Err(Obstacle::Ahead(first));
+        }
+        // Prefer a pool that needs no preemption, and then the numerics class of the checkpoint.
+        let class = claimant.job.class_of_checkpoint();
+        sets.sort_by_key(|set| {
+            let num_available = self.allocation.num_available(&set.groups);
+            let keeps_class = Some(set.pool.class) == class;
+            Reverse((num_available >= min, keeps_class, num_available))
+        });
+        for set in &sets {
+            let claim = self.claim(Purpose::Start(job), job, set);
+            let within_quota = Claim {
+                ceiling: quota,
+                ..claim
+            };
+            if self.take_unreserved(job, set, claim)
+                || (min <= quota && self.take(job, set, within_quota))
+            {
+                return Ok(());
+            }
+        }
+        if num_needed > cap {
+            self.requests[account].first_at_cap = Some(job);
+            return Err(Obstacle::Cap);
+        }
+        if min <= quota && num_needed > quota {
+            let first_at_quota = &mut self.requests[account].first_at_quota;
+            first_at_quota.extend(sets.iter().map(|set| (set.id, job)));
+        }
+        let groups = sets.first().map_or(&[][..], |set| &set.groups);
+        let num_free = self.allocation.num_available(groups);
+        let holder = self.reservations.first_holder(groups);
+        let is_imminent = self.reserve(job);
+        Err(match holder.filter(|_| num_free >= min) {
+            _ if is_imminent => Obstacle::MinRunTime,
+            Some(holder) => Obstacle::Ahead(holder),
+            None => Obstacle::Shortage { num_free },
+        })
+    }
+
+    fn grow_next(&mut self, account: usize) {
+        let requests = &mut self.requests[account];
+        let Some((_, Reverse((_, job)))) = requests.growth.pop() else {
+            return;
+        };
+        let claimant = &self.allocation.jobs[job];
+        let has_shrunk = claimant.seats.iter().any(|seat| seat.released.is_some());
+        // Only fair share would let the waiting job take the devices back.
+        let must_yield = requests.first_at_cap.is_some() && !self.allocation.policy.fair_share;
+        let Some(set) = (claimant.sets.first().cloned()).filter(|_| !has_shrunk && !must_yield)
+        else {
+            return;
+        };
+        let claim = self.claim(Purpose::Grow(job), job, &set);
+        if self.take_unreserved(job, &set, claim) {
+            self.request_growth(job);
+        }
+    }
+
+    fn claim<'g>(&self, purpose: Purpose, job: JobId, set: &'g DeviceSet<'_>) -> Claim<'g> {
+        let claimant = &self.allocation.jobs[job];
+        Claim {
+            purpose,
+            account: claimant.account,
+            num_devices: claimant.min.saturating_sub(claimant.num_held).max(1),
+            groups: &set.groups,
+            ceiling: self.allocation.accounts[claimant.account].cap,
+        }
+    }
+
+    /// Reserves devices in every pool of a job. See [`Reservations::reserve`] for the result.
+    fn reserve(&mut self, job: JobId) -> bool {
+        let mut is_imminent = false;
+        for set in self.allocation.jobs[job].sets.clone() {
+            let claim = self.claim(Purpose::Start(job), job, &set);
+            is_imminent |=
+                (self.reservations).reserve(self.allocation, &mut self.victims, job, claim);
+        }
+        is_imminent
+    }
+
+    /// Like [`Self::take`], but leaves reserved devices to the jobs that they are reserved for.
+    fn take_unreserved(&mut self, job: JobId, set: &Rc<DeviceSet<'a>>, claim: Claim<'_>) -> bool {
+        let groups = &self.reservations.usable(self.allocation, job, claim);
+        !groups.is_empty() && self.take(job, set, Claim { groups, ..claim })
+    }
+
+    /// Assigns the devices of a claim, by preemption if necessary. Returns whether that succeeded.
+    fn take(&mut self, job: JobId, set: &Rc<DeviceSet<'a>>, claim: Claim<'_>) -> bool {
+        if !claim.fits(self.allocation) {
+            let key = (
+                set.id,
+                claim.groups.len(),
+                claim.account,
+                self.allocation.jobs[job].priority,
+                claim.ceiling,
+                claim.purpose == Purpose::Grow(job),
+            );
+            let smallest_failure = self.failures.entry(key).or_insert(u32::MAX);
+            if claim.num_devices >= *smallest_failure {
+                return false;
+            }
+            let mark = self.allocation.mark();
+            if !self.victims.make_room(self.allocation, claim) {
+                *smallest_failure = claim.num_devices;
+                self.allocation.undo(mark);
+                return false;
+            }
+        }
+        for _ in 0..claim.num_devices {
+            if let Some(group) = self.allocation.assign(job, claim.groups) {
+                (self.reservations).record(self.allocation, job, claim.purpose, group);
+            }
+        }
+        self.allocation.jobs[job]
+            .sets
+            .retain(|own| own.id == set.id);
+        true
+    }
+}

@@ -1,0 +1,106 @@
+//! Turns the allocation at the end of a pass into an action and a reason for each job.
+
+use super::allocation::{Allocation, Cause, Claimant, Occupant, Seat};
+use super::decision::{Action, Allotment, Decision};
+use super::service::{Obstacle, Queue};
+use crate::quantity::format_duration_ms;
+use crate::state::Eviction;
+use crate::text::format_count;
+
+/// Records the action of every job that competed for devices.
+pub(super) fn record(allocation: &Allocation<'_>, queue: Queue, decisions: &mut [Decision<'_>]) {
+    // Devices count towards a cap until their processes have left.
+    let accounts = allocation.accounts.iter();
+    let headroom = accounts.map(|account| account.cap.saturating_sub(account.num_occupied));
+    let mut headroom: Vec<u32> = headroom.collect();
+    let running = (0..allocation.jobs.len()).filter(|job| allocation.jobs[*job].job.has_world());
+    for (job, obstacle) in running.map(|job| (job, None)).chain(queue) {
+        let job = &allocation.jobs[job];
+        let decision = &mut decisions[job.decision];
+        decision.action = match (obstacle, job.suspended) {
+            (Some(obstacle), _) => Action::Wait(explain_obstacle(allocation, job, obstacle)),
+            (None, Some(cause)) => Action::Evict(Eviction {
+                requeues: true,
+                reason: format!("suspended {}", explain_cause(cause)),
+            }),
+            (None, None) => allot(job, &mut headroom[job.account]),
+        };
+        if let Action::Allot(allotment) = &decision.action
+            && allotment.limit < job.job.spec.workers.max
+        {
+            let reason = explain_limit(allocation, job, allotment);
+            decision.status.limit = Some((allotment.limit, reason));
+        }
+    }
+}
+
+fn allot(job: &Claimant<'_>, headroom: &mut u32) -> Action {
+    let held = || job.seats.iter().filter(|seat| seat.released.is_none());
+    let free = || held().filter(|seat| seat.occupant == Occupant::Nobody);
+    let num_added = (free().count() as u32).min(*headroom);
+    *headroom -= num_added;
+    let num_usable = held().filter_map(Seat::process).count() as u32 + num_added;
+    if !job.job.has_world() && num_usable < job.min {
+        let devices = format_count((job.min - num_usable).into(), "device");
+        return Action::Wait(format!("waiting for other jobs to release {devices}"));
+    }
+    let mut groups: Vec<_> = free().filter_map(|seat| seat.group).collect();
+    groups.dedup();
+    let released = job.seats.iter().filter(|seat| seat.released.is_some());
+    let cause = job.seats.iter().find_map(|seat| seat.released);
+    Action::Allot(Allotment {
+        limit: num_usable.max(job.min),
+        leaving: released.filter_map(Seat::process).collect(),
+        cause: cause.map(explain_cause).unwrap_or_default(),
+        groups,
+    })
+}
+
+fn explain_cause(cause: Cause<'_>) -> String {
+    match cause {
+        Cause::Priority(job) => format!("for job {job}, which has a higher priority"),
+        Cause::FairShare(job) => format!("to give job {job} its fair share"),
+        Cause::Quota(team) => format!("to return devices to the quota of team {team}"),
+        Cause::Cap(team) => format!("because team {team} is above its cap"),
+    }
+}
+
+fn explain_limit(allocation: &Allocation<'_>, job: &Claimant<'_>, allotment: &Allotment) -> String {
+    let account = &allocation.accounts[job.account];
+    if !allotment.cause.is_empty() {
+        format!("limited {}", allotment.cause)
+    } else if job.num_held > allotment.limit {
+        "waiting for other jobs to release devices".to_owned()
+    } else if account.num_held >= account.cap {
+        format!("team {} is at its cap of {}", account.name, account.cap)
+    } else if job.num_held >= job.num_wanted {
+        "a script is resized only after min_run_time".to_owned()
+    } else {
+        "the other devices are in use or reserved".to_owned()
+    }
+}
+
+fn explain_obstacle(allocation: &Allocation<'_>, job: &Claimant<'_>, obstacle: Obstacle) -> String {
+    match obstacle {
+        Obstacle::Shortage { num_free } => {
+            let noun = job.sets.first().map(|set| set.kind.noun());
+            let noun = noun.unwrap_or_default();
+            format!("waiting for {noun}: {num_free} free, {} needed", job.min)
+        }
+        Obstacle::Ahead(other) => {
+            let other = allocation.jobs[other].name;
+            format!("waiting for job {other}, which is ahead in the queue")
+        }
+        Obstacle::MinRunTime => format!(
+            "waiting until the jobs that it preempts have run for {} (min_run_time)",
+            format_duration_ms(allocation.policy.min_run_ms)
+        ),
+        Obstacle::Cap => {
+            let account = &allocation.accounts[job.account];
+            format!(
+                "waiting for team {} to have room under its cap of {}: {} in use, {} needed",
+                account.name, account.cap, account.num_held, job.min
+            )
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The queue policy that an admin sets: teams and their shares, limits per user, and retention.
+
+mod file;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::job::JobSpec;
+
+/// The team of users who belong to no other.
+pub const DEFAULT_TEAM: &str = "default";
+
+/// A validated queue policy. The default is a first-come, first-served queue.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Policy {
+    /// The file as the admin wrote it; `None` if no policy is configured.
+    pub text: Option<String>,
+    /// Whether jobs of equal priority are ordered by fair share instead of submission time, and
+    /// shrink each other. The shares are those of the teams, or of the users if there are no teams.
+    pub fair_share: bool,
+    /// The time after which past usage counts half in the fair share.
+    pub half_life_ms: u64,
+    /// The time for which a job runs before it can be suspended, and keeps its size before it is
+    /// resized for fair share.
+    pub min_run_ms: u64,
+    /// The highest priority of users who have no limit of their own.
+    pub max_priority: Option<i32>,
+    /// The maximum number of a user's jobs that are queued or running.
+    pub max_jobs_per_user: u32,
+    /// The teams by name.
+    pub teams: BTreeMap<String, Team>,
+    /// The highest priority of individual users.
+    pub user_priorities: BTreeMap<String, i32>,
+    /// The limits on the records of finished jobs.
+    pub retention: Retention,
+}
+
+/// A group of users who share a quota. CPU slots and GPUs each count as one device.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Team {
+    /// The number of devices that the team can reclaim from other teams at any time.
+    pub quota: u32,
+    /// The maximum number of devices that the team uses, even if more are idle.
+    pub cap: Option<u32>,
+    /// The team's fair share, relative to the weights of the other teams.
+    pub weight: f64,
+    /// The users who may submit to the team; empty if everyone may.
+    pub members: BTreeSet<String>,
+}
+
+/// The limits on the records, events and logs of finished jobs. `None` means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Retention {
+    /// The time after its end at which a job is removed.
+    pub max_age_ms: Option<u64>,
+    /// The total size above which the jobs that ended first are removed.
+    pub max_bytes: Option<u64>,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Self {
+            text: None,
+            fair_share: false,
+            half_life_ms: 7 * 86_400_000,
+            min_run_ms: 60_000,
+            max_priority: None,
+            max_jobs_per_user: 5_000,
+            teams: BTreeMap::new(),
+            user_priorities: BTreeMap::new(),
+            retention: Retention::default(),
+        }
+    }
+}
+
+impl Default for Team {
+    fn default() -> Self {
+        Self {
+            quota: 0,
+            cap: None,
+            weight: 1.0,
+            members: BTreeSet::new(),
+        }
+    }
+}
+
+impl Policy {
+    /// Returns the team that a job is charged to: the one that it names, or else the first that
+    /// lists its owner. Without configured teams, a job may name any team.
+    #[must_use]
+    pub fn team_of<'a>(&'a self, spec: &'a JobSpec) -> &'a str {
+        let named = spec.queue.team.as_deref();
+        let named = named.filter(|name| self.teams.is_empty() || self.teams.contains_key(*name));
+        named.unwrap_or_else(|| {
+            let mut teams = self.teams.iter();
+            let own = teams.find(|(_, team)| team.members.contains(&spec.owner));
+            own.map_or(DEFAULT_TEAM, |(name, _)| name)
+        })
+    }
+
+    /// Returns the highest priority that the policy gives a user, if it sets one.
+    #[must_use]
+    pub fn max_priority_of(&self, user: &str) -> Option<i32> {
+        let own = self.user_priorities.get(user).copied();
+        own.or(self.max_priority)
+    }
+}

@@ -1,0 +1,270 @@
+//! Parses a policy file, and reports each problem with its line.
+
+use std::ops::RangeInclusive;
+
+use toml_edit::{Document, Item};
+
+use super::{Policy, Team};
+use crate::job::Error;
+use crate::job::closest_match::closest_match;
+use crate::job::error::{escaped, quoted};
+use crate::job::queue::{MAX_PRIORITY, parse_name};
+use crate::quantity::{parse_bytes, parse_duration_ms};
+
+const MAX_BYTES: usize = 1 << 20;
+const MAX_TEAMS: usize = 1_000;
+const PRIORITIES: RangeInclusive<i32> = -MAX_PRIORITY..=MAX_PRIORITY;
+
+impl Policy {
+    /// Parses the text of a policy file. `file_name` is used in error messages.
+    ///
+    /// # Errors
+    /// Returns one line for each invalid or unknown key.
+    pub fn parse(text: &str, file_name: &str) -> Result<Self, Error> {
+        let mut reader = Reader {
+            text,
+            file_name: escaped(file_name),
+            error: Error::default(),
+        };
+        if text.len() > MAX_BYTES {
+            let message = format!("the file is too large; expected at most {MAX_BYTES} bytes");
+            return Err(Error::new(&reader.file_name, message));
+        }
+        let document = Document::parse(text).map_err(|error| {
+            let location = reader.location(error.span().map(|span| span.start));
+            Error::new(&location, format!("invalid TOML: {}", error.message()))
+        })?;
+        let policy = reader.policy(&Entry {
+            key: "",
+            item: document.as_item(),
+            offset: None,
+        });
+        reader.error.or(policy)
+    }
+}
+
+/// A key of a table, with its value and its position in the text.
+struct Entry<'a> {
+    key: &'a str,
+    item: &'a Item,
+    offset: Option<usize>,
+}
+
+struct Reader<'a> {
+    text: &'a str,
+    file_name: String,
+    error: Error,
+}
+
+impl Reader<'_> {
+    fn policy(&mut self, root: &Entry<'_>) -> Policy {
+        let mut policy = Policy {
+            text: Some(self.text.to_owned()),
+            ..Policy::default()
+        };
+        let keys = [
+            "fair_share",
+            "half_life",
+            "min_run_time",
+            "max_priority",
+            "max_jobs_per_user",
+            "teams",
+            "users",
+            "retention",
+        ];
+        let [
+            fair_share,
+            half_life,
+            min_run,
+            priority,
+            max_jobs,
+            teams,
+            users,
+            retention,
+        ] = self.fields(root, keys);
+        let teams = teams.map(|teams| self.entries(&teams)).unwrap_or_default();
+        for (index, entry) in teams.iter().enumerate() {
+            if let Err(expected) = parse_name(entry.key) {
+                self.refuse(entry, &format!("invalid team name; {expected}"));
+            } else if index == MAX_TEAMS {
+                self.refuse(entry, &format!("the limit is {MAX_TEAMS} teams"));
+            }
+            policy.teams.insert(entry.key.to_owned(), self.team(entry));
+        }
+        for entry in users.map(|users| self.entries(&users)).unwrap_or_default() {
+            let [priority] = self.fields(&entry, ["max_priority"]);
+            if let Some(priority) = self.integer(priority, PRIORITIES) {
+                (policy.user_priorities).insert(entry.key.to_owned(), priority);
+            }
+        }
+        if let Some(retention) = retention {
+            let [max_age, max_size] = self.fields(&retention, ["max_age", "max_size"]);
+            policy.retention.max_age_ms = self.quantity(max_age, parse_duration_ms);
+            policy.retention.max_bytes = self.quantity(max_size, parse_bytes);
+        }
+        let flag = |item: &Item| item.as_bool().ok_or("expected true or false".to_owned());
+        let nonzero = |text: &str| match parse_duration_ms(text)? {
+            0 => Err("expected a duration above zero"),
+            ms => Ok(ms),
+        };
+        Policy {
+            fair_share: self.value(fair_share, flag).unwrap_or(!teams.is_empty()),
+            half_life_ms: (self.quantity(half_life, nonzero)).unwrap_or(policy.half_life_ms),
+            min_run_ms: (self.quantity(min_run, parse_duration_ms)).unwrap_or(policy.min_run_ms),
+            max_priority: self.integer(priority, PRIORITIES),
+            max_jobs_per_user: (self.integer(max_jobs, 1..=1_000_000))
+                .unwrap_or(policy.max_jobs_per_user),
+            ..policy
+        }
+    }
+
+    fn team(&mut self, entry: &Entry<'_>) -> Team {
+        let [quota, cap, weight, members] =
+            self.fields(entry, ["quota", "cap", "weight", "members"]);
+        let weight = self.value(weight, |item| {
+            let weight = item.as_float().or(item.as_integer().map(|int| int as f64));
+            let weight = weight.filter(|weight| (0.001..=1e6).contains(weight));
+            weight.ok_or("expected a number from 0.001 to 1000000".to_owned())
+        });
+        let members = self.value(members, |item| {
+            let names = item.as_array().and_then(|names| {
+                let names = names.iter().map(|name| name.as_str().map(str::to_owned));
+                names.collect()
+            });
+            names.ok_or("expected a list of user names, such as [\"alice\"]".to_owned())
+        });
+        let team = Team {
+            quota: self.integer(quota, 0..=10_000_000).unwrap_or(0),
+            cap: self.integer(cap, 0..=10_000_000),
+            weight: weight.unwrap_or(1.0),
+            members: members.unwrap_or_default(),
+        };
+        if let Some(cap) = team.cap.filter(|cap| *cap < team.quota) {
+            let message = format!("cap = {cap} is less than quota = {}", team.quota);
+            self.refuse(
+                entry,
+                &format!("{message}; raise the cap or lower the quota"),
+            );
+        }
+        team
+    }
+
+    fn entries<'e>(&mut self, parent: &Entry<'e>) -> Vec<Entry<'e>> {
+        let Some(table) = parent.item.as_table_like() else {
+            self.refuse(parent, "expected a table, such as [teams.vision]");
+            return Vec::new();
+        };
+        let entry = |(key, item)| Entry {
+            key,
+            item,
+            offset: (table.key(key).and_then(toml_edit::Key::span)).map(|span| span.start),
+        };
+        table.iter().map(entry).collect()
+    }
+
+    /// Returns the entries with these keys, and refuses all others.
+    fn fields<'e, const N: usize>(
+        &mut self,
+        parent: &Entry<'e>,
+        keys: [&str; N],
+    ) -> [Option<Entry<'e>>; N] {
+        let mut fields = [const { None }; N];
+        for entry in self.entries(parent) {
+            if let Some(index) = keys.iter().position(|key| *key == entry.key) {
+                fields[index] = Some(entry);
+                continue;
+            }
+            let advice = match closest_match(entry.key, keys) {
+                Some(key) => format!("did you mean {key:?}?"),
+                None => format!("expected one of {}", keys.join(", ")),
+            };
+            self.refuse(&entry, &format!("unknown key; {advice}"));
+        }
+        fields
+    }
+
+    fn value<T>(
+        &mut self,
+        entry: Option<Entry<'_>>,
+        parse: impl FnOnce(&Item) -> Result<T, String>,
+    ) -> Option<T> {
+        let entry = entry?;
+        let value = parse(entry.item);
+        value.map_err(|error| self.refuse(&entry, &error)).ok()
+    }
+
+    fn integer<T>(&mut self, entry: Option<Entry<'_>>, range: RangeInclusive<T>) -> Option<T>
+    where
+        T: TryFrom<i64> + PartialOrd + std::fmt::Display,
+    {
+        self.value(entry, |item| {
+            let value = item.as_integer().and_then(|value| value.try_into().ok());
+            let (min, max) = (range.start(), range.end());
+            (value.filter(|value| range.contains(value)))
+                .ok_or_else(|| format!("expected an integer from {min} to {max}"))
+        })
+    }
+
+    fn quantity(
+        &mut self,
+        entry: Option<Entry<'_>>,
+        parse: fn(&str) -> Result<u64, &'static str>,
+    ) -> Option<u64> {
+        self.value(entry, |item| {
+            parse(item.as_str().unwrap_or_default()).map_err(str::to_owned)
+        })
+    }
+
+    fn refuse(&mut self, entry: &Entry<'_>, message: &str) {
+        if !self.error.is_full() {
+            let location = self.location(entry.offset);
+            (self.error).push(&location, format!("{}: {message}", quoted(entry.key)));
+        }
+    }
+
+    fn location(&self, offset: Option<usize>) -> String {
+        match offset.and_then(|offset| self.text.get(..offset)) {
+            Some(before) => format!("{}:{}", self.file_name, before.matches('\n').count() + 1),
+            None => self.file_name.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::policy::Retention;
+
+    #[test]
+    fn teams_enable_fair_share_but_retention_does_not() {
+        let text = "\u{feff}[teams.a]\r\nquota = 2\r\nweight = 3\r\nmembers = ['ann']\r\n";
+        let policy = Policy::parse(text, "policy.toml").unwrap();
+        let team = Team {
+            quota: 2,
+            cap: None,
+            weight: 3.0,
+            members: ["ann".to_owned()].into(),
+        };
+        assert_eq!((policy.fair_share, &policy.teams["a"]), (true, &team));
+        let policy = Policy::parse("retention = { max_age = '1s' }", "policy.toml").unwrap();
+        let retention = Retention {
+            max_age_ms: Some(1_000),
+            max_bytes: None,
+        };
+        assert_eq!((policy.fair_share, policy.retention), (false, retention));
+    }
+
+    #[test]
+    fn each_problem_is_reported_with_its_line() {
+        let text = "half_life = 7\nusers = 1\n[teams.a]\nqouta = 1\nweight = nan\n\
+                    [teams.'b c']\nquota = 4\ncap = 2\n";
+        expect_test::expect![[r#"
+            policy.toml:4: "qouta": unknown key; did you mean "quota"?
+            policy.toml:5: "weight": expected a number from 0.001 to 1000000
+            policy.toml:6: "b c": invalid team name; expected 1 to 63 letters, digits, '-', '_' or '.', starting with a letter or digit
+            policy.toml:6: "b c": cap = 2 is less than quota = 4; raise the cap or lower the quota
+            policy.toml:2: "users": expected a table, such as [teams.vision]
+            policy.toml:1: "half_life": expected a duration of at most 100 years, such as "90s", "30m", "2h", "7d" or "1-12:00:00""#]]
+            .assert_eq(&Policy::parse(text, "policy.toml").unwrap_err().to_string());
+    }
+}

@@ -1,0 +1,43 @@
+//! A job's replicated state in the queue: holds, dependencies, running time and preemption.
+
+use std::collections::BTreeMap;
+
+use crate::ids::JobName;
+use crate::job::queue::Condition;
+
+/// The queue's record of a job's latest submission. Times are in milliseconds since the epoch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QueueState {
+    /// Whether the job must not run until it is released.
+    pub is_held: bool,
+    /// The dependencies that have not been met.
+    pub pending: BTreeMap<JobName, Condition>,
+    /// A pending dependency that ended with the wrong outcome, so that the job can never start.
+    pub failed_dependency: Option<JobName>,
+    /// The time at which the job last left the queue, while it is running.
+    pub running_since_ms: Option<u64>,
+    /// The running time before the job was last suspended.
+    pub earlier_run_ms: u64,
+    /// The reason why the queue is stopping the job or, once it is queued again, has suspended it.
+    pub eviction: Option<Eviction>,
+    /// The time at which the job ended; `None` for open jobs and those stored by earlier builds.
+    pub ended_ms: Option<u64>,
+}
+
+/// The queue's decision to stop a running job after a checkpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Eviction {
+    /// Whether the job is suspended and returns to the queue. Otherwise it ends as interrupted.
+    pub requeues: bool,
+    /// The reason, in one sentence.
+    pub reason: String,
+}
+
+impl QueueState {
+    /// Returns the running time that counts towards the time limit.
+    #[must_use]
+    pub fn run_ms(&self, now_ms: u64) -> u64 {
+        let since_ms = self.running_since_ms.unwrap_or(now_ms);
+        (self.earlier_run_ms).saturating_add(now_ms.saturating_sub(since_ms))
+    }
+}

@@ -1,0 +1,89 @@
+//! The queue's RPCs: changes to a job's scheduling settings, the policy, and usage.
+
+use std::sync::Arc;
+
+use muster_cluster::command::{Command, QueueCommand};
+use muster_cluster::policy::Policy;
+use muster_cluster::quantity::format_duration_ms;
+use muster_proto::{convert, v1};
+use tonic::{Request, Status};
+
+use super::{ClientsService, allows_stale, invalid_argument};
+use crate::access::Principal;
+
+impl ClientsService {
+    pub(super) async fn change_job(
+        &self,
+        request: Request<v1::UpdateJobRequest>,
+    ) -> Result<v1::UpdateJobReply, Status> {
+        let caller = Principal::of(&request)?;
+        let request = request.into_inner();
+        let update = (request.update)
+            .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
+        let command = Command::Queue(convert::job_update(&update).map_err(invalid_argument)?);
+        let before = self.existing_job(&caller, false, &update.job).await?;
+        self.apply(&caller, &request.request_id, command).await?;
+        let message = update_reply(&update, &before);
+        Ok(v1::UpdateJobReply { message })
+    }
+
+    pub(super) async fn change_policy(
+        &self,
+        request: Request<v1::SetPolicyRequest>,
+    ) -> Result<v1::SetPolicyReply, Status> {
+        let caller = Principal::of(&request)?;
+        let request = request.into_inner();
+        let policy = request.text.map(|text| Policy::parse(&text, "policy"));
+        let policy = policy.transpose();
+        let policy = policy.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let command = Command::Queue(QueueCommand::SetPolicy(Arc::new(
+            policy.unwrap_or_default(),
+        )));
+        self.apply(&caller, &request.request_id, command).await?;
+        let notes = (self.driver).read(true, |coordinator, _| coordinator.policy_notes());
+        let notes = notes.await?;
+        Ok(v1::SetPolicyReply { notes })
+    }
+
+    pub(super) async fn read_policy(&self, allow_stale: bool) -> Result<v1::Policy, Status> {
+        let policy = self.driver.read(allow_stale, |coordinator, _| {
+            Arc::clone(&coordinator.state().policy)
+        });
+        Ok(policy.await?.as_ref().into())
+    }
+
+    pub(super) async fn read_usage(
+        &self,
+        request: Request<v1::ShowUsageRequest>,
+    ) -> Result<v1::UsageReply, Status> {
+        let caller = Principal::of(&request)?;
+        let usage = self
+            .driver
+            .read(allows_stale(&request), move |coordinator, now| {
+                coordinator.usage_view(now, |user| caller.can_access_job_of(user))
+            });
+        usage.await
+    }
+}
+
+/// Describes a change to a job. `before` is the job's view from before the change.
+fn update_reply(update: &v1::JobUpdate, before: &v1::JobView) -> String {
+    let was_held = before.queue.as_ref().is_some_and(|queue| queue.held);
+    let hold = update.held.map(|is_held| match (is_held, was_held) {
+        (true, _) if before.state == "running" => {
+            "is held; it saves a checkpoint and returns to the queue until it is released"
+        }
+        (true, _) => "is held until it is released",
+        (false, true) => "is released",
+        (false, false) => "is not held; nothing changes",
+    });
+    let changes = [
+        (update.priority).map(|priority| format!("has priority {priority}")),
+        (update.time_limit_ms).map(|ms| format!("has a time limit of {}", format_duration_ms(ms))),
+        hold.map(str::to_owned),
+    ];
+    match changes.into_iter().flatten().collect::<Vec<_>>() {
+        changes if changes.is_empty() => format!("job {} is unchanged", update.job),
+        changes => format!("job {} {}", update.job, changes.join(" and ")),
+    }
+}
