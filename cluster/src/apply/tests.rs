@@ -6,6 +6,7 @@
 //! checkpoint, which increases the job's history id.
 
 mod properties;
+mod queue;
 mod submit;
 
 use std::sync::Arc;

@@ -251,3 +251,31 @@ fn invalid_timestamps_do_not_produce_negative_times() {
         );
     }
 }
+
+#[test]
+fn suspension_counts_as_queued_and_discards_nothing() {
+    let suspended = EventKind::Suspended {
+        step: 1,
+        reason: String::new(),
+    };
+    let mut goodput = Goodput::default();
+    for event in [
+        event_at(0.0, 1, submitted_event()),
+        event_at(0.0, 1, world_event(1, 2, 0)),
+        event_at(1.0, 1, step_event(1, 1, 0.0, (0.0, 0.0))),
+        event_at(1.5, 2, suspended),
+        event_at(11.5, 2, world_event(2, 2, 1)),
+        event_at(13.5, 2, step_event(2, 2, 0.0, (0.0, 0.0))),
+    ] {
+        goodput.record(&event);
+    }
+    goodput.finish(13.5, "completed", 2);
+    let expected = RankTime {
+        useful_s: 4.0,
+        waiting_for_checkpoint_s: 1.0,
+        queued_s: 20.0,
+        waiting_for_world_s: 2.0,
+        ..RankTime::default()
+    };
+    assert_eq!(goodput.rank_time(LiveStatus::default()), expected);
+}

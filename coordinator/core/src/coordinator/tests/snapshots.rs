@@ -1,8 +1,9 @@
 //! Tests that snapshots restore the entire replicated state, including snapshots written by the
 //! first release.
 
-use muster_cluster::command::Submission;
+use muster_cluster::command::{JobUpdate, QueueCommand, Submission};
 use muster_cluster::ids::Step;
+use muster_cluster::policy::Policy;
 
 use super::*;
 use crate::Snapshot;
@@ -81,6 +82,43 @@ fn snapshot_round_trips() {
     );
     let refused = decoded.state.response_to([8; 16]).unwrap().unwrap_err();
     assert!(refused.to_string().contains("no job named \"nobody\""));
+}
+
+#[test]
+fn snapshot_restores_the_policy_the_usage_and_the_queue() {
+    let mut harness = populated_cluster();
+    let text = "max_priority = 3\nusers.ann.max_priority = 4\nretention.max_size = '1TB'\n\
+                teams.default = { quota = 1, cap = 9, weight = 0.5 }";
+    let policy = Arc::new(Policy::parse(text, "policy").unwrap());
+    let set_policy = QueueCommand::SetPolicy(Arc::clone(&policy));
+    harness.request(11, Command::Queue(set_policy));
+    let update = JobUpdate {
+        priority: Some(-2),
+        time_limit_ms: Some(5_000),
+        is_held: Some(true),
+    };
+    let job = JobName::new(JOB).unwrap();
+    harness.request(
+        12,
+        Command::Queue(QueueCommand::Update {
+            job: job.clone(),
+            update,
+        }),
+    );
+    let decoded = decode(&harness.coordinator.snapshot().encode());
+    let expected = harness.coordinator.state().clone();
+    assert!(expected.jobs[&job].queue.is_held);
+    assert_eq!(
+        expected.usage.num_jobs_of(&expected.jobs[&job].spec.owner),
+        1
+    );
+    let restarted = harness.restart();
+    for state in [&decoded.state, restarted.coordinator.state()] {
+        assert_eq!(state.policy, policy);
+        assert_eq!(state.jobs[&job].spec, expected.jobs[&job].spec);
+    }
+    assert_eq!(decoded.state.usage, expected.usage);
+    assert_eq!(decoded.state.jobs[&job].queue, expected.jobs[&job].queue);
 }
 
 #[test]

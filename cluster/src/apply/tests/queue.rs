@@ -1,0 +1,121 @@
+//! Tests of the queue's rules that depend on the caller's role, and of its job file keys.
+
+use std::path::Path;
+
+use super::*;
+use crate::access::{Actor, Role};
+use crate::command::{JobUpdate, QueueCommand};
+use crate::job::spec::{StopSpec, sections, top_level};
+use crate::job::{JobDraft, JobSpec, Schema};
+use crate::policy::Policy;
+use crate::testing::submit;
+
+fn apply_as(state: &mut ClusterState, role: Role, command: Command) -> Result<Effect, String> {
+    let stamped = StampedCommand {
+        actor: Some(Actor::new(role, "ann")),
+        stamp_ms: 0,
+        request: None,
+        command,
+    };
+    state.apply(stamped).map_err(|refusal| refusal.to_string())
+}
+
+fn update(priority: Option<i32>, time_limit_ms: Option<u64>) -> Command {
+    let update = JobUpdate {
+        priority,
+        time_limit_ms,
+        is_held: None,
+    };
+    let job = job("j");
+    Command::Queue(QueueCommand::Update { job, update })
+}
+
+#[test]
+fn only_an_admin_raises_a_priority_or_the_limit_of_a_running_job() {
+    let state = &mut ClusterState::default();
+    let refusal = apply_as(
+        state,
+        Role::Submitter,
+        submit("j", &["user=ann", "priority=1"]),
+    );
+    assert!(refusal.unwrap_err().contains("above the limit of 0"));
+    apply_as(
+        state,
+        Role::Submitter,
+        submit("j", &["user=ann", "time_limit=1s"]),
+    )
+    .unwrap();
+    apply_as(state, Role::Admin, update(Some(9), None)).unwrap();
+    apply_as(state, Role::Submitter, update(Some(5), Some(2_000))).unwrap();
+    assert!(apply_as(state, Role::Submitter, update(Some(6), None)).is_err());
+
+    let start = Command::StartWorld {
+        job: job("j"),
+        world: world(Some(&state.jobs[&job("j")]), 0, 0, 0),
+        reason: String::new(),
+        predecessor_progressed: false,
+        suspect_shards: None,
+        digests_variables: false,
+    };
+    apply(state, start).unwrap();
+    for longer in [
+        update(None, Some(3_000)),
+        submit("j", &["user=ann", "time_limit=3s"]),
+    ] {
+        let refusal = apply_as(state, Role::Submitter, longer).unwrap_err();
+        assert!(refusal.starts_with("only an admin"), "{refusal}");
+    }
+    apply_as(state, Role::Admin, update(None, Some(3_000))).unwrap();
+    let queue = &state.jobs[&job("j")].spec.queue;
+    assert_eq!((queue.priority, queue.time_limit_ms), (5, Some(3_000)));
+}
+
+#[test]
+fn job_limit_counts_the_open_jobs_of_one_user() {
+    let state = &mut ClusterState::default();
+    let policy = Policy::parse("max_jobs_per_user = 2", "policy").unwrap();
+    apply(state, submit("a", &["user=ann", "team=x"])).unwrap();
+    apply(
+        state,
+        Command::Queue(QueueCommand::SetPolicy(Arc::new(policy))),
+    )
+    .unwrap();
+    apply(state, submit("b", &["user=ann"])).unwrap();
+    let is_accepted = |state: &ClusterState, name, user| {
+        state.check_job_limit(None, &spec(name, &[user])).is_ok()
+    };
+    assert!(!is_accepted(state, "c", "user=ann"));
+    assert!(is_accepted(state, "b", "user=ann"));
+    assert!(is_accepted(state, "c", "user=anna"));
+    let (job, reason) = (job("a"), StopReason::Cancelled);
+    apply(state, Command::Stop { job, reason }).unwrap();
+    assert!(is_accepted(state, "c", "user=ann"));
+}
+
+fn resolve(text: &str) -> Result<JobSpec, String> {
+    let schema = Schema {
+        sections: [top_level()].into_iter().chain(sections()).collect(),
+    };
+    let draft = JobDraft::parse(&schema, text, "job.toml", "j", &[]).unwrap();
+    let resolved = draft.resolve(&schema, Path::new("/"));
+    JobSpec::new(resolved, 8, StopSpec::Steps(1), String::new()).map_err(|error| error.to_string())
+}
+
+#[test]
+fn queue_keys_are_parsed_and_do_not_reach_the_ranks() {
+    let text = "[queue]\npriority = -3\ntime_limit = '1h'\nafter_any = ['a']\nlabels = ['k=v']";
+    let parsed = resolve(text).unwrap();
+    let expected = spec(
+        "j",
+        &["priority=-3", "time_limit=1h", "after_any=a", "label=k=v"],
+    );
+    assert_eq!(parsed.queue, expected.queue);
+    assert_eq!(parsed.work, resolve("").unwrap().work);
+}
+
+#[test]
+fn invalid_queue_keys_are_reported_with_their_lines() {
+    let text = "[queue]\npriority = 1001\nteam = 'a b'\ntime_limit = '90'\nafter = ['a']\n\
+                after_any = ['a']\nlabels = ['zone']\ngpu_model = 'H100'\narray_limit = 2";
+    expect_test::expect![""].assert_eq(&resolve(text).unwrap_err());
+}
