@@ -83,6 +83,9 @@ impl ClusterState {
     fn insert_job(&mut self, name: JobName, job: Job) {
         if !job.has_ended() {
             self.open.insert(name.clone());
+            if !job.queue.pending.is_empty() {
+                self.dependents.insert(name.clone());
+            }
         }
         self.jobs.insert(name, Arc::new(job));
     }
@@ -233,6 +236,7 @@ impl ClusterState {
     }
 
     fn stop(&mut self, name: &JobName, reason: StopReason) -> CommandResult {
+        let stamp_ms = self.stamp_ms;
         let job = self.job_mut(name)?;
         match &job.phase {
             Phase::Ended(outcome) => Err(Refusal::AlreadyEnded {
@@ -252,6 +256,7 @@ impl ClusterState {
             Phase::Running | Phase::Stopping(_) => {
                 job.phase = Phase::Stopping(reason);
                 job.queue.eviction = None;
+                job.queue.stopping_since_ms.get_or_insert(stamp_ms);
                 Ok(Effect::Stopping {
                     job: name.clone(),
                     is_stopped: false,
@@ -445,14 +450,17 @@ impl ClusterState {
                 current: job.generation,
             });
         }
-        if let Some(eviction) = &job.queue.eviction
-            && outcome.kind == OutcomeKind::Interrupted
+        if let Some(eviction) = &mut job.queue.eviction
+            && outcome.kind != OutcomeKind::Completed
+            && outcome.program_failure.is_none()
         {
+            outcome.reason = joined(&eviction.reason, &outcome.reason);
+            // Even if its checkpoint failed, a suspended job resumes, from the previous one.
             if eviction.requeues {
+                eviction.reason = outcome.reason;
                 job.requeue(stamp_ms);
                 return Ok(Effect::Suspended { job: name.clone() });
             }
-            outcome.reason = joined(&eviction.reason, &outcome.reason);
         }
         job.end(outcome);
         self.open.remove(name);

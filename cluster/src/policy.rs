@@ -22,6 +22,8 @@ pub struct Policy {
     /// The time for which a job runs before it can be suspended, and keeps its size before it is
     /// resized for fair share.
     pub min_run_ms: u64,
+    /// The time that a job may take to stop, before it is killed.
+    pub grace_ms: u64,
     /// The highest priority of users who have no limit of their own.
     pub max_priority: Option<i32>,
     /// The maximum number of a user's jobs that are queued or running.
@@ -63,6 +65,7 @@ impl Default for Policy {
             fair_share: false,
             half_life_ms: 7 * 86_400_000,
             min_run_ms: 60_000,
+            grace_ms: 600_000,
             max_priority: None,
             max_jobs_per_user: 5_000,
             teams: BTreeMap::new(),
@@ -84,17 +87,25 @@ impl Default for Team {
 }
 
 impl Policy {
-    /// Returns the team that a job is charged to: the one that it names, or else the first that
-    /// lists its owner. Without configured teams, a job may name any team.
+    /// Returns the team that a job is charged to: the one that it names, if its owner may use that
+    /// team, or else the first that lists its owner. Without configured teams, a job may name any.
     #[must_use]
     pub fn team_of<'a>(&'a self, spec: &'a JobSpec) -> &'a str {
-        let named = spec.queue.team.as_deref();
-        let named = named.filter(|name| self.teams.is_empty() || self.teams.contains_key(*name));
-        named.unwrap_or_else(|| {
-            let mut teams = self.teams.iter();
-            let own = teams.find(|(_, team)| team.members.contains(&spec.owner));
-            own.map_or(DEFAULT_TEAM, |(name, _)| name)
-        })
+        let is_allowed = |name: &&str| match self.teams.get(*name) {
+            // A member of a team must not escape its cap by naming the team for everyone else.
+            Some(team) if team.members.is_empty() => *name != DEFAULT_TEAM,
+            Some(team) => team.members.contains(&spec.owner),
+            None => self.teams.is_empty(),
+        };
+        spec.queue
+            .team
+            .as_deref()
+            .filter(is_allowed)
+            .unwrap_or_else(|| {
+                let mut teams = self.teams.iter();
+                let own = teams.find(|(_, team)| team.members.contains(&spec.owner));
+                own.map_or(DEFAULT_TEAM, |(name, _)| name)
+            })
     }
 
     /// Returns the highest priority that the policy gives a user, if it sets one.

@@ -41,6 +41,8 @@ pub struct ClusterState {
     pub jobs: BTreeMap<JobName, Arc<Job>>,
     /// The jobs that have not ended.
     pub(crate) open: BTreeSet<JobName>,
+    /// The jobs that may have unmet dependencies.
+    pub(crate) dependents: BTreeSet<JobName>,
     /// Every worker that ever registered, by name.
     pub nodes: BTreeMap<WorkerName, Node>,
     /// The workers that an operator is draining. They get no new ranks, and their current ranks

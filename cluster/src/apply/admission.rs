@@ -7,8 +7,8 @@ use crate::access::{Actor, Role};
 use crate::command::JobUpdate;
 use crate::ids::JobName;
 use crate::job::JobSpec;
-use crate::job::queue::QueueSpec;
-use crate::state::{ClusterState, Phase, QueueState};
+use crate::policy::DEFAULT_TEAM;
+use crate::state::{ClusterState, Job, Phase, QueueState};
 
 impl ClusterState {
     /// Refuses a new job of a user who has too many open jobs. The leader checks this before it
@@ -38,7 +38,7 @@ impl ClusterState {
         spec: &JobSpec,
     ) -> Result<QueueState, Refusal> {
         self.check_priority(actor, &spec.owner, spec.queue.priority)?;
-        self.check_team(actor, spec)?;
+        self.check_team(spec)?;
         self.check_cycle(spec)?;
         let mut pending = BTreeMap::new();
         for (name, condition) in &spec.queue.after {
@@ -65,20 +65,22 @@ impl ClusterState {
         Ok(QueueState {
             is_held: spec.queue.starts_held,
             pending,
+            submitted_priority: spec.queue.priority,
+            submitted_time_limit_ms: spec.queue.time_limit_ms,
             ..QueueState::default()
         })
     }
 
     /// Checks the submission of a job that is already open, and returns the changes to apply. A
-    /// setting that the submission omits keeps its value.
+    /// setting that the submission omits or repeats keeps its value, which may have been updated.
     pub(super) fn readmit(
         &self,
         actor: Option<&Actor>,
-        old: &QueueSpec,
+        job: &Job,
         spec: &JobSpec,
     ) -> Result<JobUpdate, Refusal> {
         self.check_cycle(spec)?;
-        let new = &spec.queue;
+        let (old, new) = (&job.spec.queue, &spec.queue);
         fn differs<T: PartialEq + Default>(old: &T, new: &T) -> bool {
             new != old && *new != T::default()
         }
@@ -98,8 +100,9 @@ impl ClusterState {
             )));
         }
         let update = JobUpdate {
-            priority: Some(new.priority).filter(|priority| *priority != 0),
-            time_limit_ms: new.time_limit_ms,
+            priority: differs(&job.queue.submitted_priority, &new.priority).then_some(new.priority),
+            time_limit_ms: (new.time_limit_ms)
+                .filter(|ms| Some(*ms) != job.queue.submitted_time_limit_ms),
             is_held: (new.starts_held && !old.starts_held).then_some(true),
         };
         self.check_update(actor, &spec.name, update)?;
@@ -156,20 +159,20 @@ impl ClusterState {
         }
     }
 
-    fn check_team(&self, actor: Option<&Actor>, spec: &JobSpec) -> Result<(), Refusal> {
-        let teams = &self.policy.teams;
+    fn check_team(&self, spec: &JobSpec) -> Result<(), Refusal> {
+        let (teams, owner) = (&self.policy.teams, &spec.owner);
         let name = self.policy.team_of(spec);
+        let not_member = |team: &str| {
+            format!("user {owner:?} is not a member of team {team}; ask an admin to be added")
+        };
+        let is_team = |named: &str| named == DEFAULT_TEAM || teams.contains_key(named);
         let problem = match (&spec.queue.team, teams.get(name)) {
+            (Some(named), _) if named != name && is_team(named) => not_member(named),
             (Some(named), _) if named != name => {
                 format!("no team named {named}; run `muster usage` to list the teams")
             }
-            (_, Some(team))
-                if !team.members.is_empty()
-                    && !team.members.contains(&spec.owner)
-                    && !has_role(actor, Role::Admin) =>
-            {
-                let owner = &spec.owner;
-                format!("user {owner:?} is not a member of team {name}; ask an admin to be added")
+            (_, Some(team)) if !team.members.is_empty() && !team.members.contains(owner) => {
+                not_member(name)
             }
             (_, Some(team)) if team.cap.is_some_and(|cap| cap < spec.workers.min) => format!(
                 "job {} needs {} devices, but team {name} has a cap of {}; lower workers.min, or \

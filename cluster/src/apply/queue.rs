@@ -7,9 +7,7 @@ use crate::access::Actor;
 use crate::command::{JobUpdate, QueueCommand};
 use crate::ids::{Generation, JobName};
 use crate::policy::Policy;
-use crate::state::{
-    Charge, ClusterState, Eviction, Job, OutcomeKind, Phase, StopReason, StopSignal,
-};
+use crate::state::{Charge, ClusterState, Eviction, Job, OutcomeKind, Phase, StopReason};
 
 impl ClusterState {
     pub(super) fn apply_queue_command(
@@ -55,15 +53,13 @@ impl ClusterState {
         generation: Generation,
         eviction: Eviction,
     ) -> CommandResult {
+        let stamp_ms = self.stamp_ms;
         let job = self.job_mut(&name)?;
         if job.phase != Phase::Running || job.generation != generation {
             return Err(stale(name, "a preemption", generation, job));
         }
-        // A torchrun script saves its own state on SIGTERM. For other jobs, the ranks save it.
-        job.phase = Phase::Stopping(match job.spec.restarts {
-            Some(_) => StopReason::Signal(StopSignal::Term),
-            None => StopReason::Interrupted,
-        });
+        job.phase = Phase::Stopping(StopReason::Interrupted);
+        job.queue.stopping_since_ms = Some(stamp_ms);
         job.queue.eviction = Some(eviction);
         Ok(Effect::Stopping {
             job: name,
@@ -77,6 +73,9 @@ impl ClusterState {
             *account = account.at(self.stamp_ms, self.policy.half_life_ms);
             (account.num_devices, account.num_jobs) = (0, 0);
         }
+        self.usage
+            .accounts
+            .retain(|_, account| account.device_ms > 0);
         self.policy = policy;
         let charges = self.open_jobs().filter_map(|(_, job)| self.charge(job));
         for charge in charges.collect::<Vec<_>>() {
@@ -113,18 +112,21 @@ impl ClusterState {
         };
         Arc::make_mut(job).queue.ended_ms = Some(stamp_ms);
         let has_completed = job.has_completed();
-        for dependent in self.jobs.values_mut() {
-            let condition = dependent.queue.pending.get(name).copied();
-            let Some(condition) = condition.filter(|_| !dependent.has_ended()) else {
-                continue;
+        self.dependents.retain(|dependent| {
+            let dependent = self.jobs.get_mut(dependent);
+            let Some(dependent) = dependent.filter(|dependent| !dependent.has_ended()) else {
+                return false;
             };
-            let queue = &mut Arc::make_mut(dependent).queue;
-            if condition.is_met(has_completed) {
-                queue.pending.remove(name);
-            } else {
-                queue.failed_dependency.get_or_insert_with(|| name.clone());
+            if let Some(condition) = dependent.queue.pending.get(name).copied() {
+                let queue = &mut Arc::make_mut(dependent).queue;
+                if condition.is_met(has_completed) {
+                    queue.pending.remove(name);
+                } else {
+                    queue.failed_dependency.get_or_insert_with(|| name.clone());
+                }
             }
-        }
+            !dependent.queue.pending.is_empty()
+        });
     }
 }
 
@@ -145,6 +147,7 @@ impl Job {
         self.standbys.clear();
         self.queue.earlier_run_ms = self.queue.run_ms(stamp_ms);
         self.queue.running_since_ms = None;
+        self.queue.stopping_since_ms = None;
     }
 }
 

@@ -40,22 +40,29 @@ impl ClusterState {
             .get(&spec.name)
             .filter(|job| stays_open && !job.has_ended());
         let (queue, update) = match open {
-            Some(job) => (
-                QueueState::default(),
-                self.readmit(actor, &job.spec.queue, &spec)?,
-            ),
-            None => (self.admit(actor, &spec)?, JobUpdate::default()),
+            Some(job) => (QueueState::default(), self.readmit(actor, job, &spec)?),
+            None => match self.admit(actor, &spec) {
+                Ok(queue) => (queue, JobUpdate::default()),
+                Err(refusal) => return self.already_finished(submission, spec).ok_or(refusal),
+            },
         };
         let secrets = std::mem::take(&mut submission.secrets);
         let effect = self.submit_spec(submission, spec)?;
         match &effect {
             Effect::Queued { job, .. } => {
+                if !queue.pending.is_empty() {
+                    self.dependents.insert(job.clone());
+                }
                 let job = self.job_mut(job)?;
                 (job.secrets, job.queue) = (secrets, queue);
             }
             Effect::AlreadyRunning { job } => {
                 let job = self.job_mut(job)?;
                 job.update(update);
+                let queue = &mut job.queue;
+                queue.submitted_priority = update.priority.unwrap_or(queue.submitted_priority);
+                queue.submitted_time_limit_ms =
+                    update.time_limit_ms.or(queue.submitted_time_limit_ms);
                 // The running ranks keep their key. Processes that start later get the new values.
                 if !secrets.sealed.is_empty() {
                     job.secrets.sealed = secrets.sealed;
@@ -64,6 +71,19 @@ impl ClusterState {
             _ => {}
         }
         Ok(effect)
+    }
+
+    /// Returns the response to a submission that has nothing left to run, which the queue's rules
+    /// need not allow.
+    fn already_finished(&self, submission: Submission, spec: JobSpec) -> Option<Effect> {
+        let job = self
+            .jobs
+            .get(&spec.name)
+            .filter(|job| job.has_completed())?;
+        let mut copy = ClusterState::default();
+        copy.jobs.insert(spec.name.clone(), Arc::clone(job));
+        let effect = copy.submit_spec(submission, spec).ok();
+        effect.filter(|effect| matches!(effect, Effect::AlreadyFinished { .. }))
     }
 
     fn submit_spec(&mut self, submission: Submission, spec: JobSpec) -> CommandResult {

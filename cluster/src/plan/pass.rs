@@ -15,6 +15,7 @@ use super::verdict::{CloseDirective, Verdict, Wait};
 use super::{balance, devices, exclusion, recovery, standby, suspect_shards};
 use crate::command::{Command, QueueCommand};
 use crate::ids::{JobName, ProcessId, Step};
+use crate::quantity::format_duration_ms;
 use crate::state::{ClusterState, Job, Outcome, Phase, SuspectShards};
 
 /// A job fails after this many consecutive worlds have ended without applying a step.
@@ -154,6 +155,13 @@ impl<'a> Pass<'a> {
             // Decide on the job's world only after the exclusion is committed.
             return self.plan.commands.push(command);
         }
+        if let Some(outcome) = overdue_outcome(running) {
+            return self.plan.commands.push(Command::Finish {
+                job: running.name.clone(),
+                generation: job.generation,
+                outcome,
+            });
+        }
         let (reason, suspect_shards) = match recovery::decide(running) {
             Verdict::FallBack(reason, suspect_shards) => (reason, suspect_shards),
             // Standbys (processes that wait to join) are planned once the new world exists.
@@ -207,7 +215,9 @@ impl<'a> Pass<'a> {
             observed_world: running.observed_world,
             suspect_shards,
             kind,
-            max: running.limited(job.spec.workers.max),
+            max: running
+                .limited(job.spec.workers.max)
+                .max(job.spec.workers.min),
             kind_reason,
             position: self.reservations.position(job, kind),
         };
@@ -241,7 +251,9 @@ impl<'a> Pass<'a> {
                 _ if standby::is_short_of_ranks(running) => locate(self.reservations.free()),
                 _ if self.num_searches_left == 0 => None,
                 Some(allotment) => {
+                    // The allotted devices may be on workers where the job's processes fail.
                     standby::best_location(running, &self.allotted_devices(allotment))
+                        .or_else(|| locate(self.reservations.free()))
                 }
                 None => locate(self.reservations.unreserved()),
             }
@@ -329,6 +341,22 @@ impl Plan {
             self.wait(name, message);
         }
     }
+}
+
+/// Returns the outcome of a job that has used up its grace period for stopping. Without teams, only
+/// the queue's own stops have a deadline.
+fn overdue_outcome(running: &RunningJob<'_>) -> Option<Outcome> {
+    let (job, policy) = (running.job, &running.state.policy);
+    let Phase::Stopping(stop) = job.phase else {
+        return None;
+    };
+    let elapsed_ms = (running.observed.wall_ms).saturating_sub(job.queue.stopping_since_ms?);
+    let has_deadline = job.queue.eviction.is_some() || !policy.teams.is_empty();
+    (has_deadline && elapsed_ms >= policy.grace_ms).then(|| {
+        let grace = format_duration_ms(policy.grace_ms);
+        let reason = format!("it was killed because it did not stop within {grace} (grace_period)");
+        job.outcome_at_checkpoint(stop.into(), reason)
+    })
 }
 
 /// Returns the outcome of a job whose world is lost, or `None` if the job gets another world.

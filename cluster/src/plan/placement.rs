@@ -6,7 +6,7 @@
 //! which jobs are served.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::devices::{self, Devices, Kind, Pool};
 use super::locality;
@@ -191,6 +191,11 @@ pub(super) fn place_world(
                 .contains_key(&state.nodes[worker].host)
         })
     };
+    // A suspended script may have saved its state on the disks of its last workers.
+    let is_suspended_script = job.spec.restarts.is_some() && job.queue.eviction.is_some();
+    let previous = job.ledger.last().filter(|_| is_suspended_script);
+    let previous_ranks = previous.iter().flat_map(|world| &world.ranks);
+    let previous_workers: BTreeSet<_> = previous_ranks.map(|rank| &rank.location.worker).collect();
     let mut pools = candidates(state, free, job, kind);
     for candidate in &mut pools {
         locality::pack(
@@ -199,9 +204,14 @@ pub(super) fn place_world(
             |worker| (worker.node, worker.num_devices()),
         );
         let num_failures = |worker| failures(worker).map_or(0, |failures| failures.count);
-        candidate
-            .workers
-            .sort_by_key(|worker| (is_host_unusable(worker.name), num_failures(worker.name)));
+        candidate.workers.sort_by_key(|worker| {
+            let is_new = !previous_workers.contains(worker.name);
+            (
+                is_host_unusable(worker.name),
+                num_failures(worker.name),
+                is_new,
+            )
+        });
         candidate.exclude_backing_off(min, |worker| {
             let failures = failures(worker);
             is_host_unusable(worker)

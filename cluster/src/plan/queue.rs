@@ -68,7 +68,7 @@ pub fn schedule<'a>(
     let mut jobs: Vec<_> = state.open_jobs().collect();
     // The sort is stable, so ties are broken by name.
     jobs.sort_by_cached_key(|(_, job)| (Reverse(job.spec.queue.priority), job.submitted_ms));
-    let mut decisions = gates::decide(state, &jobs, wall_ms);
+    let mut decisions = gates::decide((state, observed), &jobs, wall_ms);
     let active = (decisions.iter()).filter(|decision| decision.action == Action::Unrestricted);
     let active: Vec<&Job> = active.map(|decision| decision.job).collect();
     let is_allotted = needs_allotment(state, &active);

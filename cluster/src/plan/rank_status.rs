@@ -82,7 +82,7 @@ impl<'a> RunningJob<'a> {
     /// Returns the number of processes to run, given that the job wants `num_wanted`.
     pub(super) fn limited(&self, num_wanted: u32) -> u32 {
         let limit = self.limit.map_or(u32::MAX, |limit| limit.num_processes);
-        num_wanted.min(limit.max(self.job.spec.workers.min))
+        num_wanted.min(limit)
     }
 
     /// Returns whether the queue has given the device of a process to another job.
@@ -107,9 +107,14 @@ impl<'a> RunningJob<'a> {
     /// because a world that runs out of memory would lose its state.
     pub(super) fn bounds(&self) -> (usize, usize) {
         let (workers, required) = (self.job.spec.workers, self.required_ranks());
+        // The queue's limit excludes draining and unreachable ranks, which stay until replaced.
+        let max = match self.limit.is_some_and(|limit| !limit.leaving.is_empty()) {
+            true => self.limited(workers.max),
+            false => workers.max,
+        };
         (
             required.max(workers.min as usize),
-            required.max(self.limited(workers.max) as usize),
+            required.max(max as usize),
         )
     }
 

@@ -114,7 +114,7 @@ pub(super) fn is_short_of_ranks(running: &RunningJob<'_>) -> bool {
 fn num_wanted(running: &RunningJob<'_>, world: &World) -> usize {
     let workers = running.job.spec.workers;
     let max = running.required_ranks().max(workers.max as usize) as u32 + workers.spares;
-    let max = running.required_ranks().max(running.limited(max) as usize);
+    let max = running.limited(max) as usize;
     max.saturating_sub(num_staying(running, world))
 }
 

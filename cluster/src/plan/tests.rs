@@ -111,4 +111,9 @@ scenarios! {
     selectors
     locality
     admission
+    raised_minimum
+    larger_than_the_quota
+    backfill_within_a_quota
+    silence_and_priorities
+    grace_period
 }

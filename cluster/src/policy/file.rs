@@ -66,6 +66,7 @@ impl Reader<'_> {
             "fair_share",
             "half_life",
             "min_run_time",
+            "grace_period",
             "max_priority",
             "max_jobs_per_user",
             "teams",
@@ -76,6 +77,7 @@ impl Reader<'_> {
             fair_share,
             half_life,
             min_run,
+            grace,
             priority,
             max_jobs,
             teams,
@@ -111,6 +113,7 @@ impl Reader<'_> {
             fair_share: self.value(fair_share, flag).unwrap_or(!teams.is_empty()),
             half_life_ms: (self.quantity(half_life, nonzero)).unwrap_or(policy.half_life_ms),
             min_run_ms: (self.quantity(min_run, parse_duration_ms)).unwrap_or(policy.min_run_ms),
+            grace_ms: self.quantity(grace, nonzero).unwrap_or(policy.grace_ms),
             max_priority: self.integer(priority, PRIORITIES),
             max_jobs_per_user: (self.integer(max_jobs, 1..=1_000_000))
                 .unwrap_or(policy.max_jobs_per_user),

@@ -20,6 +20,12 @@ pub struct QueueState {
     pub earlier_run_ms: u64,
     /// The reason why the queue is stopping the job or, once it is queued again, has suspended it.
     pub eviction: Option<Eviction>,
+    /// The time at which the job was first asked to stop, while it is stopping.
+    pub stopping_since_ms: Option<u64>,
+    /// The priority that was last submitted. The spec has the current one.
+    pub submitted_priority: i32,
+    /// The time limit that was last submitted. The spec has the current one.
+    pub submitted_time_limit_ms: Option<u64>,
     /// The time at which the job ended; `None` for open jobs and those stored by earlier builds.
     pub ended_ms: Option<u64>,
 }

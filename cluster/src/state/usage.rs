@@ -89,6 +89,9 @@ impl Usage {
         {
             account.num_devices = account.num_devices.saturating_sub(old.num_devices);
             account.num_jobs = account.num_jobs.saturating_sub(1);
+            if account.num_jobs == 0 && account.device_ms == 0 {
+                self.accounts.remove(&old.account);
+            }
         }
         if let Some(new) = new {
             self.add(new, now_ms);

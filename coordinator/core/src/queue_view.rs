@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::ids::JobName;
+use muster_cluster::policy::DEFAULT_TEAM;
 use muster_cluster::state::Job;
 use muster_cluster::text::format_count;
 use muster_proto::event::RankTime;
@@ -92,6 +93,10 @@ impl Coordinator {
                     team.quota
                 ));
             }
+        }
+        let has_cap = state.policy.teams.values().any(|team| team.cap.is_some());
+        if has_cap && !state.policy.teams.contains_key(DEFAULT_TEAM) {
+            notes.push(format!("users who are not listed in any team have no cap; add [teams.{DEFAULT_TEAM}] to limit them"));
         }
         let teams = state.policy.teams.values();
         let guaranteed: u64 = teams.map(|team| u64::from(team.quota)).sum();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use muster_cluster::access::Access;
 use muster_cluster::command::ResolveJob;
 use muster_cluster::ids::JobName;
+use muster_cluster::job::queue::QueueSpec;
 use muster_cluster::state::ClusterState;
 use muster_consensus::{ReplicaId, SnapshotMeta};
 use muster_proto::{convert, v1};
@@ -84,8 +85,19 @@ impl Snapshot {
         let nodes = self.state.nodes.iter();
         let responses = self.state.responses.iter();
         let draining = self.state.draining.iter();
+        let uses_queue = self.state.policy.text.is_some()
+            || self.state.open_jobs().any(|(_, job)| {
+                job.spec.queue != QueueSpec::default()
+                    || job.queue.is_held
+                    || job.queue.eviction.is_some()
+            });
+        let (cluster_id, cluster_id_with_queue) = match uses_queue {
+            true => (Vec::new(), self.cluster_id.to_vec()),
+            false => (self.cluster_id.to_vec(), Vec::new()),
+        };
         v1::Snapshot {
-            cluster_id: self.cluster_id.to_vec(),
+            cluster_id,
+            cluster_id_with_queue,
             stamp_ms: self.state.stamp_ms,
             members: self.members.to_proto(),
             newest_member: self.members.highest_id(),
@@ -155,7 +167,9 @@ impl Snapshot {
             progress.insert(name.clone(), Arc::new(job_progress));
             state.restore_job(name, job);
         }
-        let cluster_id = message.cluster_id.try_into();
+        let cluster_id = [message.cluster_id, message.cluster_id_with_queue]
+            .concat()
+            .try_into();
         Ok(Self {
             cluster_id: cluster_id.map_err(|_| convert::BadMessage::Missing("cluster id"))?,
             members: Members::from_proto(message.members, message.newest_member),

@@ -55,6 +55,9 @@ pub(super) fn state_to_proto(state: &QueueState) -> v1::QueueState {
         earlier_run_ms: state.earlier_run_ms,
         eviction: state.eviction.as_ref().map(eviction_to_proto),
         ended_ms: state.ended_ms,
+        stopping_since_ms: state.stopping_since_ms,
+        submitted_priority: state.submitted_priority,
+        submitted_time_limit_ms: state.submitted_time_limit_ms,
     }
 }
 
@@ -68,6 +71,9 @@ pub(super) fn state_from_proto(message: v1::QueueState) -> Result<QueueState, Ba
         earlier_run_ms: message.earlier_run_ms,
         eviction: message.eviction.map(eviction_from_proto),
         ended_ms: message.ended_ms,
+        stopping_since_ms: message.stopping_since_ms,
+        submitted_priority: message.submitted_priority,
+        submitted_time_limit_ms: message.submitted_time_limit_ms,
     })
 }
 
@@ -173,6 +179,7 @@ impl From<&Policy> for v1::Policy {
             fair_share: policy.fair_share,
             half_life_ms: policy.half_life_ms,
             min_run_ms: policy.min_run_ms,
+            grace_ms: policy.grace_ms,
             max_priority: policy.max_priority,
             max_jobs_per_user: policy.max_jobs_per_user,
             teams: policy.teams.iter().map(team).collect(),
@@ -199,6 +206,7 @@ impl From<v1::Policy> for Policy {
             fair_share: message.fair_share,
             half_life_ms: message.half_life_ms,
             min_run_ms: message.min_run_ms,
+            grace_ms: message.grace_ms,
             max_priority: message.max_priority,
             max_jobs_per_user: message.max_jobs_per_user,
             teams: message.teams.into_iter().map(team).collect(),

@@ -117,5 +117,12 @@ fn queue_keys_are_parsed_and_do_not_reach_the_ranks() {
 fn invalid_queue_keys_are_reported_with_their_lines() {
     let text = "[queue]\npriority = 1001\nteam = 'a b'\ntime_limit = '90'\nafter = ['a']\n\
                 after_any = ['a']\nlabels = ['zone']\ngpu_model = 'H100'\narray_limit = 2";
-    expect_test::expect![""].assert_eq(&resolve(text).unwrap_err());
+    expect_test::expect![[r#"
+        job.toml:2: queue.priority is "1001"; expected an integer from -1000 to 1000
+        job.toml:3: queue.team is "a b"; expected 1 to 63 letters, digits, '-', '_' or '.', starting with a letter or digit
+        job.toml:4: queue.time_limit is "90"; expected a duration of at most 100 years, such as "90s", "30m", "2h", "7d" or "1-12:00:00"
+        job.toml:6: job a is listed with two conditions; keep one
+        job.toml:7: queue.labels contains "zone"; expected KEY=VALUE, each 1 to 63 letters, digits, '-', '_', '.' or '/'
+        job.toml:8: gpu_model requires GPUs; set workers.device = "cuda"
+        job.toml:9: array_limit requires an array; use `muster submit --array 0-9%2`"#]].assert_eq(&resolve(text).unwrap_err());
 }

@@ -49,6 +49,8 @@ pub(super) struct Claimant<'a> {
     pub(super) has_run_long_enough: bool,
     /// Whether the job has also kept its ranks for that time.
     pub(super) is_settled: bool,
+    /// Whether the job is below its minimum, but a rank on a silent worker may still be training.
+    pub(super) may_be_intact: bool,
     /// The time at which the job reaches its time limit, if it runs from now on.
     pub(super) deadline_ms: Option<u64>,
     /// The deadline, or an earlier end that the job's speed predicts.

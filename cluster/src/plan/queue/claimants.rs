@@ -7,10 +7,10 @@ use super::allocation::{Account, Allocation, Claimant, Occupant, Seat};
 use super::decision::{Action, Decision};
 use super::inventory::{DeviceSet, Inventory};
 use crate::plan::devices::{Kind, is_local};
-use crate::plan::rank_status::RunningJob;
+use crate::plan::rank_status::{RankStatus, RunningJob};
 use crate::plan::standby;
 use crate::policy::{Policy, Team};
-use crate::state::{DeviceLocation, Job, Phase, World};
+use crate::state::{DeviceLocation, Job, LedgerEntry, Phase, World};
 
 /// Past usage counts fully once the cluster has been busy for about this part of a half-life. A few
 /// seconds of usage on a new cluster must not decide who gets it for days.
@@ -48,7 +48,8 @@ pub(super) fn add_all<'a>(
             seats: Vec::new(),
             num_held: 0,
             has_run_long_enough: job.queue.running_since_ms.is_none_or(is_old),
-            is_settled: job.ledger.last().is_none_or(|world| is_old(world.stamp_ms)),
+            is_settled: !job.has_world() || last_resize_ms(job).is_none_or(is_old),
+            may_be_intact: false,
             deadline_ms,
             expected_end_ms: deadline_ms,
             suspended: None,
@@ -82,6 +83,19 @@ pub(super) fn add_all<'a>(
     }
     if policy.fair_share {
         add_past_usage(allocation, inventory, &accounts);
+    }
+}
+
+/// Returns the time at which a job got its current ranks. A world that only hands over the state of
+/// leaving ranks does not count.
+fn last_resize_ms(job: &Job) -> Option<u64> {
+    let has_same_processes = |earlier: &LedgerEntry, later: &LedgerEntry| {
+        let mut pairs = earlier.ranks.iter().zip(&later.ranks);
+        earlier.ranks.len() == later.ranks.len() && pairs.all(|(a, b)| a.process == b.process)
+    };
+    match &job.ledger[..] {
+        [.., earlier, last] if has_same_processes(earlier, last) => Some(earlier.stamp_ms),
+        worlds => worlds.last().map(|world| world.stamp_ms),
     }
 }
 
@@ -187,33 +201,32 @@ fn add_running<'a>(
         occupant,
         released: None,
     };
-    let mut standbys: Vec<&DeviceLocation> = job.standbys.values().collect();
     let (mut vacant, mut num_leaving) = (Vec::new(), 0);
     for (rank, placement, is_staying) in standby::ranks(&running, world) {
         let (location, process) = (&placement.location, placement.process);
-        let is_same_device = |other: &&DeviceLocation| {
-            (&other.worker, other.device) == (&location.worker, location.device)
-        };
         if is_staying {
             claimant.seats.push(seat(location, Occupant::Rank(process)));
         } else if !running.has_exited(rank, placement) {
             num_leaving += 1;
-        } else if let Some(index) = standbys.iter().position(is_same_device) {
-            standbys.swap_remove(index);
         } else if !running.must_leave(&location.worker) {
-            // The device stays with the job until its next world, for the rank's replacement.
+            // The device stays with the job until its next world, unless a standby replaces the rank.
             let seat = seat(location, Occupant::Standby(process));
             vacant.extend(seat.group.map(|_| seat));
         }
     }
     let standbys = job.standbys.iter();
     (claimant.seats).extend(standbys.map(|(id, location)| seat(location, Occupant::Standby(*id))));
-    claimant.seats.extend(vacant);
+    claimant
+        .seats
+        .extend(vacant.into_iter().skip(job.standbys.len()));
     claimant.num_held = claimant.seats.len() as u32;
 
     let (min, max) = running.bounds();
     // The user may raise `workers.min` above the size of a running world. That preempts nobody.
     claimant.min = min.min(world.ranks.len().max(running.required_ranks())) as u32;
+    let is_silent = |status: &RankStatus<'_>| matches!(status, RankStatus::Silent);
+    claimant.may_be_intact =
+        claimant.num_held < claimant.min && running.statuses(world).iter().any(is_silent);
     claimant.num_wanted = max as u32 + job.spec.workers.spares;
     if job.spec.restarts.is_some() && !claimant.is_settled {
         // A script restarts whenever it is resized.

@@ -36,7 +36,7 @@ pub enum Action {
 /// The devices that a job may use now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Allotment {
-    /// The maximum number of processes, including hot spares. At least `workers.min`.
+    /// The maximum number of processes, including hot spares.
     pub limit: u32,
     /// The processes whose devices the job must release.
     pub leaving: BTreeSet<ProcessId>,

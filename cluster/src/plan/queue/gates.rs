@@ -6,13 +6,15 @@ use std::sync::Arc;
 
 use super::decision::{Action, Decision, QueueStatus};
 use crate::ids::JobName;
+use crate::plan::observed::Observed;
+use crate::plan::observed_world::ObservedWorld;
 use crate::quantity::format_duration_ms;
 use crate::state::{ClusterState, Eviction, Job, Phase};
 use crate::text::format_count;
 
 /// Returns a decision for each job, in the same order. A job that passes is unrestricted.
 pub(super) fn decide<'a>(
-    state: &ClusterState,
+    (state, observed): (&ClusterState, &Observed),
     jobs: &[(&'a JobName, &'a Arc<Job>)],
     wall_ms: u64,
 ) -> Vec<Decision<'a>> {
@@ -37,7 +39,9 @@ pub(super) fn decide<'a>(
             Phase::Queued => (check_queued(name, job))
                 .or_else(|| check_cap(state, job))
                 .or_else(|| check_array_limit(job)),
-            Phase::Running => check_running(job, wall_ms).map(Action::Evict),
+            Phase::Running => check_running(job, wall_ms)
+                .or_else(|| check_memory(state, observed.worlds.get(name)?, job))
+                .map(Action::Evict),
             Phase::Stopping(_) | Phase::Ended(_) => None,
         };
         Decision {
@@ -78,6 +82,24 @@ fn check_cap(state: &ClusterState, job: &Job) -> Option<Action> {
     let devices = format_count(min.into(), "device");
     let reason = format!("it needs {devices}, but team {team} has a cap of {cap}");
     Some(Action::Wait(reason))
+}
+
+/// The number of ranks that a partitioned model needs is known only once the job runs.
+fn check_memory(state: &ClusterState, observed: &ObservedWorld, job: &Job) -> Option<Eviction> {
+    let required = observed.required_ranks;
+    let team = (required > job.spec.workers.min).then(|| state.policy.team_of(&job.spec))?;
+    let cap = state
+        .policy
+        .teams
+        .get(team)?
+        .cap
+        .filter(|cap| *cap < required)?;
+    Some(Eviction {
+        requeues: false,
+        reason: format!(
+            "the model needs {required} ranks to fit in memory, but team {team} has a cap of {cap}"
+        ),
+    })
 }
 
 fn check_running(job: &Job, wall_ms: u64) -> Option<Eviction> {

@@ -58,7 +58,7 @@ pub(super) struct DeviceSet<'a> {
 /// The properties of workers and GPUs that some open job depends on.
 #[derive(Default)]
 struct Distinctions<'a> {
-    label_keys: BTreeSet<&'a String>,
+    labels: BTreeSet<(&'a String, &'a String)>,
     excluded_workers: BTreeSet<&'a WorkerName>,
     gpu_indices: BTreeSet<u32>,
 }
@@ -67,7 +67,7 @@ impl<'a> Distinctions<'a> {
     fn of_open_jobs(state: &'a ClusterState) -> Self {
         let mut all = Self::default();
         for (_, job) in state.open_jobs() {
-            all.label_keys.extend(job.spec.queue.labels.keys());
+            all.labels.extend(&job.spec.queue.labels);
             all.excluded_workers.extend(job.excluded_workers.keys());
             if let DeviceSpec::Cuda(index) = job.spec.workers.device {
                 all.gpu_indices.extend(index);
@@ -92,7 +92,7 @@ impl<'a> Inventory<'a> {
                 continue;
             }
             let labels = node.labels.iter();
-            let labels = labels.filter(|(key, _)| distinctions.label_keys.contains(key));
+            let labels = labels.filter(|label| distinctions.labels.contains(label));
             let labels: Vec<_> = labels.collect();
             let name = distinctions.excluded_workers.get(worker);
             let slots = (node.num_devices > 0).then_some(None);

@@ -8,7 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use super::allocation::{Allocation, Cause, JobId, Occupant};
+use super::allocation::{Allocation, Cause, Claimant, JobId, Occupant};
 use super::inventory::GroupId;
 
 /// The number of candidates that one pass examines at most. Requests further back in the queue then
@@ -48,6 +48,8 @@ pub(super) struct Victims {
     elastic: Vec<JobId>,
     /// The running jobs, ordered by priority and then from the newest to the oldest.
     running: Vec<JobId>,
+    /// The jobs that start in this pass because of their quota.
+    guaranteed: Vec<JobId>,
     num_examined: usize,
 }
 
@@ -76,6 +78,7 @@ impl Victims {
         Self {
             elastic: running.iter().copied().filter(is_elastic).collect(),
             running,
+            guaranteed: Vec::new(),
             num_examined: 0,
         }
     }
@@ -83,6 +86,29 @@ impl Victims {
     /// Adds a job that starts in this pass, whose growth a stronger claim may take back.
     pub(super) fn add_elastic(&mut self, job: JobId) {
         self.elastic.push(job);
+    }
+
+    /// Adds a job that starts in this pass because of its quota. It is served before its team's jobs
+    /// that are larger than the quota, but yields to those that have a higher priority.
+    pub(super) fn add_guaranteed(&mut self, job: JobId) {
+        self.guaranteed.push(job);
+    }
+
+    /// Withdraws the starts that would keep a job waiting for their minimum run time.
+    pub(super) fn withdraw_starts_for(&self, allocation: &mut Allocation<'_>, job: JobId) {
+        let Claimant {
+            name,
+            account,
+            priority,
+            ..
+        } = allocation.jobs[job];
+        for other in self.guaranteed.iter().copied() {
+            if allocation.jobs[other].account == account
+                && allocation.jobs[other].priority < priority
+            {
+                allocation.suspend(other, Cause::Priority(name));
+            }
+        }
     }
 
     /// Releases devices until the claim fits, and returns whether it does. If not, the caller
@@ -96,8 +122,8 @@ impl Victims {
             return false;
         }
         let mut suspended = Vec::new();
-        self.num_examined += self.running.len();
-        for job in self.running.iter().copied() {
+        self.num_examined += self.guaranteed.len() + self.running.len();
+        for job in self.guaranteed.iter().rev().chain(&self.running).copied() {
             let Some(cause) = claim.suspension_cause(allocation, job) else {
                 continue;
             };
@@ -225,14 +251,12 @@ impl Claim<'_> {
     }
 
     fn suspension_cause<'a>(&self, allocation: &Allocation<'a>, job: JobId) -> Option<Cause<'a>> {
-        let (victim, own) = (&allocation.jobs[job], &allocation.accounts[self.account]);
-        // A job within the quota is served first, so it would take its devices straight back from a
-        // job of its own team that is larger than the quota.
-        let is_safe = victim.account == self.account
-            && own.num_held <= own.quota
-            && self
-                .job()
-                .is_some_and(|job| allocation.jobs[job].min > own.quota);
+        let victim = &allocation.jobs[job];
+        let other = &allocation.accounts[victim.account];
+        // If the job holds part of its team's quota, that team would take those devices back.
+        let is_safe = victim.account != self.account
+            && other.num_held - victim.num_held < other.quota
+            && !self.is_guaranteed(allocation);
         if is_safe || victim.suspended.is_some() || !self.accepts(victim.has_run_long_enough) {
             return None;
         }
@@ -283,9 +307,11 @@ impl Claim<'_> {
         }
         // A script restarts whenever it is resized.
         let restarts = is_rank(index) && victim.job.spec.restarts.is_some();
-        if victim.num_held < victim.min + seats.len() as u32
-            || (restarts && !self.accepts(victim.is_settled))
-        {
+        let is_due = match self.purpose {
+            Purpose::Grow(_) => victim.is_settled,
+            _ => self.accepts(victim.has_run_long_enough),
+        };
+        if victim.num_held < victim.min + seats.len() as u32 || (restarts && !is_due) {
             return None;
         }
         for seat in seats {

@@ -127,10 +127,14 @@ impl<'a> Service<'_, 'a> {
         }
         let is_short = claimant.suspended.is_none() && claimant.num_held < claimant.min;
         if let Some(set) = claimant.sets.first().cloned().filter(|_| is_short) {
-            let claim = self.claim(Purpose::Start(job), job, &set);
-            if !self.take(job, &set, claim) {
+            // A suspension cannot be taken back, so it needs more evidence than a silent worker.
+            let purpose = match claimant.may_be_intact {
+                true => Purpose::Grow(job),
+                false => Purpose::Start(job),
+            };
+            let claim = self.claim(purpose, job, &set);
+            if !self.take(job, &set, claim) && !claim.has_excess(self.allocation) {
                 self.reserve(job);
-                return;
             }
         }
         self.request_growth(job);
@@ -157,8 +161,10 @@ impl<'a> Service<'_, 'a> {
             is_blocked |= (num_unused(self) + 1..=quota).contains(&min);
             if is_blocked || min > quota {
                 later.push_back(job);
+            } else if self.start(job) {
+                self.victims.add_guaranteed(job);
             } else {
-                is_blocked = !self.start(job);
+                is_blocked = true;
             }
         }
         self.requests[account].starts = later;
@@ -218,10 +224,22 @@ impl<'a> Service<'_, 'a> {
         let (account, min, mut sets) = (claimant.account, claimant.min, claimant.sets.clone());
         let (requests, team) = (&self.requests[account], &self.allocation.accounts[account]);
         let (quota, cap, num_needed) = (team.quota, team.cap, team.num_held + min);
-        let at_quota = (sets.iter()).find_map(|set| requests.first_at_quota.get(&set.id));
-        if let Some(first) = requests.first_at_cap.or(at_quota.copied()) {
+        let at_quota = sets.iter().find_map(|set| {
+            let first = *requests.first_at_quota.get(&set.id)?;
+            Some((
+                first,
+                self.reservations.first_holder(&set.groups) == Some(first),
+            ))
+        });
+        // Backfill may overtake a job only if that job has the reservation.
+        let unprotected = at_quota.filter(|(_, has_reservation)| !has_reservation);
+        if let Some(first) = requests
+            .first_at_cap
+            .or(unprotected.map(|(first, _)| first))
+        {
             return Err(Obstacle::Ahead(first));
         }
+        let may_use_quota = min <= quota && at_quota.is_none();
         // Prefer a pool that needs no preemption, and then the numerics class of the checkpoint.
         let class = claimant.job.class_of_checkpoint();
         sets.sort_by_key(|set| {
@@ -235,9 +253,15 @@ impl<'a> Service<'_, 'a> {
                 ceiling: quota,
                 ..claim
             };
-            if self.take_unreserved(job, set, claim)
-                || (min <= quota && self.take(job, set, within_quota))
-            {
+            if self.take_unreserved(job, set, claim) {
+                return Ok(());
+            }
+            // A job that could displace its own team's jobs from the quota is guaranteed too, but
+            // it displaces them only if it must.
+            let mark = self.allocation.mark();
+            let is_guaranteed = may_use_quota && self.make_room(job, set, within_quota);
+            self.allocation.undo(mark);
+            if is_guaranteed && (self.take(job, set, claim) || self.take(job, set, within_quota)) {
                 return Ok(());
             }
         }
@@ -245,7 +269,7 @@ impl<'a> Service<'_, 'a> {
             self.requests[account].first_at_cap = Some(job);
             return Err(Obstacle::Cap);
         }
-        if min <= quota && num_needed > quota {
+        if may_use_quota && num_needed > quota {
             let first_at_quota = &mut self.requests[account].first_at_quota;
             first_at_quota.extend(sets.iter().map(|set| (set.id, job)));
         }
@@ -253,6 +277,9 @@ impl<'a> Service<'_, 'a> {
         let num_free = self.allocation.num_available(groups);
         let holder = self.reservations.first_holder(groups);
         let is_imminent = self.reserve(job);
+        if is_imminent {
+            self.victims.withdraw_starts_for(self.allocation, job);
+        }
         Err(match holder.filter(|_| num_free >= min) {
             _ if is_imminent => Obstacle::MinRunTime,
             Some(holder) => Obstacle::Ahead(holder),
@@ -307,27 +334,34 @@ impl<'a> Service<'_, 'a> {
         !groups.is_empty() && self.take(job, set, Claim { groups, ..claim })
     }
 
+    /// Releases devices until a claim fits, or else changes nothing. Returns whether it fits.
+    fn make_room(&mut self, job: JobId, set: &DeviceSet<'_>, claim: Claim<'_>) -> bool {
+        if claim.fits(self.allocation) {
+            return true;
+        }
+        let key = (
+            set.id,
+            claim.groups.len(),
+            claim.account,
+            self.allocation.jobs[job].priority,
+            claim.ceiling,
+            claim.purpose == Purpose::Grow(job),
+        );
+        let smallest_failure = self.failures.entry(key).or_insert(u32::MAX);
+        let mark = self.allocation.mark();
+        let fits =
+            claim.num_devices < *smallest_failure && self.victims.make_room(self.allocation, claim);
+        if !fits {
+            *smallest_failure = claim.num_devices.min(*smallest_failure);
+            self.allocation.undo(mark);
+        }
+        fits
+    }
+
     /// Assigns the devices of a claim, by preemption if necessary. Returns whether that succeeded.
     fn take(&mut self, job: JobId, set: &Rc<DeviceSet<'a>>, claim: Claim<'_>) -> bool {
-        if !claim.fits(self.allocation) {
-            let key = (
-                set.id,
-                claim.groups.len(),
-                claim.account,
-                self.allocation.jobs[job].priority,
-                claim.ceiling,
-                claim.purpose == Purpose::Grow(job),
-            );
-            let smallest_failure = self.failures.entry(key).or_insert(u32::MAX);
-            if claim.num_devices >= *smallest_failure {
-                return false;
-            }
-            let mark = self.allocation.mark();
-            if !self.victims.make_room(self.allocation, claim) {
-                *smallest_failure = claim.num_devices;
-                self.allocation.undo(mark);
-                return false;
-            }
+        if !self.make_room(job, set, claim) {
+            return false;
         }
         for _ in 0..claim.num_devices {
             if let Some(group) = self.allocation.assign(job, claim.groups) {

@@ -1,6 +1,6 @@
 //! Turns the allocation at the end of a pass into an action and a reason for each job.
 
-use super::allocation::{Allocation, Cause, Claimant, Occupant, Seat};
+use super::allocation::{Account, Allocation, Cause, Claimant, Occupant, Seat};
 use super::decision::{Action, Allotment, Decision};
 use super::service::{Obstacle, Queue};
 use crate::quantity::format_duration_ms;
@@ -19,11 +19,18 @@ pub(super) fn record(allocation: &Allocation<'_>, queue: Queue, decisions: &mut 
         let decision = &mut decisions[job.decision];
         decision.action = match (obstacle, job.suspended) {
             (Some(obstacle), _) => Action::Wait(explain_obstacle(allocation, job, obstacle)),
+            (None, Some(cause)) if !job.job.has_world() => {
+                Action::Wait(format!("waiting {}", explain_cause(cause)))
+            }
             (None, Some(cause)) => Action::Evict(Eviction {
                 requeues: true,
                 reason: format!("suspended {}", explain_cause(cause)),
             }),
-            (None, None) => allot(job, &mut headroom[job.account]),
+            (None, None) => allot(
+                job,
+                &allocation.accounts[job.account],
+                &mut headroom[job.account],
+            ),
         };
         if let Action::Allot(allotment) = &decision.action
             && allotment.limit < job.job.spec.workers.max
@@ -34,7 +41,7 @@ pub(super) fn record(allocation: &Allocation<'_>, queue: Queue, decisions: &mut 
     }
 }
 
-fn allot(job: &Claimant<'_>, headroom: &mut u32) -> Action {
+fn allot(job: &Claimant<'_>, account: &Account<'_>, headroom: &mut u32) -> Action {
     let held = || job.seats.iter().filter(|seat| seat.released.is_none());
     let free = || held().filter(|seat| seat.occupant == Occupant::Nobody);
     let num_added = (free().count() as u32).min(*headroom);
@@ -48,8 +55,10 @@ fn allot(job: &Claimant<'_>, headroom: &mut u32) -> Action {
     groups.dedup();
     let released = job.seats.iter().filter(|seat| seat.released.is_some());
     let cause = job.seats.iter().find_map(|seat| seat.released);
+    // A job below its minimum takes any device that becomes free, as far as its team's cap allows.
+    let within_cap = (job.num_held).saturating_add(account.cap.saturating_sub(account.num_held));
     Action::Allot(Allotment {
-        limit: num_usable.max(job.min),
+        limit: num_usable.max(job.min.min(within_cap)),
         leaving: released.filter_map(Seat::process).collect(),
         cause: cause.map(explain_cause).unwrap_or_default(),
         groups,

@@ -259,7 +259,10 @@ impl Reconciler<'_> {
         if let Phase::Stopping(reason) = self.job.phase
             && is_new(&mut sent.stop)
         {
-            let reason = v1::StopReason::from(reason).into();
+            let reason = match self.job.queue.eviction {
+                Some(_) => v1::StopReason::Evicted.into(),
+                None => v1::StopReason::from(reason).into(),
+            };
             messages.push(directive_message(
                 &key,
                 Directive::Stop(v1::StopDirective { reason }),

@@ -46,7 +46,9 @@ impl Shutdown {
             Self::WorldLost if !handles(Signal::TERM) => {
                 return vec![(Signal::TERM, UNHANDLED_GRACE.min(timeout))];
             }
-            Self::WorldLost | Self::Restart => return vec![(Signal::TERM, timeout)],
+            Self::WorldLost | Self::Restart | Self::Stop(StopReason::Evicted) => {
+                return vec![(Signal::TERM, timeout)];
+            }
             Self::Stop(StopReason::Sigint) => Some(Signal::INT),
             Self::Stop(StopReason::Sigterm) => Some(Signal::TERM),
             Self::Stop(StopReason::Sighup) => Some(Signal::HUP),
@@ -141,6 +143,7 @@ mod tests {
             (stop(StopReason::Cancelled), term, &[(int, 20), (term, 10)]),
             (Shutdown::WorldLost, term, &[(term, 30)]),
             (Shutdown::WorldLost, int, &[(term, 2)]),
+            (stop(StopReason::Evicted), int, &[(term, 30)]),
             (Shutdown::Restart, int, &[(term, 30)]),
         ] {
             let signals = shutdown.signals(Duration::from_secs(30), |signal| signal == handled);
