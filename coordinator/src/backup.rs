@@ -15,7 +15,7 @@ use muster_cluster::command::ResolveJob;
 use muster_coordinator_core::consensus::{
     HardState, Membership, Recovered, ReplicaId, SnapshotMeta,
 };
-use muster_coordinator_core::{Snapshot, SnapshotWithMeta};
+use muster_coordinator_core::{JobKey, Snapshot, SnapshotWithMeta};
 use muster_proto::v1;
 use muster_security::files::private_options;
 use serde::{Deserialize, Serialize};
@@ -181,9 +181,11 @@ pub async fn receive(
             }
             Some(Piece::File(bytes)) => snapshot.write_all(&bytes).map_err(io_error(&path))?,
             Some(Piece::Events(piece)) => {
-                // Validate the job name, because it becomes a file name.
-                muster_proto::convert::job_name(&piece.job)
-                    .map_err(|error| BackupError::Incomplete(error.to_string()))?;
+                // Validate the key, because it becomes a file name.
+                if JobKey::parse(&piece.job).is_none() {
+                    let reason = format!("{:?} is not a valid job name", piece.job);
+                    return Err(BackupError::Incomplete(reason));
+                }
                 let path = event_files::file_path(&events, &piece.job);
                 let file = private_options().append(true).open(&path);
                 let result = file.and_then(|mut file| file.write_all(&piece.bytes));

@@ -84,20 +84,28 @@ impl ClientsService {
         allow_stale: bool,
         job: &str,
     ) -> Result<v1::JobView, Status> {
+        Ok(self.find_job(caller, allow_stale, job).await?.0)
+    }
+
+    /// Like [`Self::existing_job`], and also returns the key of the job's files.
+    async fn find_job(
+        &self,
+        caller: &Principal,
+        allow_stale: bool,
+        job: &str,
+    ) -> Result<(v1::JobView, String), Status> {
         let name = job.to_owned();
-        let view = self
-            .driver
-            .read(allow_stale, move |coordinator, _| {
-                coordinator.job_view(&name)
-            })
-            .await?;
-        let view = view.ok_or_else(|| {
+        let found = self.driver.read(allow_stale, move |coordinator, _| {
+            let key = coordinator.job_key(&convert::job_name(&name).ok()?)?;
+            Some((coordinator.job_view(&name)?, key.to_string()))
+        });
+        let (view, key) = found.await?.ok_or_else(|| {
             Status::not_found(format!(
                 "no job named {job:?}; run `muster ps` to list jobs"
             ))
         })?;
         caller.check_job(job, &view.owner)?;
-        Ok(view)
+        Ok((view, key))
     }
 }
 
@@ -411,11 +419,10 @@ impl Clients for ClientsService {
         let allow_stale = allows_stale(&request);
         let epoch = self.driver.leadership().borrow().epoch;
         let request = request.into_inner();
-        self.existing_job(&caller, allow_stale, &request.job)
-            .await?;
+        let (_, key) = self.find_job(&caller, allow_stale, &request.job).await?;
         // Wait until the file contains the events of all applied entries.
         self.event_files.wait_written().await;
-        let (path, length) = self.event_files.stream(&request.job);
+        let (path, length) = self.event_files.stream(&key);
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_RECORDS);
         let driver = self.driver.clone();
         tokio::spawn(async move {
@@ -439,8 +446,7 @@ impl Clients for ClientsService {
         let allow_stale = allows_stale(&request);
         let epoch = self.driver.leadership().borrow().epoch;
         let request = request.into_inner();
-        self.existing_job(&caller, allow_stale, &request.job)
-            .await?;
+        let (_, key) = self.find_job(&caller, allow_stale, &request.job).await?;
         let driver = self.driver.clone();
         let read_error = |error| {
             Status::internal(format!(
@@ -448,7 +454,7 @@ impl Clients for ClientsService {
                 request.job
             ))
         };
-        let (stored, mut live) = self.logs.read(&request.job).await.map_err(read_error)?;
+        let (stored, mut live) = self.logs.read(&key).await.map_err(read_error)?;
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_RECORDS);
         tokio::spawn(async move {
             let is_wanted = |record: &v1::LogRecord| {
@@ -484,10 +490,7 @@ impl Clients for ClientsService {
                         Err(RecvError::Closed) => return,
                     },
                 };
-                if job == request.job
-                    && is_wanted(&record)
-                    && sender.send(Ok(record)).await.is_err()
-                {
+                if job == key && is_wanted(&record) && sender.send(Ok(record)).await.is_err() {
                     return;
                 }
             }

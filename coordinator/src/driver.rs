@@ -16,11 +16,13 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use crate::background_report::{BackgroundReport, PeerRefusal};
+use crate::cleanup::Cleanup;
 use crate::driver_handle::{
     AccessView, Call, CallResult, DirectiveSender, Handle, Leadership, PeerCall, StateRead,
 };
 use crate::event_files::{EventFiles, EventFilesError};
 use crate::leader_change::LeaderChange;
+use crate::logs::Logs;
 use crate::peers::Peers;
 use crate::snapshots::{SnapshotError, Snapshotter};
 use crate::store::StoreError;
@@ -79,6 +81,8 @@ pub(crate) struct Components {
     pub(crate) coordinator: Coordinator,
     pub(crate) store: StoreThread,
     pub(crate) event_files: EventFiles,
+    pub(crate) logs: Logs,
+    pub(crate) cleanup: Cleanup,
     pub(crate) snapshotter: Snapshotter,
     pub(crate) peers: Peers,
     /// `None` on an open cluster.
@@ -235,6 +239,7 @@ impl Driver {
                 self.components
                     .snapshotter
                     .remove_below(snapshot_meta.index);
+                (self.components.cleanup).on_snapshot_durable(snapshot_meta.index);
                 let num_bytes = self
                     .snapshots
                     .remove(&snapshot_meta.index)

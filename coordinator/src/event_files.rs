@@ -2,7 +2,8 @@
 //!
 //! Events are derived from the replicated log. Replaying the log rewrites every event that is newer
 //! than the latest snapshot, so losing those events in a crash is harmless. Readers never read past
-//! the length tracked here. This module does not interpret or deduplicate events.
+//! the length tracked here. This module does not interpret or deduplicate events. It names a job
+//! by its [`JobKey`](muster_coordinator_core::JobKey).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -13,7 +14,7 @@ use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
-use muster_coordinator_core::Snapshot;
+use muster_coordinator_core::{RemovedJobs, Snapshot};
 use tokio::sync::{oneshot, watch};
 
 use crate::store::RECOVERY_HINT;
@@ -27,6 +28,9 @@ const MAX_OPEN_FILES: usize = 128;
 
 /// If more files than this have changed, the whole file system is synced with one call.
 const MAX_INDIVIDUAL_SYNCS: usize = 64;
+
+/// Maximum number of files that one request deletes, so that new events do not wait for long.
+const MAX_DELETIONS: usize = 256;
 
 /// An error while reading or writing event files.
 #[derive(Debug, thiserror::Error)]
@@ -74,6 +78,8 @@ enum WriteRequest {
         index: u64,
         lengths: EventFileLengths,
     },
+    /// Delete the files of these jobs, and reply with the first error.
+    Delete(Vec<String>, oneshot::Sender<io::Result<()>>),
     /// Reply once all earlier events are written.
     Written(oneshot::Sender<()>),
     /// Reply once all earlier events are durable.
@@ -93,6 +99,8 @@ pub(crate) struct EventFiles {
     folder: PathBuf,
     streams: Arc<Mutex<Streams>>,
     requests: Sender<WriteRequest>,
+    /// Has one receiver for each reader that needs the files of an earlier state.
+    pins: watch::Sender<()>,
 }
 
 impl EventFiles {
@@ -127,6 +135,7 @@ impl EventFiles {
             folder,
             streams,
             requests,
+            pins: watch::Sender::default(),
         })
     }
 
@@ -164,6 +173,41 @@ impl EventFiles {
         (file_path(&self.folder, job), stream.subscribe())
     }
 
+    /// Returns the jobs whose events a client is reading.
+    pub(crate) fn followed(&self) -> BTreeSet<String> {
+        let streams = lock(&self.streams);
+        let open = streams.subscribers.iter().filter(|it| !it.1.is_closed());
+        open.map(|(job, _)| job.clone()).collect()
+    }
+
+    /// Postpones the deletion of jobs that are removed from now on, until the result is dropped.
+    pub(crate) fn pin(&self) -> watch::Receiver<()> {
+        self.pins.subscribe()
+    }
+
+    /// Waits until no result of [`Self::pin`] exists.
+    pub(crate) async fn wait_unpinned(&self) {
+        self.pins.closed().await;
+    }
+
+    /// Deletes the files of removed jobs, and ends the streams of their readers.
+    pub(crate) async fn delete(&self, removed: Arc<RemovedJobs>) -> io::Result<()> {
+        self.wait_written().await;
+        let folder = self.folder.clone();
+        let list = move || list_jsonl(&folder, |job| removed.contains(job));
+        let mut result = Ok(());
+        for jobs in tokio::task::spawn_blocking(list)
+            .await??
+            .chunks(MAX_DELETIONS)
+        {
+            let (sender, receiver) = oneshot::channel();
+            let request = WriteRequest::Delete(jobs.to_vec(), sender);
+            let _ = self.requests.send(request);
+            result = result.and(receiver.await.unwrap_or(Ok(())));
+        }
+        result
+    }
+
     /// Returns the current length of each job's file.
     pub(crate) fn lengths(&self) -> EventFileLengths {
         lock(&self.streams).lengths.clone()
@@ -181,6 +225,31 @@ fn lock(streams: &Mutex<Streams>) -> MutexGuard<'_, Streams> {
 
 pub(crate) fn file_path(folder: &Path, job: &str) -> PathBuf {
     folder.join(format!("{job}.jsonl"))
+}
+
+/// Returns the selected names among the JSON Lines files in a folder, without their extension.
+pub(crate) fn list_jsonl(folder: &Path, select: impl Fn(&str) -> bool) -> io::Result<Vec<String>> {
+    let mut stems = Vec::new();
+    for file in fs::read_dir(folder)? {
+        let name = file?.file_name();
+        let stem = name.to_str().and_then(|name| name.strip_suffix(".jsonl"));
+        stems.extend(stem.filter(|stem| select(stem)).map(str::to_owned));
+    }
+    Ok(stems)
+}
+
+/// Deletes the JSON Lines files with these names. Continues after an error, and returns the first.
+pub(crate) fn delete_jsonl(folder: &Path, stems: &[String]) -> io::Result<()> {
+    let mut result = Ok(());
+    for path in stems.iter().map(|stem| file_path(folder, stem)) {
+        if let Err(error) = fs::remove_file(&path) {
+            result = result.and(Err(io::Error::other(format!(
+                "{}: {error}",
+                path.display()
+            ))));
+        }
+    }
+    result
 }
 
 fn io_error(path: &Path, source: io::Error) -> EventFilesError {
@@ -229,6 +298,16 @@ impl Writer {
                         stream.send_replace(lengths.get(job).copied().unwrap_or_default());
                     }
                     streams.lengths = lengths;
+                }
+                WriteRequest::Delete(jobs, done) => {
+                    for job in &jobs {
+                        self.files.remove(job);
+                        self.unsynced.remove(job);
+                        let mut streams = lock(&self.streams);
+                        streams.lengths.remove(job);
+                        streams.subscribers.remove(job);
+                    }
+                    let _ = done.send(delete_jsonl(&self.folder, &jobs));
                 }
                 WriteRequest::Written(done) => {
                     self.write(&mut pending_text)?;

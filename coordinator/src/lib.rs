@@ -14,6 +14,7 @@
 //!   messages in `replies`), `peers` and `operators` (with `backup`).
 //! - `access` identifies and authorizes the callers of a secure cluster, and issues certificates.
 //! - `event_files` stores job events, `snapshots` stores the state, and `logs` stores rank output.
+//! - `retention` removes finished jobs that exceed the limits, and `cleanup` deletes their files.
 //! - `machines` samples the workers' resource usage into the metrics store.
 //! - `traces` exports job traces to an OpenTelemetry collector, and `hooks` sends notifications.
 //!
@@ -27,6 +28,7 @@ mod access;
 mod background_report;
 mod backup;
 mod bootstrap;
+mod cleanup;
 mod clients;
 mod driver;
 mod driver_handle;
@@ -44,6 +46,7 @@ mod options;
 mod peers;
 mod permissions;
 mod replies;
+mod retention;
 mod serve;
 mod snapshots;
 pub mod store;

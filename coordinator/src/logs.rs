@@ -1,17 +1,20 @@
 //! Stores the output of ranks for users to read, in one current and one rotated file per job. Logs
 //! are best effort: nothing depends on them, lost lines are not resent, and the files are never
-//! synced.
+//! synced. Files and subscriptions name a job by its [`JobKey`].
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 
+use muster_coordinator_core::{JobKey, RemovedJobs};
 use muster_proto::{convert, v1};
 use serde::{Deserialize, Serialize};
 use tokio::fs::{self, File, OpenOptions};
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::sync::{Mutex, broadcast};
+
+use crate::event_files::{delete_jsonl, list_jsonl};
 
 /// A job's file is rotated once it exceeds this size, replacing the previously rotated file.
 const MAX_FILE_BYTES: u64 = 8 << 20;
@@ -50,7 +53,9 @@ struct OpenFile {
 struct Inner {
     folder: PathBuf,
     files: Mutex<BTreeMap<String, OpenFile>>,
-    /// Broadcasts every new line, with its job name, to clients.
+    /// The key of each job whose key is not its name. Workers know only names.
+    keys: std::sync::Mutex<BTreeMap<String, String>>,
+    /// Broadcasts every new line, with its job's key, to clients.
     live: broadcast::Sender<(String, v1::LogRecord)>,
     /// Broadcasts new lines received from workers to the other coordinators.
     from_workers: broadcast::Sender<(String, v1::LogRecord)>,
@@ -67,9 +72,43 @@ impl Logs {
         Ok(Self(Arc::new(Inner {
             folder: folder.to_owned(),
             files: Mutex::new(BTreeMap::new()),
+            keys: std::sync::Mutex::default(),
             live,
             from_workers: broadcast::Sender::new(MAX_LINE_LAG),
         })))
+    }
+
+    /// Stores the future lines of a job under this key.
+    pub(crate) fn set_key(&self, key: &JobKey) {
+        if key.removal_round > 0 {
+            self.keys().insert(key.name.to_string(), key.to_string());
+        }
+    }
+
+    fn keys(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+        self.0.keys.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the size of a job's files. Blocks on the disk.
+    pub(crate) fn num_bytes(&self, job: &str) -> u64 {
+        let size = |extension| std::fs::metadata(self.path(job, extension)).map(|it| it.len());
+        // Only a job that has a current file can have a rotated one.
+        size("jsonl").map_or(0, |current| current + size("1.jsonl").unwrap_or_default())
+    }
+
+    /// Deletes the files of removed jobs.
+    pub(crate) async fn delete(&self, removed: Arc<RemovedJobs>) -> io::Result<()> {
+        self.keys().retain(|_, key| !removed.contains(key));
+        (self.0.files.lock().await).retain(|key, _| !removed.contains(key));
+        let is_obsolete = move |stem: &str| {
+            // `a.1.jsonl` is the rotated file of job `a`, or the current file of job `a.1`.
+            let owners = [Some(stem), stem.strip_suffix(".1")].into_iter().flatten();
+            let mut owners = owners.filter(|key| JobKey::parse(key).is_some()).peekable();
+            owners.peek().is_some() && owners.all(|key| removed.contains(key))
+        };
+        let folder = self.0.folder.clone();
+        let delete = move || delete_jsonl(&folder, &list_jsonl(&folder, is_obsolete)?);
+        tokio::task::spawn_blocking(delete).await?
     }
 
     /// Assigns sequence numbers to lines that ranks printed, and stores them.
@@ -88,6 +127,7 @@ impl Logs {
         if convert::job_name(&key.job).is_err() {
             return;
         }
+        let job = self.keys().get(&key.job).unwrap_or(&key.job).clone();
         let mut text = line.text.clone();
         text.truncate(text.floor_char_boundary(MAX_LINE_BYTES));
         let mut record = v1::LogRecord {
@@ -97,12 +137,12 @@ impl Logs {
             generation: key.generation,
             seq: 0,
         };
-        if let Err(error) = self.write(files, &key.job, &mut record).await {
+        if let Err(error) = self.write(files, &job, &mut record).await {
             tracing::warn!("dropped a rank log line of job {}: {error}", key.job);
         }
         // There may be no subscribers.
-        let _ = self.0.from_workers.send((key.job.clone(), record.clone()));
-        let _ = self.0.live.send((key.job.clone(), record));
+        let _ = self.0.from_workers.send((job.clone(), record.clone()));
+        let _ = self.0.live.send((job, record));
     }
 
     /// Subscribes to new lines from workers.
@@ -116,8 +156,8 @@ impl Logs {
         let Some(mut record) = line.record else {
             return;
         };
-        // Validate the job name, because it becomes a file name.
-        if convert::job_name(&line.job).is_err() {
+        // Validate the key, because it becomes a file name.
+        if JobKey::parse(&line.job).is_none() {
             return;
         }
         let mut files = self.0.files.lock().await;

@@ -120,6 +120,7 @@ impl Operators for OperatorsService {
     ) -> Result<Response<Self::BackupStream>, Status> {
         let caller = Principal::of(&request)?;
         caller.audit(&self.driver, "backup", String::new()).await?;
+        let pin = self.event_files.pin();
         let snapshot_with_meta = self
             .driver
             .read(false, |coordinator, _| coordinator.snapshot_with_meta());
@@ -128,6 +129,7 @@ impl Operators for OperatorsService {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let event_files = self.event_files.clone();
         tokio::spawn(async move {
+            let _pin = pin;
             if let Err(status) = backup::send(snapshot_with_meta, &event_files, &sender).await {
                 // The client may have disconnected.
                 let _ = sender.send(Err(status)).await;

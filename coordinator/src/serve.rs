@@ -29,6 +29,7 @@ use tonic_health::server::HealthReporter;
 use crate::access::{self, AccessService, FoundingToken, Gate, Security, WithPath};
 use crate::background_report::BackgroundReport;
 use crate::bootstrap::{self, BootstrapError};
+use crate::cleanup::Cleanup;
 use crate::clients::ClientsService;
 use crate::driver::{Components, Driver, DriverError};
 use crate::driver_handle::Handle;
@@ -41,6 +42,7 @@ use crate::machines;
 use crate::operators::{OperatorsService, Storage};
 use crate::options::{MAX_MESSAGE_BYTES, Options};
 use crate::peers::{CoordinatorsService, Peers};
+use crate::retention::Enforcer;
 use crate::snapshots::{self, SnapshotError, Snapshotter};
 use crate::store::thread::StoreThread;
 use crate::store::{RECOVERY_HINT, Store, StoreError};
@@ -182,12 +184,14 @@ pub async fn serve_with(
 
     let Resources {
         components,
-        logs,
         storage,
         metrics_store,
         initial_outputs,
     } = open(&options, address, keyring.clone(), &connector).await?;
-    let event_files = components.event_files.clone();
+    let (event_files, logs) = (components.event_files.clone(), components.logs.clone());
+    let cleanup = &components.cleanup;
+    let cleanup = cleanup.task(event_files.clone(), logs.clone(), metrics_store.clone());
+    let _cleanup = AbortOnDrop(tokio::spawn(cleanup));
     let (finished_sender, finished_receiver) = mpsc::unbounded_channel();
     let (driver, handle) = Driver::new(components, finished_sender);
     let delivered = DeliveredUntil::open(&storage.data, !options.hooks.is_empty());
@@ -203,6 +207,13 @@ pub async fn serve_with(
         );
         AbortOnDrop(tokio::spawn(hooks))
     });
+    let enforcer = Enforcer {
+        driver: handle.clone(),
+        event_files: event_files.clone(),
+        logs: logs.clone(),
+        delivered: (!options.hooks.is_empty()).then(|| delivered.clone()),
+    };
+    let _retention = AbortOnDrop(tokio::spawn(enforcer.run()));
     let refusals = RefusalCounter::default();
     let gate = keyring.clone().map(|keyring| Gate {
         keyring,
@@ -331,7 +342,6 @@ impl<T> Drop for AbortOnDrop<T> {
 /// The resources that are opened before the first connection is accepted.
 struct Resources {
     components: Components,
-    logs: Logs,
     storage: Storage,
     metrics_store: LazyMetricsStore,
     /// The outputs that the state machine produced at startup.
@@ -390,6 +400,13 @@ async fn open(
     })?;
     let logs = data.join("logs");
     let logs = Logs::open(&logs).map_err(io_error(&logs))?;
+    let cleanup = Cleanup::default();
+    if let Some(snapshot) = &snapshot {
+        for (key, _) in snapshot.event_bytes() {
+            logs.set_key(&key);
+        }
+        cleanup.start(snapshot.removed_jobs());
+    }
     let core_options = CoreOptions {
         checkpoints: checkpoints.display().to_string(),
         ..member
@@ -431,6 +448,8 @@ async fn open(
         coordinator,
         store,
         event_files,
+        logs,
+        cleanup,
         snapshotter,
         peers,
         keyring,
@@ -438,7 +457,6 @@ async fn open(
     };
     Ok(Resources {
         components,
-        logs,
         storage,
         metrics_store,
         initial_outputs,

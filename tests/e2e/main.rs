@@ -44,6 +44,7 @@ mod redundancy; // sharding and replication of optimizer state
 mod released; // backward compatibility
 mod rented; // machines with private disks
 mod resume;
+mod retention; // removal of finished jobs
 mod secure; // mutual TLS, tokens and roles
 mod settings; // resuming with changed settings
 mod signals;

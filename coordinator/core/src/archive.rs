@@ -13,12 +13,16 @@ use muster_cluster::state::Job;
 use muster_proto::convert::{self, BadMessage};
 use muster_proto::v1;
 
+use crate::job_key::JobKey;
 use crate::job_progress::JobProgress;
+use crate::retention::FinishedJob;
 
 /// Ended jobs. Clones share the encoded bytes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Archive {
     jobs: BTreeMap<JobName, ArchivedJob>,
+    /// The cluster's removal round; see [`JobKey`]. No removed job had a higher process id.
+    pub(crate) removal_round: u64,
 }
 
 /// An ended job in encoded form.
@@ -28,6 +32,11 @@ struct ArchivedJob {
     state: Arc<[u8]>,
     /// The size of the job's event file.
     event_bytes: u64,
+    ended_ms: u64,
+    /// The removal round in which the job was created.
+    removal_round: u64,
+    /// Whether the cluster's file stores hold the job's checkpoints.
+    has_copies: bool,
 }
 
 /// A job and the progress derived from its events.
@@ -39,6 +48,9 @@ impl Archive {
         let archived = ArchivedJob {
             state: convert::encode_job_state(&state).into(),
             event_bytes: progress.num_bytes,
+            ended_ms: ended_ms(&state),
+            removal_round: progress.removal_round,
+            has_copies: has_copies(&state),
         };
         self.jobs.insert(name, archived);
     }
@@ -72,13 +84,47 @@ impl Archive {
         Ok(job)
     }
 
+    /// Removes jobs permanently, each unless it was submitted again after the given end time.
+    /// Returns whether any job was removed.
+    pub(crate) fn forget(&mut self, jobs: &BTreeMap<JobName, u64>) -> bool {
+        let mut next_round = None;
+        for (name, ended_ms) in jobs {
+            let job = self.jobs.get(name).filter(|job| !job.has_copies);
+            let state = job.and_then(|job| convert::decode_job_state(&job.state).ok());
+            // Replicas may derive different end times for a job of an earlier build, but they
+            // agree on the time of its submission.
+            if let Some(state) = state.filter(|state| state.submitted_ms <= *ended_ms) {
+                self.jobs.remove(name);
+                let round = state.newest_process.max(self.removal_round + 1);
+                next_round = next_round.max(Some(round));
+            }
+        }
+        self.removal_round = next_round.unwrap_or(self.removal_round);
+        next_round.is_some()
+    }
+
+    pub(crate) fn removal_round_of(&self, name: &JobName) -> Option<u64> {
+        self.jobs.get(name).map(|job| job.removal_round)
+    }
+
+    pub(crate) fn finished_jobs(&self) -> impl Iterator<Item = FinishedJob> {
+        self.jobs.iter().map(|(name, job)| FinishedJob {
+            key: job.key(name),
+            ended_ms: job.ended_ms,
+            num_bytes: job.state.len() as u64 + job.event_bytes,
+            has_copies: job.has_copies,
+            is_followed: false,
+        })
+    }
+
     pub(crate) fn names(&self) -> impl Iterator<Item = &JobName> {
         self.jobs.keys()
     }
 
     /// Returns the size of each job's event file.
-    pub(crate) fn event_bytes(&self) -> impl Iterator<Item = (&JobName, u64)> {
-        self.jobs.iter().map(|(name, job)| (name, job.event_bytes))
+    pub(crate) fn event_bytes(&self) -> impl Iterator<Item = (JobKey, u64)> {
+        let jobs = self.jobs.iter();
+        jobs.map(|(name, job)| (job.key(name), job.event_bytes))
     }
 
     /// Returns the jobs as snapshot messages, sorted by name.
@@ -87,16 +133,27 @@ impl Archive {
             name: name.to_string(),
             state: job.state.to_vec(),
             event_bytes: job.event_bytes,
-            ended_ms: 0,
+            ended_ms: job.ended_ms,
+            removal_round: job.removal_round,
+            has_copies: job.has_copies,
         })
     }
 
     /// Adds a job from a snapshot. Decoding can wait until the job is accessed, because the
     /// snapshot file was already verified against its hash.
-    pub(crate) fn insert_encoded(&mut self, job: v1::EndedJob) -> Result<(), BadMessage> {
+    pub(crate) fn insert_encoded(&mut self, mut job: v1::EndedJob) -> Result<(), BadMessage> {
+        // Earlier builds stored no summary. An undecodable job is kept forever.
+        if job.ended_ms == 0 {
+            let state = convert::decode_job_state(&job.state);
+            (job.ended_ms, job.has_copies) =
+                state.map_or((0, true), |state| (ended_ms(&state), has_copies(&state)));
+        }
         let archived = ArchivedJob {
             state: job.state.into(),
             event_bytes: job.event_bytes,
+            ended_ms: job.ended_ms,
+            removal_round: job.removal_round,
+            has_copies: job.has_copies,
         };
         self.jobs.insert(convert::job_name(&job.name)?, archived);
         Ok(())
@@ -104,6 +161,13 @@ impl Archive {
 }
 
 impl ArchivedJob {
+    fn key(&self, name: &JobName) -> JobKey {
+        JobKey {
+            name: name.clone(),
+            removal_round: self.removal_round,
+        }
+    }
+
     fn decode(&self, resolve_job: &ResolveJob) -> Result<JobAndProgress, BadMessage> {
         let mut state = convert::decode_job_state(&self.state)?;
         let progress = state.progress.take().unwrap_or_default();
@@ -111,6 +175,25 @@ impl ArchivedJob {
             convert::job_from_snapshot(state, &|submission| resolve_job(submission, None))?;
         Ok((Arc::new(job), Arc::new(JobProgress::from_proto(progress))))
     }
+}
+
+/// Returns the time at which a job ended. For a job of an earlier build, this is the time of its
+/// last event or, if that is unknown too, of its last world.
+fn ended_ms(job: &v1::JobState) -> u64 {
+    let recorded = job.queue.as_ref().and_then(|queue| queue.ended_ms);
+    let event_s = || job.progress.as_ref()?.goodput.as_ref()?.ended_s;
+    let ended_ms = recorded
+        .or_else(|| Some((event_s()? * 1000.0).round() as u64))
+        .or_else(|| Some(job.ledger.last()?.stamp_ms));
+    ended_ms.unwrap_or_default().max(job.submitted_ms)
+}
+
+/// Whether any checkpoint file of a job is in the cluster's file stores.
+fn has_copies(job: &v1::JobState) -> bool {
+    let previous = job.previous_checkpoints.iter();
+    let manifests = (previous.flat_map(|found| &found.manifests)).chain(&job.manifests);
+    let mut files = manifests.flat_map(|manifest| &manifest.files);
+    files.any(|file| !file.holders.is_empty())
 }
 
 /// Converts a job to its snapshot message.

@@ -40,6 +40,7 @@ mod pending;
 mod process_role;
 mod reconciler;
 mod records;
+mod removals;
 mod reports;
 mod send_budget;
 mod snapshots;

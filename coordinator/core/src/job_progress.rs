@@ -44,6 +44,8 @@ pub(crate) struct JobProgress {
     pub(crate) num_bytes: u64,
     /// The stream position of the latest submission's event.
     pub(crate) first_event: u64,
+    /// The removal round in which the job was created; see [`crate::JobKey`].
+    pub(crate) removal_round: u64,
 }
 
 /// The latest step for which an event has been published.
@@ -55,6 +57,14 @@ pub(crate) struct LatestStep {
 }
 
 impl JobProgress {
+    /// Returns the progress of a job that is created in the given removal round.
+    pub(crate) fn in_round(removal_round: u64) -> Self {
+        Self {
+            removal_round,
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn latest_step(&self) -> LatestStep {
         LatestStep {
             step: self.step,
@@ -193,6 +203,7 @@ impl JobProgress {
             num_events: self.num_events,
             num_bytes: self.num_bytes,
             first_event: self.first_event,
+            removal_round: self.removal_round,
             goodput: Some(self.goodput.to_proto()),
         }
     }
@@ -227,6 +238,7 @@ impl JobProgress {
             num_events: progress.num_events,
             num_bytes: progress.num_bytes,
             first_event: progress.first_event,
+            removal_round: progress.removal_round,
         }
     }
 }

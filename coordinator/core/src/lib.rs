@@ -10,6 +10,7 @@
 //! 6. [`view`]: user-facing views of jobs and workers.
 //! 7. [`members`]: Raft group membership; `archive`: ended jobs; [`snapshot`]: the serialized
 //!    replicated state.
+//! 8. [`retention`]: the choice of finished jobs to remove; `job_key`: the names of jobs' files.
 //!
 //! This crate uses no clocks, sockets, disks or threads. The IO layer (`muster-coordinator`) owns
 //! them. The crate also has no knowledge of models: the caller supplies the function that parses
@@ -31,17 +32,20 @@
 mod archive;
 pub mod coordinator;
 mod goodput;
+mod job_key;
 mod job_progress;
 pub mod links;
 pub mod members;
 mod queue_view;
 pub mod ranks;
+pub mod retention;
 pub mod snapshot;
 mod stall;
 mod timings;
 pub mod view;
 
 pub use coordinator::{Coordinator, Input, Now, Output, Reply, ReplyTo};
+pub use job_key::{JobKey, RemovedJobs};
 pub use links::Session;
 pub use members::{Member, Members};
 pub use muster_consensus as consensus;

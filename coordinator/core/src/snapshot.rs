@@ -14,6 +14,7 @@ use muster_consensus::{ReplicaId, SnapshotMeta};
 use muster_proto::{convert, v1};
 
 use crate::archive::{Archive, job_to_proto};
+use crate::job_key::{JobKey, RemovedJobs};
 use crate::job_progress::JobProgress;
 use crate::members::Members;
 
@@ -86,6 +87,7 @@ impl Snapshot {
         let responses = self.state.responses.iter();
         let draining = self.state.draining.iter();
         let uses_queue = self.state.policy.text.is_some()
+            || self.archive.removal_round > 0
             || self.state.open_jobs().any(|(_, job)| {
                 job.spec.queue != QueueSpec::default()
                     || job.queue.is_held
@@ -114,6 +116,7 @@ impl Snapshot {
             ended: Vec::new(),
             access: self.is_secure().then(|| self.state.access.as_ref().into()),
             audit: Vec::new(),
+            removal_round: self.archive.removal_round,
             policy: (self.state.policy.text.is_some()).then(|| self.state.policy.as_ref().into()),
             usage: convert::usage_to_proto(&self.state.usage),
         }
@@ -137,12 +140,13 @@ impl Snapshot {
 
     fn from_proto(
         message: v1::Snapshot,
-        archive: Archive,
+        mut archive: Archive,
         resolve_job: &ResolveJob,
     ) -> Result<Self, convert::BadMessage> {
         let mut state = ClusterState::default();
         let mut progress = BTreeMap::new();
         state.advance_clock(message.stamp_ms);
+        archive.removal_round = message.removal_round;
         for node in message.nodes {
             let worker = convert::worker_name(&node.worker)?;
             state.nodes.insert(worker, convert::node(node)?);
@@ -164,6 +168,11 @@ impl Snapshot {
             let job_progress = JobProgress::from_proto(job.progress.take().unwrap_or_default());
             let (name, job) =
                 convert::job_from_snapshot(job, &|submission| resolve_job(submission, None))?;
+            if job.has_ended() {
+                // Builds that predate the archive listed all jobs here.
+                archive.insert(name, &job, &job_progress);
+                continue;
+            }
             progress.insert(name.clone(), Arc::new(job_progress));
             state.restore_job(name, job);
         }
@@ -203,10 +212,27 @@ impl Snapshot {
     }
 
     /// Returns the size of each job's event file.
-    pub fn event_bytes(&self) -> impl Iterator<Item = (&JobName, u64)> {
-        let progress = self.progress.iter();
-        let open_jobs = progress.map(|(name, progress)| (name, progress.num_bytes));
+    pub fn event_bytes(&self) -> impl Iterator<Item = (JobKey, u64)> {
+        let open_jobs = self.progress.iter().map(|(name, progress)| {
+            let key = JobKey {
+                name: name.clone(),
+                removal_round: progress.removal_round,
+            };
+            (key, progress.num_bytes)
+        });
         open_jobs.chain(self.archive.event_bytes())
+    }
+
+    /// Returns the jobs that retention had removed when this snapshot was taken.
+    #[must_use]
+    pub fn removed_jobs(&self) -> RemovedJobs {
+        let removal_round = self.archive.removal_round;
+        let keys = self.event_bytes().map(|(key, _)| key);
+        let kept = keys.filter(|key| key.removal_round < removal_round);
+        RemovedJobs {
+            removal_round,
+            kept: kept.collect(),
+        }
     }
 
     /// Returns the group's members and their addresses as of this snapshot.

@@ -148,6 +148,29 @@ impl MetricsStore {
         Ok(())
     }
 
+    /// Deletes the curves of the jobs that `is_removed` selects.
+    ///
+    /// # Errors
+    /// Returns an error if the store cannot be written.
+    pub fn delete_jobs(&self, is_removed: impl Fn(&str) -> bool) -> Result<(), Error> {
+        let mut from = vec![JOB_TAG];
+        while let Some((key, _)) = self.db.get_gt(&from)?
+            && let Some((&JOB_TAG, rest)) = key.split_first()
+        {
+            let job = rest.split(|byte| *byte == 0).next().unwrap_or_default();
+            // Skip the job's other keys, in which a 0 follows its name.
+            from = [&[JOB_TAG][..], job, &[1][..]].concat().max(key.to_vec());
+            if let Ok(job) = std::str::from_utf8(job)
+                && is_removed(job)
+            {
+                let name = KeyPrefix::job(job);
+                let _guard = self.lock(&name);
+                self.delete(&name)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the requested curves of a job. `events` is the path of its event log, of which the
     /// first `end` bytes are valid.
     ///
@@ -384,6 +407,10 @@ impl MetricsStore {
 
     fn clear(&self, name: &KeyPrefix) -> Result<(), Error> {
         tracing::warn!("part of the metrics store is corrupt and will be rebuilt");
+        self.delete(name)
+    }
+
+    fn delete(&self, name: &KeyPrefix) -> Result<(), Error> {
         for key in self.db.scan_prefix(&name.0).keys() {
             self.db.remove(key?)?;
         }

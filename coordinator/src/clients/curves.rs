@@ -20,12 +20,12 @@ impl ClientsService {
         let read: Box<dyn FnOnce() -> Result<v1::CurvesReply, Error> + Send> =
             match (request.job.as_str(), request.worker.as_str()) {
                 (job, "") => {
-                    self.existing_job(caller, allow_stale, job).await?;
+                    let (_, key) = self.find_job(caller, allow_stale, job).await?;
                     // Wait until the file contains the events of all applied entries.
                     self.event_files.wait_written().await;
-                    let (path, length) = self.event_files.stream(job);
+                    let (path, length) = self.event_files.stream(&key);
                     let end = *length.borrow();
-                    Box::new(move || metrics_store.job(&request.job, &path, end, &request))
+                    Box::new(move || metrics_store.job(&key, &path, end, &request))
                 }
                 ("", worker) => {
                     let name = worker.to_owned();

@@ -44,9 +44,12 @@ impl Driver {
                     }
                 }
                 Output::ToWorker { session, message } => self.send_directive(session, message),
-                Output::Event { event, line } => {
+                Output::Event { key, event, line } => {
+                    if matches!(event.what, EventKind::Submitted { .. }) {
+                        self.components.logs.set_key(&key);
+                    }
                     self.log_event(&event);
-                    self.components.event_files.append(event.job, line);
+                    self.components.event_files.append(key.to_string(), line);
                 }
                 Output::Ack(ack) => {
                     // There are no receivers while no worker is connected.
@@ -68,19 +71,29 @@ impl Driver {
                     self.components.peers.send_snapshot(to, hello, index, bytes);
                 }
                 Output::Snapshot(snapshot_with_meta) => {
+                    let index = snapshot_with_meta.snapshot_meta.index;
+                    let cleanup = &mut self.components.cleanup;
+                    cleanup.on_snapshot_taken(index, &snapshot_with_meta.snapshot);
                     self.components.snapshotter.write(snapshot_with_meta);
                 }
                 Output::Discard { through } => {
                     let _ = self.components.store.discard(through);
                 }
-                Output::Restored { snapshot_meta } => {
-                    let lengths = event_lengths(&self.components.coordinator.snapshot());
+                Output::Restored {
+                    snapshot_meta,
+                    snapshot,
+                } => {
+                    let lengths = event_lengths(&snapshot);
                     self.components
                         .event_files
                         .install(snapshot_meta.index, lengths);
                     self.components
                         .snapshotter
                         .remove_below(snapshot_meta.index);
+                    for (key, _) in snapshot.event_bytes() {
+                        self.components.logs.set_key(&key);
+                    }
+                    self.components.cleanup.start(snapshot.removed_jobs());
                 }
                 Output::LeadershipChanged(is_leader) => {
                     self.epoch += 1;

@@ -270,11 +270,11 @@ fn unused(coordinator: &Coordinator, files: Vec<StoredFile>) -> Vec<v1::FileKey>
     let inputs = files.iter().filter(|file| is_input(file));
     let mut input_bytes: u64 = inputs.map(|file| file.bytes).sum();
     let (used, mut jobs) = (open_inputs(coordinator), Jobs::default());
-    let cluster_id = &coordinator.options().cluster_id;
     let is_unused = |file: &StoredFile| {
         if !is_input(file) {
             let is_retired = |job: &Arc<Job>| {
-                file.key.folder == names::job_folder(job.spec.name.as_str(), cluster_id)
+                let id = coordinator.folder_id(&job.spec.name);
+                file.key.folder == names::job_folder(job.spec.name.as_str(), &id)
                     && copies::is_retired(job, &file.key.name)
             };
             return file.unused_for > MAINTENANCE_INTERVAL

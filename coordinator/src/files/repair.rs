@@ -40,8 +40,8 @@ type Files = BTreeMap<String, BTreeSet<String>>;
 
 /// The part of the replicated state that one pass needs.
 struct Cluster {
-    id: [u8; 16],
-    jobs: BTreeMap<String, Arc<Job>>,
+    /// The jobs by name, each with the folder of its new files.
+    jobs: BTreeMap<String, (Arc<Job>, String)>,
     /// The workers that are not draining, each with the only user whose jobs it accepts, if any.
     available: BTreeMap<String, Option<String>>,
 }
@@ -49,15 +49,17 @@ struct Cluster {
 impl Cluster {
     fn read(coordinator: &Coordinator, jobs: BTreeSet<String>) -> Self {
         let state = coordinator.state();
-        let find =
-            |name: String| Some((name.clone(), coordinator.job(&JobName::new(&name).ok()?)?));
+        let find = |name: String| {
+            let job = coordinator.job(&JobName::new(&name).ok()?)?;
+            let folder = names::job_folder(&name, &coordinator.folder_id(&job.spec.name));
+            Some((name, (job, folder)))
+        };
         let available = state
             .nodes
             .iter()
             .filter(|it| !state.draining.contains(it.0));
         let available = available.map(|(name, node)| (name.to_string(), node.only_owner.clone()));
         Self {
-            id: coordinator.options().cluster_id,
             jobs: jobs.into_iter().filter_map(find).collect(),
             available: available.collect(),
         }
@@ -135,7 +137,7 @@ impl Repair {
             let read = |coordinator: &Coordinator, _| Cluster::read(coordinator, jobs);
             let cluster = self.driver.read(listings.is_empty(), read).await?;
             for (name, workers) in &probed {
-                let Some(job) = cluster.jobs.get(name) else {
+                let Some((job, folder)) = cluster.jobs.get(name) else {
                     continue;
                 };
                 let Some(sharing) = self.plans.assess(&self.directory, job, workers).await else {
@@ -145,8 +147,7 @@ impl Repair {
                     Sharing::Shared => Vec::new(),
                     _ => self.holders(&cluster, job, Files::new()),
                 };
-                let folder = names::job_folder(name, &cluster.id);
-                plans::send(&self.directory, job, workers, sharing, &folder, &holders);
+                plans::send(&self.directory, job, workers, sharing, folder, &holders);
             }
             for (folder, files) in listings {
                 self.repair(&cluster, folder, files).await?;
@@ -236,12 +237,13 @@ impl Repair {
         folder: String,
         files: Files,
     ) -> Result<(), Status> {
-        let Some(job) = names::job_of(&folder).and_then(|name| cluster.jobs.get(name)) else {
+        let job = names::job_of(&folder).and_then(|name| cluster.jobs.get(name));
+        let Some((job, own_folder)) = job else {
             return Ok(());
         };
         let mut plan = copies::plan(job, &self.holders(cluster, job, files));
-        if folder != names::job_folder(job.spec.name.as_str(), &cluster.id) {
-            // Another cluster wrote these files, such as the one whose backup this one restored.
+        if folder != *own_folder {
+            // A removed job wrote these files, or a cluster whose backup this one restored.
             plan.removals.clear();
         }
         let may_recover = self

@@ -63,9 +63,10 @@ impl FilesService {
     ) -> Result<AllowedJob, Status> {
         let (name, worker) = (request.job.clone(), request.worker.clone());
         let found = self.driver.read(false, move |coordinator, _| {
+            let job = coordinator.job(&JobName::new(&name).ok()?)?;
             let allowed = AllowedJob {
-                job: coordinator.job(&JobName::new(&name).ok()?)?,
-                folder: names::job_folder(&name, &coordinator.options().cluster_id),
+                folder: names::job_folder(&name, &coordinator.folder_id(&job.spec.name)),
+                job,
                 online: coordinator.online_workers(),
             };
             Some((allowed, coordinator.was_placed_on(&name, &worker)))
@@ -222,7 +223,9 @@ impl Files for FilesService {
         if !allowed.online.contains(worker) {
             return Err(Status::not_found(format!("worker {worker:?} is offline")));
         }
+        let (_, suffix) = allowed.folder.rsplit_once('-').unwrap_or_default();
         let order = v1::SendFile {
+            folder_suffix: suffix.to_owned(),
             job: request.job.clone(),
             owner: allowed.job.spec.owner.clone(),
             ..v1::SendFile::default()

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use muster_cluster::command::ResolveJob;
-use muster_coordinator_core::Snapshot;
 use muster_coordinator_core::consensus::ReplicaId;
 use muster_coordinator_core::coordinator::AdmissionError;
+use muster_coordinator_core::{JobKey, Snapshot};
 use muster_proto::v1;
 use muster_proto::v1::coordinators_server::Coordinators;
 use tokio::sync::{Mutex, oneshot};
@@ -224,7 +224,7 @@ impl IncomingSnapshot {
             Piece::File(bytes) => self.file.extend(bytes),
             Piece::Events(v1::EventPiece { job, offset, bytes }) => {
                 // Validate the job name, because it becomes a file name.
-                if muster_proto::convert::job_name(&job).is_err() {
+                if JobKey::parse(&job).is_none() {
                     return Err(io::Error::other(format!("{job:?} is not a valid job name")));
                 }
                 let (start, end) = self.events.entry(job.clone()).or_insert((offset, offset));

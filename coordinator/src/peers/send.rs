@@ -44,6 +44,7 @@ pub(super) struct SnapshotTransfer {
 impl SnapshotTransfer {
     /// Sends the snapshot. The error describes why the transfer failed.
     pub(super) async fn run(self) -> Result<(), String> {
+        let _pin = self.event_files.pin();
         let (folder, index) = (self.snapshots.clone(), self.index);
         let resolve_job = Arc::clone(&self.resolve_job);
         let load = move || snapshots::load(&folder, index, &resolve_job);

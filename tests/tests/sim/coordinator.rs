@@ -350,7 +350,7 @@ impl CoordinatorProcess {
                 Output::Reply { reply_to, reply } => self.replies.push((reply_to, reply)),
                 Output::Readable { reply_to } => self.ready_reads.push(reply_to),
                 Output::ToWorker { session, message } => self.send_to_worker(session, message, env),
-                Output::Event { event, line } => {
+                Output::Event { event, line, .. } => {
                     env.log(format_args!("{} emits {:?}", self.id, event.what));
                     env.oracle
                         .replicas
@@ -370,7 +370,7 @@ impl CoordinatorProcess {
                 }
                 Output::Snapshot(snapshot) => self.write_snapshot(*snapshot, env),
                 Output::Discard { through } => self.writes.push_back(Write::Discard(through)),
-                Output::Restored { snapshot_meta } => self.on_restored(&snapshot_meta, env),
+                Output::Restored { snapshot_meta, .. } => self.on_restored(&snapshot_meta, env),
                 Output::LeadershipChanged(is_leader) => self.on_leadership_change(is_leader, env),
                 Output::Members(members) => {
                     env.hit_failpoint(Failpoint::Changed, self.node());

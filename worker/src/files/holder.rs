@@ -299,9 +299,7 @@ async fn open(
     launch: &LaunchOptions,
 ) -> io::Result<Box<dyn AsyncRead + Send + Unpin>> {
     let Some(key) = &order.key else {
-        return Ok(Box::new(
-            outputs::open(&order.job, &order.owner, launch).await?,
-        ));
+        return Ok(Box::new(outputs::open(order, launch).await?));
     };
     let (file, _) = transfers.read(key).await?.ok_or(io::ErrorKind::NotFound)?;
     Ok(Box::new(tokio::fs::File::from_std(file)))

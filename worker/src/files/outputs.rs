@@ -5,6 +5,7 @@ use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
+use muster_proto::v1;
 use tokio::io::AsyncRead;
 use tokio::process::Command;
 
@@ -17,20 +18,23 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns an archive of a job's outputs on this machine, in the format of `muster outputs`.
 pub(super) async fn open(
-    job: &str,
-    owner: &str,
+    order: &v1::SendFile,
     launch: &LaunchOptions,
 ) -> io::Result<impl AsyncRead + Send + Unpin + use<>> {
-    let account = launch.isolation.account_for(owner).await.map_err(
+    let account = launch.isolation.account_for(&order.owner).await.map_err(
         |(Refusal::Temporary(reason) | Refusal::Permanent(reason))| io::Error::other(reason),
     )?;
     let mut cluster_id = launch.cluster_id.subscribe();
     let welcomed = tokio::time::timeout(WELCOME_TIMEOUT, cluster_id.wait_for(|id| id.len() >= 4));
     let cluster = hex::encode(&welcomed.await?.map_err(io::Error::other)?[..4]);
+    let suffix = match order.folder_suffix.as_str() {
+        "" => &cluster,
+        suffix => suffix,
+    };
     let mut command = Command::new(&launch.program);
     command
         .arg0(invoked_name())
-        .args(["outputs", "--", job, &cluster])
+        .args(["outputs", "--", &order.job, suffix])
         .env_remove("MUSTER_TOKEN")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

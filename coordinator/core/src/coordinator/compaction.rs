@@ -43,6 +43,10 @@ pub(super) struct Snapshots {
     pub(super) num_bytes: u64,
     /// The total size of the entries applied since the latest snapshot.
     pub(super) log_bytes: u64,
+    /// Whether jobs have been removed since the latest snapshot. Their files stay until the next.
+    pub(super) has_removals: bool,
+    /// The monotonic time at which the latest snapshot was taken.
+    pub(super) taken_ms: u64,
     /// Whether the IO layer is writing a snapshot.
     pub(super) is_writing: bool,
     /// The members that need a newer snapshot than the latest one.
@@ -58,6 +62,8 @@ impl Snapshots {
             snapshot_meta,
             num_bytes,
             log_bytes: 0,
+            has_removals: false,
+            taken_ms: 0,
             is_writing: false,
             requested_by: BTreeSet::new(),
             received: None,

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use muster_cluster::apply::{CommandResult, Effect};
-use muster_cluster::command::{Command, StampedCommand};
+use muster_cluster::command::{Command, QueueCommand, StampedCommand};
 use muster_cluster::ids::{JobName, WorkerName};
 use muster_proto::convert::{BadMessage, LogEntry};
 use muster_proto::v1;
@@ -114,6 +114,11 @@ impl Coordinator {
             _ => None,
         };
         let response = self.state.apply(stamped);
+        match (&command, &response) {
+            (_, Ok(Effect::Queued { job, .. })) => self.assign_removal_round(job),
+            (Some(Command::Queue(QueueCommand::Forget { jobs })), Ok(_)) => self.remove_jobs(jobs),
+            _ => {}
+        }
         if self.is_leader && response.is_ok() {
             match &command {
                 Some(Command::StartWorld { job, world, .. }) => {

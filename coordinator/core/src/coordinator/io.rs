@@ -7,6 +7,7 @@ use muster_consensus::{Change, Entry, HardState, Membership, ReplicaId, Snapshot
 use muster_proto::event::Event;
 use muster_proto::v1;
 
+use crate::job_key::JobKey;
 use crate::links::Session;
 use crate::members::Members;
 use crate::snapshot::{Snapshot, SnapshotWithMeta};
@@ -147,6 +148,8 @@ pub enum Output {
     /// Append an event to its job's stream. Every replica appends the same events in the same
     /// order.
     Event {
+        /// The key of the job's event file.
+        key: JobKey,
         /// The event, for clients that follow the job.
         event: Event,
         /// The event as a line of the job's event file, including the newline.
@@ -184,6 +187,8 @@ pub enum Output {
     Restored {
         /// The last entry that the snapshot covers.
         snapshot_meta: SnapshotMeta,
+        /// The state after that entry. The coordinator may have applied later entries since.
+        snapshot: Box<Snapshot>,
     },
     /// Serve an [`Input::Read`] from the state, which includes every entry acknowledged before the
     /// read.

@@ -16,6 +16,7 @@ use muster_proto::event::{Event, EventKind};
 
 use super::{Coordinator, Output, ms_to_seconds};
 use crate::goodput::LiveStatus;
+use crate::job_key::JobKey;
 use crate::queue_view::goodput_s;
 
 impl Coordinator {
@@ -117,14 +118,18 @@ impl Coordinator {
         let Ok(job) = JobName::new(&event.job) else {
             return;
         };
-        let progress = Arc::make_mut(self.progress.entry(job).or_default());
+        let progress = Arc::make_mut(self.progress.entry(job.clone()).or_default());
         if progress.has_published(&event) {
             return;
         }
         progress.record(&event);
         let line = to_json_line(&event);
         progress.num_bytes += line.len() as u64;
-        outputs.push(Output::Event { event, line });
+        let key = JobKey {
+            name: job,
+            removal_round: progress.removal_round,
+        };
+        outputs.push(Output::Event { key, event, line });
     }
 
     /// Returns events for the checkpoints that a job imported at submission. Such checkpoints were

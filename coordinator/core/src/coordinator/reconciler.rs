@@ -18,6 +18,7 @@ use v1::rank_directive::Directive;
 use v1::to_worker::Message;
 
 use super::{Coordinator, Output, SendBudget, Session};
+use crate::job_key::folder_id;
 use crate::links::SentDirectives;
 use crate::ranks::WorldTracker;
 
@@ -50,6 +51,7 @@ impl Coordinator {
                     .map(|tracker| tracker.observed.exits.keys().copied().collect())
                     .unwrap_or_default(),
                 cluster_id: &self.options.cluster_id,
+                removal_round: self.progress.get(name).map_or(0, |it| it.removal_round),
                 checkpoints: &self.options.checkpoints,
                 collective_timeout_ms: self.timeouts.collective_timeout_ms(
                     tracker.map_or(0, |tracker| tracker.observed.speed.step_us),
@@ -140,7 +142,7 @@ impl Coordinator {
     /// folder, which may differ from the folder that the checkpoint was written to.
     pub(crate) fn current_manifests(&self, name: &JobName, job: &Job) -> Vec<v1::Manifest> {
         let options = &self.options;
-        let folder = checkpoint_folder(name, job, &options.cluster_id, &options.checkpoints);
+        let folder = checkpoint_folder(name, job, &self.folder_id(name), &options.checkpoints);
         let manifests = job.manifests.iter();
         manifests
             .map(|manifest| v1::Manifest {
@@ -211,6 +213,7 @@ struct Reconciler<'a> {
     /// The ranks whose processes have exited.
     exited_ranks: Vec<RankId>,
     cluster_id: &'a [u8; 16],
+    removal_round: u64,
     checkpoints: &'a str,
     collective_timeout_ms: u64,
     detect_ms: u64,
@@ -355,7 +358,8 @@ impl Reconciler<'_> {
                 && world.first_step != Step(0)
                 && manifest.step == world.first_step
         });
-        let folder = checkpoint_folder(self.name, job, cluster_id, checkpoints);
+        let id = folder_id(cluster_id, self.removal_round);
+        let folder = checkpoint_folder(self.name, job, &id, checkpoints);
         let source = source.map(|manifest| v1::Manifest {
             folder_now: folder.clone(),
             ..manifest.into()
@@ -463,13 +467,8 @@ fn checkpoint_metadata(name: &JobName, job: &Job, manifest: &Manifest) -> v1::Ch
 
 /// Returns a job's checkpoint folder. The name includes the cluster ID, because two clusters may
 /// share a parent folder. Without the ID, each cluster would delete the other's files as unused.
-fn checkpoint_folder(
-    name: &JobName,
-    job: &Job,
-    cluster_id: &[u8; 16],
-    checkpoints: &str,
-) -> String {
-    let [a, b, c, d, ..] = *cluster_id;
+fn checkpoint_folder(name: &JobName, job: &Job, folder_id: &[u8; 16], checkpoints: &str) -> String {
+    let [a, b, c, d, ..] = *folder_id;
     let cluster = u32::from_be_bytes([a, b, c, d]);
     let folder = job.spec.checkpoint.folder.as_ref();
     let folder = folder.map(|folder| folder.display().to_string());

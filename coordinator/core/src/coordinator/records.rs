@@ -314,7 +314,7 @@ impl Coordinator {
         // Steps run by an earlier world of the same history still count.
         let is_current =
             job.history.0 == key.history && job.generation.0 >= key.generation && job.has_world();
-        if !is_current {
+        if !is_current || self.is_process_of_removed_job(&name, key.process) {
             return None;
         }
         let payload = match record.record.clone()? {

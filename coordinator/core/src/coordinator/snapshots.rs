@@ -11,6 +11,10 @@ use crate::snapshot::{Snapshot, SnapshotWithMeta};
 /// the state is.
 const BYTES_PER_ENTRY: u64 = 4096;
 
+/// The mean write rate of the snapshots that follow the removal of jobs. It spaces out the
+/// snapshots of a large cluster, where some job expires all the time.
+const REMOVAL_BYTES_PER_MS: u64 = 256;
+
 impl Coordinator {
     /// Overrides the log size limits, which default to [`Thresholds::default`].
     #[must_use]
@@ -37,7 +41,7 @@ impl Coordinator {
         }
     }
 
-    /// Requests a snapshot if the log has grown enough or a member needs one.
+    /// Requests a snapshot if the log has grown enough, jobs were removed, or a member needs one.
     pub(super) fn take_snapshot(&mut self, outputs: &mut Vec<Output>) {
         let requested_by = std::mem::take(&mut self.snapshots.requested_by);
         let is_requested = !requested_by.is_empty();
@@ -54,14 +58,18 @@ impl Coordinator {
             .saturating_sub(snapshots.snapshot_meta.index);
         let thresholds = snapshots.thresholds;
         let max_entries = snapshots.num_bytes / BYTES_PER_ENTRY;
+        let elapsed_ms = self.now.monotonic_ms.saturating_sub(snapshots.taken_ms);
+        let frees_files =
+            snapshots.has_removals && elapsed_ms >= snapshots.num_bytes / REMOVAL_BYTES_PER_MS;
         let is_due = snapshots.log_bytes >= thresholds.min_log_bytes.max(snapshots.num_bytes)
             || num_entries >= thresholds.max_log_entries.max(max_entries)
-            || is_requested && num_entries > 0;
+            || (is_requested || frees_files) && num_entries > 0;
         if !is_due || snapshots.is_writing {
             return;
         }
         snapshots.is_writing = true;
         snapshots.log_bytes = 0;
+        (snapshots.has_removals, snapshots.taken_ms) = (false, self.now.monotonic_ms);
         outputs.push(Output::Snapshot(Box::new(self.snapshot_with_meta())));
     }
 
@@ -128,8 +136,11 @@ impl Coordinator {
         (self.progress, self.members) = (progress, members);
         (self.snapshots.snapshot_meta, self.snapshots.num_bytes) =
             (snapshot_meta.clone(), num_bytes);
-        self.snapshots.log_bytes = 0;
-        outputs.push(Output::Restored { snapshot_meta });
+        (self.snapshots.log_bytes, self.snapshots.has_removals) = (0, false);
+        outputs.push(Output::Restored {
+            snapshot_meta,
+            snapshot: Box::new(self.snapshot()),
+        });
         self.output_members(outputs);
     }
 }

@@ -13,6 +13,7 @@ mod harness;
 mod host_failures;
 mod joining;
 mod late_reports;
+mod retention;
 mod silence;
 mod snapshots;
 mod stalls;

@@ -155,3 +155,22 @@ fn machine_samples_are_readable_immediately_and_can_be_backfilled() {
     let copied = replica.worker("gpu-1", &CurvesRequest::default()).unwrap();
     assert_eq!(points(&copied, "processors"), processors);
 }
+
+#[test]
+fn deleting_jobs_keeps_the_curves_of_similar_names() {
+    let mut job = Job::new();
+    job.append(&step(1, 1, 0.5));
+    let metrics = MetricsStore::open(&job.folder.path().join("history")).unwrap();
+    let path = job.folder.path().join("events");
+    fs::write(&path, &job.text).unwrap();
+    let (names, end) = (["a", "a+1", "ab", "b"], job.text.len() as u64);
+    let request = CurvesRequest::default();
+    for name in names {
+        metrics.job(name, &path, end, &request).unwrap();
+    }
+    metrics
+        .delete_jobs(|name| matches!(name, "a" | "b"))
+        .unwrap();
+    let has_keys = |name| metrics.db.scan_prefix(KeyPrefix::job(name).0).count() > 0;
+    assert_eq!(names.map(has_keys), [false, true, true, false]);
+}

@@ -42,6 +42,8 @@ pub(super) struct Harness {
     pub(super) events: Vec<Event>,
     pub(super) acks: Vec<v1::RecordAck>,
     pub(super) replies: Vec<Reply>,
+    /// The snapshots that the coordinator has asked for. None is ever written.
+    pub(super) snapshots: Vec<Snapshot>,
     sent: Vec<(Session, ToWorker)>,
     next_session: u64,
 }
@@ -74,6 +76,7 @@ impl Harness {
             events: Vec::new(),
             acks,
             replies,
+            snapshots: Vec::new(),
             sent,
             next_session: 1,
         };
@@ -128,10 +131,10 @@ impl Harness {
                     Output::ToWorker { session, message } => self.sent.push((session, message)),
                     Output::Event { event, .. } => self.events.push(event),
                     Output::Ack(ack) => self.acks.push(ack),
+                    Output::Snapshot(taken) => self.snapshots.push(taken.snapshot),
                     Output::LeadershipChanged(_) | Output::Members(_) => {}
                     Output::Send { .. }
                     | Output::SendSnapshot { .. }
-                    | Output::Snapshot(_)
                     | Output::Discard { .. }
                     | Output::Restored { .. }
                     | Output::Readable { .. }

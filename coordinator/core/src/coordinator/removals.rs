@@ -1,0 +1,64 @@
+//! Applies the removal of finished jobs, and separates later jobs from removed ones with the same
+//! name. The `retention` module decides which jobs to remove.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use muster_cluster::ids::{JobName, ProcessId};
+use muster_cluster::policy::Retention;
+
+use super::Coordinator;
+use crate::job_key::{JobKey, folder_id};
+use crate::job_progress::JobProgress;
+use crate::retention::FinishedJob;
+
+impl Coordinator {
+    /// Returns every job that has ended.
+    #[must_use]
+    pub fn finished_jobs(&self) -> Vec<FinishedJob> {
+        self.archive.finished_jobs().collect()
+    }
+
+    /// Returns the key under which a job's files are stored, or `None` if no job has this name.
+    #[must_use]
+    pub fn job_key(&self, name: &JobName) -> Option<JobKey> {
+        let open = self.job_progress(name).map(|open| open.removal_round);
+        Some(JobKey {
+            removal_round: open.or_else(|| self.archive.removal_round_of(name))?,
+            name: name.clone(),
+        })
+    }
+
+    /// Returns the id whose first four bytes end the names of a job's folders.
+    #[must_use]
+    pub fn folder_id(&self, name: &JobName) -> [u8; 16] {
+        let removal_round = self.job_key(name).map_or(0, |key| key.removal_round);
+        folder_id(&self.options.cluster_id, removal_round)
+    }
+
+    /// Removes finished jobs, unless retention has been turned off since the leader chose them.
+    pub(super) fn remove_jobs(&mut self, jobs: &BTreeMap<JobName, u64>) {
+        if self.state.policy.retention != Retention::default() {
+            self.snapshots.has_removals |= self.archive.forget(jobs);
+        }
+    }
+
+    /// Gives a job that was just queued the current removal round, if the job is new.
+    pub(super) fn assign_removal_round(&mut self, name: &JobName) {
+        let round = self.archive.removal_round;
+        if !self.progress.contains_key(name)
+            && let Some(job) = self.state.jobs.get_mut(name)
+        {
+            // A disconnected worker may still run a process of a removed job with this name.
+            Arc::make_mut(job).newest_process = ProcessId(round);
+            let progress = Arc::new(JobProgress::in_round(round));
+            self.progress.insert(name.clone(), progress);
+        }
+    }
+
+    /// Whether a process belongs to a removed job that had the name of this open job.
+    pub(super) fn is_process_of_removed_job(&self, name: &JobName, process: u64) -> bool {
+        self.job_progress(name)
+            .is_some_and(|progress| (1..=progress.removal_round).contains(&process))
+    }
+}

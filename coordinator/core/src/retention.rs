@@ -1,0 +1,207 @@
+//! Decides which finished jobs exceed the retention limits of the queue policy.
+
+use std::fmt;
+
+use muster_cluster::command::{Command, QueueCommand};
+use muster_cluster::policy::Retention;
+use muster_cluster::quantity::format_duration_ms;
+
+use crate::job_key::JobKey;
+
+/// The time for which every job is kept after its end, so that waiting clients can read its result.
+pub const MIN_AGE_MS: u64 = 5_000;
+
+/// The time for which a job is kept after its end while a client is reading its events.
+const MIN_FOLLOWED_AGE_MS: u64 = 600_000;
+
+/// The maximum number of jobs that one log entry removes.
+pub const MAX_BATCH_LEN: usize = 500;
+
+/// A finished job, as retention sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FinishedJob {
+    /// The job's name and removal round.
+    pub key: JobKey,
+    /// The time at which the job ended, in milliseconds since the epoch.
+    pub ended_ms: u64,
+    /// The size of the job's record and events. The IO layer adds the size of its logs.
+    pub num_bytes: u64,
+    /// Whether the cluster's file stores hold its checkpoints. Only the job's record locates those
+    /// files and keeps them on two machines, so the job is never removed.
+    pub has_copies: bool,
+    /// Whether a client is reading its events. The IO layer sets this.
+    pub is_followed: bool,
+}
+
+/// The decision to remove a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Removal {
+    /// The job to remove.
+    pub job: FinishedJob,
+    /// The limit that requires it.
+    pub reason: Reason,
+}
+
+/// An exceeded retention limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// The job ended too long ago.
+    Age {
+        /// The policy's `max_age`.
+        max_age_ms: u64,
+    },
+    /// The job is the oldest of several that are too large together.
+    Size {
+        /// The size of the job and of all that ended later.
+        total_bytes: u64,
+        /// The policy's `max_size`.
+        max_bytes: u64,
+    },
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Age { max_age_ms } => {
+                let age = format_duration_ms(max_age_ms);
+                write!(f, "it ended more than {age} ago (retention.max_age)")
+            }
+            Self::Size {
+                total_bytes,
+                max_bytes,
+            } => write!(
+                f,
+                "finished jobs use {total_bytes} bytes, above the limit of {max_bytes} \
+                 (retention.max_size)"
+            ),
+        }
+    }
+}
+
+/// Returns the jobs to remove, oldest first. Hooks have been notified of every job that ended at or
+/// before `notified_until_ms`.
+#[must_use]
+pub fn plan(
+    limits: Retention,
+    mut jobs: Vec<FinishedJob>,
+    now_ms: u64,
+    notified_until_ms: u64,
+) -> Vec<Removal> {
+    jobs.retain(|job| !job.has_copies);
+    jobs.sort_unstable_by(|a, b| (a.ended_ms, &a.key).cmp(&(b.ended_ms, &b.key)));
+    let mut total_bytes: u64 = jobs.iter().map(|job| job.num_bytes).sum();
+    let mut removals = Vec::new();
+    for job in jobs {
+        let age_ms = now_ms.saturating_sub(job.ended_ms);
+        let reason = match (limits.max_age_ms, limits.max_bytes) {
+            (Some(max_age_ms), _) if age_ms > max_age_ms => Reason::Age { max_age_ms },
+            (_, Some(max_bytes)) if total_bytes > max_bytes => Reason::Size {
+                total_bytes,
+                max_bytes,
+            },
+            _ => break,
+        };
+        // A job that must wait is removed later, so no newer job is removed in its place.
+        total_bytes -= job.num_bytes;
+        let min_age_ms = match job.is_followed {
+            true => MIN_FOLLOWED_AGE_MS,
+            false => MIN_AGE_MS,
+        };
+        if age_ms >= min_age_ms && job.ended_ms <= notified_until_ms {
+            removals.push(Removal { job, reason });
+        }
+    }
+    removals
+}
+
+/// Returns the command that carries out a batch of at most [`MAX_BATCH_LEN`] removals.
+#[must_use]
+pub fn command(batch: &[Removal]) -> Command {
+    let jobs = batch.iter().map(|removal| &removal.job);
+    let jobs = jobs.map(|job| (job.key.name.clone(), job.ended_ms));
+    Command::Queue(QueueCommand::Forget {
+        jobs: jobs.collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: u64 = 10_000_000;
+
+    /// Returns a job of 100 bytes that ended `age_s` seconds ago.
+    fn job(name: &str, age_s: u64) -> FinishedJob {
+        FinishedJob {
+            key: JobKey::parse(name).unwrap(),
+            ended_ms: NOW_MS - age_s * 1000,
+            num_bytes: 100,
+            has_copies: false,
+            is_followed: false,
+        }
+    }
+
+    fn limits(max_age_s: Option<u64>, max_bytes: Option<u64>) -> Retention {
+        Retention {
+            max_age_ms: max_age_s.map(|seconds| seconds * 1000),
+            max_bytes,
+        }
+    }
+
+    fn removed(limits: Retention, jobs: &[FinishedJob], notified_until_ms: u64) -> String {
+        let removals = plan(limits, jobs.to_vec(), NOW_MS, notified_until_ms);
+        let names = removals.iter().map(|removal| removal.job.key.to_string());
+        names.collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn oldest_jobs_are_removed_until_both_limits_hold() {
+        let jobs = [job("a", 10), job("b", 90), job("c", 50), job("d", 20)];
+        for (max_age_s, max_bytes, expected) in [
+            (None, None, ""),
+            (Some(50), None, "b"),
+            (None, Some(400), ""),
+            (None, Some(200), "b c"),
+            (Some(15), Some(300), "b c d"),
+            (None, Some(0), "b c d a"),
+        ] {
+            let limits = limits(max_age_s, max_bytes);
+            assert_eq!(removed(limits, &jobs, u64::MAX), expected, "{limits:?}");
+        }
+        let removals = plan(limits(Some(60), Some(250)), jobs.to_vec(), NOW_MS, u64::MAX);
+        let reasons: Vec<String> = removals.iter().map(|it| it.reason.to_string()).collect();
+        let expected = [
+            "it ended more than 1m ago (retention.max_age)",
+            "finished jobs use 300 bytes, above the limit of 250 (retention.max_size)",
+        ];
+        assert_eq!(reasons, expected);
+    }
+
+    #[test]
+    fn job_is_kept_while_clients_or_hooks_may_need_it() {
+        let followed = |name, age_s| FinishedJob {
+            is_followed: true,
+            ..job(name, age_s)
+        };
+        let jobs = [
+            followed("a", 600),
+            followed("b", 599),
+            job("c", 5),
+            job("d", 4),
+        ];
+        assert_eq!(removed(limits(Some(0), None), &jobs, u64::MAX), "a c");
+        assert_eq!(removed(limits(Some(0), None), &jobs, NOW_MS - 5_001), "a");
+        assert_eq!(removed(limits(None, Some(200)), &jobs, u64::MAX), "a");
+    }
+
+    #[test]
+    fn job_with_checkpoints_in_the_file_stores_is_kept_and_not_counted() {
+        let stored = FinishedJob {
+            has_copies: true,
+            ..job("a", 10)
+        };
+        let jobs = [stored, job("b", 20)];
+        assert_eq!(removed(limits(Some(0), None), &jobs, u64::MAX), "b");
+        assert_eq!(removed(limits(None, Some(100)), &jobs, u64::MAX), "");
+    }
+}
