@@ -13,8 +13,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use self::access::{audit, login, token};
-use self::cluster::{chaos, coordinator, daemons, doctor, drain, nodes, up};
-use self::jobs::{cancel, download, job, ledger, ps, scale, show, submit, wait};
+use self::cluster::{chaos, coordinator, daemons, doctor, drain, nodes, policy, up};
+use self::jobs::{cancel, download, job, ledger, ps, scale, show, submit, update, wait};
 use self::observe::{compare, dashboard, logs, metrics, plot, runs, stacks, top};
 use self::train::{data, init, plan, run};
 use crate::failure::{Failure, Outcome};
@@ -82,10 +82,14 @@ pub(crate) enum Command {
     Compare(compare::Compare),
     Plot(plot::Plot),
     Cancel(cancel::Cancel),
+    Hold(update::Hold),
+    Release(update::Release),
+    Update(update::Update),
     Wait(wait::Wait),
     Download(download::Download),
     Scale(scale::Scale),
     Drain(drain::Drain),
+    Policy(policy::PolicyCommand),
     Job(job::Job),
     // Prints a job's ledger, the record of which ranks ran which steps.
     Ledger(ledger::Ledger),
@@ -168,10 +172,14 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Plot(plot) => return block_on(plot.run()),
         Command::Compare(compare) => return block_on(compare.run()),
         Command::Cancel(cancel) => return block_on(cancel.run()),
+        Command::Hold(hold) => return block_on(hold.run()),
+        Command::Release(release) => return block_on(release.run()),
+        Command::Update(update) => return block_on(update.run()),
         Command::Wait(wait) => return block_on(wait.run()),
         Command::Download(download) => return block_on(download.run()),
         Command::Scale(scale) => return block_on(scale.run()),
         Command::Drain(drain) => return block_on(drain.run()),
+        Command::Policy(policy) => return block_on(policy.run()),
         Command::Job(job) => return block_on(job.run()),
         Command::Ledger(ledger) => return block_on(ledger.run()),
         Command::Chaos(chaos) => return block_on(chaos.run()),

@@ -43,10 +43,16 @@ pub(crate) struct JobArguments {
     /// The locations searched for the job named in `model.from`.
     #[arg(skip)]
     pub(crate) locator: RunLocator,
+    /// The keys that other options set. They take precedence over `--set`.
+    #[arg(skip)]
+    pub(crate) flags: Vec<Override>,
+    /// Whether the job runs on a cluster of its own, where it has no queue to wait in.
+    #[arg(skip)]
+    pub(crate) is_standalone: bool,
 }
 
 /// A prepared job, together with its submission options.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct JobRequest {
     pub(crate) job: PreparedJob,
     /// Whether to start over instead of resuming.
@@ -105,13 +111,11 @@ pub(crate) fn prepare_text(
     let (name, name_owner) = name::default_for_file(&origin, runs_dir);
     let base_dir = origin.parent().unwrap_or(Path::new("/"));
     let display_path = arguments.file.display().to_string();
-    let file = JobFile::parse(
-        text,
-        &display_path,
-        base_dir,
-        &name,
-        &overrides(&arguments.set)?,
-    )?;
+    let overrides = [overrides(&arguments.set)?, arguments.flags.clone()].concat();
+    let mut file = JobFile::parse(text, &display_path, base_dir, &name, &overrides)?;
+    if arguments.is_standalone {
+        file.ignore_queue();
+    }
     let name_owner = name_owner.filter(|_| file.name() == name);
     let locator = &arguments.locator;
     let mut checked = file.check(|name, path| {

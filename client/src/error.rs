@@ -38,6 +38,14 @@ pub enum Error {
     Random(#[source] io::Error),
 }
 
+impl Error {
+    /// Whether the coordinator is an older build that does not have the RPC.
+    #[must_use]
+    pub fn is_unsupported(&self) -> bool {
+        matches!(self, Self::Refused { code, .. } if *code == Code::Unimplemented)
+    }
+}
+
 fn format_no_answer(timeout: Duration, attempts: &[(String, String)], hint: &str) -> String {
     let seconds = timeout.as_secs();
     let mut text = match attempts {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use muster_cluster::job::queue::Labels;
 use muster_proto::v1::MachineUse;
 use muster_security::JoinToken;
 use tokio::sync::watch;
@@ -27,6 +28,8 @@ pub struct Options {
     pub gpus: devices::GpuChoice,
     /// Whether other workers on this machine offer the same GPUs.
     pub shares_gpus: bool,
+    /// The labels by which jobs select the worker.
+    pub labels: Labels,
     /// The host name or address at which other machines reach the ranks. `None` selects the address
     /// from which this machine reaches its coordinators.
     pub host: Option<String>,

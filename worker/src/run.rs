@@ -113,7 +113,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         class: Some(class),
         host: host.to_string(),
         only_owner: isolation.only_owner(),
-        labels: Default::default(),
+        labels: options.labels.clone(),
     };
     let launch = LaunchOptions {
         program: options.program.clone(),

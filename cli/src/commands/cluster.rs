@@ -7,5 +7,6 @@ pub(crate) mod doctor;
 pub(crate) mod drain;
 mod group;
 pub(crate) mod nodes;
+pub(crate) mod policy;
 mod shared_checkpoints;
 pub(crate) mod up;

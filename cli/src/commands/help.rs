@@ -13,7 +13,8 @@ const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Jobs",
         &[
-            "submit", "ps", "show", "wait", "download", "cancel", "scale", "job", "ledger",
+            "submit", "ps", "show", "wait", "download", "cancel", "hold", "release", "update",
+            "scale", "job", "ledger",
         ],
     ),
     (
@@ -37,6 +38,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "worker",
             "nodes",
             "drain",
+            "policy",
             "doctor",
             "chaos",
         ],

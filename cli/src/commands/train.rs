@@ -65,6 +65,7 @@ impl Train {
     pub(crate) async fn run(mut self) -> Outcome {
         raise_open_file_limit();
         self.job.locator.state = self.local.state().map(Path::to_owned);
+        self.job.is_standalone = true;
         run_on_all_tasks(&self.local.task_options(), async |rendezvous| {
             self.run_locally(rendezvous).await
         })

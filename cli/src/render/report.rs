@@ -253,6 +253,10 @@ fn describe(kind: &EventKind) -> Option<String> {
         EventKind::Stalled {
             stalled_s, reason, ..
         } => Some(format!("no step for {stalled_s} s; {reason}")),
+        // A torchrun script has no steps.
+        EventKind::Suspended { step: 0, reason } => {
+            Some(format!("{reason}; the job is queued again"))
+        }
         EventKind::Suspended { step, reason } => {
             Some(format!("{reason}; the job will resume from step {step}"))
         }

@@ -33,10 +33,7 @@ impl Client {
     /// Whether the cluster stores the files of jobs. Older coordinators do not.
     pub async fn accepts_uploads(&self) -> Result<bool, Error> {
         match self.has_input(&blake3::hash(&[]).to_hex()).await {
-            Err(Error::Refused {
-                code: Code::Unimplemented,
-                ..
-            }) => Ok(false),
+            Err(error) if error.is_unsupported() => Ok(false),
             result => result.map(|_| true),
         }
     }

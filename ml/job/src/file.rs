@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::kind::Kind;
 
 /// A parsed job: it has only known keys, with values of the right types.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct JobFile {
     pub(crate) draft: JobDraft,
     pub(crate) kind: Kind,
@@ -65,6 +65,11 @@ impl JobFile {
     #[must_use]
     pub fn name(&self) -> &str {
         self.draft.name()
+    }
+
+    /// Removes the keys of `[queue]` except `time_limit`, for a job that has a cluster to itself.
+    pub fn ignore_queue(&mut self) {
+        (self.draft).remove_keys(|key| key.starts_with("queue.") && key != "queue.time_limit");
     }
 
     pub(crate) fn merge(&mut self, overrides: &[Override]) -> Result<(), Error> {

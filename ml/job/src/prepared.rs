@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use muster_cluster::job::JobSpec;
+use muster_cluster::job::queue::QueueSpec;
+use muster_cluster::job::{JobSpec, Override};
 use muster_proto::v1;
 use muster_trainer::checkpoint::is_bucket;
 
@@ -12,7 +13,7 @@ use crate::file::JobFile;
 use crate::kind::Kind;
 
 /// A job that passed all checks.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct PreparedJob {
     /// The job as the coordinator will resolve it.
     pub spec: JobSpec,
@@ -24,8 +25,16 @@ pub struct PreparedJob {
 }
 
 impl PreparedJob {
-    pub(crate) fn new(file: JobFile, digest: String, notices: Vec<String>) -> Result<Self, Error> {
+    pub(crate) fn new(
+        mut file: JobFile,
+        digest: String,
+        notices: Vec<String>,
+    ) -> Result<Self, Error> {
         let spec = file.kind.resolve(&file.draft, &file.base_dir, &digest)?;
+        if spec.queue == QueueSpec::default() {
+            // Older coordinators refuse the section, even if it has only default values.
+            file.ignore_queue();
+        }
         if let Some(folder) = &spec.checkpoint.folder {
             let checked = muster_storage::check_location(&folder.to_string_lossy());
             checked.map_err(|error| Error(format!("checkpoint.folder: {error}")))?;
@@ -52,8 +61,22 @@ impl PreparedJob {
     pub fn limit_processes(&mut self, processes: u32) -> Result<(), Error> {
         let ranks = self.spec.workers.max.min(processes);
         let spares = self.spec.workers.spares.min(processes - ranks);
-        let file = &mut self.file;
-        file.set_numbers([("workers.max", ranks), ("workers.spares", spares)])?;
+        (self.file).set_numbers([("workers.max", ranks), ("workers.spares", spares)])?;
+        self.resolve()
+    }
+
+    /// Overrides keys without inspecting the data again. The keys must not affect the data or the
+    /// model.
+    ///
+    /// # Errors
+    /// Returns an error if a key or its value is invalid.
+    pub fn set(&mut self, overrides: &[Override]) -> Result<(), Error> {
+        self.file.merge(overrides)?;
+        self.resolve()
+    }
+
+    fn resolve(&mut self) -> Result<(), Error> {
+        let file = &self.file;
         self.spec = file
             .kind
             .resolve(&file.draft, &file.base_dir, &self.digest)?;
@@ -90,7 +113,6 @@ impl PreparedJob {
 
 #[cfg(test)]
 mod tests {
-    use muster_cluster::job::Override;
     use muster_cluster::job::spec::WorkersSpec;
 
     use super::*;

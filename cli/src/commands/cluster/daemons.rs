@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_cluster::error_chain;
+use muster_cluster::job::queue::{Labels, MAX_LABELS, parse_label};
 
 use crate::arguments::{parse_address, parse_nonzero, state_folder};
 use crate::commands::access::TokenArguments;
@@ -57,6 +58,10 @@ pub(crate) struct Worker {
     /// interface
     #[arg(long)]
     share_gpus: bool,
+    /// A label by which jobs select this worker (`muster submit --label`); may be repeated. Set
+    /// rack=NAME to keep a job within one rack if it does not fit on one host
+    #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = parse_label)]
+    label: Vec<(String, String)>,
     /// Host name or address at which other machines reach this one [default: the local address used
     /// to reach the coordinators]
     #[arg(long, value_name = "HOST")]
@@ -97,6 +102,7 @@ impl Worker {
         if let Err(error) = muster_cluster::ids::WorkerName::new(&name) {
             return Err(Failure::bad_input(format!("--name {name}: {error}")));
         }
+        let labels = label_map(self.label)?;
         let state = match self.state {
             Some(state) => state,
             None => muster_worker::worker_state_folder(&name, &state_folder(None)?)?,
@@ -114,6 +120,7 @@ impl Worker {
             devices: self.devices,
             gpus: self.gpus,
             shares_gpus: self.share_gpus,
+            labels,
             host: self.host,
             interface: self.interface.filter(|name| !name.is_empty()),
             state,
@@ -139,6 +146,24 @@ impl Worker {
                 | muster_worker::Error::InUse { .. } => Failure::bad_input(error_chain(&error)),
                 _ => Failure::failed(error_chain(&error)),
             })
+    }
+}
+
+fn label_map(pairs: Vec<(String, String)>) -> Result<Labels, Failure> {
+    let mut labels = Labels::new();
+    for (key, value) in pairs {
+        let other = labels.insert(key.clone(), value.clone());
+        if let Some(other) = other.filter(|other| *other != value) {
+            return Err(Failure::bad_input(format!(
+                "--label {key} has two values, {other} and {value}; keep one"
+            )));
+        }
+    }
+    match labels.len() {
+        0..=MAX_LABELS => Ok(labels),
+        num => Err(Failure::bad_input(format!(
+            "--label is given {num} times; a worker has at most {MAX_LABELS} labels"
+        ))),
     }
 }
 

@@ -1,13 +1,11 @@
 //! `muster cancel`: stops a job after saving a checkpoint.
 
-use std::process::ExitCode;
-
 use clap::Args;
 use muster_proto::v1;
 
+use super::names::change_each;
 use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
-use crate::render::output::print_lines;
 
 /// Save a checkpoint and stop a job at the next step boundary
 #[derive(Debug, Args)]
@@ -15,11 +13,11 @@ use crate::render::output::print_lines;
     after_help = "Submit the same job again to resume from the checkpoint.\n\nExample: muster cancel digits"
 )]
 pub(crate) struct Cancel {
-    /// The job's name
+    /// The name of a job or a job array
     job: String,
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Print the response as JSON
+    /// Print the response as JSON, one line per job
     #[arg(long)]
     json: bool,
 }
@@ -27,12 +25,9 @@ pub(crate) struct Cancel {
 impl Cancel {
     pub(crate) async fn run(self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
-        let reply = client.stop(&self.job, v1::StopReason::Cancelled).await?;
-        print_lines([if self.json {
-            serde_json::json!({ "job": self.job, "message": reply.message }).to_string()
-        } else {
-            reply.message
-        }]);
-        Ok(ExitCode::SUCCESS)
+        change_each(&client, &self.job, self.json, async |job| {
+            Ok(client.stop(job, v1::StopReason::Cancelled).await?.message)
+        })
+        .await
     }
 }

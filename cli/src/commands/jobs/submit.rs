@@ -1,14 +1,21 @@
-//! `muster submit`: submits a job, or every job of a sweep, to a cluster.
+//! `muster submit`: submits a job, or every job of a sweep or an array, to a cluster.
+
+mod array;
+mod queue_flags;
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
-use muster_client::json;
+use muster_client::{Client, json};
 use muster_proto::v1;
 
+use self::array::Array;
+use self::queue_flags::{QueueFlags, check_support, expand_dependencies};
+use super::names::{Names, unless_refused};
 use crate::commands::train::sweep;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
@@ -16,14 +23,29 @@ use crate::jobfile::snapshot::{SnapshotOptions, warn_if_outdated};
 use crate::jobfile::{JobArguments, JobRequest, inputs, prepare};
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 
-/// Submit a job or a hyperparameter sweep to a cluster
+/// The longest wait for the reason that a submitted job has not started.
+const REASON_TIMEOUT: Duration = Duration::from_millis(500);
+const REASON_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Submit a job, a job array or a hyperparameter sweep to a cluster
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example: muster submit examples/digits/job.toml --coordinator 10.0.0.1:4600 --set train.seed=7"
+    after_help = "The command returns once the jobs are queued; `muster wait` waits for a job \
+         or an array. Each queue option replaces a key of the job file's [queue] section.\n\n\
+         Submitting an array again resumes its stopped jobs, and leaves its queued, running and \
+         completed jobs as they are.\n\n\
+         Examples: muster submit job.toml --coordinator 10.0.0.1:4600\n          \
+         muster submit job.toml --priority 10 --time-limit 2h --after prepare\n          \
+         muster submit job.toml --array 0-9%2 --set 'train.seed={index}'"
 )]
 pub(crate) struct Submit {
     #[command(flatten)]
     job: JobArguments,
+    /// Submit the jobs NAME-0, NAME-1, ... for these indices, such as 0-9, 1,4,7 or 0-20:5 (at most
+    /// 1000). With %LIMIT, only that many run at a time. The index replaces {index} in --set
+    /// values, and programs get it in MUSTER_ARRAY_INDEX
+    #[arg(long, value_name = "INDICES[%LIMIT]", value_parser = Array::parse)]
+    array: Option<Array>,
     /// Pass this variable of your environment to the job's ranks only, encrypted and masked in
     /// their output; may be repeated. Requires a secure cluster
     #[arg(long, value_name = "NAME")]
@@ -32,33 +54,47 @@ pub(crate) struct Submit {
     snapshot: SnapshotOptions,
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Print the response as JSON
+    /// Print the response as JSON, one line per job
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    queue: QueueFlags,
 }
 
 impl Submit {
     pub(crate) async fn run(mut self) -> Outcome {
         self.job.locator.cluster = self.cluster.clone().into();
-        if !sweep::is_sweep(&self.job) {
-            let mut request = prepare(&self.job, |_| Ok(None))?;
-            recommend_secrets(&request);
-            return self.submit(&mut request).await;
+        self.job.flags = self.queue.overrides();
+        let mut requests = match &self.array {
+            Some(array) => array.jobs(&self.job)?,
+            None if sweep::is_sweep(&self.job) => {
+                let (_, variants) = sweep::variants(&self.job, Path::new(""))?;
+                variants.into_iter().map(|job| job.request).collect()
+            }
+            None => vec![prepare(&self.job, |_| Ok(None))?],
+        };
+        let secrets = self.secrets()?;
+        let client = self.cluster.client_for_persistent_cluster()?;
+        if let Some(first) = requests.first() {
+            recommend_secrets(first);
+            check_support(&client, &first.job.spec.queue).await?;
         }
-        let (_, mut jobs) = sweep::variants(&self.job, Path::new(""))?;
-        if let Some(first) = jobs.first() {
-            recommend_secrets(&first.request);
+        let mut names = Names::new(&client);
+        for request in &mut requests {
+            request.snapshot = Some(self.snapshot);
+            expand_dependencies(&mut request.job, &mut names).await?;
         }
-        for (index, job) in jobs.iter_mut().enumerate() {
-            // Once a job has been submitted, fail with exit code 1. Exit code 2 would wrongly imply
-            // that nothing was changed.
-            self.submit(&mut job.request).await.map_err(|failure| {
-                if index > 0 {
-                    Failure::failed(failure.text)
-                } else {
-                    failure
-                }
-            })?;
+        let mut first_queued = None;
+        for (index, request) in requests.iter().enumerate() {
+            let reply = self.submit(&client, request, &secrets).await;
+            let reply = reply.map_err(|failure| self.report_partial(failure, &requests, index))?;
+            self.print(&reply);
+            if let v1::SubmitStatus::Queued | v1::SubmitStatus::Resumed = reply.status() {
+                first_queued.get_or_insert(reply.job);
+            }
+        }
+        if let Some(job) = first_queued.filter(|_| !self.json) {
+            let _ = tokio::time::timeout(REASON_TIMEOUT, print_wait_reason(&client, &job)).await;
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -83,30 +119,43 @@ impl Submit {
         secrets.collect()
     }
 
-    async fn submit(&self, request: &mut JobRequest) -> Outcome {
-        request.snapshot = Some(self.snapshot);
-        let secrets = self.secrets()?;
-        let client = self.cluster.client_for_persistent_cluster()?;
-        let submit = request.to_proto_for(&client).await?;
-        let inputs = inputs::upload(&client, request).await?;
+    async fn submit(
+        &self,
+        client: &Client,
+        request: &JobRequest,
+        secrets: &BTreeMap<String, Vec<u8>>,
+    ) -> Result<v1::SubmitReply, Failure> {
+        if self.array.is_some() && is_completed_script(client, request).await? {
+            return Ok(v1::SubmitReply {
+                job: request.job.spec.name.to_string(),
+                status: v1::SubmitStatus::AlreadyFinished.into(),
+                ..v1::SubmitReply::default()
+            });
+        }
+        let submit = request.to_proto_for(client).await?;
+        let inputs = inputs::upload(client, request).await?;
         let submit = v1::Submit {
             inputs: inputs.clone(),
             ..submit
         };
-        let reply = client.submit_with_secrets(submit, secrets).await?;
-        let status = json::submitted(reply.status());
-        let (job, step) = (&reply.job, reply.step);
+        let reply = client.submit_with_secrets(submit, secrets.clone()).await?;
         if reply.status() == v1::SubmitStatus::AlreadyRunning {
-            warn_if_outdated(&client, job, &inputs).await;
+            warn_if_outdated(client, &reply.job, &inputs).await;
         }
-        if self.json {
-            print_lines([
-                serde_json::json!({ "job": job, "status": status, "step": step }).to_string(),
-            ]);
-            return Ok(ExitCode::SUCCESS);
-        }
+        Ok(reply)
+    }
+
+    fn print(&self, reply: &v1::SubmitReply) {
+        let (job, step) = (&reply.job, reply.step);
         print_lines([match reply.status() {
+            status if self.json => {
+                let status = json::submitted(status);
+                serde_json::json!({ "job": job, "status": status, "step": step }).to_string()
+            }
             v1::SubmitStatus::Resumed => format!("job {job} resumes from step {step}"),
+            v1::SubmitStatus::AlreadyFinished if step == 0 => {
+                format!("job {job} already finished; use --fresh to start over")
+            }
             v1::SubmitStatus::AlreadyFinished => {
                 format!("job {job} already finished at step {step}; use --fresh to start over")
             }
@@ -115,7 +164,50 @@ impl Submit {
                 format!("job {job} is queued")
             }
         }]);
-        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Adds the jobs that were submitted to the failure of `requests[index]`. The exit code is then
+    /// 1, because 2 would wrongly imply that nothing was changed.
+    fn report_partial(&self, failure: Failure, requests: &[JobRequest], index: usize) -> Failure {
+        let name = |index: usize| &requests[index].job.spec.name;
+        let submitted = match index {
+            0 => return failure,
+            1 => name(0).to_string(),
+            _ => format!("{} to {}", name(0), name(index - 1)),
+        };
+        let advice = match self.job.fresh {
+            true => "with --fresh, leave them out when you submit the rest",
+            false => "run the same command to submit the rest",
+        };
+        Failure::failed(format!(
+            "{}\nstopped at job {} after submitting {index} of {} jobs ({submitted}); {advice}",
+            failure.text,
+            name(index),
+            requests.len()
+        ))
+    }
+}
+
+/// Whether a torchrun-style script has completed with the same settings. The coordinator would run
+/// it again, because it has no checkpoints, but an array repeats only its unfinished jobs.
+async fn is_completed_script(client: &Client, request: &JobRequest) -> Result<bool, Failure> {
+    let spec = &request.job.spec;
+    if request.is_fresh || spec.restarts.is_none() {
+        return Ok(false);
+    }
+    let job = unless_refused(client.job(spec.name.as_str()).await)?;
+    Ok(job.is_some_and(|job| job.state == "completed" && job.identity == spec.work.identity))
+}
+
+/// Waits for the planner's first decision on a job, and prints the reason if the job must wait.
+async fn print_wait_reason(client: &Client, job: &str) {
+    while let Ok(view) = client.job(job).await
+        && view.state == "queued"
+    {
+        if !view.reason.is_empty() {
+            return eprint_line(&format!("job {job} has not started: {}", view.reason));
+        }
+        tokio::time::sleep(REASON_POLL_INTERVAL).await;
     }
 }
 

@@ -1,20 +1,27 @@
-//! `muster wait`: blocks until a job finishes.
+//! `muster wait`: blocks until a job, or every job of an array, finishes.
+
+use std::process::ExitCode;
 
 use clap::Args;
 
+use super::names::{Names, Target};
 use crate::connect::ClusterArguments;
 use crate::failure::{Outcome, exit_code_for_state};
 use crate::render::output::print_lines;
 
 /// Wait for a job to finish
 #[derive(Debug, Args)]
-#[command(after_help = "Exit code: 0 completed, 1 failed or cancelled, 130 interrupted.")]
+#[command(
+    after_help = "The wait continues while a job is suspended or held.\n\nExit code: 0 \
+         completed, 1 failed or cancelled, 130 interrupted or out of time. For an array, it is \
+         that of the first job that did not complete."
+)]
 pub(crate) struct Wait {
-    /// The job's name
+    /// The name of a job or a job array
     job: String,
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Print the `finished` event as JSON
+    /// Print the `finished` event as JSON, one line per job
     #[arg(long)]
     json: bool,
 }
@@ -22,14 +29,24 @@ pub(crate) struct Wait {
 impl Wait {
     pub(crate) async fn run(self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
-        let outcome = client.wait_for_job(&self.job).await?;
-        print_lines([if self.json {
-            outcome.json
-        } else if outcome.reason.is_empty() {
-            format!("job {}: {}", self.job, outcome.state)
-        } else {
-            format!("job {}: {}: {}", self.job, outcome.state, outcome.reason)
-        }]);
-        Ok(exit_code_for_state(&outcome.state))
+        let jobs = match Names::new(&client).resolve(&self.job).await? {
+            Target::Job => vec![self.job],
+            Target::Array(jobs) => jobs.into_iter().map(|view| view.job).collect(),
+        };
+        let mut code = ExitCode::SUCCESS;
+        for job in jobs {
+            let outcome = client.wait_for_job(&job).await?;
+            print_lines([if self.json {
+                outcome.json
+            } else if outcome.reason.is_empty() {
+                format!("job {job}: {}", outcome.state)
+            } else {
+                format!("job {job}: {}: {}", outcome.state, outcome.reason)
+            }]);
+            if code == ExitCode::SUCCESS {
+                code = exit_code_for_state(&outcome.state);
+            }
+        }
+        Ok(code)
     }
 }

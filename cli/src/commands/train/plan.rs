@@ -68,6 +68,7 @@ impl Plan {
         let job = JobArguments {
             file: self.file,
             set: self.set,
+            is_standalone: true,
             ..JobArguments::default()
         };
         let request = prepare(&job, |workers| {

@@ -1,0 +1,177 @@
+//! `muster policy`: sets, prints and removes the queue policy.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use muster_cluster::job::JobDraft;
+use muster_cluster::policy::Policy;
+use muster_proto::v1;
+use serde_json::{Map, Value, json};
+
+use crate::connect::{ClusterArguments, ReadArguments};
+use crate::failure::{Failure, Outcome};
+use crate::render::output::{eprint_line, print_lines};
+
+/// Set or show the queue policy: teams, quotas, fair share and retention
+#[derive(Debug, Args)]
+pub(crate) struct PolicyCommand {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    Set(Set),
+    Show(Show),
+    /// Remove the policy, so that jobs start by priority and then in submission order
+    Clear(Change),
+}
+
+/// Replace the policy with the contents of a file
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The policy applies at once, also to running jobs. On a secure cluster, only an admin can set it.
+Every key is optional:
+
+  fair_share = true          # order jobs by past usage; default: true if there are teams
+  half_life = \"7d\"           # time after which past usage counts half
+  min_run_time = \"60s\"       # time for which a job runs before it can be suspended
+  grace_period = \"10m\"       # time after which a job that does not stop is killed
+  max_priority = 0           # highest priority that a user may request
+  max_jobs_per_user = 5000   # queued and running jobs
+
+  [teams.vision]
+  quota = 8                  # guaranteed devices, which others borrow while they are idle
+  cap = 16                   # most devices in use at a time
+  weight = 2                 # fair share, relative to the other teams
+  members = [\"ada\", \"bob\"]   # default: everyone may submit to the team
+
+  [users.ada]
+  max_priority = 100
+
+  [retention]                # removes finished jobs, with their events and logs
+  max_age = \"30d\"
+  max_size = \"20GB\"
+
+Example: muster policy set policy.toml")]
+struct Set {
+    /// The policy file
+    #[arg(value_name = "POLICY.toml")]
+    file: PathBuf,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Debug, Args)]
+struct Change {
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Print the response as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Print the policy file as it was set
+#[derive(Debug, Args)]
+struct Show {
+    #[command(flatten)]
+    cluster: ReadArguments,
+    /// Print the values in effect as JSON, including the defaults
+    #[arg(long)]
+    json: bool,
+}
+
+impl PolicyCommand {
+    pub(crate) async fn run(self) -> Outcome {
+        match self.action {
+            Action::Set(Set { file, change }) => change.apply(Some(read_policy(&file)?)).await?,
+            Action::Clear(change) => change.apply(None).await?,
+            Action::Show(show) => show.print().await?,
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+impl Change {
+    async fn apply(self, text: Option<String>) -> Result<(), Failure> {
+        let message = match text {
+            Some(_) => "the queue policy is set",
+            None => "the queue policy is removed",
+        };
+        let client = self.cluster.client_for_persistent_cluster()?;
+        let notes = client.set_policy(text).await?.notes;
+        if self.json {
+            print_lines([json!({ "message": message, "notes": notes }).to_string()]);
+        } else {
+            print_lines([message.to_owned()]);
+            print_lines(notes.iter().map(|note| format!("note: {note}")));
+        }
+        Ok(())
+    }
+}
+
+impl Show {
+    async fn print(self) -> Result<(), Failure> {
+        let policy = self.cluster.client()?.policy().await?;
+        if self.json {
+            print_lines([to_json(&policy).to_string()]);
+        } else if let Some(text) = &policy.text {
+            print_lines(text.lines().map(str::to_owned));
+        } else {
+            eprint_line("no queue policy is set; see `muster policy set --help`");
+        }
+        Ok(())
+    }
+}
+
+/// Reads a policy file, and validates it here so that errors name the file.
+fn read_policy(path: &Path) -> Result<String, Failure> {
+    let name = path.display().to_string();
+    let invalid = |problem: &dyn std::fmt::Display| {
+        Failure::bad_input(format!(
+            "{name}: {problem}; expected a policy file, as in `muster policy set --help`"
+        ))
+    };
+    let (limit, mut bytes) = (JobDraft::MAX_BYTES as u64 + 1, Vec::new());
+    std::fs::File::open(path)
+        .and_then(|file| file.take(limit).read_to_end(&mut bytes))
+        .map_err(|error| invalid(&error))?;
+    if bytes.len() as u64 == limit {
+        return Err(invalid(&"the file is larger than 1 MiB"));
+    }
+    let text = muster_data::decode_text(&bytes).map_err(|problem| invalid(&problem))?;
+    Policy::parse(&text, &name)?;
+    Ok(text)
+}
+
+fn to_json(policy: &v1::Policy) -> Value {
+    let seconds = |ms: u64| std::time::Duration::from_millis(ms).as_secs_f64();
+    let teams = policy.teams.iter().map(|(name, team)| {
+        let team = json!({
+            "quota": team.quota,
+            "cap": team.cap,
+            "weight": team.weight,
+            "members": team.members,
+        });
+        (name.clone(), team)
+    });
+    let users = policy.user_priorities.iter();
+    let users = users.map(|(name, max)| (name.clone(), json!({ "max_priority": max })));
+    json!({
+        "text": policy.text,
+        "fair_share": policy.fair_share,
+        "half_life_s": seconds(policy.half_life_ms),
+        "min_run_time_s": seconds(policy.min_run_ms),
+        "grace_period_s": seconds(policy.grace_ms),
+        "max_priority": policy.max_priority,
+        "max_jobs_per_user": policy.max_jobs_per_user,
+        "teams": teams.collect::<Map<_, _>>(),
+        "users": users.collect::<Map<_, _>>(),
+        "retention": {
+            "max_age_s": policy.retention_max_age_ms.map(seconds),
+            "max_bytes": policy.retention_max_bytes,
+        },
+    })
+}

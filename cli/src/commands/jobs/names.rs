@@ -1,0 +1,137 @@
+//! Resolves a name on the command line to a job or a job array, and applies a change to either.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use muster_client::{Client, Error};
+use muster_proto::v1;
+
+use crate::failure::{Failure, Outcome};
+use crate::render::output::{eprint_line, print_lines};
+
+/// The meaning of a name.
+#[derive(Clone, Debug)]
+pub(super) enum Target {
+    /// A single job, which may not exist.
+    Job,
+    /// The jobs of an array, in submission order. There is at least one.
+    Array(Vec<v1::JobView>),
+}
+
+/// Resolves names, and lists the cluster's jobs at most once to do so.
+pub(super) struct Names<'a> {
+    client: &'a Client,
+    jobs: Option<Vec<v1::JobView>>,
+    resolved: BTreeMap<String, Target>,
+}
+
+impl<'a> Names<'a> {
+    pub(super) fn new(client: &'a Client) -> Self {
+        Self {
+            client,
+            jobs: None,
+            resolved: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the meaning of a name. If a job and an array share it, it means the job until that
+    /// has ended, and then the array, unless the array is older and has ended too.
+    pub(super) async fn resolve(&mut self, name: &str) -> Result<Target, Failure> {
+        if let Some(target) = self.resolved.get(name) {
+            return Ok(target.clone());
+        }
+        let target = self.look_up(name).await?;
+        self.resolved.insert(name.to_owned(), target.clone());
+        Ok(target)
+    }
+
+    async fn look_up(&mut self, name: &str) -> Result<Target, Failure> {
+        let submitted_ms = match unless_refused(self.client.job(name).await)? {
+            Some(job) if !has_ended(&job) => return Ok(Target::Job),
+            job => job.map_or(0, |job| job.submitted_ms),
+        };
+        if self.jobs.is_none() {
+            self.jobs = unless_refused(self.client.jobs().await)?;
+        }
+        let is_member = |job: &&v1::JobView| {
+            !name.is_empty() && job.queue.as_ref().is_some_and(|queue| queue.array == name)
+        };
+        let members = self.jobs.iter().flatten().filter(is_member);
+        let mut members: Vec<v1::JobView> = members.cloned().collect();
+        members.sort_by_key(|job| (job.submitted_ms, job.job.len()));
+        let is_current = |job: &v1::JobView| !has_ended(job) || job.submitted_ms > submitted_ms;
+        Ok(match members.iter().any(is_current) {
+            true => Target::Array(members),
+            false => Target::Job,
+        })
+    }
+}
+
+/// Applies `change` to a job, or to each job of an array that has not ended, and prints the
+/// coordinator's messages.
+pub(super) async fn change_each(
+    client: &Client,
+    name: &str,
+    is_json: bool,
+    change: impl AsyncFn(&str) -> Result<String, Error>,
+) -> Outcome {
+    let print = |job: &str, message: String| {
+        print_lines([match is_json {
+            true => serde_json::json!({ "job": job, "message": message }).to_string(),
+            false => message,
+        }]);
+    };
+    let Target::Array(mut jobs) = Names::new(client).resolve(name).await? else {
+        print(name, change(name).await?);
+        return Ok(ExitCode::SUCCESS);
+    };
+    jobs.retain(|job| !has_ended(job));
+    if jobs.is_empty() {
+        return Err(Failure::bad_input(format!(
+            "all jobs of array {name} have already ended"
+        )));
+    }
+    // Waiting jobs go first, or they would start on the devices of the jobs that are stopped.
+    jobs.sort_by_key(|job| job.state != "queued");
+    let (mut num_changed, mut refusals) = (0, Vec::new());
+    for v1::JobView { job, .. } in &jobs {
+        match change(job).await {
+            Ok(message) => {
+                num_changed += 1;
+                print(job, message);
+            }
+            Err(Error::Refused { reason, .. }) => {
+                // The job may have ended since it was listed.
+                if client.job(job).await.is_ok_and(|job| has_ended(&job)) {
+                    eprint_line(&format!("job {job} has already ended"));
+                } else if !refusals.contains(&reason) {
+                    refusals.push(reason);
+                }
+            }
+            Err(error) => {
+                refusals.push(Failure::from(error).text);
+                break;
+            }
+        }
+    }
+    match (refusals.join("\n"), num_changed) {
+        (text, _) if text.is_empty() => Ok(ExitCode::SUCCESS),
+        (text, 0) => Err(Failure::bad_input(text)),
+        (text, _) => Err(Failure::failed(format!(
+            "{text}\nonly {num_changed} of the {} jobs of array {name} were changed",
+            jobs.len()
+        ))),
+    }
+}
+
+/// Turns a refusal into `None`. The request that follows the lookup reports it in its own terms.
+pub(super) fn unless_refused<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(Error::Refused { .. }) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn has_ended(job: &v1::JobView) -> bool {
+    ["completed", "failed", "cancelled", "interrupted"].contains(&job.state.as_str())
+}

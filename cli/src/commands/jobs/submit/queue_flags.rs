@@ -1,0 +1,125 @@
+//! The options of `muster submit` that set the keys of a job's `[queue]` section.
+
+use clap::Args;
+use muster_client::{Client, Error};
+use muster_cluster::job::Override;
+use muster_cluster::job::queue::{Condition, QueueSpec, parse_priority, parse_time_limit_ms};
+use muster_cluster::quantity::format_duration_ms;
+use muster_job::PreparedJob;
+use muster_program::jobs::quoted;
+
+use crate::commands::jobs::names::{Names, Target};
+use crate::failure::Failure;
+
+/// The option and the job file key of each kind of dependency.
+const DEPENDENCIES: [(&str, &str, Condition); 3] = [
+    ("--after", "queue.after", Condition::Success),
+    ("--after-failure", "queue.after_failure", Condition::Failure),
+    ("--after-any", "queue.after_any", Condition::Any),
+];
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Queue options")]
+pub(super) struct QueueFlags {
+    /// Priority from -1000 to 1000. The job goes before jobs with a lower one, and shrinks or
+    /// suspends them if it needs their devices [default: 0]
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse_priority)]
+    priority: Option<i32>,
+    /// The team whose quota and fair share the job uses [default: your team]
+    #[arg(long)]
+    team: Option<String>,
+    /// Running time, such as 90m, 2h or 1-12:00:00, after which the job saves a checkpoint and
+    /// stops. A job with a limit may start earlier, by backfill
+    #[arg(long, value_name = "DURATION", value_parser = parse_time_limit_ms)]
+    time_limit: Option<u64>,
+    /// Start after this job, or every job of this array, has completed; may be repeated
+    #[arg(long, value_name = "JOB", value_delimiter = ',')]
+    after: Vec<String>,
+    /// Like --after, for a job that must end without completing
+    #[arg(long, value_name = "JOB", value_delimiter = ',')]
+    after_failure: Vec<String>,
+    /// Like --after, for a job that may end in any way
+    #[arg(long, value_name = "JOB", value_delimiter = ',')]
+    after_any: Vec<String>,
+    /// Run only on workers with this label (see `muster worker --label`); may be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',')]
+    label: Vec<String>,
+    /// Run only on GPUs whose model name contains this text, such as H100
+    #[arg(long, value_name = "TEXT")]
+    gpu_model: Option<String>,
+    /// Keep the job in the queue until `muster release`
+    #[arg(long)]
+    hold: bool,
+}
+
+impl QueueFlags {
+    /// Returns the keys that the options set. Their values are validated with the job.
+    pub(super) fn overrides(&self) -> Vec<Override> {
+        let list = |items: &[String]| (!items.is_empty()).then(|| toml_list(items));
+        let text = |text: &Option<String>| text.as_deref().map(quoted);
+        let priority = self.priority.map(|priority| priority.to_string());
+        let time_limit = self.time_limit.map(format_duration_ms);
+        let settings = [
+            ("--priority", "queue.priority", priority),
+            ("--team", "queue.team", text(&self.team)),
+            ("--time-limit", "queue.time_limit", text(&time_limit)),
+            ("--label", "queue.labels", list(&self.label)),
+            ("--gpu-model", "queue.gpu_model", text(&self.gpu_model)),
+            ("--hold", "queue.hold", self.hold.then(|| "true".to_owned())),
+        ];
+        let dependencies = DEPENDENCIES
+            .into_iter()
+            .zip([&self.after, &self.after_failure, &self.after_any])
+            .map(|((flag, key, _), jobs)| (flag, key, list(jobs)));
+        (settings.into_iter().chain(dependencies))
+            .filter_map(|(flag, key, value)| Some(Override::for_flag(flag, key, &value?)))
+            .collect()
+    }
+}
+
+/// Refuses a job with queue settings if the coordinator predates them.
+pub(super) async fn check_support(client: &Client, queue: &QueueSpec) -> Result<(), Failure> {
+    if *queue == QueueSpec::default() {
+        return Ok(());
+    }
+    match client.policy().await {
+        Err(error) if error.is_unsupported() => Err(Failure::bad_input(
+            "the coordinator runs an older release, which has no priorities, teams, time limits, \
+             dependencies, labels, holds or arrays; upgrade it, or submit the job without queue \
+             options and without a [queue] section",
+        )),
+        // The submission reports a missing permission in its own terms.
+        Ok(_) | Err(Error::Refused { .. }) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Replaces each array among a job's dependencies with the jobs of that array.
+pub(super) async fn expand_dependencies(
+    job: &mut PreparedJob,
+    names: &mut Names<'_>,
+) -> Result<(), Failure> {
+    for (flag, key, condition) in DEPENDENCIES {
+        let (mut expanded, mut has_array) = (Vec::new(), false);
+        let dependencies = job.spec.queue.after.iter();
+        for (name, _) in dependencies.filter(|(_, other)| **other == condition) {
+            match names.resolve(name.as_str()).await? {
+                Target::Job => expanded.push(name.to_string()),
+                Target::Array(jobs) => {
+                    has_array = true;
+                    expanded.extend(jobs.into_iter().map(|view| view.job));
+                }
+            }
+        }
+        if has_array {
+            job.set(&[Override::for_flag(flag, key, &toml_list(&expanded))])?;
+        }
+    }
+    Ok(())
+}
+
+/// Formats strings as a TOML array.
+pub(super) fn toml_list(items: &[String]) -> String {
+    let items: Vec<String> = items.iter().map(|item| quoted(item)).collect();
+    format!("[{}]", items.join(", "))
+}

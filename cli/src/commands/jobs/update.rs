@@ -1,0 +1,108 @@
+//! `muster hold`, `muster release` and `muster update`: change the queue settings of a job.
+
+use clap::{ArgGroup, Args};
+use muster_cluster::job::queue::{parse_priority, parse_time_limit_ms};
+use muster_proto::v1;
+
+use super::names::change_each;
+use crate::connect::ClusterArguments;
+use crate::failure::Outcome;
+
+/// Keep a job in the queue, or suspend it, until it is released
+#[derive(Debug, Args)]
+#[command(
+    after_help = "A running job saves a checkpoint and frees its devices. A torchrun script gets \
+         SIGTERM instead.\n\nExample: muster hold digits"
+)]
+pub(crate) struct Hold {
+    #[command(flatten)]
+    target: JobOrArray,
+}
+
+/// Let a held job start or resume
+#[derive(Debug, Args)]
+#[command(after_help = "Example: muster release digits")]
+pub(crate) struct Release {
+    #[command(flatten)]
+    target: JobOrArray,
+}
+
+/// Change the priority or time limit of a queued or running job
+#[derive(Debug, Args)]
+#[command(
+    group = ArgGroup::new("changes").required(true).multiple(true),
+    after_help = "On a secure cluster, only an admin can raise the time limit of a running job.\n\n\
+         Example: muster update digits --priority 10 --time-limit 12h"
+)]
+pub(crate) struct Update {
+    /// The new priority, from -1000 to 1000; higher goes first
+    #[arg(
+        long,
+        group = "changes",
+        value_name = "N",
+        allow_negative_numbers = true
+    )]
+    #[arg(value_parser = parse_priority)]
+    priority: Option<i32>,
+    /// The new limit on the job's total running time, such as 90m, 2h or 1-12:00:00
+    #[arg(long, group = "changes", value_name = "DURATION", value_parser = parse_time_limit_ms)]
+    time_limit: Option<u64>,
+    #[command(flatten)]
+    target: JobOrArray,
+}
+
+#[derive(Debug, Args)]
+struct JobOrArray {
+    /// The name of a job or a job array
+    job: String,
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Print the response as JSON, one line per job
+    #[arg(long)]
+    json: bool,
+}
+
+impl Hold {
+    pub(crate) async fn run(self) -> Outcome {
+        self.target.set_held(true).await
+    }
+}
+
+impl Release {
+    pub(crate) async fn run(self) -> Outcome {
+        self.target.set_held(false).await
+    }
+}
+
+impl Update {
+    pub(crate) async fn run(self) -> Outcome {
+        let update = v1::JobUpdate {
+            priority: self.priority,
+            time_limit_ms: self.time_limit,
+            ..v1::JobUpdate::default()
+        };
+        self.target.apply(update).await
+    }
+}
+
+impl JobOrArray {
+    async fn set_held(self, is_held: bool) -> Outcome {
+        let update = v1::JobUpdate {
+            held: Some(is_held),
+            ..v1::JobUpdate::default()
+        };
+        self.apply(update).await
+    }
+
+    async fn apply(self, update: v1::JobUpdate) -> Outcome {
+        let client = self.cluster.client_for_job(&self.job)?;
+        change_each(&client, &self.job, self.json, async |job| {
+            let update = v1::JobUpdate {
+                job: job.to_owned(),
+                ..update.clone()
+            };
+            Ok(client.update_job(update).await?.message)
+        })
+        .await
+    }
+}
