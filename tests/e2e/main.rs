@@ -40,6 +40,7 @@ mod partitions; // network partitions
 mod phases; // rank failures at specific points of a step
 mod poison; // samples that repeatedly crash ranks
 mod programs; // user programs under `muster run`
+mod queue; // priorities, preemption, dependencies, arrays and teams
 mod redundancy; // sharding and replication of optimizer state
 mod released; // backward compatibility
 mod rented; // machines with private disks
