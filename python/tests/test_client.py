@@ -155,6 +155,11 @@ class ClusterTest(unittest.TestCase):
         script = 'echo before; until [ -e "$1" ]; do sleep 0.05; done; echo after'
         return self.submit(name, script, gate, **options), gate
 
+    def muster(self, *arguments):
+        """Run a command that the client does not wrap, and return its output."""
+        command = [MUSTER, *arguments, f"--coordinator={','.join(self.addresses)}"]
+        return subprocess.check_output(command, env={**os.environ, **self.env}, text=True, timeout=TIMEOUT_S)
+
     def wait_for_state(self, job, state):
         wait_until(lambda: self.client.status(job).state == state)
 
@@ -259,8 +264,12 @@ except ModuleNotFoundError as error:
             ({"team": "a\0"}, "null byte"),
             ({"secrets": ["MUSTER_UNSET"]}, "--secret MUSTER_UNSET: this variable is not set"),
             ({"after": 7}, "7 is not a job"),
-            ({"array": range(0)}, "expected consecutive indices"),
-            ({"array": range(0, 9, 2)}, "expected consecutive indices"),
+            ({"array": range(0)}, "expected ascending indices"),
+            ({"array": range(9, 0, -1)}, "expected ascending indices"),
+            ({"array": range(10**6)}, "has 1000000 jobs"),
+            ({"priority": 10**6}, "priority"),
+            ({"time_limit": timedelta(0)}, "time.limit"),
+            ({"gpu_model": "--hold", "time_limit": "soon"}, "time.limit"),
             ({"array_limit": 2}, "needs an array"),
         ]:
             with self.subTest(options), self.assertRaisesRegex(InvalidRequestError, message):
@@ -287,8 +296,9 @@ except ModuleNotFoundError as error:
     def test_queue_options(self):
         options = {"priority": -5, "time_limit": timedelta(hours=1.5), "team": "vision"}
         first = self.submit("first", hold=True, **options)
-        second = self.submit("second", after=first, after_any=["first"], time_limit="2h")
+        second = self.submit("second", after=first, time_limit="2h")
         rescue = self.submit("rescue", after_failure=first.jobs)
+        last = self.submit("last", after_any=["rescue", second])
         status = self.client.status(first)
         self.assertEqual(
             (status.state, status.held, status.priority, status.time_limit_s, status.team),
@@ -296,8 +306,22 @@ except ModuleNotFoundError as error:
         )
         self.assertIn("first", self.client.status(second).reason)
         self.client.release(first)
-        self.assertEqual(self.client.wait(second, TIMEOUT_S).state, "completed")
-        self.assertEqual(self.client.wait(rescue, TIMEOUT_S, check=False).state, "cancelled")
+        states = [self.client.wait(job, TIMEOUT_S, check=False).state for job in (second, rescue, last)]
+        self.assertEqual(states, ["completed", "cancelled", "completed"])
+
+    def test_wait_survives_a_suspension(self):
+        policy = self.folder / "policy.toml"
+        policy.write_text('min_run_time = "0s"\n')
+        self.muster("policy", "set", policy)
+        self.addCleanup(self.muster, "policy", "clear")
+        job, gate = self.submit_gated("low")
+        wait_until(lambda: self.output(job) == ["before"])
+        with ThreadPoolExecutor() as pool:
+            result = pool.submit(self.client.wait, job, TIMEOUT_S)
+            self.client.wait(self.submit("urgent", priority=9), TIMEOUT_S)
+            gate.touch()
+            self.assertEqual(result.result().state, "completed")
+        self.assertIn('"event":"suspended"', self.muster("logs", "low", "--events"))
 
     def test_placement_and_hold(self):
         job = self.submit("placed", labels={"rack": "r7"})
@@ -307,11 +331,11 @@ except ModuleNotFoundError as error:
 
     def test_array(self):
         overrides = {"program.command": ["echo", "{index}", "seed-{index}"], "program.restarts": "{index}"}
-        array = self.client.submit(self.job_file, name="a-b", overrides=overrides, array=range(1, 3), array_limit=1)
-        self.assertEqual((array.name, [job.name for job in array.jobs]), ("a-b", ["a-b-1", "a-b-2"]))
+        array = self.client.submit(self.job_file, name="a-b", overrides=overrides, array=range(1, 4, 2), array_limit=1)
+        self.assertEqual((array.name, [job.name for job in array.jobs]), ("a-b", ["a-b-1", "a-b-3"]))
         self.client.wait(self.submit("summary", after=array), TIMEOUT_S)
         self.assertEqual([self.client.status(job).array for job in array.jobs], ["a-b", "a-b"])
-        wait_until(lambda: [self.output(job) for job in array.jobs] == [["1 seed-1"], ["2 seed-2"]])
+        wait_until(lambda: [self.output(job) for job in array.jobs] == [["1 seed-1"], ["3 seed-3"]])
         with self.assertRaisesRegex(InvalidRequestError, "a-b is an array"):
             self.client.wait(array)
 
@@ -322,8 +346,7 @@ class FailoverTest(ClusterTest):
     def test_wait_survives_a_leader_change(self):
         job, gate = self.submit_gated("failover")
         self.wait_for_state(job, "running")
-        command = [MUSTER, "coordinator", "status", "--json", f"--coordinator={','.join(self.addresses)}"]
-        leader = json.loads(subprocess.check_output(command, env={**os.environ, **self.env}))["leader"]
+        leader = json.loads(self.muster("coordinator", "status", "--json"))["leader"]
         with ThreadPoolExecutor() as pool:
             result = pool.submit(self.client.wait, job, TIMEOUT_S)
             wait_until(is_any_thread_waiting)

@@ -33,15 +33,15 @@ def duration(time: str | timedelta | None) -> str | None:
 
 
 def array_spec(indices: range | str | None, limit: int | None) -> str | None:
-    """Return the value of ``--array``, such as ``0-9%2``."""
+    """Return the value of ``--array``, such as ``0-9:1%2``."""
     if indices is None:
         if limit is not None:
             raise InvalidRequestError("array_limit needs an array, such as array=range(10)")
         return None
-    if isinstance(indices, range) and indices and indices.step == 1:
-        indices = f"{indices[0]}-{indices[-1]}"
+    if isinstance(indices, range) and indices and indices.step > 0:
+        indices = f"{indices[0]}-{indices[-1]}:{indices.step}"
     if not isinstance(indices, str):
-        raise InvalidRequestError(f'array is {indices!r}; expected consecutive indices, such as range(10) or "0-9"')
+        raise InvalidRequestError(f'array is {indices!r}; expected ascending indices, such as range(10) or "0-9"')
     return indices if limit is None else f"{indices}%{limit}"
 
 
