@@ -15,7 +15,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use self::access::{audit, login, token};
 use self::cluster::{chaos, coordinator, daemons, doctor, drain, nodes, policy, up};
 use self::jobs::{cancel, download, job, ledger, ps, scale, show, submit, update, wait};
-use self::observe::{compare, dashboard, logs, metrics, plot, runs, stacks, top};
+use self::observe::{compare, dashboard, logs, metrics, plot, runs, stacks, top, usage};
 use self::train::{data, init, plan, run};
 use crate::failure::{Failure, Outcome};
 use crate::render::output;
@@ -97,6 +97,7 @@ pub(crate) enum Command {
     #[command(visible_alias = "workers")]
     Nodes(nodes::Nodes),
     Top(top::Top),
+    Usage(usage::Usage),
     Data(data::Data),
     Doctor(doctor::Doctor),
     #[cfg(feature = "cuda")]
@@ -185,6 +186,7 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Chaos(chaos) => return block_on(chaos.run()),
         Command::Nodes(nodes) => return block_on(nodes.run()),
         Command::Top(top) => return block_on(top.run()),
+        Command::Usage(usage) => return block_on(usage.run()),
         Command::Doctor(doctor) => return block_on(doctor.run()),
         #[cfg(feature = "cuda")]
         Command::NcclRank(rank) => return rank.run(),

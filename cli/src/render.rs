@@ -2,6 +2,8 @@
 
 pub(crate) mod output;
 pub(crate) mod plot;
+pub(crate) mod queue;
 pub(crate) mod report;
 pub(crate) mod run_table;
 pub(crate) mod show;
+pub(crate) mod usage;

@@ -5,11 +5,14 @@
 //! is a fixed slice of the global batch. The ledger is a job's record of which ranks ran which
 //! steps. A job's history is an id that increases at each rollback or resubmission.
 
+mod usage;
+
 use muster_cluster::job::variables::mask_reason;
 use muster_proto::event::{Event, RankTime};
 use muster_proto::v1;
 use serde_json::{Value, json};
 
+pub use self::usage::usage;
 use crate::group::GroupStatus;
 use crate::ledger::{Span, spans};
 
@@ -63,6 +66,7 @@ pub fn node(node: &v1::NodeView) -> Value {
         "devices": node.num_devices,
         "busy": node.num_busy,
         "host": node.host,
+        "labels": node.labels,
         "incarnation": node.incarnation,
         "last_seen_ms_ago": node.last_seen_ms_ago,
         "draining": node.draining,
@@ -91,6 +95,39 @@ fn machine(machine: &v1::MachineUse) -> Value {
         "received_bytes_per_s": machine.received_bytes_per_s,
         "sent_bytes_per_s": machine.sent_bytes_per_s,
         "gpus": machine.gpus.iter().map(gpu).collect::<Vec<_>>(),
+    })
+}
+
+/// Converts a job to the JSON of a row in a list. The queue's fields are null if they are unknown,
+/// or if the coordinator predates them.
+#[must_use]
+pub fn job_summary(job: &v1::JobView) -> Value {
+    let rank_time: RankTime = job.rank_time.unwrap_or_default().into();
+    let queue = job.queue.as_ref();
+    let text = |text: &String| (!text.is_empty()).then(|| text.clone());
+    let seconds = |ms: u64| ms as f64 / 1000.0;
+    json!({
+        "job": job.job,
+        "owner": job.owner,
+        "state": job.state,
+        "reason": job.reason,
+        "step": job.step,
+        "total_steps": job.total_steps,
+        "world_size": job.world_size,
+        "workers": { "min": job.workers_min, "max": job.workers_max },
+        "submitted_ms": job.submitted_ms,
+        "loss": job.loss,
+        "goodput": rank_time.goodput(),
+        "priority": queue.map(|queue| queue.priority),
+        "team": queue.and_then(|queue| text(&queue.team)),
+        "position": queue.and_then(|queue| queue.position),
+        "estimated_start": queue.and_then(|queue| queue.estimated_start_ms).map(|ms| ms / 1000),
+        "held": queue.map(|queue| queue.held),
+        "time_limit_s": queue.and_then(|queue| queue.time_limit_ms).map(seconds),
+        "run_time_s": queue.map(|queue| seconds(queue.run_ms)),
+        "array": queue.and_then(|queue| text(&queue.array)),
+        "rank_limit": queue.and_then(|queue| queue.rank_limit),
+        "limit_reason": queue.and_then(|queue| text(&queue.limit_reason)),
     })
 }
 
@@ -139,23 +176,12 @@ pub fn job(job: &v1::JobView) -> Value {
     // A distrusted worker produced incorrect results, and is excluded from the job.
     let distrusted =
         |view: &v1::DistrustedView| json!({ "worker": view.worker, "reason": view.reason });
-    json!({
-        "job": job.job,
-        "owner": job.owner,
-        "state": job.state,
-        "reason": job.reason,
+    let details = json!({
         "history": job.history,
         "generation": job.generation,
-        "step": job.step,
-        "total_steps": job.total_steps,
         "step_us": (job.step_us > 0).then_some(job.step_us),
-        "world_size": job.world_size,
-        "workers": { "min": job.workers_min, "max": job.workers_max },
-        "submitted_ms": job.submitted_ms,
-        "loss": job.loss,
         "identity": job.identity,
         "rank_time": rank_time,
-        "goodput": rank_time.goodput(),
         "peak_memory_bytes": peaks,
         "distrusted": job.distrusted.iter().map(distrusted).collect::<Vec<_>>(),
         "ranks": job.ranks.iter().map(rank).collect::<Vec<_>>(),
@@ -163,7 +189,12 @@ pub fn job(job: &v1::JobView) -> Value {
         "standbys": job.standbys.iter().map(standby).collect::<Vec<_>>(),
         "checkpoints": job.manifests.iter().map(manifest).collect::<Vec<_>>(),
         "worlds": job.ledger.iter().map(world).collect::<Vec<_>>(),
-    })
+    });
+    let mut json = job_summary(job);
+    if let (Value::Object(fields), Value::Object(details)) = (&mut json, details) {
+        fields.extend(details);
+    }
+    json
 }
 
 /// Converts the parallel layout of a partitioned model to JSON.

@@ -60,4 +60,5 @@ mod torchrun;
 mod transports;
 mod tutorial;
 mod up; // `muster up` and `muster train --coordinators`
+mod usage; // `muster usage`, and the queue in `ps`, `show` and the metrics
 mod variables; // secrets in `program.variables`, and file modes

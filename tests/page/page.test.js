@@ -82,6 +82,18 @@ test("user input is rendered as text, and a dashboard without a key has no butto
   await other.close();
 });
 
+test("queued jobs show their team, priority and time limit, and count in the usage", { timeout: MS }, async () => {
+  const settings = ["name=later", "queue.team=vision", "queue.priority=7", "queue.time_limit=90m", "queue.hold=true"];
+  it.muster("submit", "examples/digits/job.toml", ...settings.flatMap((setting) => ["--set", setting]));
+  await page.goto(`${it.address.split("#")[0]}#`);
+  const row = page.locator("[aria-label=Jobs] tr", { hasText: "vision" });
+  await row.waitFor();
+  assert.deepEqual((await row.locator("td").allTextContents()).slice(6, 10), ["vision", "7", "held", "0 s of 1 h 30 min"]);
+  await page.locator("[aria-label='Usage by team'] tr", { hasText: "vision" }).waitFor();
+  await row.getByRole("link", { name: "later" }).click();
+  await page.locator("dd", { hasText: "held" }).waitFor();
+});
+
 test("a secure dashboard asks for a token, and asks again after logout and revocation", { timeout: 2 * MS }, async (t) => {
   const { dashboard, muster, end } = await coordinator("--secure");
   t.after(end);

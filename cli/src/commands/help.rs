@@ -23,6 +23,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "logs",
             "top",
             "dashboard",
+            "usage",
             "runs",
             "compare",
             "plot",

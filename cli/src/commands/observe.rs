@@ -9,3 +9,4 @@ pub(crate) mod plot;
 pub(crate) mod runs;
 pub(crate) mod stacks;
 pub(crate) mod top;
+pub(crate) mod usage;

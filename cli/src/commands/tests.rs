@@ -52,6 +52,7 @@ fn valid_command_lines_parse() {
         "download digits --output results --force",
         "submit job.toml --max-snapshot 1GB",
         "nodes --json --stale",
+        "usage --json --stale",
         "data rows.csv --format csv --set data.label=a --json",
         "doctor",
         "doctor --json --state s --coordinator a:1,b:2 --peer c:3 --peer d:4",

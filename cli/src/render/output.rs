@@ -33,6 +33,15 @@ pub(crate) fn print_verbatim(lines: impl IntoIterator<Item = String>) -> bool {
         .all(|line| writeln!(stdout, "{line}").is_ok())
 }
 
+/// Returns the number of columns of the terminal, or `None` if stdout is not a terminal.
+pub(crate) fn terminal_width() -> Option<usize> {
+    let size = io::stdout()
+        .is_terminal()
+        .then(ratatui::crossterm::terminal::size)?;
+    let (columns, _) = size.ok()?;
+    (columns > 0).then_some(columns.into())
+}
+
 /// Escapes the control characters in untrusted text, so that it is safe to print to a terminal.
 pub(crate) fn escape_control_chars(text: &str) -> String {
     let escaped = |c: char| match c.is_control() {

@@ -4,14 +4,16 @@
 //! is a fixed slice of the global batch. A job's history is an id that increases at each rollback
 //! or resubmission.
 
+use muster_client::json;
 use muster_cluster::partition::format_bytes;
 use muster_proto::event::RankTime;
 use muster_proto::v1;
 
 use crate::render::output::escape_control_chars;
+use crate::render::queue;
 
 /// Formats rows as a table whose columns are as wide as their widest cell. Control characters are
-/// escaped.
+/// escaped, and cells beyond the last title are omitted.
 pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     let column_width = |column: usize, title: &str| {
         let cells = rows
@@ -45,42 +47,60 @@ pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     lines.join("\n")
 }
 
-/// Sorts running jobs first, then queued jobs in scheduling order, then finished jobs, newest
-/// first.
-pub(crate) fn sort(jobs: &mut [v1::JobView]) {
-    jobs.sort_by(|a, b| {
-        let priority = |job: &v1::JobView| match job.state.as_str() {
-            "running" | "stopping" => 0,
-            "queued" => 1,
-            _ => 2,
-        };
-        let age = |job: &v1::JobView| (job.submitted_ms, job.job.clone());
-        let by_age = if priority(a) == 2 {
-            b.submitted_ms.cmp(&a.submitted_ms)
-        } else {
-            age(a).cmp(&age(b))
-        };
-        priority(a).cmp(&priority(b)).then(by_age)
-    });
-}
-
-/// Formats the list of jobs.
-pub(crate) fn jobs(jobs: &[v1::JobView]) -> String {
+/// Formats the list of jobs, with one line per job. On a terminal with `width` columns, a reason
+/// that does not fit beside its job goes on the lines below it.
+pub(crate) fn jobs(jobs: &[v1::JobView], now_s: u64, width: Option<usize>) -> String {
     if jobs.is_empty() {
         return "no jobs; submit one with `muster submit JOB.toml`".to_owned();
     }
-    let row = |job: &v1::JobView| {
-        vec![
+    let summaries: Vec<_> = jobs.iter().map(json::job_summary).collect();
+    let columns = queue::columns(&summaries, now_s);
+    let mut header = vec!["JOB", "STATE", "STEP", "RANKS", "LOSS"];
+    header.extend(columns.iter().map(|column| column.title));
+    let row = |(index, job): (usize, &v1::JobView)| {
+        let mut row = vec![
             job.job.clone(),
             job.state.clone(),
             progress(job),
             workers(job),
             loss(job),
-            job.reason.clone(),
-        ]
+        ];
+        row.extend(columns.iter().map(|column| column.cells[index].clone()));
+        row
     };
-    let rows: Vec<Vec<String>> = jobs.iter().map(row).collect();
-    table(&["JOB", "STATE", "STEP", "RANKS", "LOSS", "REASON"], &rows)
+    let rows: Vec<Vec<String>> = jobs.iter().enumerate().map(row).collect();
+    let reasons = summaries.iter().map(queue::reason);
+    add_reasons(&table(&header, &rows), reasons, width.unwrap_or(usize::MAX))
+}
+
+/// Appends the column REASON to a formatted table. A reason that would exceed `width` is wrapped
+/// and indented below its row.
+fn add_reasons(table: &str, reasons: impl Iterator<Item = String>, width: usize) -> String {
+    let len = |text: &str| text.chars().count();
+    let offset = table.lines().map(len).max().unwrap_or_default() + 2;
+    let reasons = std::iter::once("REASON".to_owned()).chain(reasons);
+    let mut lines = Vec::new();
+    for (index, (row, reason)) in table.lines().zip(reasons).enumerate() {
+        let reason = escape_control_chars(&reason);
+        if offset + len(&reason) <= width {
+            let line = format!("{row}{}{reason}", " ".repeat(offset - len(row)));
+            lines.push(line.trim_end().to_owned());
+            continue;
+        }
+        lines.push(row.to_owned());
+        if index == 0 {
+            continue;
+        }
+        let mut wrapped: Vec<String> = Vec::new();
+        for word in reason.split_whitespace() {
+            match wrapped.last_mut() {
+                Some(line) if len(line) + 1 + len(word) <= width => *line += &format!(" {word}"),
+                _ => wrapped.push(format!("    {word}")),
+            }
+        }
+        lines.extend(wrapped);
+    }
+    lines.join("\n")
 }
 
 fn progress(job: &v1::JobView) -> String {
@@ -130,7 +150,7 @@ fn checkpoint_place(manifest: &v1::Manifest) -> String {
 /// Formats one job with its ranks, standbys (processes waiting to join), checkpoints and membership
 /// changes (its ledger). The job's identity is a fingerprint of the settings that affect its
 /// results.
-pub(crate) fn job(job: &v1::JobView) -> String {
+pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
     let mut text = format!(
         "job {}: {}{}\nstep {}, history {}, generation {}, ranks {}\nidentity {}",
         job.job,
@@ -149,6 +169,9 @@ pub(crate) fn job(job: &v1::JobView) -> String {
     if !job.owner.is_empty() {
         // The owner is an arbitrary string supplied by the client.
         text += &format!("\nsubmitted by {}", job.owner.escape_debug());
+    }
+    for line in queue::details(&json::job_summary(job), now_s) {
+        text += &format!("\n{line}");
     }
     if let Some(time) = job.rank_time {
         text += &format!("\nrank time {}", rank_time(&time.into()));
@@ -342,16 +365,22 @@ pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
             .map(|class| short_hash(&class.canary))
             .unwrap_or_default();
         let devices = format!("{}/{}", node.num_busy, node.num_devices);
+        let labels = (node.labels.iter()).map(|(key, value)| format!("{key}={value}"));
         vec![
             node.worker.clone(),
             state,
             devices,
             node.host.clone(),
             class,
+            labels.collect::<Vec<_>>().join(","),
         ]
     };
     let rows: Vec<Vec<String>> = nodes.iter().map(row).collect();
-    let mut text = table(&["WORKER", "STATE", "BUSY", "HOST", "CANARY"], &rows);
+    let mut header = vec!["WORKER", "STATE", "BUSY", "HOST", "CANARY"];
+    if nodes.iter().any(|node| !node.labels.is_empty()) {
+        header.push("LABELS");
+    }
+    let mut text = table(&header, &rows);
     let gpus: Vec<Vec<String>> = nodes.iter().flat_map(gpus).collect();
     if !gpus.is_empty() {
         text += "\n\n";

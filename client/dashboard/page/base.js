@@ -41,6 +41,35 @@ function since(ms) {
   return `${Math.round(seconds / size)} ${unit}`;
 }
 
+// Formats a duration in its two largest units.
+function duration(seconds) {
+  const whole = Math.floor(seconds);
+  const parts = [[Math.floor(whole / 86400), "d"], [Math.floor(whole / 3600) % 24, "h"], [Math.floor(whole / 60) % 60, "min"], [whole % 60, "s"]];
+  const largest = parts.findIndex(([count]) => count);
+  return largest < 0 ? "0 s" : parts.slice(largest, largest + 2).filter(([count]) => count).flat().join(" ");
+}
+
+// A job's scheduling details: the title, the text for a job, and the text that counts as the default. An older coordinator sends null.
+const QUEUE_FIELDS = [
+  ["Team", (job) => job.team ?? "default", "default"],
+  ["#Priority", (job) => String(job.priority ?? 0), "0"],
+  ["#Position", (job) => (job.held ? "held" : number(job.position)), ""],
+  ["#Est. start", ({ estimated_start: start }) => {
+    const wait = start - Date.now() / 1000;
+    return start === null ? "" : wait < 1 ? "soon" : `in ${duration(wait)}`;
+  }, ""],
+  ["#Time used", (job) => (job.time_limit_s === null ? "" : `${duration(job.run_time_s)} of ${duration(job.time_limit_s)}`), ""],
+];
+
+// Returns the fields in which at least one of the jobs differs from the default.
+const queueFields = (jobs) => QUEUE_FIELDS.filter(([, text, unused]) => jobs.some((job) => text(job) !== unused));
+
+// Returns the reason for a job's state, followed by the reason for its rank limit.
+function reasonOf({ reason, rank_limit: limit, limit_reason: why }) {
+  const limited = limit === null ? "" : `at most ${limit} ${limit === 1 ? "rank" : "ranks"}${why ? `: ${why}` : ""}`;
+  return [reason, limited].filter(Boolean).join("; ");
+}
+
 function facts(pairs) {
   return el("dl", { class: "facts" }, ...pairs.filter(Boolean).map(([name, value, kind]) =>
     el("div", {}, el("dt", {}, name), el("dd", { class: kind }, value))));

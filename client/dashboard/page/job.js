@@ -127,8 +127,10 @@ class Job {
         ["Generation", number(job.generation)],
         ["Goodput", total ? percent(job.goodput) : ""],
         ["Checkpoint", job.checkpoints.length ? `step ${number(job.checkpoints.at(-1).step)}` : "none yet"],
+        ...queueFields([job]).map(([title, text]) => [title.replace("#", ""), text(job)]),
+        job.array && ["Array", job.array],
       ]),
-      job.reason ? el("p", { class: "why" }, job.reason) : undefined,
+      reasonOf(job) ? el("p", { class: "why" }, reasonOf(job)) : undefined,
       job.partition ? el("p", { class: "why" }, `Partition: ${job.partition.name} (${job.partition.reason})`) : undefined,
       parts.length ? el("p", { class: "why" }, `Rank time: ${parts.join(", ")}`) : undefined,
     ]);

@@ -22,15 +22,38 @@ function hooks() {
   });
 }
 
+const labelsOf = (worker) => Object.entries(worker.labels).map(([name, value]) => `${name}=${value}`).join(", ");
+
+// Orders queued jobs by their position, and those without one after them, oldest first.
+const byPosition = (a, b) => (a.position ?? Infinity) - (b.position ?? Infinity) || a.submitted_ms - b.submitted_ms;
+
+function usageTables({ teams, users, half_life_s: halfLife }) {
+  const heads = ["#Jobs", "#Devices", "#Device-hours", "#Recent share", "#Goodput"];
+  const ratio = (part) => (part === null ? "" : percent(part));
+  const totals = (row) => [number(row.jobs), number(row.devices), row.device_hours.toFixed(2), ratio(row.recent_share), ratio(row.goodput)];
+  const top = (rows) => rows.sort((a, b) => b.recent_share - a.recent_share).slice(0, MAX_ROWS);
+  const hasTeams = teams.some(({ team, quota }) => team !== "default" || quota !== null);
+  return [
+    el("h2", {}, "Usage"),
+    hasTeams && table("Usage by team", ["Team", "#Quota", "#Cap", "#Weight", ...heads],
+      top(teams).map((row) => [row.team, number(row.quota), number(row.cap), number(row.weight), ...totals(row)]), ""),
+    table("Usage by user", ["User", ...(hasTeams ? ["Team"] : []), ...heads],
+      top(users).map((row) => [row.user, ...(hasTeams ? [row.team] : []), ...totals(row)]), "No usage yet"),
+    el("p", { class: "legend" }, `Recent device time has a half-life of ${duration(halfLife)}.`,
+      Math.max(teams.length, users.length) > MAX_ROWS ? ` Only the ${MAX_ROWS} largest shares are shown; muster usage lists all.` : ""),
+  ];
+}
+
 class Cluster {
   constructor() {
-    this.filter = el("input", { type: "search", placeholder: "name, owner, state or address", "aria-label": "Filter jobs and workers" });
+    this.filter = el("input", { type: "search", placeholder: "name, owner, team, state, address or label", "aria-label": "Filter jobs and workers" });
     this.filter.addEventListener("input", () => this.cluster(this.last));
     this.top = el("div");
     this.jobs = el("div");
     this.rest = el("div");
+    this.usage = el("div");
     this.events = el("div");
-    main.replaceChildren(el("h1", {}, "Cluster"), this.top, this.filter, el("h2", {}, "Jobs"), this.jobs, this.rest, this.events);
+    main.replaceChildren(el("h1", {}, "Cluster"), this.top, this.filter, el("h2", {}, "Jobs"), this.jobs, this.rest, this.usage, this.events);
     this.timer = setInterval(() => this.tell(), TIMELINE_MS);
     this.tell();
   }
@@ -41,6 +64,8 @@ class Cluster {
 
   async tell() {
     if (document.hidden) return;
+    // An older coordinator refuses this request, and the page then has no usage section.
+    ask("api/usage").then((usage) => replace(this.usage, usageTables(usage)), () => undefined);
     const marks = await ask("api/timeline").catch(() => undefined);
     if (!marks) return;
     replace(this.events, [el("h2", {}, "Events"),
@@ -67,8 +92,9 @@ class Cluster {
     const has = (...texts) => words.every((word) => texts.join(" ").toLowerCase().includes(word));
     const order = { running: 0, queued: 1 };
     const found = jobs
-      .filter((job) => has(job.job, job.owner, job.state))
-      .sort((a, b) => (order[a.state] ?? 2) - (order[b.state] ?? 2) || b.submitted_ms - a.submitted_ms);
+      .filter((job) => has(job.job, job.owner, job.team, job.state))
+      .sort((a, b) => (order[a.state] ?? 2) - (order[b.state] ?? 2) || (a.state === "queued" ? byPosition(a, b) : b.submitted_ms - a.submitted_ms));
+    const fields = queueFields(found.slice(0, MAX_ROWS));
     const rows = found.slice(0, MAX_ROWS).map((job) => [
       LINK("job", job.job),
       el("td", { class: job.state }, job.state),
@@ -76,30 +102,32 @@ class Cluster {
       `${job.world_size} of ${job.workers.max}`,
       number(job.loss),
       job.owner,
+      ...fields.map(([, text]) => text(job)),
       since(job.submitted_ms),
-      el("td", { class: "why" }, job.reason),
+      el("td", { class: "why" }, reasonOf(job)),
     ]);
     const more = (all) => (all > MAX_ROWS ? el("p", { class: "empty" }, `${all - MAX_ROWS} more: filter by name to see them`) : undefined);
-    replace(this.jobs, [table("Jobs", ["Job", "State", "#Steps", "#Ranks", "#Loss", "Owner", "#Submitted", "Reason"], rows,
+    replace(this.jobs, [table("Jobs", ["Job", "State", "#Steps", "#Ranks", "#Loss", "Owner", ...fields.map(([title]) => title), "#Submitted", "Reason"], rows,
       "No jobs. Submit one with: muster submit JOB.toml"), more(found.length)]);
     // Those that need somebody first.
     const place = (worker) => (worker.connected ? (worker.draining ? 1 : 2) : 0);
-    const wanted = workers.filter((worker) => has(worker.worker, stateOf(worker)[1], worker.host, ...worker.jobs));
+    const wanted = workers.filter((worker) => has(worker.worker, stateOf(worker)[1], worker.host, labelsOf(worker), ...worker.jobs));
     const shown = wanted.sort((a, b) => place(a) - place(b) || b.busy - a.busy || a.worker.localeCompare(b.worker)).slice(0, MAX_ROWS);
+    const hasLabels = shown.some(labelsOf);
     const machines = shown.map((worker) => {
       const [kind, text] = stateOf(worker);
       const { machine } = worker;
       return [LINK("worker", worker.worker), el("td", { class: kind }, text), `${worker.busy} of ${worker.devices}`,
         machine ? percent(machine.processors) : "", machine?.memory_total_bytes ? percent(machine.memory_bytes / machine.memory_total_bytes) : "",
         worker.gpus.map((gpu) => gpu.fault ? `${gpu.name} (faulty)` : gpu.name).join(", ") || "CPU", worker.jobs.join(", "), worker.host,
-        ...(key ? [drain(worker)] : [])];
+        ...(hasLabels ? [el("td", { class: "why" }, labelsOf(worker))] : []), ...(key ? [drain(worker)] : [])];
     });
     const members = group.members.map((member) => [String(member.id),
       el("td", { class: member.answers ? "connected" : "gone" }, member.answers ? member.role : "not responding"),
       member.address, number(member.lag), member.disk_free_bytes ? gib(member.disk_free_bytes) : ""]);
     replace(this.rest, [
       el("h2", {}, "Workers"),
-      table("Workers", ["Worker", "State", "#In use", "#CPU", "#Memory", "Devices", "Jobs", "Address", ...(key ? [""] : [])], machines,
+      table("Workers", ["Worker", "State", "#In use", "#CPU", "#Memory", "Devices", "Jobs", "Address", ...(hasLabels ? ["Labels"] : []), ...(key ? [""] : [])], machines,
         "No workers. Add one with: muster worker --join HOST:PORT"),
       more(wanted.length),
       el("h2", {}, "Coordinators"),
@@ -154,6 +182,7 @@ class Worker {
         machine && ["Disk free", gib(machine.disk_free_bytes)],
       ]),
       jobs.length ? el("p", {}, "Jobs: ", ...jobs) : undefined,
+      labelsOf(worker) ? el("p", {}, `Labels: ${labelsOf(worker)}`) : undefined,
       worker.drains ? el("p", { class: "why" }, worker.drains) : undefined,
       el("p", { class: "actions", hidden: !key }, drain(worker)),
       gpus.length ? table("GPUs", ["GPU", "Name", "Job", "#Utilization", "#Memory", "#Power", "#Temperature"], gpus, "") : undefined,

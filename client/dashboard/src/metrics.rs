@@ -3,10 +3,14 @@
 //!
 //! A world is a job's set of ranks at one time, and its generation is its number.
 
+mod gauges;
+mod usage;
+
 use muster_client::event::RankTime;
 use muster_client::group::GroupStatus;
 use muster_client::v1;
-use prometheus::{Encoder as _, GaugeVec, Opts, Registry, TextEncoder};
+
+use self::gauges::{Gauges, Metric};
 
 /// The job states that are counted.
 const STATES: [&str; 6] = [
@@ -21,72 +25,31 @@ const STATES: [&str; 6] = [
 /// The maximum number of jobs with per-job series.
 const MAX_JOBS: usize = 1000;
 
-/// A metric's name, its help text, and the function that reads its value.
-type Metric<T> = (&'static str, &'static str, fn(&T) -> f64);
-
-/// The gauges of one scrape.
-struct Gauges(Registry);
-
-impl Gauges {
-    fn add(
-        &self,
-        name: &str,
-        help: &str,
-        labels: &[&str],
-        values: impl IntoIterator<Item = (Vec<String>, f64)>,
-    ) -> Result<(), prometheus::Error> {
-        let gauge = GaugeVec::new(Opts::new(name, help), labels)?;
-        self.0.register(Box::new(gauge.clone()))?;
-        for (labels, value) in values {
-            let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-            gauge.get_metric_with_label_values(&labels)?.set(value);
-        }
-        Ok(())
-    }
-}
-
-impl Gauges {
-    fn encode(&self) -> Result<String, prometheus::Error> {
-        let mut text = Vec::new();
-        TextEncoder::new().encode(&self.0.gather(), &mut text)?;
-        Ok(String::from_utf8_lossy(&text).into_owned())
-    }
-
-    /// Adds a gauge for each metric, with one series per item. Every label holds the item's name.
-    fn add_all<T>(
-        &self,
-        labels: &[&str],
-        metrics: &[Metric<T>],
-        items: &[(String, &T)],
-    ) -> Result<(), prometheus::Error> {
-        metrics.iter().try_for_each(|(name, help, value)| {
-            // NaN means unknown, and produces no series.
-            let values = items
-                .iter()
-                .map(|(item, item_data)| (vec![item.clone(); labels.len()], value(item_data)))
-                .filter(|(_, value)| !value.is_nan());
-            self.add(name, help, labels, values)
-        })
-    }
-}
-
-/// Renders all metrics. Job and worker metrics are omitted if that data is unavailable.
+/// Renders all metrics. Job, worker and usage metrics are omitted if that data is unavailable.
 ///
 /// # Errors
-/// Returns an error if the Prometheus library rejects a name.
+/// Returns an error if the Prometheus library cannot encode the metrics.
 pub fn render(
     jobs: Option<&[v1::JobView]>,
     nodes: Option<&[v1::NodeView]>,
+    usage: Option<&v1::UsageReply>,
     group: &GroupStatus,
 ) -> Result<String, prometheus::Error> {
-    let gauges = Gauges(Registry::new());
-    jobs.map_or(Ok(()), |jobs| add_jobs(&gauges, jobs))?;
-    nodes.map_or(Ok(()), |nodes| add_workers(&gauges, nodes))?;
-    add_coordinators(&gauges, group)?;
+    let mut gauges = Gauges::default();
+    if let Some(jobs) = jobs {
+        add_jobs(&mut gauges, jobs);
+    }
+    if let Some(nodes) = nodes {
+        add_workers(&mut gauges, nodes);
+    }
+    if let Some(usage) = usage {
+        usage::add_usage(&mut gauges, usage);
+    }
+    add_coordinators(&mut gauges, group);
     gauges.encode()
 }
 
-fn add_jobs(gauges: &Gauges, jobs: &[v1::JobView]) -> Result<(), prometheus::Error> {
+fn add_jobs(gauges: &mut Gauges, jobs: &[v1::JobView]) {
     let count = |state: &str| jobs.iter().filter(|job| job.state == state).count() as f64;
     let states = STATES.map(|state| (vec![state.to_owned()], count(state)));
     gauges.add(
@@ -94,7 +57,7 @@ fn add_jobs(gauges: &Gauges, jobs: &[v1::JobView]) -> Result<(), prometheus::Err
         "Number of jobs in each state.",
         &["state"],
         states,
-    )?;
+    );
 
     let active_jobs: Vec<(String, &v1::JobView)> = jobs
         .iter()
@@ -102,7 +65,7 @@ fn add_jobs(gauges: &Gauges, jobs: &[v1::JobView]) -> Result<(), prometheus::Err
         .take(MAX_JOBS)
         .map(|job| (job.job.clone(), job))
         .collect();
-    let job_metrics: [Metric<v1::JobView>; 7] = [
+    let job_metrics: [Metric<v1::JobView>; 9] = [
         (
             "muster_job_steps",
             "Number of steps that the job has completed.",
@@ -143,13 +106,26 @@ fn add_jobs(gauges: &Gauges, jobs: &[v1::JobView]) -> Result<(), prometheus::Err
             "Unix time at which the job was submitted.",
             |job| job.submitted_ms as f64 / 1000.0,
         ),
+        (
+            "muster_job_priority",
+            "Priority of the job; higher goes first.",
+            |job| (job.queue.as_ref()).map_or(f64::NAN, |queue| f64::from(queue.priority)),
+        ),
+        (
+            "muster_job_queue_position",
+            "Position of the waiting job in the queue; 1 starts next.",
+            |job| {
+                let position = job.queue.as_ref().and_then(|queue| queue.position);
+                position.map_or(f64::NAN, f64::from)
+            },
+        ),
     ];
     // Prometheus adds its own `job` label and renames ours unless `honor_labels` is set, so
     // `muster_job` repeats the job name.
-    gauges.add_all(&["job", "muster_job"], &job_metrics, &active_jobs)
+    gauges.add_all(&["job", "muster_job"], &job_metrics, &active_jobs);
 }
 
-fn add_workers(gauges: &Gauges, nodes: &[v1::NodeView]) -> Result<(), prometheus::Error> {
+fn add_workers(gauges: &mut Gauges, nodes: &[v1::NodeView]) {
     let worker_metrics: [Metric<v1::NodeView>; 4] = [
         (
             "muster_worker_connected",
@@ -176,7 +152,7 @@ fn add_workers(gauges: &Gauges, nodes: &[v1::NodeView]) -> Result<(), prometheus
         .iter()
         .map(|node| (node.worker.clone(), node))
         .collect();
-    gauges.add_all(&["worker"], &worker_metrics, &nodes)?;
+    gauges.add_all(&["worker"], &worker_metrics, &nodes);
     let gpus = nodes.iter().flat_map(|(worker, node)| {
         let gpus = node.gpus.iter().filter_map(|view| view.gpu.as_ref());
         gpus.map(move |gpu| {
@@ -184,21 +160,16 @@ fn add_workers(gauges: &Gauges, nodes: &[v1::NodeView]) -> Result<(), prometheus
             (labels, f64::from(u8::from(!gpu.fault.is_empty())))
         })
     });
-    if gpus.clone().next().is_some() {
-        let help = "Whether a hardware error has taken the GPU out of service.";
-        gauges.add("muster_worker_gpu_faulty", help, &["worker", "gpu"], gpus)?;
-    }
+    let help = "Whether a hardware error has taken the GPU out of service.";
+    gauges.add("muster_worker_gpu_faulty", help, &["worker", "gpu"], gpus);
     let online = nodes.iter().filter(|(_, node)| node.connected);
     let machines =
         online.filter_map(|(worker, node)| Some((worker.clone(), node.machine.as_ref()?)));
-    add_machines(gauges, &machines.collect::<Vec<_>>())
+    add_machines(gauges, &machines.collect::<Vec<_>>());
 }
 
 /// Adds the resource usage that workers report for their machines.
-fn add_machines(
-    gauges: &Gauges,
-    machines: &[(String, &v1::MachineUse)],
-) -> Result<(), prometheus::Error> {
+fn add_machines(gauges: &mut Gauges, machines: &[(String, &v1::MachineUse)]) {
     let machine_metrics: [Metric<v1::MachineUse>; 7] = [
         (
             "muster_worker_processors_busy_ratio",
@@ -236,7 +207,7 @@ fn add_machines(
             |machine| machine.sent_bytes_per_s,
         ),
     ];
-    gauges.add_all(&["worker"], &machine_metrics, machines)?;
+    gauges.add_all(&["worker"], &machine_metrics, machines);
     let gpu_metrics: [Metric<v1::GpuUse>; 5] = [
         (
             "muster_worker_gpu_busy_ratio",
@@ -268,26 +239,23 @@ fn add_machines(
             gpus.map(move |gpu| (vec![worker.clone(), gpu.index.to_string()], gpu))
         })
     };
-    if gpus().next().is_none() {
-        return Ok(());
-    }
-    gpu_metrics.iter().try_for_each(|(name, help, value)| {
+    for (name, help, value) in gpu_metrics {
         let values = gpus().map(|(labels, gpu)| (labels, value(gpu)));
-        gauges.add(name, help, &["worker", "gpu"], values)
-    })
+        gauges.add(name, help, &["worker", "gpu"], values);
+    }
 }
 
 /// Renders the machine metrics of one worker.
 ///
 /// # Errors
-/// Returns an error if the Prometheus library rejects a name.
+/// Returns an error if the Prometheus library cannot encode the metrics.
 pub fn render_worker(worker: &str, machine: &v1::MachineUse) -> Result<String, prometheus::Error> {
-    let gauges = Gauges(Registry::new());
-    add_machines(&gauges, &[(worker.to_owned(), machine)])?;
+    let mut gauges = Gauges::default();
+    add_machines(&mut gauges, &[(worker.to_owned(), machine)]);
     gauges.encode()
 }
 
-fn add_coordinators(gauges: &Gauges, group: &GroupStatus) -> Result<(), prometheus::Error> {
+fn add_coordinators(gauges: &mut Gauges, group: &GroupStatus) {
     let up = group.members.iter().map(|(member, reply)| {
         (
             vec![member.id.to_string()],
@@ -299,7 +267,7 @@ fn add_coordinators(gauges: &Gauges, group: &GroupStatus) -> Result<(), promethe
         "Whether the coordinator responds.",
         &["coordinator"],
         up,
-    )?;
+    );
     let coordinator_metrics: [Metric<v1::GroupReply>; 4] = [
         (
             "muster_coordinator_leads",
@@ -329,5 +297,5 @@ fn add_coordinators(gauges: &Gauges, group: &GroupStatus) -> Result<(), promethe
         &["coordinator"],
         &coordinator_metrics,
         &replies.collect::<Vec<_>>(),
-    )
+    );
 }

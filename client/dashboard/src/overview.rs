@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use muster_client::event::RankTime;
 use muster_client::group::GroupStatus;
 use muster_client::{Client, Error, json, v1};
 use serde_json::{Value, json};
@@ -131,7 +130,7 @@ pub async fn current(client: &Client) -> Result<Value, Error> {
     });
     match (jobs, nodes) {
         (Ok(jobs), Ok(nodes)) => {
-            current["jobs"] = jobs.iter().map(job).collect();
+            current["jobs"] = jobs.iter().map(json::job_summary).collect();
             current["workers"] = nodes.nodes.iter().map(worker).collect();
         }
         (Err(error), _) | (_, Err(error)) => current["error"] = error.to_string().into(),
@@ -147,24 +146,6 @@ fn worker(node: &v1::NodeView) -> Value {
         worker["last_seen_ms_ago"] = 0.into();
     }
     worker
-}
-
-/// Returns a job's table row.
-fn job(job: &v1::JobView) -> Value {
-    let time = job.rank_time.map(RankTime::from).unwrap_or_default();
-    json!({
-        "job": job.job,
-        "owner": job.owner,
-        "state": job.state,
-        "reason": job.reason,
-        "step": job.step,
-        "total_steps": job.total_steps,
-        "world_size": job.world_size,
-        "workers": { "min": job.workers_min, "max": job.workers_max },
-        "submitted_ms": job.submitted_ms,
-        "loss": job.loss,
-        "goodput": time.goodput(),
-    })
 }
 
 /// The maximum number of jobs in the timeline: active jobs first, then the most recent others.

@@ -32,6 +32,10 @@ pub(crate) async fn job(
     Ok(Json(json::job(&caller.session.client.job(&job).await?)))
 }
 
+pub(crate) async fn usage(Extension(caller): Extension<Caller>) -> Result<Json<Value>, ApiError> {
+    Ok(Json(json::usage(&caller.session.client.usage().await?)))
+}
+
 pub(crate) async fn timeline(
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Value>, ApiError> {
@@ -105,11 +109,16 @@ async fn curves(
 
 pub(crate) async fn prometheus(Extension(caller): Extension<Caller>) -> Result<Response, ApiError> {
     let client = &caller.session.client;
-    let (jobs, nodes, group) =
-        tokio::join!(client.jobs(), client.nodes(), GroupStatus::ask(client));
-    // Ignore these errors, so that the coordinator metrics are still served without a leader.
-    let (jobs, nodes) = (jobs.ok(), nodes.ok().map(|reply| reply.nodes));
-    let text = metrics::render(jobs.as_deref(), nodes.as_deref(), &group?);
+    let (jobs, nodes, usage, group) = tokio::join!(
+        client.jobs(),
+        client.nodes(),
+        client.usage(),
+        GroupStatus::ask(client)
+    );
+    // Ignore these errors, so that the coordinator metrics are still served without a leader. An
+    // older coordinator does not report usage.
+    let (jobs, nodes, usage) = (jobs.ok(), nodes.ok().map(|reply| reply.nodes), usage.ok());
+    let text = metrics::render(jobs.as_deref(), nodes.as_deref(), usage.as_ref(), &group?);
     let text =
         text.map_err(|error| ApiError(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     Ok(([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], text).into_response())

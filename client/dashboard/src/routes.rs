@@ -36,6 +36,7 @@ pub fn routes() -> Vec<Route> {
         get("/api/jobs/{job}/curves", Read, queries::job_curves),
         get("/api/workers/{worker}/curves", Read, queries::worker_curves),
         get("/api/timeline", Read, queries::timeline),
+        get("/api/usage", Read, queries::usage),
         get("/api/updates", Read, updates::updates),
         get("/metrics", Read, queries::prometheus),
         post("/api/check", Write, actions::check_job),

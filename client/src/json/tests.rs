@@ -86,3 +86,37 @@ fn world_json_separates_effective_and_void_steps() {
         (&json!([3, 5]), &json!([5, 9]), &Value::Null)
     );
 }
+
+#[test]
+fn queue_fields_are_null_when_they_are_unknown() {
+    let expected = json!({
+        "priority": -5, "team": "vision", "position": 2, "estimated_start": 90, "held": false,
+        "time_limit_s": 1.5, "run_time_s": 0.25, "array": "sweep", "rank_limit": 3,
+        "limit_reason": "the team is at its cap",
+    });
+    let queue = v1::QueueView {
+        priority: -5,
+        team: "vision".to_owned(),
+        position: Some(2),
+        estimated_start_ms: Some(90_400),
+        held: false,
+        time_limit_ms: Some(1_500),
+        run_ms: 250,
+        array: "sweep".to_owned(),
+        rank_limit: Some(3),
+        limit_reason: "the team is at its cap".to_owned(),
+    };
+    let [known, unset, of_older_build] =
+        [Some(queue), Some(Default::default()), None].map(|queue| {
+            job(&v1::JobView {
+                queue,
+                ..Default::default()
+            })
+        });
+    for (name, value) in expected.as_object().unwrap() {
+        assert_eq!(&known[name], value, "{name}");
+        assert_eq!(of_older_build.get(name), Some(&Value::Null), "{name}");
+        let has_default = ["priority", "held", "run_time_s"].contains(&name.as_str());
+        assert_eq!(unset[name].is_null(), !has_default, "{name}");
+    }
+}

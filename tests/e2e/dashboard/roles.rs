@@ -76,6 +76,7 @@ fn every_route_checks_every_role() {
         401 200 200 403 200 401 401 GET /api/jobs/{job}/curves
         401 200 200 200 200 401 401 GET /api/workers/{worker}/curves
         401 200 200 200 200 401 401 GET /api/timeline
+        401 200 200 200 200 401 401 GET /api/usage
         401 200 200 200 200 401 401 GET /api/updates
         401 200 200 200 200 401 401 GET /metrics
         401 403 403 403 403 401 401 POST /api/check
@@ -132,6 +133,10 @@ fn submitter_sees_only_their_own_jobs() {
             let text = site.get(path, token).text();
             text.contains("of-alice") || text.contains("muster_jobs{state=\"cancelled\"} 1")
         };
+        assert_eq!((is_in(&viewer), is_in(&bob)), (true, false), "{path}");
+    }
+    for path in ["/metrics", "/api/usage"] {
+        let is_in = |token: &str| site.get(path, token).text().contains("\"alice\"");
         assert_eq!((is_in(&viewer), is_in(&bob)), (true, false), "{path}");
     }
     let metrics = site.get("/metrics", &bob).text();

@@ -9,14 +9,16 @@ use muster_proto::v1;
 use crate::connect::ReadArguments;
 use crate::failure::Outcome;
 use crate::local::past_runs;
-use crate::render::output::{eprint_line, print_lines};
-use crate::render::show;
+use crate::render::output::{eprint_line, print_lines, terminal_width};
+use crate::render::{queue, show};
 
 /// List jobs, with the reason that each queued job is waiting
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Running jobs come first, then waiting jobs in scheduling order, then finished jobs, newest \
-     first.\n\nExample: muster ps --coordinator 10.0.0.1:4600,10.0.0.2:4600"
+    after_help = "Running jobs come first, then waiting jobs in scheduling order, then finished \
+     jobs, newest first.\n\nThese columns appear when a job uses them: TEAM, PRIO (priority), TIME \
+     (running time and time limit), POS (position in the queue) and START (estimated start).\n\n\
+     Example: muster ps --coordinator 10.0.0.1:4600,10.0.0.2:4600"
 )]
 pub(crate) struct Ps {
     #[command(flatten)]
@@ -45,7 +47,7 @@ impl Ps {
         } else {
             client.jobs().await?
         };
-        show::sort(&mut jobs);
+        jobs.sort_by_cached_key(|job| queue::sort_key(&json::job_summary(job)));
         self.print(&jobs);
         Ok(ExitCode::SUCCESS)
     }
@@ -54,7 +56,7 @@ impl Ps {
         if self.json {
             print_lines(jobs.iter().map(|job| json::job(job).to_string()));
         } else {
-            print_lines([show::jobs(jobs)]);
+            print_lines([show::jobs(jobs, queue::now_s(), terminal_width())]);
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::connect::ReadArguments;
 use crate::failure::Outcome;
 use crate::local::past_runs;
 use crate::render::output::{eprint_line, print_colored, print_lines};
-use crate::render::{plot, show};
+use crate::render::{plot, queue, show};
 use crate::steps::Steps;
 
 /// Show a job's status, ranks, checkpoints and membership changes
@@ -55,7 +55,7 @@ impl Show {
                 );
                 print_lines([match self.json {
                     true => json::job(&run).to_string(),
-                    false => show::jobs(&[run]),
+                    false => show::jobs(&[run], queue::now_s(), None),
                 }]);
                 return Ok(ExitCode::SUCCESS);
             }
@@ -65,7 +65,7 @@ impl Show {
         print_lines([if self.json {
             json::job(&job).to_string()
         } else {
-            show::job(&job)
+            show::job(&job, queue::now_s())
         }]);
         Ok(ExitCode::SUCCESS)
     }

@@ -1,5 +1,7 @@
 //! `muster top`: a live terminal view of a cluster.
 
+mod job_table;
+
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,13 +15,17 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize as _};
 use ratatui::symbols::Marker;
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{Axis, Cell, Chart, Dataset, GraphType, Paragraph, Row, Table, TableState};
+use ratatui::widgets::{
+    Axis, Cell, Chart, Dataset, GraphType, Paragraph, Row, Table, TableState, Wrap,
+};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::commands::observe::curve_poller::CurvePoller;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::render::output::escape_control_chars;
+use crate::render::queue;
 
 /// Monitor a cluster live in the terminal
 #[derive(Debug, Args)]
@@ -93,7 +99,7 @@ async fn run_event_loop(terminal: &mut ratatui::DefaultTerminal, client: &Client
 #[derive(Debug, Default)]
 struct Screen {
     cluster: Value,
-    /// Running jobs, then queued jobs, then the rest, each newest first.
+    /// The jobs, in the order of `muster ps`.
     jobs: Vec<Value>,
     selection: TableState,
     /// The name and curves of the job whose details are open.
@@ -136,18 +142,7 @@ impl Screen {
             return;
         }
         self.jobs = json_array(&cluster, "jobs").to_vec();
-        let priority = |job: &Value| {
-            ["running", "queued"]
-                .iter()
-                .position(|state| job["state"] == **state)
-                .unwrap_or(2)
-        };
-        self.jobs.sort_by_key(|job| {
-            (
-                priority(job),
-                std::cmp::Reverse(json_u64(&job["submitted_ms"])),
-            )
-        });
+        self.jobs.sort_by_cached_key(queue::sort_key);
         self.cluster = cluster;
         if self.selection.selected().is_none() && !self.jobs.is_empty() {
             self.selection.select(Some(0));
@@ -245,40 +240,23 @@ impl Screen {
         let num_workers =
             u16::try_from(json_array(&self.cluster, "workers").len()).unwrap_or(u16::MAX);
         let workers_height = num_workers.saturating_add(1).min(area.height / 2);
-        let [jobs_area, workers_area] =
-            Layout::vertical([Constraint::Min(3), Constraint::Length(workers_height)]).areas(area);
-        let lines = self.jobs.iter().map(|job| {
-            let steps = match (json_u64(&job["step"]), json_u64(&job["total_steps"])) {
-                (0, 0) => String::new(),
-                (step, 0) => step.to_string(),
-                (step, total) => format!("{step}/{total}"),
-            };
-            let loss = job["loss"].as_f64().filter(|loss| *loss != 0.0);
-            Row::new(vec![
-                Cell::from(json_string(&job["job"])),
-                state_cell(&json_string(&job["state"])),
-                Cell::from(steps),
-                Cell::from(format!(
-                    "{}/{}",
-                    json_u64(&job["world_size"]),
-                    json_u64(&job["workers"]["max"])
-                )),
-                Cell::from(loss.map(|loss| format!("{loss:.4}")).unwrap_or_default()),
-                Cell::from(json_string(&job["reason"])),
-            ])
-        });
-        let widths = [
-            Constraint::Length(20),
-            Constraint::Length(11),
-            Constraint::Length(13),
-            Constraint::Length(7),
-            Constraint::Length(9),
-            Constraint::Fill(1),
+        let parts = [
+            Constraint::Min(3),
+            Constraint::Length(2),
+            Constraint::Length(workers_height),
         ];
-        let table = Table::new(lines, widths)
-            .header(Row::new(["JOB", "STATE", "STEPS", "RANKS", "LOSS", "REASON"]).dim())
-            .row_highlight_style(Style::new().reversed());
+        let [jobs_area, reason_area, workers_area] = Layout::vertical(parts).areas(area);
+        let table = job_table::table(&self.jobs, queue::now_s(), state_cell);
         frame.render_stateful_widget(table, jobs_area, &mut self.selection);
+        // The table's last column is often too narrow for the reason.
+        let selected = self.selection.selected();
+        if let Some(job) = selected.and_then(|index| self.jobs.get(index))
+            && let reason = queue::reason(job)
+            && !reason.is_empty()
+        {
+            let text = escape_control_chars(&format!("{}: {reason}", json_string(&job["job"])));
+            frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), reason_area);
+        }
         let workers = json_array(&self.cluster, "workers").iter().map(|worker| {
             let status = match (worker["connected"] == true, worker["draining"] == true) {
                 (false, _) => "gone",
@@ -325,8 +303,9 @@ impl Screen {
                 .map(|(step, value)| (*step as f64, f64::from(*value)))
                 .collect()
         };
+        let details = queue::details(&job, queue::now_s());
         let parts = [
-            Constraint::Length(1),
+            Constraint::Length(1 + details.len() as u16),
             Constraint::Min(6),
             Constraint::Length(6.min(area.height / 3)),
         ];
@@ -345,7 +324,9 @@ impl Screen {
             json_string(&job["state"]),
             json_u64(&job["world_size"])
         );
-        frame.render_widget(Line::from(status).bold(), status_area);
+        let mut lines = vec![Line::from(status).bold()];
+        lines.extend(details.iter().map(|line| escape_control_chars(line).into()));
+        frame.render_widget(Paragraph::new(lines), status_area);
 
         let series = [
             ("loss", Color::Cyan, points("loss")),
@@ -441,6 +422,7 @@ mod tests {
             "digits               running     40/100        2/2     0.2500    [31m needs 8 de"
         );
         assert!(lines[4].starts_with("waits"), "{rendered}");
+        assert_eq!(lines[18], "digits: \\u{1b}[31m needs 8 devices");
         assert_eq!(lines[22], "worker-1             gone        0/2");
         assert_eq!(lines[23], "↑↓ select  Enter open  q quit");
     }

@@ -73,7 +73,7 @@ fn job_is_shown_with_its_ranks_checkpoints_and_generations() {
         ..Default::default()
     };
     assert_eq!(
-        job(&view),
+        job(&view, 0),
         "job digits: running\n\
          step 50/200, history 1, generation 2, ranks 1 of 1\n\
          identity abc\n\
@@ -165,7 +165,7 @@ fn draining_and_drained_workers_are_distinguished() {
 
 #[test]
 fn empty_list_suggests_a_command() {
-    assert!(jobs(&[]).contains("muster submit"));
+    assert!(jobs(&[], 0, None).contains("muster submit"));
     assert!(nodes(&[]).contains("muster worker --join"));
 }
 
@@ -179,31 +179,86 @@ fn queued_job_shows_its_reason() {
         workers_max: 4,
         ..Default::default()
     };
-    let text = jobs(&[view]);
+    let text = jobs(&[view], 0, None);
     assert!(
         text.contains("0 of 2-4") && text.ends_with("waiting for workers: 0 free, 2 needed"),
         "{text}"
     );
 }
 
-#[test]
-fn running_jobs_sort_before_queued_and_finished_jobs() {
-    let job = |name: &str, state: &str, submitted_ms| v1::JobView {
+/// Returns a running job with a rank limit, a waiting job and a held job.
+fn jobs_of_two_teams() -> [v1::JobView; 3] {
+    let job = |name: &str, state: &str, reason: &str, queue| v1::JobView {
         job: name.to_owned(),
         state: state.to_owned(),
-        submitted_ms,
+        reason: reason.to_owned(),
+        workers_min: 1,
+        workers_max: 4,
+        queue: Some(queue),
         ..Default::default()
     };
-    let mut jobs = [
-        job("a", "completed", 1),
-        job("b", "queued", 5),
-        job("c", "failed", 4),
-        job("d", "queued", 3),
-        job("e", "running", 6),
-        job("f", "stopping", 2),
-        job("g", "queued", 3),
-    ];
-    sort(&mut jobs);
-    let names: String = jobs.iter().map(|job| job.job.as_str()).collect();
-    assert_eq!(names, "fedgbca");
+    let running = v1::QueueView {
+        team: "vision".to_owned(),
+        time_limit_ms: Some(7_200_000),
+        run_ms: 725_000,
+        rank_limit: Some(1),
+        limit_reason: "team vision is at its cap".to_owned(),
+        ..Default::default()
+    };
+    let waiting = v1::QueueView {
+        team: "speech".to_owned(),
+        priority: 5,
+        position: Some(1),
+        estimated_start_ms: Some(1_300_000),
+        ..Default::default()
+    };
+    let held = v1::QueueView {
+        team: "default".to_owned(),
+        held: true,
+        ..Default::default()
+    };
+    [
+        job("a", "running", "", running),
+        job("b", "queued", "0 free", waiting),
+        job("c", "queued", "", held),
+    ]
+}
+
+#[test]
+fn queue_columns_come_between_the_loss_and_the_reason() {
+    assert_eq!(
+        jobs(&jobs_of_two_teams(), 1_000, None),
+        "JOB  STATE    STEP  RANKS     LOSS  TEAM     PRIO  TIME    POS   START  REASON\n\
+         a    running  0     0 of 1-4  -     vision   0     12m/2h  -     -      \
+         at most 1 rank: team vision is at its cap\n\
+         b    queued   0     0 of 1-4  -     speech   5     -       1     in 5m  0 free\n\
+         c    queued   0     0 of 1-4  -     default  0     -       held  -"
+    );
+}
+
+#[test]
+fn reason_that_does_not_fit_the_terminal_goes_below_its_job() {
+    let text = jobs(&jobs_of_two_teams(), 1_000, Some(80));
+    let lines: Vec<&str> = text.lines().collect();
+    assert_eq!(lines[2], "    at most 1 rank: team vision is at its cap");
+    assert!(lines[3].ends_with("in 5m  0 free"), "{text}");
+    let reasons = ["one two three".to_owned()].into_iter();
+    assert_eq!(
+        add_reasons("JOB-NAME\na", reasons, 11),
+        "JOB-NAME\na\n    one two\n    three"
+    );
+}
+
+#[test]
+fn labels_get_a_column_if_a_worker_has_any() {
+    let labels = [("rack", "r1"), ("zone", "b")];
+    let node = v1::NodeView {
+        labels: labels.map(|(key, value)| (key.into(), value.into())).into(),
+        ..Default::default()
+    };
+    let text = nodes(&[node]);
+    assert!(
+        text.contains("CANARY  LABELS\n") && text.ends_with("  rack=r1,zone=b"),
+        "{text}"
+    );
 }
