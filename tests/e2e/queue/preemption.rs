@@ -9,7 +9,7 @@ use super::{
     wait_for_reason, wait_until,
 };
 
-const URGENT_STEPS: &str = "train.steps=20";
+const URGENT_STEPS: &str = "train.steps=30";
 
 /// Checks that a job ran each of its steps exactly once, and that its ledger verifies.
 #[track_caller]
