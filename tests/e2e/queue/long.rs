@@ -83,8 +83,9 @@ struct Flood {
 
 impl Flood {
     const NUM_SUBMISSIONS: u64 = 10_000;
+    const NUM_CONCURRENT: usize = 128;
 
-    /// Submits jobs on one connection until there are enough and the flood may stop.
+    /// Submits one job after another until there are enough and the flood may stop.
     async fn submit_jobs(&self, client: Client, folder: &str) {
         let start = Instant::now();
         while self.num_sent.load(Ordering::Relaxed) < Self::NUM_SUBMISSIONS
@@ -120,11 +121,17 @@ fn other_user_is_served_during_a_flood_of_submissions() {
     let folder = cluster.sandbox.path().display().to_string();
     let (flood, start) = (Flood::default(), Instant::now());
     let runtime = tokio::runtime::Runtime::new().unwrap();
+    let options = Options {
+        timeout: TIMEOUT,
+        ..Options::default()
+    };
+    let connector = Connector::default().acting_as(&token);
+    let client = Client::with_connector(vec![cluster.address.clone()], options, connector).unwrap();
+    // The clones of a client share its connection, once it has one.
+    runtime.block_on(client.policy()).unwrap();
     std::thread::scope(|scope| {
-        for _ in 0..4 {
-            let connector = Connector::default().acting_as(&token);
-            let addresses = vec![cluster.address.clone()];
-            let client = Client::with_connector(addresses, Options::default(), connector).unwrap();
+        for _ in 0..Flood::NUM_CONCURRENT {
+            let client = client.clone();
             scope.spawn(|| runtime.block_on(flood.submit_jobs(client, &folder)));
         }
         eventually(2 * TIMEOUT, "a long queue", || {

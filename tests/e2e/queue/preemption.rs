@@ -10,6 +10,7 @@ use super::{
 };
 
 const URGENT_STEPS: &str = "train.steps=30";
+const VICTIM_STEPS: &str = "train.steps=250";
 
 /// Checks that a job ran each of its steps exactly once, and that its ledger verifies.
 #[track_caller]
@@ -47,7 +48,7 @@ fn print_start_time(cluster: &Cluster, urgent: &str, victim: &str) {
 
 #[test]
 fn higher_priority_shrinks_an_elastic_job_and_suspends_a_rigid_one() {
-    let expected = baseline_hashes(BINARY, "small.toml", &[]);
+    let expected = baseline_hashes(BINARY, "small.toml", &[VICTIM_STEPS]);
     let expected_urgent = baseline_hashes(BINARY, "small.toml", &[URGENT_STEPS]);
     let (mut cluster, failpoints) = (Cluster::new(BINARY), Failpoints::new());
     cluster.use_failpoints(&failpoints);
@@ -55,11 +56,11 @@ fn higher_priority_shrinks_an_elastic_job_and_suspends_a_rigid_one() {
     set_policy(&cluster, "");
     for (victim, min, num_suspensions) in [("elastic", 1, 0), ("rigid", 2, 1)] {
         // However slow the test is, the victim cannot finish before the urgent job is submitted.
-        let guard = failpoints.pause_at(0, 300);
-        let ranks = format!("--set workers.min={min} --set workers.max=2");
+        let guard = failpoints.pause_at(0, 150);
+        let settings = format!("--set {VICTIM_STEPS} --set workers.min={min} --set workers.max=2");
         run_ok(
             &cluster,
-            &format!("submit small.toml --set name={victim} {ranks}"),
+            &format!("submit small.toml --set name={victim} {settings}"),
         );
         wait_until(&cluster, victim, |job| {
             job["world_size"] == 2 && job["step"].as_u64() > Some(5)
