@@ -269,7 +269,8 @@ except ModuleNotFoundError as error:
             ({"array": range(10**6)}, "has 1000000 jobs"),
             ({"priority": 10**6}, "priority"),
             ({"time_limit": timedelta(0)}, "time.limit"),
-            ({"gpu_model": "--hold", "time_limit": "soon"}, "time.limit"),
+            ({"time_limit": "--hold"}, "time.limit"),
+            ({"gpu_model": "H100"}, "gpu_model requires GPUs"),
             ({"array_limit": 2}, "needs an array"),
         ]:
             with self.subTest(options), self.assertRaisesRegex(InvalidRequestError, message):
