@@ -14,6 +14,8 @@
 //!   `encryption` shows the cost of `workers.encrypt`.
 //! - `scale`: start-up, step time, recovery and shutdown on up to 64 ranks.
 //! - `scale-kills`: repeated failures on 32 ranks.
+//! - `queue-replay`: a job trace under Muster's queue, FIFO, backfill and kill-based preemption.
+//! - `queue-pass`: the time of one planning pass over 10,000 waiting jobs and 10,000 devices.
 //!
 //! Timings are reported as proportions and ratios. Short runs are interleaved, so that a temporary
 //! slowdown of the machine affects all variants equally.
@@ -25,6 +27,7 @@ mod large_state;
 mod memory;
 mod overhead;
 mod peers;
+mod queue;
 mod run;
 mod scale;
 mod stop;
@@ -37,6 +40,7 @@ const USAGE: &str = "usage: cargo run --release -p muster-bench -- overhead [ROU
 | faults [STEPS=200] [\"0.3 s\" | \"2 s\"] | pause [KILLS=50] \
 | join [STATE_MB=100] | stop [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps | mlp | cnn | gpt | large | hosts | encryption] \
 | scale [ROUNDS=3] | scale-kills [KILLS=100] \
+| queue-replay TRACE.csv [GPUS...] | queue-pass [PASSES=21] \
 | control [commits | failover | steps | submit | workers | jobs | pages] [NUMBER] \
 | control --secure [commits | failover] [NUMBER]";
 
@@ -92,6 +96,8 @@ fn measure(arguments: &[&str]) -> Option<Result<String, String>> {
             let kills = size(number(100)?)?;
             muster().and_then(|muster| scale::kills(&muster, kills))
         }
+        "queue-replay" => queue::replay_trace(rest)?,
+        "queue-pass" => queue::time_passes(size(number(21)?)?),
         "memory" => muster().and_then(|muster| memory::run(&muster)),
         "join" => {
             let megabytes = number(100)?;

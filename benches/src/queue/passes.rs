@@ -1,0 +1,125 @@
+//! Times one planning pass over 10,000 waiting jobs and 10,000 devices, in several states.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use muster_cluster::device::DeviceSpec;
+use muster_cluster::job::queue::QueueSpec;
+use muster_cluster::plan::{CloseDirective, ObservedWorld, Timeouts, plan};
+
+use super::control_plane::{ControlPlane, job_name};
+use crate::run::{Rng, median};
+
+const NUM_DEVICES: u32 = 10_000;
+const NUM_WAITING: usize = 10_000;
+const TEAMS: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
+const HOUR_MS: u64 = 3_600_000;
+/// The sizes of small jobs, which repeat. Their sum divides the number of devices.
+const SMALL: &[u32] = &[1, 1, 2, 4, 8];
+
+/// A state of the cluster.
+struct Case {
+    name: &'static str,
+    /// Whether there are teams, priorities, time limits and elastic jobs.
+    has_policy: bool,
+    /// The sizes of the running jobs, which repeat until the cluster is full.
+    running: &'static [u32],
+}
+
+const CASES: [Case; 5] = [
+    Case::new("no policy, full", false, SMALL),
+    Case::new("no policy, empty", false, &[]),
+    Case::new("policy, full", true, SMALL),
+    Case::new("policy, full of one-device jobs", true, &[1]),
+    Case::new("policy, empty", true, &[]),
+];
+
+impl Case {
+    const fn new(name: &'static str, has_policy: bool, running: &'static [u32]) -> Self {
+        Self {
+            name,
+            has_policy,
+            running,
+        }
+    }
+
+    /// Builds the state. The running jobs are half an hour old, and belong to half of the teams.
+    fn build(&self, device: DeviceSpec) -> Result<ControlPlane, String> {
+        let (mut plane, mut rng) = (ControlPlane::new(NUM_DEVICES, device)?, Rng(1));
+        if self.has_policy {
+            let quota = NUM_DEVICES / TEAMS.len() as u32 / 2;
+            plane.set_teams(&TEAMS.map(|team| (team, quota)).into())?;
+        }
+        let mut submit = |plane: &mut ControlPlane, index, size: u32, teams: &[&str]| {
+            if !self.has_policy {
+                return plane.submit(index, (size, size), device, QueueSpec::default());
+            }
+            let mut draw = |count: usize| (rng.uniform() * count as f64) as usize;
+            let queue = QueueSpec {
+                priority: draw(10) as i32,
+                team: Some(teams[draw(teams.len())].to_owned()),
+                time_limit_ms: Some(HOUR_MS + 60_000 * draw(1_380) as u64),
+                ..QueueSpec::default()
+            };
+            let min = [size, size.div_ceil(4)][draw(2)];
+            plane.submit(index, (min, size), device, queue)
+        };
+        let mut num_busy = 0;
+        for (index, &size) in (NUM_WAITING..).zip(self.running.iter().cycle()) {
+            if num_busy == NUM_DEVICES {
+                break;
+            }
+            submit(&mut plane, index, size, &TEAMS[..TEAMS.len() / 2])?;
+            let devices = Vec::from_iter(num_busy..num_busy + size);
+            plane.start_world(index, &BTreeSet::new(), &devices)?;
+            let world = ObservedWorld {
+                generation: plane.job(index)?.generation,
+                progressed: true,
+                ..ObservedWorld::default()
+            };
+            plane.observed.worlds.insert(job_name(index), world);
+            num_busy += size;
+        }
+        plane.observed.wall_ms = HOUR_MS / 2;
+        for (index, &size) in (0..NUM_WAITING).zip(SMALL.iter().cycle()) {
+            submit(&mut plane, index, size, &TEAMS)?;
+        }
+        Ok(plane)
+    }
+}
+
+/// Times `num_passes` passes in each state.
+pub(crate) fn run(num_passes: usize) -> Result<String, String> {
+    let mut table = "| workers | state | running jobs | commands | shrinking jobs | median, ms \
+                     | maximum, ms |\n|---|---|---|---|---|---|---|"
+        .to_owned();
+    for (workers, device) in [
+        ("1,250 with 8 GPUs", DeviceSpec::Cuda(None)),
+        ("10,000 with 1 slot", DeviceSpec::Cpu),
+    ] {
+        for case in &CASES {
+            let ControlPlane {
+                state, observed, ..
+            } = &case.build(device)?;
+            let (mut times_ms, mut counts) = (Vec::new(), (0, 0));
+            for _ in 0..num_passes {
+                let start = Instant::now();
+                let plan = plan(state, observed, Timeouts::default(), observed.wall_ms);
+                times_ms.push(start.elapsed().as_secs_f64() * 1000.0);
+                let closing = plan.closing.values();
+                let shrinking = closing.filter(|how| matches!(how, CloseDirective::AfterStep(_)));
+                counts = (plan.commands.len(), shrinking.count());
+            }
+            table += &format!(
+                "\n| {workers} | {} | {} | {} | {} | {:.0} | {:.0} |",
+                case.name,
+                state.num_open_jobs() - NUM_WAITING,
+                counts.0,
+                counts.1,
+                median(times_ms.iter().copied()),
+                times_ms.iter().copied().fold(0.0, f64::max),
+            );
+        }
+    }
+    Ok(table)
+}
