@@ -61,8 +61,12 @@ impl ClusterState {
 
     /// Iterates over the jobs that have not ended, ordered by name.
     pub fn open_jobs(&self) -> impl Iterator<Item = (&JobName, &Arc<Job>)> {
-        let open = self.open.iter();
-        open.filter_map(|name| self.jobs.get_key_value(name))
+        // Both collections are sorted and few ended jobs are kept, so a merge beats lookups.
+        let mut open = self.open.iter().peekable();
+        self.jobs.iter().filter(move |(name, _)| {
+            while open.next_if(|other| other < name).is_some() {}
+            open.next_if_eq(name).is_some()
+        })
     }
 
     /// Returns the number of jobs that have not ended.

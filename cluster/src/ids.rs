@@ -1,6 +1,8 @@
 //! Newtypes for numbers and names that must not be confused with each other.
 
+use std::cmp::Ordering;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 macro_rules! number {
@@ -77,12 +79,73 @@ fn is_valid_name(text: &str) -> bool {
     starts_alphanumeric && all_are_safe && text.len() <= 63
 }
 
-// Names are stored in many places, so clones share the string.
+/// The text of a name, ordered like a string. Clones share the text. Names are the keys of the
+/// planner's maps, so their first bytes are also stored inline, where they are faster to compare.
+#[derive(Clone)]
+struct NameText {
+    /// The first bytes as big-endian numbers, padded with zeros, which no name contains.
+    prefix: (u64, u64),
+    text: Arc<str>,
+}
+
+impl NameText {
+    const PREFIX_BYTES: usize = 16;
+
+    fn new(text: &str) -> Self {
+        let mut bytes = [0; Self::PREFIX_BYTES];
+        let len = text.len().min(Self::PREFIX_BYTES);
+        bytes[..len].copy_from_slice(&text.as_bytes()[..len]);
+        let prefix = u128::from_be_bytes(bytes);
+        Self {
+            prefix: ((prefix >> 64) as u64, prefix as u64),
+            text: text.into(),
+        }
+    }
+}
+
+impl Ord for NameText {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        match self.prefix.cmp(&other.prefix) {
+            Ordering::Equal if self.text.len() >= Self::PREFIX_BYTES => self.text.cmp(&other.text),
+            order => order,
+        }
+    }
+}
+
+impl PartialOrd for NameText {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for NameText {
+    #[inline]
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for NameText {}
+
+impl Hash for NameText {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.text.hash(state);
+    }
+}
+
+impl fmt::Debug for NameText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.text, f)
+    }
+}
+
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(Arc<str>);
+        pub struct $name(NameText);
 
         impl $name {
             /// Accepts 1 to 63 letters, digits, `-`, `_` or `.`, starting with a letter or digit,
@@ -91,19 +154,19 @@ macro_rules! name {
             /// # Errors
             /// Returns [`BadName`] if `text` breaks this rule.
             pub fn new(text: &str) -> Result<Self, BadName> {
-                if is_valid_name(text) { Ok(Self(text.into())) } else { Err(BadName { name: text.to_owned() }) }
+                if is_valid_name(text) { Ok(Self(NameText::new(text))) } else { Err(BadName { name: text.to_owned() }) }
             }
 
             /// Returns the name as a string.
             #[must_use]
             pub fn as_str(&self) -> &str {
-                &self.0
+                &self.0.text
             }
         }
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
+                f.write_str(self.as_str())
             }
         }
     };
@@ -121,6 +184,17 @@ name!(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_are_ordered_like_their_text() {
+        let stems = [0, 1, 7, 8, 14, 15, 16, 17].map(|len| "m".repeat(len));
+        let texts = stems.map(|stem| ["a", "m", "m-", "z"].map(|end| format!("{stem}{end}")));
+        let texts = texts.as_flattened();
+        for (a, b) in texts.iter().flat_map(|a| texts.iter().map(move |b| (a, b))) {
+            let (first, second) = (JobName::new(a).unwrap(), JobName::new(b).unwrap());
+            assert_eq!((first.cmp(&second), first == second), (a.cmp(b), a == b));
+        }
+    }
 
     #[test]
     fn names_are_safe_in_paths_and_terminals() {

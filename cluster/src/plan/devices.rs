@@ -29,24 +29,27 @@ pub(super) struct Devices {
 impl Devices {
     /// Returns the devices of the connected workers that no process occupies.
     pub(super) fn free(state: &ClusterState, observed: &Observed) -> Self {
-        let (busy_slots, busy_gpus) = (state.busy_slots(), state.busy_gpus());
-        let mut free = Self::default();
-        for (worker, incarnation) in &observed.connected {
-            let node = state.nodes.get(worker);
-            let node = node.filter(|node| node.incarnation == *incarnation);
+        let usable = observed.connected.iter().filter_map(|(worker, current)| {
+            let node = state.nodes.get(worker)?;
             let is_excluded = state.draining.contains(worker) || observed.leaving.contains(worker);
-            let Some(node) = node.filter(|_| !is_excluded) else {
-                continue;
-            };
-            let busy = busy_slots.get(worker).copied().unwrap_or_default();
-            let slots = i64::from(node.num_devices) - i64::from(busy);
-            free.slots.insert(worker.clone(), slots);
+            (node.incarnation == *current && !is_excluded).then_some((worker, node))
+        });
+        let (mut slots, mut gpus) = (Vec::new(), Vec::new());
+        for (worker, node) in usable {
+            slots.push((worker.clone(), i64::from(node.num_devices)));
             if !node.gpus.is_empty() {
                 let healthy = node.gpus.iter().filter(|gpu| gpu.fault.is_none());
-                let gpus = healthy.map(|gpu| gpu.index);
-                let gpus = gpus.filter(|index| !busy_gpus.contains_key(&(worker, *index)));
-                free.gpus.insert(worker.clone(), gpus.collect());
+                gpus.push((worker.clone(), healthy.map(|gpu| gpu.index).collect()));
             }
+        }
+        let mut free = Self {
+            slots: slots.into_iter().collect(),
+            gpus: gpus.into_iter().collect(),
+            has_any: OnceCell::new(),
+        };
+        let jobs = state.open_jobs();
+        for (worker, device) in jobs.flat_map(|(_, job)| job.occupied_devices()) {
+            free.remove(worker, device);
         }
         free
     }
@@ -119,15 +122,19 @@ impl Devices {
 
     /// Marks a device as in use.
     pub(super) fn take(&mut self, location: &DeviceLocation) {
+        self.remove(&location.worker, location.device);
+    }
+
+    fn remove(&mut self, worker: &WorkerName, device: Device) {
         self.has_any.take();
-        match location.device {
+        match device {
             Device::Cpu => {
-                if let Some(slots) = self.slots.get_mut(&location.worker) {
+                if let Some(slots) = self.slots.get_mut(worker) {
                     *slots -= 1;
                 }
             }
             Device::Cuda(index) => {
-                if let Some(gpus) = self.gpus.get_mut(&location.worker) {
+                if let Some(gpus) = self.gpus.get_mut(worker) {
                     gpus.remove(&index);
                 }
             }

@@ -47,14 +47,15 @@ pub struct Plan {
 /// Computes the decisions for every job.
 #[must_use]
 pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_ms: u64) -> Plan {
-    let schedule = queue::schedule(state, observed, timeouts, now_ms);
+    let free = devices::Devices::free(state, observed);
+    let schedule = queue::schedule_on(state, observed, &free, (timeouts, now_ms));
     let mut pass = Pass {
         plan: Plan::default(),
         state,
         observed,
         clock: (timeouts, now_ms),
         schedule: &schedule,
-        reservations: Reservations::new(state, observed, (timeouts, now_ms)),
+        reservations: Reservations::new(state, observed, free, (timeouts, now_ms)),
         num_searches_left: (MAX_WORKERS_SEARCHED / state.nodes.len().max(1)).max(1),
     };
     for decision in &schedule.decisions {

@@ -29,6 +29,7 @@ use std::cmp::Reverse;
 
 pub use decision::{Action, Allotment, Decision, QueueStatus};
 
+use super::devices::Devices;
 use super::observed::Observed;
 use super::timeouts::Timeouts;
 use crate::device::Device;
@@ -64,6 +65,17 @@ pub fn schedule<'a>(
     timeouts: Timeouts,
     now_ms: u64,
 ) -> Schedule<'a> {
+    let free = Devices::free(state, observed);
+    schedule_on(state, observed, &free, (timeouts, now_ms))
+}
+
+/// Like [`schedule`], for a caller that has already found the free devices.
+pub(super) fn schedule_on<'a>(
+    state: &'a ClusterState,
+    observed: &'a Observed,
+    free: &Devices,
+    (timeouts, now_ms): (Timeouts, u64),
+) -> Schedule<'a> {
     let wall_ms = state.stamp_ms.max(observed.wall_ms);
     let mut jobs: Vec<_> = state.open_jobs().collect();
     // The sort is stable, so ties are broken by name.
@@ -74,7 +86,7 @@ pub fn schedule<'a>(
     let is_allotted = needs_allotment(state, &active);
     let mut inventory = None;
     if is_allotted || active.iter().any(|job| !job.has_world()) {
-        let devices = inventory.insert(Inventory::new(state, observed, (timeouts, now_ms)));
+        let devices = inventory.insert(Inventory::new(state, observed, free, (timeouts, now_ms)));
         let mut allocation = Allocation::new(&state.policy, devices, wall_ms);
         claimants::add_all(&mut allocation, devices, &mut decisions);
         let queue = match is_allotted {
@@ -88,7 +100,9 @@ pub fn schedule<'a>(
         }
         if is_allotted {
             verdicts::record(&allocation, queue, &mut decisions);
-            decisions.sort_by_key(|decision| (!decision.job.has_world(), decision.status.position));
+            decisions.sort_by_cached_key(|decision| {
+                (!decision.job.has_world(), decision.status.position)
+            });
         }
     }
     Schedule {

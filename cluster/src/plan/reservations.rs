@@ -48,6 +48,7 @@ impl<'a> Reservations<'a> {
     pub(super) fn new(
         state: &'a ClusterState,
         observed: &'a Observed,
+        free: Devices,
         (timeouts, now_ms): (Timeouts, u64),
     ) -> Self {
         Self {
@@ -55,7 +56,7 @@ impl<'a> Reservations<'a> {
             observed,
             timeouts,
             now_ms,
-            free: Devices::free(state, observed),
+            free,
             unreserved: None,
             waiting: Vec::new(),
             classifier: Classifier::new(state),

@@ -81,10 +81,10 @@ impl<'a> Inventory<'a> {
     pub(super) fn new(
         state: &'a ClusterState,
         observed: &'a Observed,
+        free: &Devices,
         clock: (Timeouts, u64),
     ) -> Self {
         let distinctions = Distinctions::of_open_jobs(state);
-        let free = Devices::free(state, observed);
         let (mut groups, mut ids) = (Vec::new(), BTreeMap::new());
         let mut by_worker = Vec::new();
         for (worker, node) in &state.nodes {
