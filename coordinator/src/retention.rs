@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use muster_cluster::policy::Retention;
 use muster_coordinator_core::Coordinator;
-use muster_coordinator_core::retention::{self, FinishedJob, MAX_BATCH_LEN, MIN_AGE_MS, Removal};
+use muster_coordinator_core::retention::{self, FinishedJob, MIN_AGE_MS, Removal};
 use tonic::Status;
 
 use crate::driver_handle::Handle;
@@ -101,18 +101,28 @@ impl Enforcer {
 
     /// Commits the removals one batch at a time, and logs those that took effect.
     async fn remove(&self, removals: &[Removal]) -> Result<(), Status> {
-        for batch in removals.chunks(MAX_BATCH_LEN) {
-            let command = retention::command(batch);
+        for batch in retention::batches(removals) {
+            let command = retention::command(&batch);
+            let with_folders = move |coordinator: &Coordinator, _| -> Vec<_> {
+                let with_folder = |removal: Removal| {
+                    let job = coordinator.job(&removal.job.key.name);
+                    let folder = job.and_then(|job| Some(job.latest_manifest()?.folder.clone()));
+                    (removal, folder)
+                };
+                batch.into_iter().map(with_folder).collect()
+            };
+            let mut batch = self.driver.read(true, with_folders).await?;
             self.driver.apply(None, None, command).await?;
-            let mut batch = batch.to_vec();
             let removed = move |coordinator: &Coordinator, _| {
-                batch.retain(|Removal { job, .. }| {
+                batch.retain(|(Removal { job, .. }, _)| {
                     coordinator.job_key(&job.key.name).as_ref() != Some(&job.key)
                 });
                 batch
             };
-            for Removal { job, reason } in self.driver.read(true, removed).await? {
-                tracing::info!("job {}: removed, because {reason}", job.key.name);
+            for (Removal { job, reason }, folder) in self.driver.read(true, removed).await? {
+                let note = folder.map(|folder| format!("; its checkpoints remain in {folder:?}"));
+                let (name, note) = (job.key.name, note.unwrap_or_default());
+                tracing::info!("job {name}: removed, because {reason}{note}");
             }
         }
         Ok(())

@@ -43,6 +43,13 @@ impl ClusterState {
         let mut pending = BTreeMap::new();
         for (name, condition) in &spec.queue.after {
             let Some(job) = self.jobs.get(name) else {
+                // Retention may have removed a dependency that this job has already seen end.
+                if self.jobs.get(&spec.name).is_some_and(|existing| {
+                    existing.spec.queue.after.get(name) == Some(condition)
+                        && !existing.queue.pending.contains_key(name)
+                }) {
+                    continue;
+                }
                 return Err(Refusal::Queue(format!(
                     "job {} depends on job {name}, which does not exist; submit that job first",
                     spec.name

@@ -4,7 +4,7 @@
 //! the memory. A job moves back into the cluster state when a log entry refers to it. A job that a
 //! client only views is decoded on demand.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use muster_cluster::command::ResolveJob;
@@ -37,6 +37,9 @@ struct ArchivedJob {
     removal_round: u64,
     /// Whether the cluster's file stores hold the job's checkpoints.
     has_copies: bool,
+    /// Whether the job has checkpoints and has not completed.
+    is_resumable: bool,
+    array: Option<JobName>,
 }
 
 /// A job and the progress derived from its events.
@@ -51,6 +54,8 @@ impl Archive {
             ended_ms: ended_ms(&state),
             removal_round: progress.removal_round,
             has_copies: has_copies(&state),
+            is_resumable: is_resumable(&state),
+            array: job.spec.queue.array.clone(),
         };
         self.jobs.insert(name, archived);
     }
@@ -84,23 +89,40 @@ impl Archive {
         Ok(job)
     }
 
-    /// Removes jobs permanently, each unless it was submitted again after the given end time.
-    /// Returns whether any job was removed.
-    pub(crate) fn forget(&mut self, jobs: &BTreeMap<JobName, u64>) -> bool {
-        let mut next_round = None;
+    /// Removes jobs permanently, each unless it was submitted again after the given end time. An
+    /// array is removed whole or not at all. Returns whether any job was removed.
+    pub(crate) fn forget(
+        &mut self,
+        jobs: &BTreeMap<JobName, u64>,
+        open_arrays: &BTreeSet<&JobName>,
+    ) -> bool {
+        // The newest process id of each job to remove.
+        let mut expired = BTreeMap::new();
         for (name, ended_ms) in jobs {
             let job = self.jobs.get(name).filter(|job| !job.has_copies);
             let state = job.and_then(|job| convert::decode_job_state(&job.state).ok());
             // Replicas may derive different end times for a job of an earlier build, but they
             // agree on the time of its submission.
             if let Some(state) = state.filter(|state| state.submitted_ms <= *ended_ms) {
-                self.jobs.remove(name);
-                let round = state.newest_process.max(self.removal_round + 1);
-                next_round = next_round.max(Some(round));
+                expired.insert(name, state.newest_process);
             }
         }
-        self.removal_round = next_round.unwrap_or(self.removal_round);
-        next_round.is_some()
+        let mut kept_arrays: BTreeSet<&JobName> = open_arrays.iter().copied().collect();
+        for (name, job) in &self.jobs {
+            kept_arrays.extend(job.array.as_ref().filter(|_| !expired.contains_key(name)));
+        }
+        expired.retain(|name, _| {
+            let array = self.jobs.get(*name).and_then(|job| job.array.as_ref());
+            array.is_none_or(|array| !kept_arrays.contains(array))
+        });
+        let Some(&newest_process) = expired.values().max() else {
+            return false;
+        };
+        for name in expired.into_keys() {
+            self.jobs.remove(name);
+        }
+        self.removal_round = newest_process.max(self.removal_round + 1);
+        true
     }
 
     pub(crate) fn removal_round_of(&self, name: &JobName) -> Option<u64> {
@@ -113,6 +135,8 @@ impl Archive {
             ended_ms: job.ended_ms,
             num_bytes: job.state.len() as u64 + job.event_bytes,
             has_copies: job.has_copies,
+            is_resumable: job.is_resumable,
+            array: job.array.clone(),
             is_followed: false,
         })
     }
@@ -136,6 +160,8 @@ impl Archive {
             ended_ms: job.ended_ms,
             removal_round: job.removal_round,
             has_copies: job.has_copies,
+            is_resumable: job.is_resumable,
+            array: job.array.as_ref().map(ToString::to_string),
         })
     }
 
@@ -145,6 +171,7 @@ impl Archive {
         // Earlier builds stored no summary. An undecodable job is kept forever.
         if job.ended_ms == 0 {
             let state = convert::decode_job_state(&job.state);
+            job.is_resumable = state.as_ref().is_ok_and(is_resumable);
             (job.ended_ms, job.has_copies) =
                 state.map_or((0, true), |state| (ended_ms(&state), has_copies(&state)));
         }
@@ -154,6 +181,8 @@ impl Archive {
             ended_ms: job.ended_ms,
             removal_round: job.removal_round,
             has_copies: job.has_copies,
+            is_resumable: job.is_resumable,
+            array: job.array.as_deref().map(convert::job_name).transpose()?,
         };
         self.jobs.insert(convert::job_name(&job.name)?, archived);
         Ok(())
@@ -194,6 +223,13 @@ fn has_copies(job: &v1::JobState) -> bool {
     let manifests = (previous.flat_map(|found| &found.manifests)).chain(&job.manifests);
     let mut files = manifests.flat_map(|manifest| &manifest.files);
     files.any(|file| !file.holders.is_empty())
+}
+
+/// Whether a job has checkpoints and has not completed.
+fn is_resumable(job: &v1::JobState) -> bool {
+    let kind = job.outcome.as_ref().map(|outcome| outcome.kind);
+    kind != Some(v1::OutcomeKind::Completed as i32)
+        && (!job.manifests.is_empty() || job.previous_checkpoints.is_some())
 }
 
 /// Converts a job to its snapshot message.

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use muster_cluster::command::{Command, QueueCommand};
+use muster_cluster::ids::JobName;
 use muster_cluster::policy::Retention;
 use muster_cluster::quantity::format_duration_ms;
 
@@ -14,8 +15,8 @@ pub const MIN_AGE_MS: u64 = 5_000;
 /// The time for which a job is kept after its end while a client is reading its events.
 const MIN_FOLLOWED_AGE_MS: u64 = 600_000;
 
-/// The maximum number of jobs that one log entry removes.
-pub const MAX_BATCH_LEN: usize = 500;
+/// The maximum number of jobs that one log entry removes, unless they form one array.
+const MAX_BATCH_LEN: usize = 500;
 
 /// A finished job, as retention sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,8 +30,19 @@ pub struct FinishedJob {
     /// Whether the cluster's file stores hold its checkpoints. Only the job's record locates those
     /// files and keeps them on two machines, so the job is never removed.
     pub has_copies: bool,
+    /// Whether it has checkpoints and has not completed. Its next submission would start over if it
+    /// were removed, so only the age limit applies, which its owner can predict.
+    pub is_resumable: bool,
+    /// The array that it belongs to.
+    pub array: Option<JobName>,
     /// Whether a client is reading its events. The IO layer sets this.
     pub is_followed: bool,
+}
+
+impl FinishedJob {
+    fn shares_array(&self, other: &Self) -> bool {
+        self.array.is_some() && self.array == other.array
+    }
 }
 
 /// The decision to remove a job.
@@ -80,6 +92,9 @@ impl fmt::Display for Reason {
 
 /// Returns the jobs to remove, oldest first. Hooks have been notified of every job that ended at or
 /// before `notified_until_ms`.
+///
+/// An array counts as one job that ended with its last member. A dependency on an array could
+/// otherwise be met although a removed member had failed.
 #[must_use]
 pub fn plan(
     limits: Retention,
@@ -87,34 +102,61 @@ pub fn plan(
     now_ms: u64,
     notified_until_ms: u64,
 ) -> Vec<Removal> {
-    jobs.retain(|job| !job.has_copies);
-    jobs.sort_unstable_by(|a, b| (a.ended_ms, &a.key).cmp(&(b.ended_ms, &b.key)));
-    let mut total_bytes: u64 = jobs.iter().map(|job| job.num_bytes).sum();
+    jobs.sort_by(|a, b| (&a.array, a.ended_ms).cmp(&(&b.array, b.ended_ms)));
+    let mut groups: Vec<&[FinishedJob]> = jobs.chunk_by(FinishedJob::shares_array).collect();
+    groups.retain(|group| !group.iter().any(|job| job.has_copies));
+    groups.sort_by_key(|group| ended_ms(group));
+    let mut total_bytes: u64 = groups.iter().filter_map(|it| counted_bytes(it)).sum();
     let mut removals = Vec::new();
-    for job in jobs {
-        let age_ms = now_ms.saturating_sub(job.ended_ms);
-        let reason = match (limits.max_age_ms, limits.max_bytes) {
+    for group in groups {
+        let (age_ms, num_bytes) = (now_ms.saturating_sub(ended_ms(group)), counted_bytes(group));
+        let reason = match (limits.max_age_ms, limits.max_bytes.zip(num_bytes)) {
             (Some(max_age_ms), _) if age_ms > max_age_ms => Reason::Age { max_age_ms },
-            (_, Some(max_bytes)) if total_bytes > max_bytes => Reason::Size {
+            (_, Some((max_bytes, _))) if total_bytes > max_bytes => Reason::Size {
                 total_bytes,
                 max_bytes,
             },
-            _ => break,
+            _ => continue,
         };
         // A job that must wait is removed later, so no newer job is removed in its place.
-        total_bytes -= job.num_bytes;
-        let min_age_ms = match job.is_followed {
+        total_bytes -= num_bytes.unwrap_or_default();
+        let min_age_ms = match group.iter().any(|job| job.is_followed) {
             true => MIN_FOLLOWED_AGE_MS,
             false => MIN_AGE_MS,
         };
-        if age_ms >= min_age_ms && job.ended_ms <= notified_until_ms {
-            removals.push(Removal { job, reason });
+        if age_ms >= min_age_ms && ended_ms(group) <= notified_until_ms {
+            removals.extend(group.iter().cloned().map(|job| Removal { job, reason }));
         }
     }
     removals
 }
 
-/// Returns the command that carries out a batch of at most [`MAX_BATCH_LEN`] removals.
+fn ended_ms(group: &[FinishedJob]) -> u64 {
+    group.last().map_or(0, |job| job.ended_ms)
+}
+
+/// Returns the size of a job or an array, or `None` if the size limit does not apply to it.
+fn counted_bytes(group: &[FinishedJob]) -> Option<u64> {
+    let size = |job: &FinishedJob| (!job.is_resumable).then_some(job.num_bytes);
+    group.iter().map(size).sum()
+}
+
+/// Splits planned removals into the batches of single log entries. No array is split.
+#[must_use]
+pub fn batches(removals: &[Removal]) -> Vec<Vec<Removal>> {
+    let mut batches: Vec<Vec<Removal>> = Vec::new();
+    for group in removals.chunk_by(|a, b| a.job.shares_array(&b.job)) {
+        match batches.last_mut() {
+            Some(batch) if batch.len() + group.len() <= MAX_BATCH_LEN => {
+                batch.extend_from_slice(group);
+            }
+            _ => batches.push(group.to_vec()),
+        }
+    }
+    batches
+}
+
+/// Returns the command that carries out one of the [`batches`].
 #[must_use]
 pub fn command(batch: &[Removal]) -> Command {
     let jobs = batch.iter().map(|removal| &removal.job);
@@ -137,6 +179,8 @@ mod tests {
             ended_ms: NOW_MS - age_s * 1000,
             num_bytes: 100,
             has_copies: false,
+            is_resumable: false,
+            array: None,
             is_followed: false,
         }
     }
@@ -192,6 +236,36 @@ mod tests {
         assert_eq!(removed(limits(Some(0), None), &jobs, u64::MAX), "a c");
         assert_eq!(removed(limits(Some(0), None), &jobs, NOW_MS - 5_001), "a");
         assert_eq!(removed(limits(None, Some(200)), &jobs, u64::MAX), "a");
+    }
+
+    #[test]
+    fn only_the_age_limit_removes_a_job_that_can_resume() {
+        let resumable = FinishedJob {
+            is_resumable: true,
+            ..job("a", 30)
+        };
+        let jobs = [resumable, job("b", 20), job("c", 10)];
+        assert_eq!(removed(limits(None, Some(100)), &jobs, u64::MAX), "b");
+        assert_eq!(removed(limits(Some(25), None), &jobs, u64::MAX), "a");
+    }
+
+    #[test]
+    fn array_is_removed_whole_and_in_one_batch() {
+        let member = |name: &str, age_s| FinishedJob {
+            array: JobName::new("x").ok(),
+            ..job(name, age_s)
+        };
+        let jobs = [member("x-0", 90), job("a", 50), member("x-1", 20)];
+        assert_eq!(removed(limits(Some(30), None), &jobs, u64::MAX), "a");
+        let all = removed(limits(None, Some(100)), &jobs, u64::MAX);
+        assert_eq!(all, "a x-0 x-1");
+
+        let singles = (0..600).map(|index| job(&format!("a{index}"), 50));
+        let members = (0..600).map(|index| member(&format!("x-{index}"), 20));
+        let jobs = singles.chain(members).collect();
+        let removals = plan(limits(Some(0), None), jobs, NOW_MS, u64::MAX);
+        let lengths: Vec<usize> = batches(&removals).iter().map(Vec::len).collect();
+        assert_eq!(lengths, [500, 100, 600]);
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! Applies the removal of finished jobs, and separates later jobs from removed ones with the same
 //! name. The `retention` module decides which jobs to remove.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use muster_cluster::ids::{JobName, ProcessId};
 use muster_cluster::policy::Retention;
+use muster_cluster::state::ClusterState;
 
 use super::Coordinator;
 use crate::job_key::{JobKey, folder_id};
@@ -13,10 +14,13 @@ use crate::job_progress::JobProgress;
 use crate::retention::FinishedJob;
 
 impl Coordinator {
-    /// Returns every job that has ended.
+    /// Returns every job that has ended, except those of an array with an open job.
     #[must_use]
     pub fn finished_jobs(&self) -> Vec<FinishedJob> {
-        self.archive.finished_jobs().collect()
+        let open = open_arrays(&self.state);
+        let jobs = self.archive.finished_jobs();
+        jobs.filter(|job| job.array.as_ref().is_none_or(|array| !open.contains(array)))
+            .collect()
     }
 
     /// Returns the key under which a job's files are stored, or `None` if no job has this name.
@@ -39,7 +43,7 @@ impl Coordinator {
     /// Removes finished jobs, unless retention has been turned off since the leader chose them.
     pub(super) fn remove_jobs(&mut self, jobs: &BTreeMap<JobName, u64>) {
         if self.state.policy.retention != Retention::default() {
-            self.snapshots.has_removals |= self.archive.forget(jobs);
+            self.snapshots.has_removals |= self.archive.forget(jobs, &open_arrays(&self.state));
         }
     }
 
@@ -61,4 +65,11 @@ impl Coordinator {
         self.job_progress(name)
             .is_some_and(|progress| (1..=progress.removal_round).contains(&process))
     }
+}
+
+/// Returns the arrays that have an open job.
+fn open_arrays(state: &ClusterState) -> BTreeSet<&JobName> {
+    let jobs = state.open_jobs();
+    jobs.filter_map(|(_, job)| job.spec.queue.array.as_ref())
+        .collect()
 }

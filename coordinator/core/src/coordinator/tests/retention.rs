@@ -1,6 +1,7 @@
 //! Tests of the removal of finished jobs, and of the reuse of their names.
 
 use muster_cluster::command::QueueCommand;
+use muster_cluster::job::queue::{Condition, QueueSpec};
 use muster_cluster::policy::Policy;
 
 use super::*;
@@ -157,4 +158,60 @@ fn end_time_of_a_job_from_an_earlier_build_is_derived_from_its_progress() {
     let mut archive = Archive::default();
     archive.insert_encoded(stored).unwrap();
     assert_eq!(archive.finished_jobs().next().unwrap().ended_ms, expected);
+}
+
+/// Submits a job and cancels it, with the request ids `id` and `id + 1`.
+fn submit_and_cancel(harness: &mut Harness, id: u8, name: &str, queue: &QueueSpec) {
+    let job = JobName::new(name).unwrap();
+    let submission = submission();
+    let mut spec = Box::new(harness::resolve_job(&submission, None).unwrap());
+    (spec.name, spec.queue) = (job.clone(), queue.clone());
+    let spec = Some(spec);
+    let reply = harness.request(id, Command::Submit { submission, spec });
+    assert!(
+        matches!(
+            reply,
+            Reply::Applied {
+                response: Ok(_),
+                ..
+            }
+        ),
+        "{reply:?}"
+    );
+    let reason = StopReason::Cancelled;
+    harness.request(id + 1, Command::Stop { job, reason });
+}
+
+#[test]
+fn array_is_kept_if_it_gains_a_job_after_the_decision() {
+    let mut harness = Harness::new();
+    let queue = QueueSpec {
+        array: JobName::new("x").ok(),
+        ..QueueSpec::default()
+    };
+    submit_and_cancel(&mut harness, 1, "x-0", &queue);
+    let forget = decide(&mut harness, &[]);
+    submit_and_cancel(&mut harness, 3, "x-1", &queue);
+    harness.request(101, forget);
+    let snapshot = decode(&harness.coordinator.snapshot().encode());
+    let arrays: Vec<_> = snapshot
+        .archive
+        .finished_jobs()
+        .map(|it| it.array)
+        .collect();
+    assert_eq!(arrays, [queue.array.clone(), queue.array]);
+}
+
+#[test]
+fn job_can_be_submitted_again_after_its_dependency_is_removed() {
+    let mut harness = cancelled_job();
+    let forget = decide(&mut harness, &[]);
+    let queue = QueueSpec {
+        after: [(name(), Condition::Any)].into(),
+        ..QueueSpec::default()
+    };
+    submit_and_cancel(&mut harness, 3, "next", &queue);
+    harness.request(101, forget);
+    assert!(harness.coordinator.job(&name()).is_none());
+    submit_and_cancel(&mut harness, 5, "next", &queue);
 }
