@@ -44,6 +44,6 @@ else:
         try:
             from muster._training import Run, Step, Stream
         except ModuleNotFoundError as error:
-            # Without PyTorch, `from muster import client` works, and `muster.Run` raises this error.
+            # Without PyTorch, the client still works, and `muster.Run` raises this error.
             if error.name != "torch":
                 raise

@@ -256,6 +256,7 @@ except ModuleNotFoundError as error:
 
     def test_invalid_job(self):
         for options, message in [
+            ({"labels": {"rack": "a,pool=x"}}, "contains a comma"),
             ({"overrides": {"program.comand": ["true"]}}, 'did you mean "command"'),
             ({"overrides": {"workers.max": "1,2"}}, "workers.max is the string"),
             ({"overrides": {"workers.max": None}}, "workers.max has the type NoneType"),

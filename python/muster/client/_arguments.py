@@ -80,3 +80,11 @@ def _toml(path: str, value: object, is_array: bool) -> str:
     raise InvalidRequestError(
         f"overrides: {path} has the type {type(value).__name__}; expected a string, path, number, boolean or list"
     )
+
+
+def list_flag(name: str, *values: str) -> list[str]:
+    """Like :func:`flag`, for a flag whose values the command splits at commas."""
+    for value in values:
+        if "," in value:
+            raise InvalidRequestError(f"--{name} value {value!r} contains a comma; pass each item separately")
+    return flag(name, *values)

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from datetime import timedelta
 from typing import Any
 
-from muster.client._arguments import array_spec, duration, flag, job_name, job_names, settings
+from muster.client._arguments import array_spec, duration, flag, job_name, job_names, list_flag, settings
 from muster.client._command import Command, find_binary, start
 from muster.client._errors import InvalidRequestError, JobFailedError, MusterError, WaitTimeoutError
 from muster.client._records import Job, JobRef, JobResult, JobStatus, LogLine, Submission, from_json
@@ -94,10 +94,10 @@ class Client:
             *flag("priority", priority),
             *flag("team", team),
             *flag("time-limit", duration(time_limit)),
-            *flag("after", *job_names(after)),
-            *flag("after-failure", *job_names(after_failure)),
-            *flag("after-any", *job_names(after_any)),
-            *flag("label", *(f"{key}={value}" for key, value in (labels or {}).items())),
+            *list_flag("after", *job_names(after)),
+            *list_flag("after-failure", *job_names(after_failure)),
+            *list_flag("after-any", *job_names(after_any)),
+            *list_flag("label", *(f"{key}={value}" for key, value in (labels or {}).items())),
             *flag("gpu-model", gpu_model),
             *(["--hold"] if hold else []),
             *flag("array", array_spec(array, array_limit)),
