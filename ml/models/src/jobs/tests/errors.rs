@@ -68,17 +68,17 @@ fn unknown_keys_and_sections_suggest_the_nearest_match() {
             [optimizer] => [optimiser]
                 job.toml:20: unknown section [optimiser]; did you mean [optimizer]?
             [optimizer] => [fruit]
-                job.toml:20: unknown section [fruit]; expected one of model, data, train, optimizer, schedule, workers, checkpoint
+                job.toml:20: unknown section [fruit]; expected one of model, data, train, optimizer, schedule, workers, checkpoint, queue
             name = "digits" => seed = 7
                 job.toml:1: unknown key "seed" at the top level; did you mean "seed" in [train]?
             name = "digits" => title = "digits"
-                job.toml:1: unknown key "title" at the top level; expected name or a section: model, data, train, optimizer, schedule, workers, checkpoint
+                job.toml:1: unknown key "title" at the top level; expected name or a section: model, data, train, optimizer, schedule, workers, checkpoint, queue
             name = "digits" => train = 3
                 job.toml:13: invalid TOML: duplicate key
             name = "digits" => "train.seed" = 7
                 job.toml:1: unknown key "train.seed" at the top level; did you mean "seed" in [train]?
             name = "digits" => "" = 7
-                job.toml:1: unknown key "" at the top level; expected name or a section: model, data, train, optimizer, schedule, workers, checkpoint
+                job.toml:1: unknown key "" at the top level; expected name or a section: model, data, train, optimizer, schedule, workers, checkpoint, queue
             [workers] => [[workers]]
                 job.toml:32: workers is an array of tables; expected a section: [workers] followed by its keys
             seed = 7 => "a\"b\u001b" = 1
