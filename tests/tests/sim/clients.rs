@@ -1,7 +1,7 @@
 //! Simulated clients, which retry each request until a coordinator answers.
 
 use muster_cluster::apply::Effect;
-use muster_cluster::command::Command;
+use muster_cluster::command::{Command, QueueCommand};
 use muster_cluster::ids::{JobName, WorkerName};
 use muster_cluster::state::StopReason;
 use muster_coordinator_core::Reply;
@@ -66,7 +66,7 @@ pub(super) struct PendingRequest {
 }
 
 impl Sim {
-    fn enqueue_request(&mut self, command: Command) {
+    pub(super) fn enqueue_request(&mut self, command: Command) {
         // A new request cancels the retries of an older one that it supersedes.
         self.requests
             .retain(|_, older| match (&older.command, &command) {
@@ -143,7 +143,8 @@ impl Sim {
         let Some(PendingRequest { command, .. }) = self.requests.remove(&number) else {
             return;
         };
-        if matches!(command, Command::Submit { .. }) {
+        // The audit of a queue simulation checks the responses.
+        if matches!(command, Command::Submit { .. }) && self.queue.is_none() {
             self.is_submitting = false;
             if !matches!(
                 response,
@@ -185,7 +186,11 @@ impl Sim {
 
 fn summarize(command: &Command) -> String {
     match command {
-        Command::Submit { .. } => "submit".to_owned(),
+        Command::Submit { submission, .. } => {
+            let words: Vec<&str> = submission.draft.split_whitespace().collect();
+            format!("submit {} {}", submission.owner, words.join(" "))
+        }
+        Command::Queue(QueueCommand::SetPolicy(policy)) => format!("policy {:?}", policy.text),
         command => format!("{command:?}"),
     }
 }

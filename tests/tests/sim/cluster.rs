@@ -1,35 +1,25 @@
 //! The simulated cluster: its processes, the event loop and the final checks, all on one thread.
-//! Fault injection is in `faults`, and client requests are in `clients`.
+//! Fault injection is in `faults`, client requests are in `clients`, and the checks of each state
+//! are in `checks`.
 //!
 //! A world is the job's current process group. An incarnation is one run of a daemon.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
-use std::sync::Arc;
 
 use muster_cluster::ids::ProcessId;
-use muster_cluster::job::spec::Partition;
-use muster_cluster::state::{Job, OutcomeKind, Phase, World};
 
-use super::clients::{PendingRequest, job_name};
+use super::clients::PendingRequest;
 use super::control::ControlPlane;
-use super::env::{Env, Failpoint, PlantedBug};
+use super::env::{Env, PlantedBug};
 use super::faults::{PendingFault, Profile};
-use super::files::Files;
-use super::net::{Event, FollowUp, MS, Message, Net, Node, SECOND, Time, Timer};
+use super::net::{Event, FollowUp, MS, Message, Net, Node, Time, Timer};
 use super::oracle::{Counts, Oracle};
+use super::queue::{Coverage, QueueRun};
 use super::rank::Rank;
 use super::rng::Rng;
 use super::worker::Worker;
 
-/// Time allowed for the job to complete after the last fault. A partitioned model gets more time,
-/// because its ranks communicate many times per step.
-const COMPLETION_TIMEOUT: Time = 30 * SECOND;
-const PARTITIONED_COMPLETION_TIMEOUT: Time = 90 * SECOND;
-
-/// Time allowed for the processes of a finished job to exit.
-const SHUTDOWN_TIMEOUT: Time = 15 * SECOND;
+mod checks;
 
 /// The maximum number of events in a run. No seed comes close to it.
 const MAX_EVENTS: u64 = 3_000_000;
@@ -41,7 +31,7 @@ pub(super) struct Sim {
     pub(super) control: ControlPlane,
     pub(super) workers: BTreeMap<u32, Worker>,
     /// For each host, the number of times its worker was started and its device count.
-    host_records: BTreeMap<u32, (u64, u32)>,
+    pub(super) host_records: BTreeMap<u32, (u64, u32)>,
     pub(super) ranks: BTreeMap<u32, Rank>,
     /// Processes whose machine crashed. Connections to them hang instead of being refused.
     pub(super) crashed: BTreeSet<Node>,
@@ -55,7 +45,8 @@ pub(super) struct Sim {
     /// For each coordinator, the log index up to which its state was compared with its peers.
     checked_indexes: BTreeMap<u64, u64>,
     pub(super) is_submitting: bool,
-    checkpoint_step: Option<u64>,
+    /// The users, policies and jobs of a queue simulation; `None` in a run with one job.
+    pub(super) queue: Option<QueueRun>,
 }
 
 /// The outcome of a run.
@@ -65,6 +56,7 @@ pub(crate) struct Report {
     /// The log, followed by the final state of every process if an invariant was violated.
     pub(crate) log: Vec<String>,
     pub(crate) counts: Counts,
+    pub(crate) coverage: Coverage,
     pub(crate) elapsed: Time,
     pub(crate) num_events: u64,
 }
@@ -73,7 +65,20 @@ pub(crate) struct Report {
 ///
 /// `size` is the number of coordinators. If it is `None`, it is derived from the seed.
 pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, enable_log: bool) -> Report {
-    let mut sim = Sim::new(seed, size, bug, enable_log);
+    let mut rng = Rng::new(seed ^ 0xfa17);
+    let profile = Profile::for_one_job(&mut rng, seed, bug);
+    let control = ControlPlane::from_seed(seed, size);
+    let mut sim = Sim::new(seed, rng, profile, control, bug, enable_log);
+    sim.submit();
+    run_to_end(sim)
+}
+
+/// Injects the faults of a simulation, and runs it until it finishes or violates an invariant.
+pub(super) fn run_to_end(mut sim: Sim) -> Report {
+    let (first, duration) = (sim.profile.first_fault_at, sim.profile.fault_duration);
+    let net = &mut sim.env.net;
+    net.set_timer(Node::Simulator, first, Timer::InjectFault);
+    net.set_timer(Node::Simulator, duration, Timer::StopFaults);
     let mut num_events = 0;
     while sim.env.oracle.violation().is_none() && !sim.is_finished() {
         num_events += 1;
@@ -96,27 +101,22 @@ pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, enable_log: boo
 }
 
 impl Sim {
-    fn new(seed: u64, size: Option<u64>, bug: PlantedBug, enable_log: bool) -> Self {
-        let mut rng = Rng::new(seed ^ 0xfa17);
-        let mut profile = Profile::sample(&mut rng, bug.needs_segments());
-        let may_partition = profile.redundancy != "full" && bug == PlantedBug::NoBug;
-        if may_partition && !seed.is_multiple_of(3) || bug == PlantedBug::DiscardPartialSums {
-            profile.partition = match seed / 3 % 5 {
-                0 => Partition::Segments,
-                1 => Partition::Auto,
-                2 => Partition::Stages(None),
-                3 => Partition::Stages(Some(2)),
-                _ => Partition::Stages(Some(4)),
-            };
-        }
-        profile.stops_early = seed % 4 == 3 && bug == PlantedBug::NoBug;
-        let control = ControlPlane::from_seed(seed, size);
+    /// Starts the coordinators and the workers.
+    pub(super) fn new(
+        seed: u64,
+        rng: Rng,
+        profile: Profile,
+        control: ControlPlane,
+        bug: PlantedBug,
+        enable_log: bool,
+    ) -> Self {
         let env = Env {
             net: Net::new(seed),
             oracle: Oracle::new(),
             bug,
             collective: super::group::CollectiveMode::from_seed(seed),
-            files: Rc::new(RefCell::new(Files::new(seed % 7 == 2))),
+            jobs: BTreeMap::new(),
+            is_disk_sometimes_full: seed % 7 == 2,
             delayed_reports: Vec::new(),
             hit_failpoints: Vec::new(),
             spawns: Vec::new(),
@@ -143,7 +143,7 @@ impl Sim {
             last_observed_index: 0,
             checked_indexes: BTreeMap::new(),
             is_submitting: false,
-            checkpoint_step: None,
+            queue: None,
         };
         let profile = format!("{:?} {:?}", sim.profile, sim.control);
         sim.env.log(format_args!("{profile}"));
@@ -151,15 +151,6 @@ impl Sim {
         for _ in 0..sim.profile.num_workers {
             sim.add_worker();
         }
-        sim.submit();
-        let first = sim.profile.first_fault_at;
-        sim.env
-            .net
-            .set_timer(Node::Simulator, first, Timer::InjectFault);
-        let duration = sim.profile.fault_duration;
-        sim.env
-            .net
-            .set_timer(Node::Simulator, duration, Timer::StopFaults);
         sim
     }
 
@@ -215,7 +206,7 @@ impl Sim {
         }
         for rank in pids.iter().filter_map(|pid| self.ranks.remove(pid)) {
             let process = ProcessId(rank.key.process);
-            self.env.oracle.segments.record_exit(process);
+            self.env.oracle.segments(&rank.key.job).record_exit(process);
         }
         let timer = Timer::Restart(worker.node());
         self.env.net.set_timer(Node::Simulator, downtime, timer);
@@ -232,7 +223,7 @@ impl Sim {
         };
         self.env.log(format_args!("-- p{pid} exits: {reason}"));
         let process = ProcessId(rank.key.process);
-        self.env.oracle.segments.record_exit(process);
+        self.env.oracle.segments(&rank.key.job).record_exit(process);
         self.env.net.on_process_exit(Node::Rank { pid });
         let worker = self.workers.get(&rank.host);
         if let Some(worker) = worker.filter(|worker| worker.incarnation == rank.worker_incarnation)
@@ -307,6 +298,7 @@ impl Sim {
             Timer::InjectGroupFault => self.inject_next_group_fault(),
             Timer::OperatorStep => self.run_operator_step(),
             Timer::Read => self.start_read(),
+            Timer::PollQueue => self.poll_queue(),
             _ => {}
         }
     }
@@ -327,6 +319,7 @@ impl Sim {
             self.terminate_rank(pid, &reason);
         }
         for (point, node) in std::mem::take(&mut self.env.hit_failpoints) {
+            self.record_failed_ranks_at(point, node);
             self.on_failpoint(point, node);
             self.on_group_failpoint(point, node);
         }
@@ -334,108 +327,8 @@ impl Sim {
         self.check_job_end();
     }
 
-    // Checks.
-
-    pub(super) fn job(&self) -> Option<Arc<Job>> {
-        self.control.leader()?.state_machine.job(&job_name())
-    }
-
-    /// Checks a coordinator's state if it has applied more entries than any coordinator before.
-    pub(super) fn observe(&mut self, id: u64) {
-        let Some(process) = self.control.process(id) else {
-            return;
-        };
-        // Only log entries change a job, and inspecting a finished job decodes it each time.
-        let applied = process.applied();
-        if self.checked_indexes.insert(id, applied) == Some(applied) {
-            return;
-        }
-        let Some(job) = process.state_machine.job(&job_name()) else {
-            return;
-        };
-        self.env.oracle.check_world(&job);
-        if applied <= self.last_observed_index {
-            return;
-        }
-        self.last_observed_index = applied;
-        let find_survivor = |world: &World| {
-            let ranks = world.ranks.iter().find_map(|placement| {
-                let mut ranks = self.ranks.values();
-                ranks.find(|rank| {
-                    let worker = self.workers.get(&rank.host);
-                    rank.key.process == placement.process.0
-                        && worker.is_some_and(|worker| {
-                            let incarnation = placement.location.incarnation.0;
-                            worker.incarnation == rank.worker_incarnation
-                                && worker.incarnation == incarnation
-                        })
-                        && rank
-                            .step()
-                            .is_some_and(|step| step > job.committed_step().0)
-                })
-            });
-            ranks.map(|rank| format!("p{} at step {:?}", rank.pid, rank.step()))
-        };
-        self.env
-            .oracle
-            .observe(&job, process.events(), find_survivor);
-        let latest_step = job.latest_manifest().map(|manifest| manifest.step.0);
-        if latest_step != self.checkpoint_step {
-            self.checkpoint_step = latest_step;
-            let node = process.node();
-            self.env.hit_failpoint(Failpoint::Committed, node);
-        }
-    }
-
-    /// Detects from the leader's state that the job has ended.
-    fn check_job_end(&mut self) {
-        if self.completed_at.is_some() {
-            return;
-        }
-        let Some(job) = self.job() else { return };
-        let outcome_kind = match &job.phase {
-            Phase::Ended(outcome) => Some(outcome.kind),
-            _ => None,
-        };
-        match outcome_kind {
-            Some(OutcomeKind::Completed) => {
-                self.completed_at = Some(self.env.net.now);
-                self.check_segments();
-                self.stop_faults();
-            }
-            Some(_) if !self.is_submitting => {
-                self.is_submitting = true;
-                let delay = (10 * MS, 2 * SECOND);
-                let timer = Timer::FollowUp(FollowUp::Submit);
-                self.env.net.set_random_timer(Node::Simulator, delay, timer);
-            }
-            _ => {}
-        }
-    }
-
-    /// Checks that every rank holds its assigned segments (slices of the optimizer state) when the
-    /// job completes.
-    fn check_segments(&mut self) {
-        let Some(world) = self.env.oracle.last_world().cloned() else {
-            return;
-        };
-        if world.segments.is_empty() {
-            return;
-        }
-        for rank in self.ranks.values() {
-            let process = ProcessId(rank.key.process);
-            let oracle = &mut self.env.oracle;
-            let violation = oracle
-                .segments
-                .check_final_segments(process, rank.segments(), &world);
-            if let Some(violation) = violation {
-                oracle.add_violation(violation);
-            }
-        }
-    }
-
     /// Stops injecting faults, and undoes all drain and scale requests.
-    fn stop_faults(&mut self) {
+    pub(super) fn stop_faults(&mut self) {
         if self.faults_stopped_at.is_some() {
             return;
         }
@@ -446,42 +339,8 @@ impl Sim {
         for host in self.host_records.keys().copied().collect::<Vec<_>>() {
             self.drain(host, false);
         }
-        self.scale(self.profile.max);
-    }
-
-    fn is_finished(&self) -> bool {
-        let is_idle = self.ranks.is_empty() && self.requests.is_empty();
-        self.completed_at.is_some() && is_idle && self.is_group_healthy()
-    }
-
-    fn check_timeouts(&mut self) {
-        let now = self.env.net.now;
-        let Some(stopped_at) = self.faults_stopped_at else {
-            return;
-        };
-        let timeout = match self.profile.partition {
-            Partition::Unpartitioned => COMPLETION_TIMEOUT,
-            _ => PARTITIONED_COMPLETION_TIMEOUT,
-        };
-        if self.completed_at.is_none() && now > stopped_at + timeout {
-            let phase = self.job().map(|job| job.phase.clone());
-            self.env.oracle.add_violation(format!(
-                "the job has not completed {} s after the last fault: {phase:?}",
-                timeout / SECOND
-            ));
-        }
-        if self
-            .completed_at
-            .is_some_and(|time| now > time.max(stopped_at) + SHUTDOWN_TIMEOUT)
-        {
-            let pids = self.ranks.keys().collect::<Vec<_>>();
-            let requests = self.requests.keys().collect::<Vec<_>>();
-            let group = self.control.describe();
-            let violation = format!(
-                "the job has completed, but processes {pids:?} are still running, requests \
-                 {requests:?} are unanswered, or the coordinator group is unhealthy: {group}"
-            );
-            self.env.oracle.add_violation(violation);
+        if self.queue.is_none() {
+            self.scale(self.profile.max);
         }
     }
 
@@ -498,13 +357,15 @@ impl Sim {
         if self.env.oracle.violation().is_some() {
             log.push(self.control.describe());
             if let Some(process) = self.control.leader() {
-                let view = process.state_machine.job_view("sim");
-                log.push(format!("{view:#?}"));
-                let job = self.job();
-                let world = job
-                    .as_ref()
-                    .map(|job| (&job.world, &job.standbys, &job.phase));
-                log.push(format!("{world:#?}"));
+                for name in process.state_machine.job_names() {
+                    let view = process.state_machine.job_view(name.as_str());
+                    log.push(format!("{view:?}"));
+                    let job = process.state_machine.job(name);
+                    let world = job
+                        .as_ref()
+                        .map(|job| (&job.world, &job.standbys, &job.phase));
+                    log.push(format!("{world:?}"));
+                }
             }
             log.extend(self.workers.values().map(Worker::describe));
             log.extend(self.ranks.values().map(Rank::describe));
@@ -513,6 +374,7 @@ impl Sim {
             violation: self.env.oracle.violation().cloned(),
             log,
             counts: self.env.oracle.counts,
+            coverage: self.queue.map(QueueRun::into_coverage).unwrap_or_default(),
             elapsed: self.env.net.now,
             num_events,
         }

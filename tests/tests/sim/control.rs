@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use muster_coordinator_core::consensus::ReplicaId;
-use muster_coordinator_core::coordinator::Thresholds;
+use muster_coordinator_core::coordinator::{TICK_MS, Thresholds};
 
 use super::cluster::Sim;
 use super::coordinator::{CoordinatorProcess, Disk, ExitReason, Settings, parse_slot};
@@ -94,6 +94,7 @@ impl ControlPlane {
             settings: Settings {
                 thresholds,
                 max_skew_ms: zero_or_random(&mut rng, 2_000),
+                tick_interval: TICK_MS * MS,
             },
             faults: if has_spare || size > 1 {
                 faults::sample_fault_types(&mut rng)
@@ -117,6 +118,13 @@ impl ControlPlane {
             read_completed_after_faults: false,
             rng,
         }
+    }
+
+    /// Makes the coordinators tick less often, which saves planning passes and Raft heartbeats. Ticks
+    /// also time the elections, so a group slows down less than a single coordinator.
+    pub(super) fn with_slow_ticks(mut self) -> Self {
+        self.settings.tick_interval *= if self.is_replicated() { 2 } else { 6 };
+        self
     }
 
     /// Whether there is more than one coordinator.

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use muster_cluster::command::Command;
 use muster_coordinator_core::consensus::{Change, ReplicaId, SnapshotMeta};
-use muster_coordinator_core::coordinator::{Options, TICK_MS, Thresholds};
+use muster_coordinator_core::coordinator::{Options, Thresholds};
 use muster_coordinator_core::{
     Coordinator, Input, Now, Output, Reply, ReplyTo, Session, SnapshotWithMeta,
 };
@@ -28,6 +28,9 @@ mod workers;
 pub(crate) use disk::{Disk, EventLine, Write};
 use peers::Peers;
 
+/// The wall-clock time at which a run starts.
+pub(crate) const START_WALL_MS: u64 = 1_700_000_000_000;
+
 /// The reason why a coordinator exits voluntarily.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ExitReason {
@@ -43,6 +46,7 @@ pub(crate) struct Settings {
     pub(crate) thresholds: Thresholds,
     /// The maximum amount by which a coordinator's clock runs ahead of simulated time.
     pub(crate) max_skew_ms: u64,
+    pub(crate) tick_interval: Time,
 }
 
 /// A snapshot that is being written to disk.
@@ -60,8 +64,10 @@ pub(crate) struct CoordinatorProcess {
     pub(crate) incarnation: u64,
     pub(crate) slot: u32,
     pub(crate) state_machine: Coordinator,
+    pub(crate) has_started_from_snapshot: bool,
     started_at: Time,
     skew_ms: u64,
+    tick_interval: Time,
     pub(crate) disk: Disk,
     /// Pending disk writes. The sync in progress covers the first `num_syncing` of them.
     writes: VecDeque<Write>,
@@ -141,6 +147,7 @@ impl CoordinatorProcess {
             WrittenLog::from_entries(&recovered.entries),
             recovered.start.index,
         );
+        let has_started_from_snapshot = snapshot.is_some();
         let mut outputs = Vec::new();
         let state_machine = Coordinator::new(options, recovered, snapshot, &mut outputs);
         let state_machine =
@@ -155,8 +162,10 @@ impl CoordinatorProcess {
             slot,
             state_machine: state_machine
                 .unwrap_or_else(|reason| panic!("member {id} cannot start: {reason}")),
+            has_started_from_snapshot,
             started_at: env.net.now,
             skew_ms,
+            tick_interval: settings.tick_interval,
             disk,
             writes: VecDeque::new(),
             num_syncing: 0,
@@ -206,7 +215,7 @@ impl CoordinatorProcess {
     fn now(&self, env: &Env) -> Now {
         Now {
             monotonic_ms: (env.net.now - self.started_at) / MS,
-            wall_ms: 1_700_000_000_000 + env.net.now / MS + self.skew_ms,
+            wall_ms: START_WALL_MS + env.net.now / MS + self.skew_ms,
         }
     }
 
@@ -223,7 +232,8 @@ impl CoordinatorProcess {
     pub(crate) fn handle(&mut self, event: Event, env: &mut Env) {
         match event {
             Event::Timer(Timer::Tick) => {
-                env.net.set_timer(self.node(), TICK_MS * MS, Timer::Tick);
+                env.net
+                    .set_timer(self.node(), self.tick_interval, Timer::Tick);
                 self.handle_input(Input::Tick, env);
             }
             Event::Timer(Timer::StoreSynced) => self.on_synced(env),
@@ -351,7 +361,8 @@ impl CoordinatorProcess {
                 Output::Readable { reply_to } => self.ready_reads.push(reply_to),
                 Output::ToWorker { session, message } => self.send_to_worker(session, message, env),
                 Output::Event { event, line, .. } => {
-                    env.log(format_args!("{} emits {:?}", self.id, event.what));
+                    let (id, job) = (self.id, &event.job);
+                    env.log(format_args!("{id} emits for {job}: {:?}", event.what));
                     env.oracle
                         .replicas
                         .check_event(self.id, self.disk.events.len(), &line);

@@ -5,7 +5,7 @@
 //!
 //! A standby is a process that is waiting to join the job.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
@@ -56,6 +56,13 @@ pub(crate) enum PlantedBug {
     /// A rank of a partitioned model discards its sums for an unfinished step when the world
     /// closes.
     DiscardPartialSums,
+    // Bugs in the queue. The coordinators get a policy that lacks one kind of setting.
+    /// No team has a quota.
+    IgnoreQuotas,
+    /// No team has a cap.
+    IgnoreCaps,
+    /// The minimum run time is zero.
+    IgnoreMinRunTime,
 }
 
 impl PlantedBug {
@@ -168,13 +175,23 @@ pub(crate) struct Spawn {
     pub(crate) key: v1::RankKey,
 }
 
+/// The state that all processes of one job share.
+#[derive(Debug)]
+pub(crate) struct JobEnv {
+    /// The job's checkpoint folder.
+    pub(crate) files: RefCell<Files>,
+    /// Extra time that each step takes, which makes a job long without adding computation.
+    pub(crate) step_delay: Cell<Time>,
+}
+
 #[derive(Debug)]
 pub(crate) struct Env {
     pub(crate) net: Net,
     pub(crate) oracle: Oracle,
     pub(crate) bug: PlantedBug,
     pub(crate) collective: CollectiveMode,
-    pub(crate) files: Rc<RefCell<Files>>,
+    pub(crate) jobs: BTreeMap<String, Rc<JobEnv>>,
+    pub(crate) is_disk_sometimes_full: bool,
     pub(crate) delayed_reports: Vec<DelayedReport>,
     pub(crate) hit_failpoints: Vec<(Failpoint, Node)>,
     pub(crate) spawns: Vec<Spawn>,
@@ -199,6 +216,16 @@ impl Env {
                 now % 1_000_000
             ));
         }
+    }
+
+    pub(crate) fn job(&mut self, name: &str) -> Rc<JobEnv> {
+        let job = self.jobs.entry(name.to_owned()).or_insert_with(|| {
+            Rc::new(JobEnv {
+                files: RefCell::new(Files::new(self.is_disk_sometimes_full)),
+                step_delay: Cell::new(0),
+            })
+        });
+        Rc::clone(job)
     }
 
     pub(crate) fn hit_failpoint(&mut self, point: Failpoint, node: Node) {

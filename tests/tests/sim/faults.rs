@@ -5,7 +5,7 @@ use muster_cluster::job::spec::Partition;
 
 use super::cluster::Sim;
 use super::coordinator::CoordinatorProcess;
-use super::env::{FAILPOINTS, Failpoint};
+use super::env::{FAILPOINTS, Failpoint, PlantedBug};
 use super::net::{FollowUp, MS, Node, SECOND, Time, Timer};
 use super::rng::Rng;
 use super::worker::Worker;
@@ -99,9 +99,42 @@ pub(super) struct Profile {
 }
 
 impl Profile {
+    /// Samples the profile of a run with one job.
+    pub(super) fn for_one_job(rng: &mut Rng, seed: u64, bug: PlantedBug) -> Self {
+        let mut profile = Self::sample(rng, bug.needs_segments());
+        let may_partition = profile.redundancy != "full" && bug == PlantedBug::NoBug;
+        if may_partition && !seed.is_multiple_of(3) || bug == PlantedBug::DiscardPartialSums {
+            profile.partition = match seed / 3 % 5 {
+                0 => Partition::Segments,
+                1 => Partition::Auto,
+                2 => Partition::Stages(None),
+                3 => Partition::Stages(Some(2)),
+                _ => Partition::Stages(Some(4)),
+            };
+        }
+        profile.stops_early = seed % 4 == 3 && bug == PlantedBug::NoBug;
+        profile
+    }
+
+    /// Samples the workers and faults of a queue simulation, whose scenario defines the jobs. The
+    /// workers are fixed, so that the quotas keep fitting the cluster.
+    pub(super) fn for_queue(rng: &mut Rng) -> Self {
+        let mut profile = Self::sample(rng, false);
+        let is_excluded =
+            |fault: &Fault| matches!(fault, Fault::AddWorker | Fault::Scale | Fault::Stop);
+        profile.faults.retain(|fault| !is_excluded(fault));
+        Self {
+            num_workers: 3 + u32::from(rng.chance(50)),
+            first_fault_at: rng.between(SECOND, 3 * SECOND),
+            fault_duration: rng.between(3 * SECOND, 7 * SECOND),
+            mean_fault_interval: rng.between(100 * MS, SECOND),
+            ..profile
+        }
+    }
+
     /// Samples a profile. `is_optimizer_sharded` forces a job whose optimizer state is sharded into
     /// segments.
-    pub(super) fn sample(rng: &mut Rng, is_optimizer_sharded: bool) -> Self {
+    fn sample(rng: &mut Rng, is_optimizer_sharded: bool) -> Self {
         let to_u32 = |value: u64| u32::try_from(value).unwrap_or(1);
         let redundancy = match rng.below(10) {
             0..6 if !is_optimizer_sharded => "full",

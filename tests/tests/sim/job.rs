@@ -52,5 +52,8 @@ fn resolve_spec(submission: &Submission, _known: Option<&JobSpec>) -> Result<Job
         StopSpec::from_table(table).map_err(to_job_error)?,
     );
     table.set("work", "x".repeat(PADDING_BYTES), Affects::Nothing);
-    JobSpec::new(resolved, num_shards, stop, "simulated".to_owned())
+    Ok(JobSpec {
+        owner: submission.owner.clone(),
+        ..JobSpec::new(resolved, num_shards, stop, "simulated".to_owned())?
+    })
 }

@@ -9,6 +9,7 @@
 //! 4. [`net`] is the clock and network, [`files`] the checkpoint disk, and [`rng`] the source of
 //!    randomness. [`model`] and [`hash_model`] define what is trained, and [`job`] is the
 //!    coordinators' view of it.
+//! 5. [`queue`] runs several jobs of several teams, and has its own seeds.
 //!
 //! ```text
 //! # One seed, with its log:
@@ -39,6 +40,7 @@ mod job;
 mod model;
 mod net;
 mod oracle;
+mod queue;
 mod rank;
 mod rng;
 mod worker;
@@ -156,6 +158,13 @@ fn group_size() -> Option<u64> {
 /// Runs the seed in `SIM_SEED`, if set, and prints its log.
 #[test]
 fn one_seed() {
+    print_seed(run);
+}
+
+/// A family of simulations: [`run`] or [`queue::run`].
+type Simulation = fn(u64, Option<u64>, PlantedBug, bool) -> Report;
+
+fn print_seed(run: Simulation) {
     let Ok(seed) = std::env::var("SIM_SEED") else {
         return;
     };
@@ -176,19 +185,25 @@ fn one_seed() {
 #[test]
 #[ignore = "takes hours"]
 fn many_seeds() {
+    check_seed_range(run);
+}
+
+fn check_seed_range(run: Simulation) {
     let range = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..1000".to_owned());
     let (from, to) = range.split_once("..").unwrap();
     let mut num_failed = 0;
     let mut total = oracle::Counts::default();
+    let mut coverage = queue::Coverage::default();
     for seed in from.parse::<u64>().unwrap()..to.parse().unwrap() {
         let report = run(seed, group_size(), PlantedBug::NoBug, false);
         total += report.counts;
+        coverage.add_seed(&report.coverage);
         if let Some(violation) = report.violation {
             num_failed += 1;
             println!("seed {seed}: {violation}");
         }
     }
-    println!("{total:?}");
+    println!("{total:?}\n{coverage}");
     assert_eq!(
         num_failed, 0,
         "some seeds failed; rerun each with SIM_SEED to see its log"

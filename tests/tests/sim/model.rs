@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use muster_cluster::job::spec::{JobSpec, top_level};
+use muster_cluster::job::spec::{JobSpec, StopSpec, top_level};
 use muster_cluster::job::{Affects, JobDraft, Schema};
 use muster_cluster::partition::Model;
 use muster_collective::{Accumulator, Pool};
@@ -65,8 +65,25 @@ pub(crate) fn recipe() -> &'static Recipe {
     &JOB.0
 }
 
-fn trainer(is_partitioned: bool, is_initialized: bool, stops_early: bool) -> Trainer {
+/// Returns the step at which a job completes, which is at most [`TOTAL_STEPS`].
+pub(crate) fn last_step(spec: &JobSpec) -> u64 {
+    match spec.stop {
+        StopSpec::Steps(steps) => steps,
+        StopSpec::Epochs(_) => unreachable!("the simulator's schema has no epochs"),
+    }
+}
+
+fn trainer(
+    is_partitioned: bool,
+    is_initialized: bool,
+    stops_early: bool,
+    num_steps: u64,
+) -> Trainer {
     let (mut recipe, dataset) = JOB.clone();
+    if num_steps != TOTAL_STEPS {
+        (recipe.table).set("train.steps", num_steps, Affects::StopOrReports);
+        recipe = Recipe::read(&recipe.table).unwrap();
+    }
     if stops_early {
         recipe
             .table
@@ -138,7 +155,7 @@ pub(crate) static REFERENCE_STATES: LazyLock<Vec<State>> = LazyLock::new(|| refe
 static REFERENCE_STATES_WITH_BEST: LazyLock<Vec<State>> = LazyLock::new(|| reference_run(true));
 
 fn reference_run(stops_early: bool) -> Vec<State> {
-    let mut trainer = trainer(false, true, stops_early);
+    let mut trainer = trainer(false, true, stops_early, TOTAL_STEPS);
     let mut states = vec![State::from_trainer(&trainer)];
     for _ in 0..TOTAL_STEPS {
         let mut sums = Accumulator::new(NUM_SHARDS, NUM_ELEMENTS, Pool::default());
@@ -206,6 +223,7 @@ impl<T: Fn(u64, Change)> CheckedTrainer<T> {
                 is_partitioned,
                 is_initialized,
                 spec.work.table.get("train.patience").is_some(),
+                last_step(spec),
             ),
             is_partitioned,
             on_change,

@@ -128,6 +128,7 @@ pub(crate) enum Timer {
     SendRequest(u64),
     Kill(Node),
     FollowUp(FollowUp),
+    PollQueue,
     // Control plane timers.
     InjectGroupFault,
     OperatorStep,

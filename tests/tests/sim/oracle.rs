@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
 
+use muster_cluster::ids::ProcessId;
 use muster_cluster::state::{Job, OutcomeKind, Phase, World};
 use muster_proto::event::EventKind;
 use muster_proto::v1;
@@ -17,7 +18,7 @@ use replicas::Replicas;
 use segments::Segments;
 
 use super::coordinator::EventLine;
-use super::model::{EVALUATION_INTERVAL, REFERENCE_STATES, TOTAL_STEPS};
+use super::model::{EVALUATION_INTERVAL, REFERENCE_STATES, last_step};
 
 pub(crate) mod replicas;
 mod segments;
@@ -32,6 +33,16 @@ struct LastSeen {
     world: Option<World>,
 }
 
+/// The oracle's record of one job.
+#[derive(Debug, Default)]
+struct JobRecord {
+    worlds: BTreeMap<u64, World>,
+    last_seen: LastSeen,
+    segments: Segments,
+    /// The history in which each step was last applied.
+    step_histories: BTreeMap<u64, u64>,
+}
+
 #[derive(Debug)]
 pub(crate) struct Oracle {
     violations: Vec<String>,
@@ -39,11 +50,11 @@ pub(crate) struct Oracle {
     /// received the resulting state.
     applied: BTreeMap<(u32, u64), u64>,
     evaluations: BTreeMap<u64, String>,
-    worlds: BTreeMap<u64, World>,
-    last_seen: LastSeen,
+    jobs: BTreeMap<String, JobRecord>,
+    /// Whether a job may apply a step again in a later history, which only faults justify.
+    pub(crate) allows_repeated_steps: bool,
     pub(crate) counts: Counts,
     pub(crate) replicas: Replicas,
-    pub(crate) segments: Segments,
 }
 
 /// Counts of notable events in a run.
@@ -98,11 +109,10 @@ impl Oracle {
             violations: Vec::new(),
             applied: BTreeMap::new(),
             evaluations: BTreeMap::new(),
-            worlds: BTreeMap::new(),
-            last_seen: LastSeen::default(),
+            jobs: BTreeMap::new(),
+            allows_repeated_steps: true,
             counts: Counts::default(),
             replicas: Replicas::default(),
-            segments: Segments::default(),
         }
     }
 
@@ -114,9 +124,23 @@ impl Oracle {
         self.violations.first()
     }
 
-    /// Returns the most recently observed world.
-    pub(crate) fn last_world(&self) -> Option<&World> {
-        self.last_seen.world.as_ref()
+    fn job(&mut self, name: &str) -> &mut JobRecord {
+        self.jobs.entry(name.to_owned()).or_default()
+    }
+
+    pub(crate) fn segments(&mut self, job: &str) -> &mut Segments {
+        &mut self.job(job).segments
+    }
+
+    /// Whether a process of a job has started and exited.
+    pub(crate) fn has_exited(&self, job: &str, process: ProcessId) -> bool {
+        let record = self.jobs.get(job);
+        record.is_some_and(|record| record.segments.has_exited(process))
+    }
+
+    /// Returns the most recently observed world of a job.
+    pub(crate) fn last_world(&self, job: &str) -> Option<&World> {
+        self.jobs.get(job)?.last_seen.world.as_ref()
     }
 
     /// Collects the violations and counts of the replica and segment checks.
@@ -124,12 +148,16 @@ impl Oracle {
         self.violations.extend(self.replicas.take_violations());
         self.counts.elections = self.replicas.num_elections;
         self.counts.reads = self.replicas.num_reads;
-        self.counts.moves = self.segments.num_moves;
+        self.counts.moves = self.jobs.values().map(|job| job.segments.num_moves).sum();
     }
 
     /// Checks that a process applies steps consecutively.
-    pub(crate) fn check_applied(&mut self, pid: u32, history: u64, step: u64) {
+    pub(crate) fn check_applied(&mut self, job: &str, pid: u32, history: u64, step: u64) {
         self.counts.steps += 1;
+        let earlier = self.job(job).step_histories.insert(step, history);
+        if !self.allows_repeated_steps && earlier.is_some_and(|earlier| earlier != history) {
+            self.add_violation(format!("job {job} ran step {step} twice without a fault"));
+        }
         let last = self.applied.insert((pid, history), step);
         if last.is_some_and(|last| last + 1 != step) {
             self.add_violation(format!(
@@ -169,22 +197,24 @@ impl Oracle {
     pub(crate) fn check_world(&mut self, job: &Job) {
         let Some(world) = &job.world else { return };
         let generation = job.generation.0;
-        let entry = self.worlds.entry(generation);
+        let entry = self.job(job.spec.name.as_str()).worlds.entry(generation);
         if entry.or_insert_with(|| world.clone()) != world {
             self.add_violation(format!("generation {generation} has two different worlds"));
         }
     }
 
     /// Checks the job state after a log entry is applied for the first time. `find_survivor`
-    /// searches a world for a live process with state newer than the last checkpoint.
+    /// searches a world for a live process with state newer than the last checkpoint. Returns whether the
+    /// job has a new checkpoint.
     pub(crate) fn observe(
         &mut self,
         job: &Job,
         durable_events: &[EventLine],
         find_survivor: impl Fn(&World) -> Option<String>,
-    ) {
+    ) -> bool {
+        let name = job.spec.name.as_str();
         let (generation, history) = (job.generation.0, job.history.0);
-        let last = self.last_seen.clone();
+        let last = self.job(name).last_seen.clone();
         if generation < last.generation || history < last.history {
             self.add_violation(format!(
                 "generation {} and history {} went back to {generation} and {history}",
@@ -198,14 +228,15 @@ impl Oracle {
             self.counts.recoveries += u64::from(world.recovery.is_some());
         }
         let fell_back = history > last.history && job.num_submissions == last.num_submissions;
-        let fell_back = fell_back && last.history > 0;
+        // A suspension also starts a new history.
+        let fell_back = fell_back && last.history > 0 && job.phase != Phase::Queued;
         let is_optimizer_sharded = job.spec.workers.redundancy.shards_optimizer_state();
         if let Some(world) = &job.world
             && last.generation != generation
             && is_optimizer_sharded
         {
             let old = last.world.as_ref().filter(|_| fell_back);
-            let violation = self.segments.record_world(old, world);
+            let violation = self.segments(name).record_world(old, world);
             self.violations.extend(violation);
         }
         if fell_back {
@@ -237,9 +268,10 @@ impl Oracle {
                 self.add_violation(format!("the job failed: {}", outcome.reason));
             }
             if outcome.kind == OutcomeKind::Completed {
-                let last_state = &REFERENCE_STATES[REFERENCE_STATES.len() - 1];
+                let step = last_step(&job.spec);
+                let last_state = &REFERENCE_STATES[usize::try_from(step).unwrap()];
                 let expected = (
-                    TOTAL_STEPS,
+                    step,
                     last_state.parameter_hash.clone(),
                     last_state.optimizer_hash.clone(),
                     last_state.trace.clone(),
@@ -257,7 +289,7 @@ impl Oracle {
                 }
             }
         }
-        self.last_seen = LastSeen {
+        self.job(name).last_seen = LastSeen {
             generation,
             history,
             num_submissions: job.num_submissions,
@@ -265,6 +297,7 @@ impl Oracle {
             // A finished job has no world, so keep the previous one.
             world: job.world.clone().or(last.world),
         };
+        committed != last.committed
     }
 
     /// Checks a newly committed checkpoint. All records up to its step must be durable.
@@ -273,10 +306,12 @@ impl Oracle {
             return;
         };
         let (history, step) = (manifest.history.0, manifest.step.0);
+        let is_last = step == last_step(&job.spec);
         let mut first_step = None;
         let mut last_step = 0;
         let mut evaluated = None;
         let events = durable_events.iter().map(|(event, _)| event);
+        let events = events.filter(|event| event.job == job.spec.name.as_str());
         for event in events.filter(|event| event.history == history) {
             match &event.what {
                 EventKind::Generation { from_step, .. } => {
@@ -293,7 +328,7 @@ impl Oracle {
                  history {history} end at step {last_step}"
             ));
         }
-        let is_due = step.is_multiple_of(EVALUATION_INTERVAL) || step == TOTAL_STEPS;
+        let is_due = step.is_multiple_of(EVALUATION_INTERVAL) || is_last;
         if is_due
             && evaluated < Some(step)
             && first_step.is_some_and(|first_step| first_step < step)
@@ -313,16 +348,17 @@ impl Oracle {
 
     /// Checks that the stored events contain each step of a history exactly once, without gaps.
     pub(crate) fn check_events(&mut self, durable_events: &[EventLine]) {
-        let mut last_steps: BTreeMap<u64, u64> = BTreeMap::new();
-        let mut evaluated: BTreeMap<u64, u64> = BTreeMap::new();
+        let mut last_steps: BTreeMap<(&str, u64), u64> = BTreeMap::new();
+        let mut evaluated: BTreeMap<(&str, u64), u64> = BTreeMap::new();
         for (event, _) in durable_events {
             let history = event.history;
+            let key = (event.job.as_str(), history);
             match &event.what {
                 EventKind::Generation { from_step, .. } => {
-                    last_steps.entry(history).or_insert(*from_step);
+                    last_steps.entry(key).or_insert(*from_step);
                 }
                 EventKind::Step { step, .. } => {
-                    let last = last_steps.insert(history, *step);
+                    let last = last_steps.insert(key, *step);
                     if last.is_none_or(|last| last + 1 != *step) {
                         self.add_violation(format!(
                             "step {step} of history {history} is recorded after {last:?}"
@@ -330,7 +366,7 @@ impl Oracle {
                     }
                 }
                 EventKind::Evaluated { step, .. } => {
-                    let last = evaluated.insert(history, *step);
+                    let last = evaluated.insert(key, *step);
                     if last.is_some_and(|last| last >= *step) {
                         self.add_violation(format!(
                             "the evaluation of step {step} of history {history} is recorded \

@@ -305,10 +305,11 @@ impl Rank {
         match change {
             Change::Applied => {
                 self.step = Some(step);
-                env.oracle.check_applied(self.pid, history, step);
+                env.oracle
+                    .check_applied(&self.key.job, self.pid, history, step);
                 env.log(format_args!("p{} applied step {step}", self.pid));
                 env.oracle
-                    .segments
+                    .segments(&self.key.job)
                     .record_step(generation, ProcessId(self.key.process));
             }
             Change::Received => {
@@ -349,7 +350,8 @@ impl Rank {
                 .shared()
                 .is_some_and(|shared| shared.control.key().rank == 0)
         {
-            env.files.borrow_mut().remove_retired(&committed.keep);
+            let job = env.job(&self.key.job);
+            job.files.borrow_mut().remove_retired(&committed.keep);
         }
         if let ToRank::Assignment(assignment) = &message
             && assignment.generation > 0
@@ -381,7 +383,7 @@ impl Rank {
                     .into_iter()
                     .flat_map(IndexRange::shards);
                 env.oracle
-                    .segments
+                    .segments(&self.key.job)
                     .record_report(process, segments.collect());
             }
             Some(Report::Done(_)) => env.hit_failpoint(Failpoint::Done, self.node()),
@@ -427,7 +429,7 @@ impl Rank {
 /// Formats a rank key compactly.
 pub(crate) fn format_key(key: &v1::RankKey) -> String {
     format!(
-        "process {} rank {} of h{} g{}",
-        key.process, key.rank, key.history, key.generation
+        "{} process {} rank {} of h{} g{}",
+        key.job, key.process, key.rank, key.history, key.generation
     )
 }

@@ -98,7 +98,8 @@ fn summarize(message: &v1::to_worker::Message) -> String {
     use v1::to_worker::Message as To;
     match message {
         To::Assignment(assignment) => format!(
-            "assignment of process {} rank {} of h{} g{} from {}, recovery {:?}",
+            "assignment of {} process {} rank {} of h{} g{} from {}, recovery {:?}",
+            assignment.job,
             assignment.process,
             assignment.rank,
             assignment.history,

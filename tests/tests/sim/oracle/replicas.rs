@@ -18,7 +18,7 @@ type EntryDigest = (u64, u64);
 
 /// The log entries that one replica has written, by index.
 #[derive(Debug, Default)]
-pub(crate) struct WrittenLog(BTreeMap<u64, EntryDigest>);
+pub(crate) struct WrittenLog(BTreeMap<u64, Entry>);
 
 impl WrittenLog {
     pub(crate) fn from_entries(entries: &[Entry]) -> Self {
@@ -31,12 +31,12 @@ impl WrittenLog {
         if let Some(first) = entries.first() {
             self.0.split_off(&first.index);
         }
-        let digest = |entry: &Entry| (entry.index, (entry.term, hash(&entry.data)));
-        self.0.extend(entries.iter().map(digest));
+        let entries = entries.iter().map(|entry| (entry.index, entry.clone()));
+        self.0.extend(entries);
     }
 
-    pub(crate) fn get(&self, index: u64) -> Option<EntryDigest> {
-        self.0.get(&index).copied()
+    pub(crate) fn get(&self, index: u64) -> Option<&Entry> {
+        self.0.get(&index)
     }
 
     pub(crate) fn clear(&mut self) {
@@ -62,10 +62,15 @@ pub(crate) struct Replicas {
     states: BTreeMap<u64, u64>,
     /// The highest index that any member has applied.
     max_applied: u64,
+    /// The applied entries that the audit of a queue simulation has not read yet.
+    pub(crate) new_entries: Vec<Entry>,
     answers: BTreeMap<u64, CommandResult>,
     /// For each pending read, the last applied entry and the answered requests at the time it
     /// started.
     reads: BTreeMap<u64, (u64, Vec<u64>)>,
+    /// Whether to skip the periodic comparison of states, which encodes a snapshot of every job.
+    /// Restored and final states are always compared.
+    pub(crate) skips_periodic_comparison: bool,
     pub(crate) num_elections: u64,
     pub(crate) num_reads: u64,
 }
@@ -77,6 +82,10 @@ impl Replicas {
 
     pub(crate) fn max_applied(&self) -> u64 {
         self.max_applied
+    }
+
+    pub(crate) fn leader_of(&self, term: u64) -> Option<u64> {
+        self.leaders.get(&term).copied()
     }
 
     /// Checks from a member's status that its term has only one leader.
@@ -98,15 +107,19 @@ impl Replicas {
         }
     }
 
-    /// Checks that all members apply the same entry at an index. `digest` is `None` if this member
+    /// Checks that all members apply the same entry at an index. `entry` is `None` if this member
     /// never wrote the entry.
-    pub(crate) fn check_applied(&mut self, id: u64, index: u64, digest: Option<EntryDigest>) {
-        let Some(digest) = digest else {
+    pub(crate) fn check_applied(&mut self, id: u64, index: u64, entry: Option<&Entry>) {
+        let Some(entry) = entry else {
             let violation = format!("{id} applied entry {index}, which it never wrote");
             self.violations.push(violation);
             return;
         };
-        self.max_applied = self.max_applied.max(index);
+        if index > self.max_applied {
+            self.max_applied = index;
+            self.new_entries.push(entry.clone());
+        }
+        let digest = (entry.term, hash(&entry.data));
         let first = *self.entries.entry(index).or_insert(digest);
         if first != digest {
             self.violations.push(format!(
@@ -120,7 +133,7 @@ impl Replicas {
     /// Compares a member's state with that of the other members, once every [`COMPARISON_INTERVAL`]
     /// entries.
     pub(crate) fn check_state(&mut self, state_machine: &Coordinator, index: u64) {
-        if index.is_multiple_of(COMPARISON_INTERVAL) {
+        if index.is_multiple_of(COMPARISON_INTERVAL) && !self.skips_periodic_comparison {
             self.compare(state_machine, index);
         }
     }

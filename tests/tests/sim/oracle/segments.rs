@@ -46,6 +46,10 @@ impl Segments {
         self.exited.insert(process);
     }
 
+    pub(crate) fn has_exited(&self, process: ProcessId) -> bool {
+        self.exited.contains(&process)
+    }
+
     /// Records the segments that a process reports holding.
     pub(crate) fn record_report(&mut self, process: ProcessId, segments: BTreeSet<u32>) {
         self.reported.insert(process, segments);

@@ -16,8 +16,7 @@ use muster_rank_engine::feed::{Feed, FeedRequest};
 use muster_rank_engine::segments::SegmentPlan;
 use muster_rank_engine::{Control, OutgoingPart};
 
-use super::super::env::{Env, Failpoint, PlantedBug};
-use super::super::files::Files;
+use super::super::env::{Env, Failpoint, JobEnv, PlantedBug};
 use super::super::group::CollectiveMode;
 use super::super::model::Change;
 use super::super::net::{StreamId, Time};
@@ -72,8 +71,8 @@ pub(super) struct SharedState {
     pub(super) mesh: Option<Mesh>,
     /// The connections of the worlds that the rank has not left yet.
     pub(super) groups: Vec<Rc<RefCell<Connections>>>,
-    /// The checkpoint files, shared by all machines.
-    pub(super) files: Rc<RefCell<Files>>,
+    /// The job's checkpoint files and step delay, shared by all machines.
+    pub(super) job: Rc<JobEnv>,
     /// The plan for distributing the optimizer state in the current world.
     pub(super) segments: Option<SegmentPlan>,
 }
@@ -83,7 +82,8 @@ pub(super) struct SharedState {
 pub(crate) struct RankProcess(Rc<RefCell<SharedState>>);
 
 impl RankProcess {
-    pub(super) fn new(pid: u32, assignment: v1::Assignment, env: &Env) -> Self {
+    pub(super) fn new(pid: u32, assignment: v1::Assignment, env: &mut Env) -> Self {
+        let job = env.job(&assignment.job);
         Self(Rc::new(RefCell::new(SharedState {
             pid,
             now: env.net.now,
@@ -98,7 +98,7 @@ impl RankProcess {
             num_timers: 0,
             mesh: None,
             groups: Vec::new(),
-            files: Rc::clone(&env.files),
+            job,
             segments: None,
         })))
     }

@@ -114,8 +114,12 @@ impl Process for RankProcess {
         if let Some(point) = point {
             self.request(Request::Failpoint(point));
         }
+        let delay = match point {
+            Some(Failpoint::Applying) => self.shared().job.step_delay.get(),
+            _ => 0,
+        };
         if range.1 > 0 {
-            self.sleep(range).await;
+            self.sleep((range.0 + delay, range.1 + delay)).await;
         }
     }
 
@@ -186,7 +190,7 @@ impl Process for RankProcess {
 
     async fn read(&self, checkpoint: &v1::Manifest, file: &FileRef) -> Result<Bytes, RankError> {
         let shared = self.shared();
-        let files = shared.files.borrow();
+        let files = shared.job.files.borrow();
         if let Some(bytes) = files.read(&file.name) {
             return Ok(bytes.into());
         }
@@ -211,7 +215,7 @@ impl Process for RankProcess {
         file: &File<'_>,
     ) -> Result<FileRef, CheckpointError> {
         let shared = self.shared();
-        let mut files = shared.files.borrow_mut();
+        let mut files = shared.job.files.borrow_mut();
         if files.should_fail_write(shared.pid, step.0) {
             return Err(CheckpointError::Io {
                 action: "write",
