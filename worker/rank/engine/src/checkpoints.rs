@@ -48,10 +48,11 @@ impl WriteFailure {
         (self.was_stopped && now < deadline).then_some(deadline)
     }
 
-    fn should_abandon(self, is_stopped: bool, now: Duration) -> bool {
-        let is_within_limit =
-            self.was_stopped && now.saturating_sub(self.since) < STOPPED_RETRY_TIMEOUT;
-        is_stopped && !is_within_limit
+    fn should_abandon(self, stop: Option<v1::StopReason>, now: Duration) -> bool {
+        // The queue stops a job without knowing that a write has failed.
+        let may_retry = self.was_stopped || stop == Some(v1::StopReason::Evicted);
+        let is_within_limit = may_retry && now.saturating_sub(self.since) < STOPPED_RETRY_TIMEOUT;
+        stop.is_some() && !is_within_limit
     }
 }
 
@@ -169,7 +170,7 @@ impl CheckpointWrite {
             });
             let is_abandoned = || {
                 failure.should_abandon(
-                    process.update(|control| control.is_stopped()),
+                    process.update(|control| control.stop_reason()),
                     process.now(),
                 )
             };
@@ -196,7 +197,7 @@ impl CheckpointWrite {
                     .deadline(now)
                     .map_or(retry_at, |deadline| deadline.min(retry_at));
                 let wait = process.wait_until(until, |control| {
-                    if failure.should_abandon(control.is_stopped(), now) {
+                    if failure.should_abandon(control.stop_reason(), now) {
                         return Some(FinalWriteOutcome::Abandoned(reason.clone()));
                     }
                     control

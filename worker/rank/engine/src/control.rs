@@ -357,6 +357,11 @@ impl<L> Control<L> {
         self.stop.is_some()
     }
 
+    /// Returns the reason for which this rank was instructed to stop, if it was.
+    pub(crate) fn stop_reason(&self) -> Option<v1::StopReason> {
+        self.stop
+    }
+
     /// Returns the reason to close the world after the current step, if any.
     pub(crate) fn pause_reason(&self) -> Option<String> {
         self.pause_reason.clone()
