@@ -141,6 +141,18 @@ impl Devices {
         }
     }
 
+    /// Keeps only the devices that are also free in `other`.
+    pub(super) fn intersect(&mut self, other: &Devices) {
+        self.has_any.take();
+        for (worker, slots) in &mut self.slots {
+            *slots = other.slots(worker).min(*slots);
+        }
+        for (worker, gpus) in &mut self.gpus {
+            let others = other.gpus.get(worker);
+            gpus.retain(|index| others.is_some_and(|others| others.contains(index)));
+        }
+    }
+
     /// Removes a worker's free devices of this kind whose pool satisfies `is_match`. Returns
     /// whether there were any.
     pub(super) fn reserve(

@@ -228,7 +228,7 @@ impl<'a> Pass<'a> {
                     self.num_searches_left -= 1;
                     self.reservations.take(&command);
                 } else {
-                    self.reservations.replace_world(&command, available);
+                    self.reservations.replace_world(&command, &available);
                 }
                 self.plan.commands.push(command);
             }

@@ -145,11 +145,11 @@ impl<'a> Reservations<'a> {
 
     /// Allocates the devices of a world that replaces a lost one. `remaining` are the devices that
     /// remain free.
-    pub(super) fn replace_world(&mut self, command: &Command, remaining: Devices) {
-        self.free = remaining;
+    pub(super) fn replace_world(&mut self, command: &Command, remaining: &Devices) {
+        // The leader may defer this command and still propose those of later jobs, so the devices
+        // that the job releases become free only in the next pass.
+        self.free.intersect(remaining);
         self.waits.clear();
-        // Devices that the job released stay out of `unreserved`, so that later jobs cannot jump
-        // the queue.
         if let Some(unreserved) = &mut self.unreserved {
             locations_in(command).for_each(|location| unreserved.take(location));
         }

@@ -45,6 +45,13 @@ fn caps_and_quotas_hold_under_preemption_and_faults() {
     }
 }
 
+/// With this seed, the leader defers a job's restart from its checkpoint, while another job needs a
+/// device that the restart would release.
+#[test]
+fn devices_of_a_lost_world_stay_taken_until_its_successor_is_committed() {
+    check_seeds([129]);
+}
+
 #[test]
 fn ignored_policy_settings_are_detected() {
     // The search starts at a seed that is known to trigger the bug, to save time.
