@@ -186,6 +186,11 @@ impl Sim {
                 worker.incarnation
             ));
             self.env.net.on_process_exit(worker.node());
+            // A simulated worker adopts no ranks, so even a paused rank is lost from now on.
+            for rank in self.ranks.values().filter(|rank| rank.host == host) {
+                let segments = self.env.oracle.segments(&rank.key.job);
+                segments.record_exit(ProcessId(rank.key.process));
+            }
             let timer = Timer::Restart(worker.node());
             self.env.net.set_timer(Node::Simulator, downtime, timer);
         }

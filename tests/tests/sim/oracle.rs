@@ -132,7 +132,7 @@ impl Oracle {
         &mut self.job(job).segments
     }
 
-    /// Whether a process of a job has started and exited.
+    /// Whether a process of a job has exited or lost its worker.
     pub(crate) fn has_exited(&self, job: &str, process: ProcessId) -> bool {
         let record = self.jobs.get(job);
         record.is_some_and(|record| record.segments.has_exited(process))

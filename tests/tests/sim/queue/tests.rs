@@ -52,6 +52,12 @@ fn devices_of_a_lost_world_stay_taken_until_its_successor_is_committed() {
     check_seeds([129]);
 }
 
+/// With this seed, the queue stops a job that is retrying its final checkpoint on a full disk.
+#[test]
+fn eviction_does_not_abandon_a_final_checkpoint() {
+    check_seeds([527]);
+}
+
 #[test]
 fn ignored_policy_settings_are_detected() {
     // The search starts at a seed that is known to trigger the bug, to save time.
