@@ -75,10 +75,13 @@ pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, enable_log: boo
     let mut sim = Sim::new(seed, rng, profile, control, bug, enable_log);
     // The audit compares the policy and the usage after every entry.
     sim.env.oracle.replicas.skips_periodic_comparison = true;
-    sim.env.is_disk_sometimes_full &= has_faults;
     sim.env.oracle.allows_repeated_steps = has_faults;
     let num_devices: u32 = sim.host_records.values().map(|(_, devices)| devices).sum();
     let mut scenario = Scenario::draw(&mut sim.rng, num_devices.into(), bug);
+    // A rank gives up on a checkpoint that it cannot write if a user then cancels the job.
+    let mut commands = scenario.script.iter().map(|(_, command)| command);
+    let cancels = commands.any(|command| matches!(command, Command::Stop { .. }));
+    sim.env.is_disk_sometimes_full &= has_faults && !cancels;
     for job in &scenario.jobs {
         sim.env
             .job(job.name.as_str())
