@@ -149,7 +149,13 @@ impl Victims {
     ) {
         let mut suffices = |suspended: &[(JobId, Cause<'a>)]| {
             allocation.undo(mark);
-            (suspended.iter()).for_each(|(job, cause)| allocation.suspend(*job, *cause));
+            for (job, _) in suspended {
+                // A claim may be within its quota only because of an earlier suspension.
+                let Some(cause) = claim.suspension_cause(allocation, *job) else {
+                    return false;
+                };
+                allocation.suspend(*job, cause);
+            }
             self.shrink(allocation, claim)
         };
         let mut needed = all.clone();
