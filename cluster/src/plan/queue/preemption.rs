@@ -50,6 +50,8 @@ pub(super) struct Victims {
     running: Vec<JobId>,
     /// The jobs that start in this pass because of their quota.
     guaranteed: Vec<JobId>,
+    /// The other jobs that start in this pass.
+    borrowers: Vec<JobId>,
     num_examined: usize,
 }
 
@@ -79,6 +81,7 @@ impl Victims {
             elastic: running.iter().copied().filter(is_elastic).collect(),
             running,
             guaranteed: Vec::new(),
+            borrowers: Vec::new(),
             num_examined: 0,
         }
     }
@@ -92,6 +95,12 @@ impl Victims {
     /// that are larger than the quota, but yields to those that have a higher priority.
     pub(super) fn add_guaranteed(&mut self, job: JobId) {
         self.guaranteed.push(job);
+    }
+
+    /// Adds a job that starts in this pass after the quotas were served. It yields to a later claim
+    /// within a quota, which would otherwise suspend it as soon as it has started.
+    pub(super) fn add_borrower(&mut self, job: JobId) {
+        self.borrowers.push(job);
     }
 
     /// Withdraws the starts that would keep a job waiting for their minimum run time.
@@ -122,8 +131,13 @@ impl Victims {
             return false;
         }
         let mut suspended = Vec::new();
-        self.num_examined += self.guaranteed.len() + self.running.len();
-        for job in self.guaranteed.iter().rev().chain(&self.running).copied() {
+        let borrowers = match claim.is_guaranteed(allocation) {
+            true => &self.borrowers[..],
+            false => &[],
+        };
+        self.num_examined += self.guaranteed.len() + borrowers.len() + self.running.len();
+        let starting = self.guaranteed.iter().chain(borrowers).rev();
+        for job in starting.chain(&self.running).copied() {
             let Some(cause) = claim.suspension_cause(allocation, job) else {
                 continue;
             };

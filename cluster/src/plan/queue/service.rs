@@ -199,8 +199,10 @@ impl<'a> Service<'_, 'a> {
     }
 
     fn start_next(&mut self, account: usize) {
-        if let Some(job) = self.requests[account].starts.pop_front() {
-            self.start(job);
+        if let Some(job) = self.requests[account].starts.pop_front()
+            && self.start(job)
+        {
+            self.victims.add_borrower(job);
         }
     }
 
