@@ -113,7 +113,6 @@ scenarios! {
     admission
     raised_minimum
     larger_than_the_quota
-    backfill_reclaims_a_quota
     reclaim_needs_room_in_the_quota
     backfill_within_a_quota
     silence_and_priorities

@@ -58,6 +58,13 @@ fn eviction_does_not_abandon_a_final_checkpoint() {
     check_seeds([527]);
 }
 
+/// With this seed, a job backfills within its team's quota, on devices that a borrower with a
+/// higher priority would otherwise take.
+#[test]
+fn borrower_does_not_start_only_to_be_suspended() {
+    check_seeds([2402]);
+}
+
 #[test]
 fn ignored_policy_settings_are_detected() {
     // The search starts at a seed that is known to trigger the bug, to save time.
@@ -83,7 +90,7 @@ fn logged_seed() {
 
 /// Runs the seeds in `SIM_SEEDS=from..to` and prints every one that fails.
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "5,000 seeds take half an hour"]
 fn seed_range() {
     crate::check_seed_range(run);
 }
