@@ -120,8 +120,8 @@ impl ControlPlane {
         }
     }
 
-    /// Makes the coordinators tick less often, which saves planning passes and Raft heartbeats. Ticks
-    /// also time the elections, so a group slows down less than a single coordinator.
+    /// Makes the coordinators tick less often, which saves planning passes and Raft heartbeats.
+    /// Ticks also time the elections, so a group slows down less than a single coordinator.
     pub(super) fn with_slow_ticks(mut self) -> Self {
         self.settings.tick_interval *= if self.is_replicated() { 2 } else { 6 };
         self

@@ -204,8 +204,8 @@ impl Oracle {
     }
 
     /// Checks the job state after a log entry is applied for the first time. `find_survivor`
-    /// searches a world for a live process with state newer than the last checkpoint. Returns whether the
-    /// job has a new checkpoint.
+    /// searches a world for a live process with state newer than the last checkpoint. Returns
+    /// whether the job has a new checkpoint.
     pub(crate) fn observe(
         &mut self,
         job: &Job,

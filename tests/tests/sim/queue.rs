@@ -6,8 +6,8 @@
 //! 3. [`deadlines`] checks that no job starves and no team stays above its cap.
 //! 4. [`coverage`] counts the seeds that shrank or suspended a job, and `tests` runs the seeds.
 //!
-//! Long jobs stay slow until no deadline is pending, so a job cannot meet its deadline merely because
-//! they end. Then all jobs are released and run at full speed, and must end.
+//! Long jobs stay slow until no deadline is pending, so a job cannot meet its deadline merely
+//! because they end. Then all jobs are released and run at full speed, and must end.
 
 mod audit;
 mod coverage;
@@ -172,8 +172,8 @@ impl Sim {
         self.check_devices(audit)
     }
 
-    /// Checks that no worker is assigned more processes than it has devices. The device of a process
-    /// that has exited may be given to its replacement.
+    /// Checks that no worker is assigned more processes than it has devices. The device of a
+    /// process that has exited may be given to its replacement.
     fn check_devices(&self, audit: &Audit) -> Check {
         let mut num_used = BTreeMap::new();
         for (name, job) in &audit.state.jobs {
@@ -319,8 +319,8 @@ impl Sim {
         queue.deadlines.update(conditions, now, &mut audit.coverage)
     }
 
-    /// Lets every job run to its end: speeds the jobs up, releases them and, if necessary, lifts the
-    /// caps.
+    /// Lets every job run to its end: speeds the jobs up, releases them and, if necessary, lifts
+    /// the caps.
     fn wind_down(&mut self, audit: &Audit) {
         for job in self.env.jobs.values() {
             job.step_delay.set(0);

@@ -91,8 +91,8 @@ impl Victims {
         self.elastic.push(job);
     }
 
-    /// Adds a job that starts in this pass because of its quota. It is served before its team's jobs
-    /// that are larger than the quota, but yields to those that have a higher priority.
+    /// Adds a job that starts in this pass because of its quota. It is served before its team's
+    /// jobs that are larger than the quota, but yields to those that have a higher priority.
     pub(super) fn add_guaranteed(&mut self, job: JobId) {
         self.guaranteed.push(job);
     }
@@ -190,7 +190,8 @@ impl Victims {
         }
     }
 
-    /// Takes one device at a time from the job with the weakest claim. Returns whether `claim` fits.
+    /// Takes one device at a time from the job with the weakest claim. Returns whether `claim`
+    /// fits.
     fn shrink(&mut self, allocation: &mut Allocation<'_>, claim: Claim<'_>) -> bool {
         if claim.fits(allocation) {
             return true;

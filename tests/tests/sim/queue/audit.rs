@@ -251,8 +251,8 @@ impl Audit {
         Ok(())
     }
 
-    /// Checks the effect of a command on its job. `guaranteed` are the jobs that were waiting within
-    /// their teams' quotas.
+    /// Checks the effect of a command on its job. `guaranteed` are the jobs that were waiting
+    /// within their teams' quotas.
     fn check_change(
         &mut self,
         old: &Job,
