@@ -46,7 +46,7 @@ function usageTables({ teams, users, half_life_s: halfLife }) {
 
 class Cluster {
   constructor() {
-    this.filter = el("input", { type: "search", placeholder: "name, owner, team, state, address or label", "aria-label": "Filter jobs and workers" });
+    this.filter = el("input", { type: "search", placeholder: "name, owner, team, state or label", "aria-label": "Filter jobs and workers" });
     this.filter.addEventListener("input", () => this.cluster(this.last));
     this.top = el("div");
     this.jobs = el("div");

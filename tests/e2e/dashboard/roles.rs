@@ -126,6 +126,10 @@ fn submitter_sees_only_their_own_jobs() {
     let (cluster, site) = cluster_with_jobs();
     let viewer = cluster.token("viewer", &[]);
     let bob = cluster.token("submitter", &["--user", "bob"]);
+    for path in ["/metrics", "/api/usage"] {
+        let is_in = |token: &str| site.get(path, token).text().contains("\"alice\"");
+        assert_eq!((is_in(&viewer), is_in(&bob)), (true, false), "{path}");
+    }
     let _ = cluster.run_ok(&["cancel", "of-alice"]);
     // The viewer asks first, so that the other job is in any cache.
     for path in ["/metrics", "/api/cluster", "/api/timeline"] {
@@ -133,10 +137,6 @@ fn submitter_sees_only_their_own_jobs() {
             let text = site.get(path, token).text();
             text.contains("of-alice") || text.contains("muster_jobs{state=\"cancelled\"} 1")
         };
-        assert_eq!((is_in(&viewer), is_in(&bob)), (true, false), "{path}");
-    }
-    for path in ["/metrics", "/api/usage"] {
-        let is_in = |token: &str| site.get(path, token).text().contains("\"alice\"");
         assert_eq!((is_in(&viewer), is_in(&bob)), (true, false), "{path}");
     }
     let metrics = site.get("/metrics", &bob).text();
