@@ -14,8 +14,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const JOB: &str = "digits-mlp";
 
 /// Sets the policy with `count` log entries.
-fn set_policy_repeatedly(cluster: &Cluster, text: &str, count: usize) {
-    let addresses = cluster.address.split(',').map(str::to_owned).collect();
+fn set_policy_repeatedly(address: &str, text: &str, count: usize) {
+    let addresses = address.split(',').map(str::to_owned).collect();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let client = Client::new(addresses, Options::default()).unwrap();
         for _ in 0..count {
@@ -25,7 +25,7 @@ fn set_policy_repeatedly(cluster: &Cluster, text: &str, count: usize) {
 }
 
 fn set_policy(cluster: &Cluster, text: &str) {
-    set_policy_repeatedly(cluster, text, 1);
+    set_policy_repeatedly(cluster.address(), text, 1);
 }
 
 /// Returns the sorted names in a folder.
@@ -62,7 +62,7 @@ fn run_script(cluster: &Cluster, name: &str, script: &str) {
 
 fn train(cluster: &Cluster, steps: u64) {
     let steps = format!("train.steps={steps}");
-    cluster.submit(JOB, &[&steps, "workers.max=1"]);
+    cluster.submit("mlp.toml", &[&steps, "workers.max=1"]);
     let _ = cluster.run_ok(&["wait", JOB]);
 }
 
@@ -70,8 +70,8 @@ fn train(cluster: &Cluster, steps: u64) {
 fn expired_job_is_removed_and_its_name_starts_clean_without_losing_its_checkpoints() {
     let mut cluster = Cluster::with(BINARY, &["--gather-ms", "0"]);
     cluster.start_worker("a", 1);
-    train(&cluster, 3);
-    cluster.submit(JOB, &["name=open", "workers.min=2"]);
+    train(&cluster, 30);
+    cluster.submit("mlp.toml", &["name=open", "workers.min=2"]);
     let (events, checkpoints) = (
         cluster.data().join("events"),
         cluster.data().join("checkpoints"),
@@ -86,10 +86,10 @@ fn expired_job_is_removed_and_its_name_starts_clean_without_losing_its_checkpoin
     assert!(log.contains(line), "{log}");
 
     set_policy(&cluster, "");
-    train(&cluster, 5);
+    train(&cluster, 50);
     let new_events = cluster.events(JOB);
     assert_eq!(cluster.events_of_kind(JOB, "submitted").len(), 1);
-    assert_eq!(cluster.events_of_kind(JOB, "step").len(), 5);
+    assert_eq!(cluster.events_of_kind(JOB, "step").len(), 50);
     assert_eq!(list(&checkpoints).len(), 2);
     assert_eq!(list(&old_folder), old_checkpoints);
 
@@ -154,7 +154,12 @@ fn member_that_installs_a_snapshot_replaces_the_files_of_a_reused_name() {
     let absent = group.leader() % 3 + 1;
     group.wait_until_applied(&[absent]);
     group.kill(absent);
-    set_policy_repeatedly(&group.cluster, "", 5_100);
+    let address = group.cluster.address();
+    std::thread::scope(|scope| {
+        for _ in 0..30 {
+            scope.spawn(move || set_policy_repeatedly(address, "", 170));
+        }
+    });
     set_policy(&group.cluster, "retention.max_age = '1s'");
     wait_for_files(&group.data(group.leader()).join("events"), &[]);
     set_policy(&group.cluster, "");
