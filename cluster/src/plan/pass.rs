@@ -1,5 +1,5 @@
-//! One planning pass: carries out the queue's decision for each job in turn, by starting, recovering
-//! or resizing its world (process group).
+//! One planning pass: carries out the queue's decision for each job in turn, by starting,
+//! recovering or resizing its world (process group).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -304,9 +304,10 @@ mod tests {
     #[test]
     fn final_checkpoint_is_retried_briefly_if_stopped_and_otherwise_until_a_stop() {
         let since = Duration::from_secs(100);
-        let is_abandoned = |was_stopped, is_stopped, seconds| {
+        let is_abandoned = |was_stopped, is_stopped: bool, seconds| {
             let failure = WriteFailure { since, was_stopped };
-            failure.should_abandon(is_stopped, since + Duration::from_secs(seconds))
+            let stop = is_stopped.then_some(v1::StopReason::Cancelled);
+            failure.should_abandon(stop, since + Duration::from_secs(seconds))
         };
         assert!(!is_abandoned(true, true, 14) && is_abandoned(true, true, 15));
         assert!(!is_abandoned(false, false, 1_000_000));
