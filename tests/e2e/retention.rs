@@ -33,6 +33,8 @@ fn list(folder: &Path) -> Vec<String> {
     let files = fs::read_dir(folder).unwrap();
     let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<String> = names.collect();
+    // A snapshot that brings no events leaves an empty staging folder.
+    names.retain(|name| !name.starts_with("incoming-"));
     names.sort();
     names
 }
