@@ -51,6 +51,7 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
     let schedule = queue::schedule_on(state, observed, &free, (timeouts, now_ms));
     let mut pass = Pass {
         plan: Plan::default(),
+        waits: Vec::new(),
         state,
         observed,
         clock: (timeouts, now_ms),
@@ -61,18 +62,42 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
     for decision in &schedule.decisions {
         pass.carry_out(decision);
     }
-    let decisions = schedule.decisions.iter();
-    let queue = decisions.filter(|decision| decision.status != QueueStatus::default());
-    let queue = queue.map(|decision| (decision.name.clone(), decision.status.clone()));
-    Plan {
-        queue: queue.collect(),
-        ..pass.plan
+    let Pass {
+        mut plan,
+        mut waits,
+        ..
+    } = pass;
+    let mut queue = Vec::new();
+    for Decision {
+        name,
+        action,
+        status,
+        ..
+    } in schedule.decisions
+    {
+        if let Action::Wait(reason) = action {
+            waits.push((name.clone(), Wait::new(reason)));
+        }
+        if status != QueueStatus::default() {
+            queue.push((name.clone(), status));
+        }
     }
+    plan.waits.append(&mut by_name(waits));
+    plan.queue = by_name(queue);
+    plan
+}
+
+/// Builds a map in bulk, which is faster than inserting the jobs of a long queue one by one.
+fn by_name<T>(mut entries: Vec<(JobName, T)>) -> BTreeMap<JobName, T> {
+    entries.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+    entries.into_iter().collect()
 }
 
 /// The state of one planning pass.
 struct Pass<'a> {
     plan: Plan,
+    /// The queued jobs that cannot be placed.
+    waits: Vec<(JobName, Wait)>,
     state: &'a ClusterState,
     observed: &'a Observed,
     clock: (Timeouts, u64),
@@ -88,7 +113,7 @@ impl<'a> Pass<'a> {
         let allotment = match &decision.action {
             Action::Unrestricted => None,
             Action::Allot(allotment) => Some(allotment),
-            Action::Wait(reason) => return self.plan.wait(name, reason.clone()),
+            Action::Wait(_) => return,
             Action::Evict(eviction) => {
                 return self.plan.commands.push(Command::Queue(QueueCommand::Evict {
                     job: name.clone(),
@@ -146,7 +171,7 @@ impl<'a> Pass<'a> {
             };
             return self.place(queued, allotment, reason, None);
         };
-        self.plan.waits.insert(name.clone(), wait);
+        self.waits.push((name.clone(), wait));
     }
 
     /// Decides whether a job's world continues, is recovered, or is replaced from a checkpoint.
@@ -246,6 +271,9 @@ impl<'a> Pass<'a> {
 
     /// Starts or stops one standby. A job that is short of ranks may use any free device.
     fn plan_standby(&mut self, running: &RunningJob<'a>, allotment: Option<&Allotment>) {
+        if allotment.is_some_and(|allotment| allotment.is_full) && running.job.standbys.is_empty() {
+            return;
+        }
         let command = standby::next(running, || {
             let locate = |free| standby::best_location(running, free);
             match allotment.filter(|allotment| !allotment.groups.is_empty()) {
@@ -268,7 +296,12 @@ impl<'a> Pass<'a> {
 
     fn allotted_devices(&self, allotment: &Allotment) -> devices::Devices {
         let free = self.reservations.free();
-        free.filtered(|worker, device| self.schedule.permits(allotment, worker, device))
+        match self.schedule.permits_all(allotment) {
+            true => free.clone(),
+            false => {
+                free.filtered(|worker, device| self.schedule.permits(allotment, worker, device))
+            }
+        }
     }
 }
 
@@ -305,14 +338,6 @@ impl Plan {
         );
     }
 
-    fn wait(&mut self, job: &JobName, reason: String) {
-        let wait = Wait {
-            waits_for_more_ranks: false,
-            reason,
-        };
-        self.waits.insert(job.clone(), wait);
-    }
-
     /// Adds the decisions for a job whose ranks continue or may continue.
     fn keep_running(&mut self, running: &RunningJob<'_>, verdict: Verdict) {
         let is_stable = matches!(
@@ -339,7 +364,7 @@ impl Plan {
         };
         self.closing.insert(name.clone(), closing);
         if let Some(message) = message {
-            self.wait(name, message);
+            self.waits.insert(name.clone(), Wait::new(message));
         }
     }
 }

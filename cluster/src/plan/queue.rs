@@ -49,6 +49,12 @@ pub struct Schedule<'a> {
 }
 
 impl Schedule<'_> {
+    /// Whether an allotment covers every GPU, or every CPU slot, as on a uniform cluster.
+    pub(super) fn permits_all(&self, allotment: &Allotment) -> bool {
+        let inventory = self.inventory.as_ref();
+        inventory.is_some_and(|devices| devices.covers_one_kind(&allotment.groups))
+    }
+
     /// Whether a free device is of a kind that an allotment adds to its job.
     #[must_use]
     pub fn permits(&self, allotment: &Allotment, worker: &WorkerName, device: Device) -> bool {

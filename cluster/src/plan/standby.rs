@@ -133,7 +133,8 @@ pub(super) fn ranks<'w>(
         .zip(running.statuses(world))
         .map(|((rank, placement), status)| {
             let is_lost = matches!(status, RankStatus::Unreachable(_) | RankStatus::Gone(_));
-            let is_available = running.unavailable_reason(&placement.location).is_none();
+            let is_available = matches!(status, RankStatus::Alive)
+                || running.unavailable_reason(&placement.location).is_none();
             let must_leave = running.must_leave(&placement.location.worker);
             (rank, placement, !is_lost && is_available && !must_leave)
         })

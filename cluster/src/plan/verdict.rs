@@ -48,6 +48,16 @@ pub struct Wait {
     pub reason: String,
 }
 
+impl Wait {
+    /// Creates the wait of a job that lacks the devices to start.
+    pub(super) fn new(reason: String) -> Self {
+        Self {
+            waits_for_more_ranks: false,
+            reason,
+        }
+    }
+}
+
 impl std::fmt::Display for Wait {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.reason)

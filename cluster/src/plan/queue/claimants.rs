@@ -25,6 +25,7 @@ pub(super) fn add_all<'a>(
 ) {
     let (policy, now_ms) = (allocation.policy, allocation.now_ms);
     let mut accounts: BTreeMap<&str, usize> = BTreeMap::new();
+    allocation.jobs.reserve(decisions.len());
     for (index, decision) in decisions.iter_mut().enumerate() {
         let (job, is_active) = (decision.job, decision.action == Action::Unrestricted);
         let name = account_name(policy, &job.spec.owner, policy.team_of(&job.spec));

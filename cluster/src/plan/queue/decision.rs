@@ -43,6 +43,8 @@ pub struct Allotment {
     /// The reason for releasing them, as a clause such as "for job x, which has a higher priority".
     /// Empty if there are none.
     pub cause: String,
+    /// Whether the job's remaining ranks use up the limit, so that it starts no process.
+    pub(in crate::plan) is_full: bool,
     /// The groups of the free devices that the job may add.
     pub(in crate::plan) groups: Vec<usize>,
 }

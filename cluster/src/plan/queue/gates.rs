@@ -34,13 +34,16 @@ pub(super) fn decide<'a>(
             Action::Wait(format!("array {name} runs at most {jobs} at a time"))
         })
     };
+    let has_caps = state.policy.teams.values().any(|team| team.cap.is_some());
     let decide = |&(name, job): &(&'a JobName, &'a Arc<Job>)| {
         let action = match job.phase {
             Phase::Queued => (check_queued(name, job))
-                .or_else(|| check_cap(state, job))
+                .or_else(|| has_caps.then(|| check_cap(state, job))?)
                 .or_else(|| check_array_limit(job)),
             Phase::Running => check_running(job, wall_ms)
-                .or_else(|| check_memory(state, observed.worlds.get(name)?, job))
+                .or_else(|| {
+                    has_caps.then(|| check_memory(state, observed.worlds.get(name)?, job))?
+                })
                 .map(Action::Evict),
             Phase::Stopping(_) | Phase::Ended(_) => None,
         };

@@ -97,7 +97,7 @@ impl<'a> Inventory<'a> {
             let name = distinctions.excluded_workers.get(worker);
             let slots = (node.num_devices > 0).then_some(None);
             let healthy = node.gpus.iter().filter(|gpu| gpu.fault.is_none());
-            let mut devices = Vec::new();
+            let mut devices = Vec::with_capacity(node.gpus.len() + 1);
             for gpu in slots.into_iter().chain(healthy.map(Some)) {
                 let pool = Pool::new(node, gpu.map_or(&node.class, |gpu| &gpu.class));
                 let model = gpu.map(|gpu| {
@@ -144,6 +144,14 @@ impl<'a> Inventory<'a> {
     pub(super) fn group_of(&self, worker: &WorkerName, device: Device) -> Option<GroupId> {
         let mut devices = self.by_worker.get(worker)?.iter();
         devices.find_map(|(other, group)| (*other == device).then_some(*group))
+    }
+
+    /// Whether these are all groups of GPUs, or all groups of CPU slots.
+    pub(super) fn covers_one_kind(&self, ids: &[GroupId]) -> bool {
+        let is_gpu = |id: GroupId| self.groups[id].gpu.is_some();
+        ids.first().is_some_and(|first| {
+            (0..self.groups.len()).all(|id| is_gpu(id) != is_gpu(*first) || ids.contains(&id))
+        })
     }
 
     /// Returns the kind of device for a job that has no world.

@@ -243,8 +243,8 @@ impl<'a> Service<'_, 'a> {
         }
         let may_use_quota = min <= quota && at_quota.is_none();
         // Prefer a pool that needs no preemption, and then the numerics class of the checkpoint.
-        let class = claimant.job.class_of_checkpoint();
         sets.sort_by_key(|set| {
+            let class = claimant.job.class_of_checkpoint();
             let num_available = self.allocation.num_available(&set.groups);
             let keeps_class = Some(set.pool.class) == class;
             Reverse((num_available >= min, keeps_class, num_available))

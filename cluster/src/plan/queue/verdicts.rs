@@ -57,8 +57,14 @@ fn allot(job: &Claimant<'_>, account: &Account<'_>, headroom: &mut u32) -> Actio
     let cause = job.seats.iter().find_map(|seat| seat.released);
     // A job below its minimum takes any device that becomes free, as far as its team's cap allows.
     let within_cap = (job.num_held).saturating_add(account.cap.saturating_sub(account.num_held));
+    let limit = num_usable.max(job.min.min(within_cap));
+    let ranks = job
+        .seats
+        .iter()
+        .filter(|seat| matches!(seat.occupant, Occupant::Rank(_)));
     Action::Allot(Allotment {
-        limit: num_usable.max(job.min.min(within_cap)),
+        limit,
+        is_full: limit as usize <= ranks.count(),
         leaving: released.filter_map(Seat::process).collect(),
         cause: cause.map(explain_cause).unwrap_or_default(),
         groups,
