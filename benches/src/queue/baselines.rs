@@ -13,7 +13,7 @@ pub(super) enum Baseline<'a> {
     /// EASY backfill: a later job starts early if that cannot delay the first waiting job.
     Backfill,
     /// Jobs within their team's quota start first, and kill jobs that borrow GPUs. The other GPUs
-    /// are lent by EASY backfill. The map has the quota of each team.
+    /// are assigned by EASY backfill. The map has the quota of each team.
     Kill(BTreeMap<&'a str, u32>),
 }
 

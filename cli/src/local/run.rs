@@ -159,7 +159,7 @@ impl Run<'_> {
             };
             // The stop request came from an earlier run, which was killed before the job stopped.
             // Resubmit the job, because the current run should continue. A job with a time limit
-            // is always queued anew, so its interruption belongs to this run.
+            // is always queued again, so its interruption belongs to this run.
             let has_time_limit = self.request.job.spec.queue.time_limit_ms.is_some();
             if state == "interrupted" && !stop_requested && !has_time_limit {
                 continue;

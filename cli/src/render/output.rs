@@ -98,8 +98,8 @@ fn escape_except_colors(text: &str) -> String {
     escaped + reset
 }
 
-/// A stdout writer for model output and CSV. Writes raw bytes to files and pipes, and escapes control
-/// characters on a terminal.
+/// A stdout writer for model output and CSV. Writes raw bytes to files and pipes, and escapes
+/// control characters on a terminal.
 pub(crate) struct ModelOutput {
     /// The bytes of an incomplete UTF-8 character, or `None` if stdout is not a terminal.
     pending: Option<Vec<u8>>,

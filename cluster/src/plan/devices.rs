@@ -365,8 +365,8 @@ pub(super) fn choose_kind<'a>(
     (Kind::Slots, Some(reason))
 }
 
-/// Explains which registered GPUs a world of this kind cannot use, as a trailing clause. It is empty
-/// for CPU slots, and if the cluster has GPUs that are all usable.
+/// Explains which registered GPUs a world of this kind cannot use, as a trailing clause. It is
+/// empty for CPU slots, and if the cluster has GPUs that are all usable.
 pub(super) fn unusable_gpus(state: &ClusterState, kind: Kind<'_>) -> String {
     let Kind::Gpus {
         index, is_program, ..

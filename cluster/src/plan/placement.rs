@@ -2,8 +2,8 @@
 //! explains why the job must wait.
 //!
 //! The devices must come from one pool: they share a numerics class (the same build and kind of
-//! hardware), and their workers can reach each other. `queue` and `reservations` decide the order in
-//! which jobs are served.
+//! hardware), and their workers can reach each other. `queue` and `reservations` decide the order
+//! in which jobs are served.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -122,7 +122,7 @@ fn new_account<'a>(policy: &Policy, name: &'a str) -> Account<'a> {
     }
 }
 
-/// Splits the devices in use among the accounts that have jobs, in proportion to their recent usage.
+/// Splits the devices among the accounts that have jobs, in proportion to their recent usage.
 fn add_past_usage(
     allocation: &mut Allocation<'_>,
     inventory: &Inventory<'_>,
@@ -210,7 +210,7 @@ fn add_running<'a>(
         } else if !running.has_exited(rank, placement) {
             num_leaving += 1;
         } else if !running.must_leave(&location.worker) {
-            // The device stays with the job until its next world, unless a standby replaces the rank.
+            // The job keeps the device until its next world, unless a standby replaces the rank.
             let seat = seat(location, Occupant::Standby(process));
             vacant.extend(seat.group.map(|_| seat));
         }
