@@ -51,8 +51,10 @@ fn waiting_jobs_are_listed_by_position_and_usage_is_charged_to_the_team() {
         ["TEAM", "PRIO", "TIME", "POS", "START", "REASON"]
     );
     let high = up.run_ok(&["show", "high"]);
-    let details = "team speech, priority 5\nposition 1 in the queue, estimated to start in";
-    assert!(high.contains(details), "{high}");
+    // The estimate is the time limit of `first`, or "soon" once that job's speed is known.
+    let details = "team speech, priority 5\nposition 1 in the queue, estimated to start";
+    let has_estimate = |when| high.contains(&format!("{details} {when}"));
+    assert!(has_estimate("in ") || has_estimate("soon"), "{high}");
     let metrics = http_get(url, "/metrics");
     let user = up.show("first")["owner"].clone();
     for series in [
