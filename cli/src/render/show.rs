@@ -48,7 +48,7 @@ pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Formats the list of jobs, with one line per job. On a terminal with `width` columns, a reason
-/// that does not fit beside its job goes on the lines below it.
+/// that does not fit beside its job is printed below it.
 pub(crate) fn jobs(jobs: &[v1::JobView], now_s: u64, width: Option<usize>) -> String {
     if jobs.is_empty() {
         return "no jobs; submit one with `muster submit JOB.toml`".to_owned();

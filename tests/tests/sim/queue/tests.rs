@@ -90,7 +90,7 @@ fn logged_seed() {
 
 /// Runs the seeds in `SIM_SEEDS=from..to` and prints every one that fails.
 #[test]
-#[ignore = "5,000 seeds take half an hour"]
+#[ignore = "5,000 seeds take about 20 minutes"]
 fn seed_range() {
     crate::check_seed_range(run);
 }
