@@ -36,6 +36,10 @@ use std::process::ExitCode;
 
 use crate::run::muster;
 
+// The planner runs in this process, so it gets the allocator of the `muster` binary.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const USAGE: &str = "usage: cargo run --release -p muster-bench -- overhead [ROUNDS=5] \
 | faults [STEPS=200] [\"0.3 s\" | \"2 s\"] | pause [KILLS=50] \
 | join [STATE_MB=100] | stop [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps | mlp | cnn | gpt | large | hosts | encryption] \

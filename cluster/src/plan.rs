@@ -30,6 +30,7 @@ mod straggler;
 mod suspect_shards;
 mod timeouts;
 mod verdict;
+mod workers;
 mod world_reason;
 
 pub use observed::Observed;

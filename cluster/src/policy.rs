@@ -91,21 +91,22 @@ impl Policy {
     /// team, or else the first that lists its owner. Without configured teams, a job may name any.
     #[must_use]
     pub fn team_of<'a>(&'a self, spec: &'a JobSpec) -> &'a str {
-        let is_allowed = |name: &&str| match self.teams.get(*name) {
-            // A member of a team must not escape its cap by naming the team for everyone else.
-            Some(team) if team.members.is_empty() => *name != DEFAULT_TEAM,
-            Some(team) => team.members.contains(&spec.owner),
-            None => self.teams.is_empty(),
-        };
-        spec.queue
-            .team
-            .as_deref()
-            .filter(is_allowed)
-            .unwrap_or_else(|| {
-                let mut teams = self.teams.iter();
-                let own = teams.find(|(_, team)| team.members.contains(&spec.owner));
-                own.map_or(DEFAULT_TEAM, |(name, _)| name)
-            })
+        let named = spec.queue.team.as_deref().and_then(|name| {
+            let Some((name, team)) = self.teams.get_key_value(name) else {
+                return self.teams.is_empty().then_some(name);
+            };
+            let is_allowed = match team.members.is_empty() {
+                // A member of a team must not escape its cap by naming the team for everyone else.
+                true => name != DEFAULT_TEAM,
+                false => team.members.contains(&spec.owner),
+            };
+            is_allowed.then_some(name.as_str())
+        });
+        named.unwrap_or_else(|| {
+            let mut teams = self.teams.iter();
+            let own = teams.find(|(_, team)| team.members.contains(&spec.owner));
+            own.map_or(DEFAULT_TEAM, |(name, _)| name)
+        })
     }
 
     /// Returns the highest priority that the policy gives a user, if it sets one.

@@ -29,6 +29,8 @@ use super::assumptions::{GPUS_PER_MACHINE, MIN_RUN_S};
 pub(super) struct ControlPlane {
     pub(super) state: ClusterState,
     pub(super) observed: Observed,
+    /// The settings of each job that is submitted.
+    pub(super) settings: TrainingSettings,
     devices: Vec<DeviceLocation>,
 }
 
@@ -131,7 +133,7 @@ impl ControlPlane {
             },
             restarts: None,
             queue,
-            work: TrainingSettings::default(),
+            work: self.settings.clone(),
         };
         let submission = Submission {
             rules_version: SUBMISSION_RULES_VERSION,

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use muster_cluster::device::DeviceSpec;
+use muster_cluster::job::Affects;
 use muster_cluster::job::queue::QueueSpec;
 use muster_cluster::plan::{CloseDirective, ObservedWorld, Timeouts, plan};
 
@@ -46,11 +47,18 @@ impl Case {
     /// Builds the state. The running jobs are half an hour old, and belong to half of the teams.
     fn build(&self, device: DeviceSpec) -> Result<ControlPlane, String> {
         let (mut plane, mut rng) = (ControlPlane::new(NUM_DEVICES, device)?, Rng(1));
+        // The settings have a realistic size, which spreads the jobs over more memory.
+        for section in ["checkpoint", "data", "model", "optimizer", "train"] {
+            for key in (0..8).map(|number| format!("{section}.key_{number}")) {
+                plane.settings.table.set(&key, "value", Affects::Nothing);
+            }
+        }
         if self.has_policy {
             let quota = NUM_DEVICES / TEAMS.len() as u32 / 2;
             plane.set_teams(&TEAMS.map(|team| (team, quota)).into())?;
         }
         let mut submit = |plane: &mut ControlPlane, index, size: u32, teams: &[&str]| {
+            plane.observed.wall_ms += 1;
             if !self.has_policy {
                 return plane.submit(index, (size, size), device, QueueSpec::default());
             }
@@ -65,7 +73,10 @@ impl Case {
             plane.submit(index, (min, size), device, queue)
         };
         let mut num_busy = 0;
-        for (index, &size) in (NUM_WAITING..).zip(self.running.iter().cycle()) {
+        for (index, &size) in (NUM_WAITING..)
+            .map(scatter)
+            .zip(self.running.iter().cycle())
+        {
             if num_busy == NUM_DEVICES {
                 break;
             }
@@ -81,11 +92,18 @@ impl Case {
             num_busy += size;
         }
         plane.observed.wall_ms = HOUR_MS / 2;
-        for (index, &size) in (0..NUM_WAITING).zip(SMALL.iter().cycle()) {
+        for (index, &size) in (0..NUM_WAITING).map(scatter).zip(SMALL.iter().cycle()) {
             submit(&mut plane, index, size, &TEAMS)?;
         }
         Ok(plane)
     }
+}
+
+/// Permutes the indices of the jobs, so that the order of their names is unrelated to the order of
+/// their submission, their memory and their workers.
+fn scatter(index: usize) -> usize {
+    const PRIME: usize = 20_011;
+    index * 7_919 % PRIME
 }
 
 /// Times `num_passes` passes in each state.

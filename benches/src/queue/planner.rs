@@ -76,7 +76,7 @@ impl Planner {
         let ControlPlane {
             state, observed, ..
         } = &self.plane;
-        let decisions = schedule(state, observed, Timeouts::default(), observed.wall_ms).decisions;
+        let decisions = schedule(state, observed, Timeouts::default(), observed.wall_ms);
         let changes = decisions.into_iter().filter(changes_job);
         let changes = changes.map(|decision| (job_index(decision.name), decision.action));
         let mut has_shrunk = false;

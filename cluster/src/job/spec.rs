@@ -60,7 +60,7 @@ impl JobSpec {
     /// Returns whether the job runs a user's program, which brings its own GPU kernels.
     #[must_use]
     pub fn is_program(&self) -> bool {
-        self.table().get("program.command").is_some()
+        self.table().has_program()
     }
 
     /// Returns whether the job's ranks encrypt their TCP connections.

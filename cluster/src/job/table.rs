@@ -10,10 +10,15 @@ use std::str::FromStr;
 use super::key::Affects;
 use super::variables;
 
+/// The key that only the job of a user's program has.
+const PROGRAM_KEY: &str = "program.command";
+
 /// Values by key, such as `model.layers`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     entries: BTreeMap<String, Entry>,
+    /// Whether [`PROGRAM_KEY`] is set. The planner asks this for every open job in every pass.
+    has_program: bool,
 }
 
 /// A value in a table.
@@ -54,6 +59,11 @@ impl Table {
     pub fn set(&mut self, key: &str, text: impl fmt::Display, affects: Affects) {
         let text = text.to_string();
         self.entries.insert(key.to_owned(), Entry { text, affects });
+        self.has_program |= key == PROGRAM_KEY;
+    }
+
+    pub(super) fn has_program(&self) -> bool {
+        self.has_program
     }
 
     /// Returns the text of a key, if it applies.
@@ -64,6 +74,7 @@ impl Table {
 
     /// Removes a key.
     pub fn remove(&mut self, key: &str) -> Option<Entry> {
+        self.has_program &= key != PROGRAM_KEY;
         self.entries.remove(key)
     }
 
@@ -143,11 +154,8 @@ impl Table {
     pub fn settings(&self) -> Self {
         let entries = self.entries.iter();
         let relevant = entries.filter(|(_, entry)| entry.affects != Affects::Nothing);
-        Self {
-            entries: relevant
-                .map(|(key, entry)| (key.clone(), entry.clone()))
-                .collect(),
-        }
+        let relevant = relevant.map(|(key, entry)| (key.clone(), entry.clone()));
+        relevant.collect()
     }
 
     /// Returns the keys that differ between `self` (the older table) and `new`, in alphabetical
@@ -218,8 +226,10 @@ impl Table {
 
 impl FromIterator<(String, Entry)> for Table {
     fn from_iter<I: IntoIterator<Item = (String, Entry)>>(entries: I) -> Self {
+        let entries = BTreeMap::from_iter(entries);
         Self {
-            entries: entries.into_iter().collect(),
+            has_program: entries.contains_key(PROGRAM_KEY),
+            entries,
         }
     }
 }

@@ -4,52 +4,42 @@
 //! kind of hardware. `placement` and `standby` pick the individual devices.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 
 use super::observed::Observed;
 use super::timeouts::Timeouts;
-use crate::device::{Device, DeviceSpec, Gpu, NumericsClass};
+use super::workers::{Pool, Resource, Worker, Workers};
+use crate::device::{Device, DeviceSpec, NumericsClass};
 use crate::ids::WorkerName;
 use crate::job::JobSpec;
-use crate::state::{ClusterState, DeviceLocation, Job, Node};
+use crate::state::{ClusterState, DeviceLocation, Job};
 
-/// The free devices by worker.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Devices {
-    /// The free CPU slots. Negative if a worker restarted with fewer slots than worlds still
-    /// occupy, so that a released slot is not mistaken for a free one.
-    slots: BTreeMap<WorkerName, i64>,
-    /// The free GPU indices of each worker that has GPUs.
-    gpus: BTreeMap<WorkerName, BTreeSet<u32>>,
+/// The free devices of the workers that may get new processes.
+#[derive(Clone, Debug)]
+pub(super) struct Devices<'a> {
+    pub(super) workers: &'a Workers<'a>,
+    /// The number of free devices of each resource. Negative if a worker restarted with fewer slots
+    /// than worlds still occupy, so that a released slot is not mistaken for a free one.
+    counts: Vec<i64>,
     /// Whether any CPU slot is free, and whether any GPU is. Computed on first use.
     has_any: OnceCell<(bool, bool)>,
 }
 
-impl Devices {
-    /// Returns the devices of the connected workers that no process occupies.
-    pub(super) fn free(state: &ClusterState, observed: &Observed) -> Self {
-        let usable = observed.connected.iter().filter_map(|(worker, current)| {
-            let node = state.nodes.get(worker)?;
-            let is_excluded = state.draining.contains(worker) || observed.leaving.contains(worker);
-            (node.incarnation == *current && !is_excluded).then_some((worker, node))
-        });
-        let (mut slots, mut gpus) = (Vec::new(), Vec::new());
-        for (worker, node) in usable {
-            slots.push((worker.clone(), i64::from(node.num_devices)));
-            if !node.gpus.is_empty() {
-                let healthy = node.gpus.iter().filter(|gpu| gpu.fault.is_none());
-                gpus.push((worker.clone(), healthy.map(|gpu| gpu.index).collect()));
-            }
-        }
+impl<'a> Devices<'a> {
+    /// Returns the devices that no process of these jobs occupies.
+    pub(super) fn free<'j>(workers: &'a Workers<'a>, jobs: impl Iterator<Item = &'j Job>) -> Self {
         let mut free = Self {
-            slots: slots.into_iter().collect(),
-            gpus: gpus.into_iter().collect(),
+            workers,
+            counts: vec![0; workers.resources().len()],
             has_any: OnceCell::new(),
         };
-        let jobs = state.open_jobs();
-        for (worker, device) in jobs.flat_map(|(_, job)| job.occupied_devices()) {
-            free.remove(worker, device);
+        for worker in workers.all().iter().filter(|worker| worker.is_usable) {
+            for resource in workers.resources_of(worker) {
+                free.counts[resource.id] = resource.capacity.into();
+            }
+        }
+        for (worker, device) in jobs.flat_map(Job::occupied_devices) {
+            free.add(worker, device, -1);
         }
         free
     }
@@ -57,8 +47,11 @@ impl Devices {
     /// Returns whether any free device matches `spec`.
     pub(super) fn can_serve(&self, spec: DeviceSpec) -> bool {
         let (slots, gpus) = *self.has_any.get_or_init(|| {
-            let slots = self.slots.values().any(|slots| *slots > 0);
-            (slots, self.gpus.values().any(|gpus| !gpus.is_empty()))
+            let has_any = |is_gpu: bool| {
+                let mut resources = self.workers.resources().iter().zip(&self.counts);
+                resources.any(|(resource, count)| *count > 0 && resource.gpu.is_some() == is_gpu)
+            };
+            (has_any(false), has_any(true))
         });
         match spec {
             DeviceSpec::Cpu => slots,
@@ -68,88 +61,58 @@ impl Devices {
     }
 
     /// Returns the free devices for which `keep` is true.
-    pub(super) fn filtered(&self, keep: impl Fn(&WorkerName, Device) -> bool) -> Self {
+    pub(super) fn filtered(&self, keep: impl Fn(&Resource<'_>) -> bool) -> Self {
         let mut kept = self.clone();
         kept.has_any.take();
-        for (worker, slots) in &mut kept.slots {
-            if *slots > 0 && !keep(worker, Device::Cpu) {
-                *slots = 0;
+        for (resource, count) in self.workers.resources().iter().zip(&mut kept.counts) {
+            if *count > 0 && !keep(resource) {
+                *count = 0;
             }
-        }
-        for (worker, gpus) in &mut kept.gpus {
-            gpus.retain(|index| keep(worker, Device::Cuda(*index)));
         }
         kept
     }
 
-    /// Returns the number of a worker's free CPU slots, or 1 for a free GPU.
-    pub(super) fn count(&self, worker: &WorkerName, device: Device) -> u32 {
-        match device {
-            Device::Cpu => u32::try_from(self.slots(worker)).unwrap_or_default(),
-            Device::Cuda(index) => {
-                u32::from((self.gpus.get(worker)).is_some_and(|gpus| gpus.contains(&index)))
-            }
-        }
+    /// Returns the number of a resource's free devices, which is negative if it is oversubscribed.
+    pub(super) fn balance(&self, resource: &Resource<'_>) -> i64 {
+        self.counts[resource.id]
     }
 
-    /// Iterates over the connected workers that may get new processes.
-    pub(super) fn workers(&self) -> impl Iterator<Item = &WorkerName> {
-        self.slots.keys()
-    }
-
-    /// Returns the number of free CPU slots of a worker.
-    pub(super) fn slots(&self, worker: &WorkerName) -> i64 {
-        self.slots.get(worker).copied().unwrap_or_default()
-    }
-
-    /// Returns the indices of a worker's free GPUs of this kind, grouped by numerics class.
-    pub(super) fn gpus_by_class<'a>(
-        &self,
-        worker: &WorkerName,
-        node: &'a Node,
-        kind: Kind<'_>,
-    ) -> BTreeMap<&'a NumericsClass, Vec<u32>> {
-        let mut by_class: BTreeMap<_, Vec<u32>> = BTreeMap::new();
-        let Some(free) = self.gpus.get(worker) else {
-            return by_class;
-        };
-        let allowed = node.gpus.iter().filter(|gpu| kind.allows_gpu(gpu));
-        for gpu in allowed.filter(|gpu| free.contains(&gpu.index)) {
-            by_class.entry(&gpu.class).or_default().push(gpu.index);
-        }
-        by_class
+    /// Returns the number of a resource's free devices.
+    pub(super) fn count(&self, resource: &Resource<'_>) -> u32 {
+        u32::try_from(self.balance(resource)).unwrap_or_default()
     }
 
     /// Marks a device as in use.
     pub(super) fn take(&mut self, location: &DeviceLocation) {
-        self.remove(&location.worker, location.device);
+        self.add(&location.worker, location.device, -1);
     }
 
-    fn remove(&mut self, worker: &WorkerName, device: Device) {
-        self.has_any.take();
-        match device {
-            Device::Cpu => {
-                if let Some(slots) = self.slots.get_mut(worker) {
-                    *slots -= 1;
-                }
-            }
-            Device::Cuda(index) => {
-                if let Some(gpus) = self.gpus.get_mut(worker) {
-                    gpus.remove(&index);
-                }
-            }
+    /// Marks a job's devices as free before all its processes are replaced.
+    pub(super) fn release(&mut self, job: &Job) {
+        for (worker, device) in job.occupied_devices() {
+            self.add(worker, device, 1);
+        }
+    }
+
+    /// Changes the free count of a device, unless its worker is unusable or no longer has it.
+    fn add(&mut self, worker: &WorkerName, device: Device, change: i64) {
+        let found = self.workers.find(worker, device);
+        if let Some((_, resource)) = found.filter(|(worker, _)| worker.is_usable) {
+            self.has_any.take();
+            let count = &mut self.counts[resource.id];
+            *count = match device {
+                Device::Cpu => *count + change,
+                // A job lists a GPU twice while a standby replaces the rank on it.
+                Device::Cuda(_) => (*count + change).clamp(0, 1),
+            };
         }
     }
 
     /// Keeps only the devices that are also free in `other`.
-    pub(super) fn intersect(&mut self, other: &Devices) {
+    pub(super) fn intersect(&mut self, other: &Devices<'_>) {
         self.has_any.take();
-        for (worker, slots) in &mut self.slots {
-            *slots = other.slots(worker).min(*slots);
-        }
-        for (worker, gpus) in &mut self.gpus {
-            let others = other.gpus.get(worker);
-            gpus.retain(|index| others.is_some_and(|others| others.contains(index)));
+        for (count, other) in self.counts.iter_mut().zip(&other.counts) {
+            *count = (*count).min(*other);
         }
     }
 
@@ -157,74 +120,20 @@ impl Devices {
     /// whether there were any.
     pub(super) fn reserve(
         &mut self,
-        worker: &WorkerName,
-        node: &Node,
+        worker: &Worker<'_>,
         kind: Kind<'_>,
         is_match: impl Fn(Pool<'_>) -> bool,
     ) -> bool {
         self.has_any.take();
         let mut had_any = false;
-        if kind == Kind::Slots {
-            let slots = self.slots.get_mut(worker);
-            let slots = slots.filter(|_| is_match(Pool::new(node, &node.class)));
-            if let Some(slots) = slots {
-                had_any = *slots > 0;
-                *slots = (*slots).min(0);
-            }
-        } else if let Some(gpus) = self.gpus.get_mut(worker) {
-            for gpu in node.gpus.iter().filter(|gpu| kind.allows_gpu(gpu)) {
-                if is_match(Pool::new(node, &gpu.class)) {
-                    had_any |= gpus.remove(&gpu.index);
-                }
+        for resource in self.workers.resources_of(worker) {
+            let count = &mut self.counts[resource.id];
+            if *count > 0 && kind.allows(resource) && is_match(resource.pool) {
+                (*count, had_any) = (0, true);
             }
         }
         had_any
     }
-
-    /// Marks a job's devices as free before all its processes are replaced. Skips devices that no
-    /// longer exist on their worker.
-    pub(super) fn release(&mut self, state: &ClusterState, job: &Job) {
-        self.has_any.take();
-        for (worker, device) in job.occupied_devices() {
-            match device {
-                Device::Cpu => {
-                    if let Some(slots) = self.slots.get_mut(worker) {
-                        *slots += 1;
-                    }
-                }
-                Device::Cuda(index) => {
-                    let node = state.nodes.get(worker);
-                    if let Some(gpus) = self.gpus.get_mut(worker)
-                        && node.is_some_and(|node| node.numerics_class(device).is_some())
-                    {
-                        gpus.insert(index);
-                    }
-                }
-            }
-        }
-    }
-}
-
-/// A group of devices that one world can use together. They share a numerics class, and their
-/// workers can reach each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Pool<'a> {
-    pub(super) class: &'a NumericsClass,
-    /// Whether the workers are reachable only from their own machine.
-    pub(super) is_local: bool,
-}
-
-impl<'a> Pool<'a> {
-    pub(super) fn new(node: &Node, class: &'a NumericsClass) -> Self {
-        let is_local = is_local(node);
-        Self { class, is_local }
-    }
-}
-
-/// Returns whether a worker registered a loopback address, which only its own machine can reach.
-pub(super) fn is_local(node: &Node) -> bool {
-    let address = node.host.parse::<IpAddr>();
-    address.is_ok_and(|address| address.is_loopback())
 }
 
 /// The kind of device for a world. A world never mixes kinds.
@@ -276,33 +185,33 @@ impl<'a> Kind<'a> {
         }
     }
 
-    /// Returns whether a world of this kind may use a GPU.
-    pub(super) fn allows_gpu(self, gpu: &Gpu) -> bool {
-        match self {
-            Kind::Slots => false,
-            Kind::Gpus {
-                index,
-                is_program,
-                model,
-            } => {
-                let is_in_name = |model: &str| {
-                    let mut parts = gpu.name.as_bytes().windows(model.len().max(1));
-                    parts.any(|part| part.eq_ignore_ascii_case(model.as_bytes()))
-                };
-                gpu.fault.is_none()
-                    && (is_program || !gpu.is_for_programs_only)
-                    && index.is_none_or(|index| index == gpu.index)
-                    && model.is_none_or(is_in_name)
-            }
-        }
+    /// Returns whether a world of this kind may use a resource.
+    pub(super) fn allows(self, resource: &Resource<'_>) -> bool {
+        let Kind::Gpus {
+            index,
+            is_program,
+            model,
+        } = self
+        else {
+            return resource.gpu.is_none();
+        };
+        resource.gpu.is_some_and(|gpu| {
+            let is_in_name = |model: &str| {
+                let mut parts = gpu.name.as_bytes().windows(model.len().max(1));
+                parts.any(|part| part.eq_ignore_ascii_case(model.as_bytes()))
+            };
+            resource.capacity > 0
+                && (is_program || !gpu.is_for_programs_only)
+                && index.is_none_or(|index| index == gpu.index)
+                && model.is_none_or(is_in_name)
+        })
     }
 }
 
 /// Chooses the kind of device for a job's next world. For `device = "auto"`, also returns the
 /// reason.
 pub(super) fn choose_kind<'a>(
-    state: &ClusterState,
-    observed: &Observed,
+    (state, observed, workers): (&ClusterState, &Observed, &Workers<'_>),
     job: &'a Job,
     last_class: Option<&NumericsClass>,
     (timeouts, now_ms): (Timeouts, u64),
@@ -316,25 +225,30 @@ pub(super) fn choose_kind<'a>(
     }
     // Count all devices, not only the free ones: a job must not be placed on CPUs when another job
     // is about to release its GPUs. Briefly disconnected workers count too.
-    let is_present = |worker: &WorkerName, node: &Node| match observed.connected.get(worker) {
-        Some(current) => *current == node.incarnation,
+    let is_present = |worker: &Worker<'_>| match worker.connected {
+        Some(current) => current == worker.node.incarnation,
         None => {
-            let since = observed.silent_since_ms.get(worker).copied();
+            let since = observed.silent_since_ms.get(worker.name).copied();
             let silent_ms = now_ms.saturating_sub(since.unwrap_or(now_ms));
             silent_ms <= timeouts.fallback_after_ms
         }
     };
     let mut slots: BTreeMap<&NumericsClass, u32> = BTreeMap::new();
     let mut gpus: BTreeMap<&NumericsClass, u32> = BTreeMap::new();
-    for (worker, node) in &state.nodes {
-        let is_excluded = state.draining.contains(worker) || !job.can_run_on(worker, node);
-        if is_excluded || !is_present(worker, node) {
+    for worker in workers.all() {
+        let is_excluded =
+            state.draining.contains(worker.name) || !job.can_run_on(worker.name, worker.node);
+        if is_excluded || !is_present(worker) {
             continue;
         }
-        let count = slots.entry(&node.class).or_default();
-        *count = count.saturating_add(node.num_devices);
-        for gpu in node.gpus.iter().filter(|gpu| on_gpus.allows_gpu(gpu)) {
-            *gpus.entry(&gpu.class).or_default() += 1;
+        for resource in workers.resources_of(worker) {
+            let counts = match resource.gpu {
+                None => &mut slots,
+                Some(_) if on_gpus.allows(resource) => &mut gpus,
+                Some(_) => continue,
+            };
+            let count = counts.entry(resource.pool.class).or_default();
+            *count = count.saturating_add(resource.capacity);
         }
     }
     let largest_class =

@@ -4,13 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::observed_world::ObservedWorld;
-use super::timeouts::Timeouts;
 use crate::ids::{Incarnation, JobName, WorkerName};
-use crate::state::{ClusterState, Node};
-
-/// The time, in multiples of the failure detection timeout, for which a disconnected worker still
-/// counts towards capacity. The worker may be restarting, or the leader may be new.
-const GRACE_PERIODS: u64 = 30;
 
 /// The leader's observations. Raft does not replicate them, so every new leader rebuilds them.
 #[derive(Clone, Debug, Default)]
@@ -27,25 +21,4 @@ pub struct Observed {
     pub worlds: BTreeMap<JobName, ObservedWorld>,
     /// The leader's clock in milliseconds since the epoch, for time limits and usage.
     pub wall_ms: u64,
-}
-
-impl Observed {
-    /// Whether a worker accepts new processes, and is connected or may reconnect shortly.
-    pub(super) fn counts_as_capacity(
-        &self,
-        state: &ClusterState,
-        worker: &WorkerName,
-        node: &Node,
-        (timeouts, now_ms): (Timeouts, u64),
-    ) -> bool {
-        if state.draining.contains(worker) || self.leaving.contains(worker) {
-            return false;
-        }
-        if let Some(current) = self.connected.get(worker) {
-            return *current == node.incarnation;
-        }
-        self.silent_since_ms.get(worker).is_some_and(|since| {
-            now_ms.saturating_sub(*since) <= timeouts.detect_ms.saturating_mul(GRACE_PERIODS)
-        })
-    }
 }

@@ -12,6 +12,7 @@ use super::rank_status::{Limit, RunningJob};
 use super::reservations::Reservations;
 use super::timeouts::Timeouts;
 use super::verdict::{CloseDirective, Verdict, Wait};
+use super::workers::Workers;
 use super::{balance, devices, exclusion, recovery, standby, suspect_shards};
 use crate::command::{Command, QueueCommand};
 use crate::ids::{JobName, ProcessId, Step};
@@ -23,7 +24,7 @@ pub const MAX_WORLDS_WITHOUT_PROGRESS: u32 = 5;
 
 /// The number of workers that one pass examines at most for new processes, so that a long queue on
 /// a large cluster does not delay heartbeats. The next pass follows as soon as they are committed.
-const MAX_WORKERS_SEARCHED: usize = 20_000;
+const MAX_WORKERS_SEARCHED: usize = 50_000;
 
 /// The leader's decisions for all jobs.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -47,20 +48,25 @@ pub struct Plan {
 /// Computes the decisions for every job.
 #[must_use]
 pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_ms: u64) -> Plan {
-    let free = devices::Devices::free(state, observed);
-    let schedule = queue::schedule_on(state, observed, &free, (timeouts, now_ms));
+    let clock = (timeouts, now_ms);
+    let workers = Workers::new(state, observed, clock);
+    let (schedule, free) = queue::schedule_on(state, observed, &workers, clock);
     let mut pass = Pass {
         plan: Plan::default(),
         waits: Vec::new(),
-        state,
-        observed,
-        clock: (timeouts, now_ms),
+        cluster: (state, observed, &workers),
+        clock,
         schedule: &schedule,
-        reservations: Reservations::new(state, observed, free, (timeouts, now_ms)),
+        reservations: Reservations::new(free),
         num_searches_left: (MAX_WORKERS_SEARCHED / state.nodes.len().max(1)).max(1),
     };
-    for decision in &schedule.decisions {
-        pass.carry_out(decision);
+    // Like the queue, read the jobs by name. Only the jobs that have a task are sorted.
+    let tasks = schedule.decisions.iter();
+    let tasks = tasks.filter_map(|decision| Some((decision, pass.assess(decision)?)));
+    let mut tasks: Vec<_> = tasks.collect();
+    tasks.sort_by_cached_key(|(decision, _)| decision.turn);
+    for (decision, task) in tasks {
+        pass.carry_out(decision, task);
     }
     let Pass {
         mut plan,
@@ -82,15 +88,28 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
             queue.push((name.clone(), status));
         }
     }
-    plan.waits.append(&mut by_name(waits));
-    plan.queue = by_name(queue);
+    // Building a map in bulk is faster than inserting the jobs of a long queue one by one.
+    plan.waits.append(&mut BTreeMap::from_iter(waits));
+    plan.queue = BTreeMap::from_iter(queue);
     plan
 }
 
-/// Builds a map in bulk, which is faster than inserting the jobs of a long queue one by one.
-fn by_name<T>(mut entries: Vec<(JobName, T)>) -> BTreeMap<JobName, T> {
-    entries.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
-    entries.into_iter().collect()
+/// A job's remaining work, which is carried out in queue order.
+enum Task {
+    /// Propose this command.
+    Propose(Box<Command>),
+    /// Start a queued job.
+    Start,
+    /// Start or stop a standby, if necessary.
+    AdjustStandbys,
+    /// Replace a lost world with new processes, for this reason.
+    Replace(String, Option<SuspectShards>),
+}
+
+impl From<Command> for Task {
+    fn from(command: Command) -> Self {
+        Self::Propose(Box::new(command))
+    }
 }
 
 /// The state of one planning pass.
@@ -98,8 +117,7 @@ struct Pass<'a> {
     plan: Plan,
     /// The queued jobs that cannot be placed.
     waits: Vec<(JobName, Wait)>,
-    state: &'a ClusterState,
-    observed: &'a Observed,
+    cluster: (&'a ClusterState, &'a Observed, &'a Workers<'a>),
     clock: (Timeouts, u64),
     schedule: &'a Schedule<'a>,
     reservations: Reservations<'a>,
@@ -108,37 +126,46 @@ struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    fn carry_out(&mut self, decision: &'a Decision<'a>) {
+    /// Records the part of a decision that does not depend on other jobs, and returns the rest.
+    fn assess(&mut self, decision: &'a Decision<'a>) -> Option<Task> {
         let Decision { name, job, .. } = *decision;
-        let allotment = match &decision.action {
-            Action::Unrestricted => None,
-            Action::Allot(allotment) => Some(allotment),
-            Action::Wait(_) => return,
-            Action::Evict(eviction) => {
-                return self.plan.commands.push(Command::Queue(QueueCommand::Evict {
-                    job: name.clone(),
-                    generation: job.generation,
-                    eviction: eviction.clone(),
-                }));
-            }
-            Action::Cancel(reason) => {
-                let (job, reason) = (name.clone(), reason.clone());
-                let cancel = QueueCommand::CancelDependent { job, reason };
-                return self.plan.commands.push(Command::Queue(cancel));
+        let command = match (&decision.action, &job.phase) {
+            (Action::Wait(_), _) | (_, Phase::Ended(_)) => return None,
+            (Action::Evict(eviction), _) => QueueCommand::Evict {
+                job: name.clone(),
+                generation: job.generation,
+                eviction: eviction.clone(),
+            },
+            (Action::Cancel(reason), _) => QueueCommand::CancelDependent {
+                job: name.clone(),
+                reason: reason.clone(),
+            },
+            (_, Phase::Queued) => return Some(Task::Start),
+            (_, Phase::Running | Phase::Stopping(_)) => {
+                return self.supervise(&self.running(decision), decision.allotment());
             }
         };
-        let running = RunningJob {
-            limit: allotment.map(|allotment| Limit {
+        Some(Command::Queue(command).into())
+    }
+
+    fn carry_out(&mut self, decision: &'a Decision<'a>, task: Task) {
+        let (running, allotment) = (self.running(decision), decision.allotment());
+        match task {
+            Task::Propose(command) => self.plan.commands.push(*command),
+            Task::Start => self.start(&running, allotment),
+            Task::AdjustStandbys => self.plan_standby(&running, allotment),
+            Task::Replace(reason, shards) => self.place(&running, allotment, reason, shards),
+        }
+    }
+
+    fn running(&self, decision: &'a Decision<'a>) -> RunningJob<'a> {
+        RunningJob {
+            limit: decision.allotment().map(|allotment| Limit {
                 num_processes: allotment.limit,
                 leaving: &allotment.leaving,
                 cause: &allotment.cause,
             }),
-            ..RunningJob::new(name, job, self.state, self.observed, self.clock)
-        };
-        match job.phase {
-            Phase::Queued => self.start(&running, allotment),
-            Phase::Running | Phase::Stopping(_) => self.supervise(&running, allotment),
-            Phase::Ended(_) => {}
+            ..RunningJob::new(decision.name, decision.job, self.cluster, self.clock)
         }
     }
 
@@ -151,12 +178,11 @@ impl<'a> Pass<'a> {
             wait
         } else if !reservations.unreserved().can_serve(job.spec.workers.device) {
             // No suitable device is free, so skip the search for a placement.
-            let (kind, reason) =
-                devices::choose_kind(self.state, self.observed, job, None, self.clock);
+            let (kind, reason) = devices::choose_kind(self.cluster, job, None, self.clock);
             let is_reserved = reservations.free().can_serve(job.spec.workers.device);
             let (reason, position) = (reason.as_deref(), reservations.position(job, kind));
             let wait =
-                placement::no_free_devices(self.state, job, kind, reason, position, is_reserved);
+                placement::no_free_devices(queued.state, job, kind, reason, position, is_reserved);
             reservations.record_wait(job, &wait);
             wait
         } else if self.num_searches_left == 0 {
@@ -175,41 +201,45 @@ impl<'a> Pass<'a> {
     }
 
     /// Decides whether a job's world continues, is recovered, or is replaced from a checkpoint.
-    fn supervise(&mut self, running: &RunningJob<'a>, allotment: Option<&Allotment>) {
+    fn supervise(
+        &mut self,
+        running: &RunningJob<'a>,
+        allotment: Option<&Allotment>,
+    ) -> Option<Task> {
         let (job, observed_world) = (running.job, running.observed_world);
-        if let Some(command) = exclusion::next(running) {
-            // Decide on the job's world only after the exclusion is committed.
-            return self.plan.commands.push(command);
-        }
-        if let Some(outcome) = overdue_outcome(running) {
-            return self.plan.commands.push(Command::Finish {
+        let finish = |outcome| {
+            Some(Task::from(Command::Finish {
                 job: running.name.clone(),
                 generation: job.generation,
                 outcome,
-            });
+            }))
+        };
+        if let Some(command) = exclusion::next(running) {
+            // Decide on the job's world only after the exclusion is committed.
+            return Some(command.into());
+        }
+        if let Some(outcome) = overdue_outcome(running) {
+            return finish(outcome);
         }
         let (reason, suspect_shards) = match recovery::decide(running) {
             Verdict::FallBack(reason, suspect_shards) => (reason, suspect_shards),
             // Standbys (processes that wait to join) are planned once the new world exists.
-            Verdict::Recover(command) => return self.plan.commands.push(command),
+            Verdict::Recover(command) => return Some(command.into()),
             verdict => {
                 self.plan.keep_running(running, verdict);
-                return self.plan_standby(running, allotment);
+                let is_full = allotment.is_some_and(|allotment| allotment.is_full);
+                return (!is_full || !job.standbys.is_empty()).then_some(Task::AdjustStandbys);
             }
         };
         let outcome = final_outcome(job, observed_world, &reason).or_else(|| {
             suspect_shards::failure_outcome(job, observed_world, suspect_shards.as_ref(), &reason)
         });
         if let Some(outcome) = outcome {
-            return self.plan.commands.push(Command::Finish {
-                job: running.name.clone(),
-                generation: job.generation,
-                outcome,
-            });
+            return finish(outcome);
         }
         // A step before the checkpoint will not run again, so its shards need no tracking.
         let suspect_shards = suspect_shards.filter(|shards| shards.step >= job.committed_step());
-        self.place(running, allotment, reason, suspect_shards);
+        Some(Task::Replace(reason, suspect_shards))
     }
 
     /// Starts a world of new processes, or records why the job waits.
@@ -220,7 +250,7 @@ impl<'a> Pass<'a> {
         reason: String,
         suspect_shards: Option<SuspectShards>,
     ) {
-        let (name, job, state) = (running.name, running.job, self.state);
+        let (name, job, state) = (running.name, running.job, running.state);
         // A failed world keeps its devices until the next world is committed. Later jobs in the
         // queue must not get them.
         let is_new = job.phase == Phase::Queued;
@@ -229,10 +259,9 @@ impl<'a> Pass<'a> {
             (true, None) => self.reservations.unreserved().clone(),
             (false, _) => self.reservations.free().clone(),
         };
-        available.release(state, job);
+        available.release(job);
         let last_class = job.class_of_checkpoint();
-        let (kind, kind_reason) =
-            devices::choose_kind(state, self.observed, job, last_class, self.clock);
+        let (kind, kind_reason) = devices::choose_kind(self.cluster, job, last_class, self.clock);
         let request = WorldRequest {
             name,
             job,
@@ -271,9 +300,6 @@ impl<'a> Pass<'a> {
 
     /// Starts or stops one standby. A job that is short of ranks may use any free device.
     fn plan_standby(&mut self, running: &RunningJob<'a>, allotment: Option<&Allotment>) {
-        if allotment.is_some_and(|allotment| allotment.is_full) && running.job.standbys.is_empty() {
-            return;
-        }
         let command = standby::next(running, || {
             let locate = |free| standby::best_location(running, free);
             match allotment.filter(|allotment| !allotment.groups.is_empty()) {
@@ -294,14 +320,9 @@ impl<'a> Pass<'a> {
         self.plan.commands.extend(command);
     }
 
-    fn allotted_devices(&self, allotment: &Allotment) -> devices::Devices {
+    fn allotted_devices(&self, allotment: &Allotment) -> devices::Devices<'a> {
         let free = self.reservations.free();
-        match self.schedule.permits_all(allotment) {
-            true => free.clone(),
-            false => {
-                free.filtered(|worker, device| self.schedule.permits(allotment, worker, device))
-            }
-        }
+        free.filtered(|resource| self.schedule.permits(allotment, resource))
     }
 }
 

@@ -8,7 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::devices::{self, Devices, Kind, Pool};
+use super::devices::{self, Devices, Kind};
 use super::locality;
 use super::observed_world::ObservedWorld;
 use super::rank_order::group_by_machine;
@@ -16,8 +16,9 @@ use super::reservations::QueuePosition;
 use super::segments;
 use super::timeouts::Timeouts;
 use super::verdict::Wait;
+use super::workers::{Pool, Resource};
 use crate::command::Command;
-use crate::device::{Device, NumericsClass};
+use crate::device::NumericsClass;
 use crate::ids::{JobName, ProcessId, WorkerName};
 use crate::job::variables;
 use crate::state::{ClusterState, DeviceLocation, Job, Node, Placement, SuspectShards, World};
@@ -49,21 +50,9 @@ pub(super) struct WorldRequest<'a> {
 struct FreeWorker<'a> {
     name: &'a WorkerName,
     node: &'a Node,
-    slots: u32,
-    /// The GPU indices. Either this or `slots` is used, never both.
-    gpus: Vec<u32>,
-}
-
-impl FreeWorker<'_> {
-    fn num_devices(&self) -> u32 {
-        let num_gpus = u32::try_from(self.gpus.len()).unwrap_or(u32::MAX);
-        self.slots.saturating_add(num_gpus)
-    }
-
-    fn devices(&self) -> impl Iterator<Item = Device> {
-        let slots = std::iter::repeat_n(Device::Cpu, self.slots as usize);
-        slots.chain(self.gpus.iter().copied().map(Device::Cuda))
-    }
+    num_devices: u32,
+    /// All resources of the worker, of which the world may use only some.
+    resources: &'a [Resource<'a>],
 }
 
 /// The free devices of one pool, from which a world can be formed.
@@ -84,7 +73,7 @@ impl Candidate<'_> {
         let workers = self.workers.iter();
         let excluded = workers.filter(|worker| is_backing_off(worker.name));
         let num_excluded =
-            excluded.fold(0u32, |sum, worker| sum.saturating_add(worker.num_devices()));
+            excluded.fold(0u32, |sum, worker| sum.saturating_add(worker.num_devices));
         if self.num_devices.saturating_sub(num_excluded) >= min {
             self.workers.retain(|worker| !is_backing_off(worker.name));
             self.num_devices -= num_excluded;
@@ -157,7 +146,7 @@ fn clause(detail: Option<&str>) -> String {
 /// Returns the command that starts a world on devices taken from `free`, or the reason why the job
 /// must wait.
 pub(super) fn place_world(
-    free: &mut Devices,
+    free: &mut Devices<'_>,
     state: &ClusterState,
     request: WorldRequest<'_>,
     (timeouts, now_ms): (Timeouts, u64),
@@ -196,12 +185,12 @@ pub(super) fn place_world(
     let previous = job.ledger.last().filter(|_| is_suspended_script);
     let previous_ranks = previous.iter().flat_map(|world| &world.ranks);
     let previous_workers: BTreeSet<_> = previous_ranks.map(|rank| &rank.location.worker).collect();
-    let mut pools = candidates(state, free, job, kind);
+    let mut pools = candidates(free, job, kind);
     for candidate in &mut pools {
         locality::pack(
             &mut candidate.workers,
             candidate.num_devices.min(max),
-            |worker| (worker.node, worker.num_devices()),
+            |worker| (worker.node, worker.num_devices),
         );
         let num_failures = |worker| failures(worker).map_or(0, |failures| failures.count);
         candidate.workers.sort_by_key(|worker| {
@@ -297,8 +286,15 @@ pub(super) fn place_world(
 
     let ranges = tree::split_evenly(job.spec.num_shards, num_free.min(max))
         .expect("workers.max is checked to be at most num_shards, and min to be at least 1");
-    let devices = best.workers.iter();
-    let devices = devices.flat_map(|worker| worker.devices().map(|device| (worker.name, device)));
+    let resources = (best.workers.iter()).flat_map(|worker| {
+        let resources = worker.resources.iter();
+        resources.map(|resource| (worker.name, resource))
+    });
+    let devices = resources
+        .filter(|(_, resource)| kind.allows(resource) && resource.pool.class == best.class)
+        .flat_map(|(worker, resource)| {
+            std::iter::repeat_n((worker, resource.device), free.count(resource) as usize)
+        });
     let mut devices: Vec<_> = devices.take(ranges.len()).collect();
     group_by_machine(&mut devices, job, state);
     let ranks: Vec<Placement> = devices
@@ -347,41 +343,26 @@ pub(super) fn place_world(
 }
 
 /// Returns one candidate for each pool that has free devices.
-fn candidates<'a>(
-    state: &'a ClusterState,
-    free: &Devices,
-    job: &Job,
-    kind: Kind<'_>,
-) -> Vec<Candidate<'a>> {
+fn candidates<'a>(free: &Devices<'a>, job: &Job, kind: Kind<'_>) -> Vec<Candidate<'a>> {
     let mut by_pool: BTreeMap<Pool<'a>, Vec<FreeWorker<'a>>> = BTreeMap::new();
-    for worker in free.workers() {
-        let Some((worker, node)) = state.nodes.get_key_value(worker) else {
-            continue;
-        };
-        if !job.can_run_on(worker, node) {
+    for worker in free.workers.all() {
+        let resources = free.workers.resources_of(worker);
+        let is_free = |resource: &&Resource<'_>| free.count(resource) > 0 && kind.allows(resource);
+        let mut usable = resources.iter().filter(is_free).peekable();
+        if usable.peek().is_none() || !job.can_run_on(worker.name, worker.node) {
             continue;
         }
-        let mut add = |class, slots, gpus| {
-            let free_worker = FreeWorker {
-                name: worker,
-                node,
-                slots,
-                gpus,
-            };
-            if free_worker.num_devices() > 0 {
-                by_pool
-                    .entry(Pool::new(node, class))
-                    .or_default()
-                    .push(free_worker);
+        for resource in usable {
+            let pool = by_pool.entry(resource.pool).or_default();
+            match pool.last_mut().filter(|last| last.name == worker.name) {
+                Some(last) => last.num_devices += free.count(resource),
+                None => pool.push(FreeWorker {
+                    name: worker.name,
+                    node: worker.node,
+                    num_devices: free.count(resource),
+                    resources,
+                }),
             }
-        };
-        if kind == Kind::Slots {
-            let slots = u32::try_from(free.slots(worker)).unwrap_or_default();
-            add(&node.class, slots, Vec::new());
-            continue;
-        }
-        for (class, gpus) in free.gpus_by_class(worker, node, kind) {
-            add(class, 0, gpus);
         }
     }
     let candidate = |(pool, workers): (Pool<'a>, Vec<FreeWorker<'a>>)| Candidate {
@@ -389,7 +370,7 @@ fn candidates<'a>(
         is_local: pool.is_local,
         num_devices: workers
             .iter()
-            .fold(0u32, |sum, worker| sum.saturating_add(worker.num_devices())),
+            .fold(0u32, |sum, worker| sum.saturating_add(worker.num_devices)),
         workers,
         num_backing_off: 0,
     };

@@ -12,6 +12,9 @@
 //! Step 3 is skipped unless a policy, a priority or a time limit makes a difference. Jobs are then
 //! served in submission order, and each may take up to `workers.max` devices.
 //!
+//! A long queue does not fit in the CPU's caches. The loops that read the jobs therefore visit them
+//! by name, the order of the state's maps, and only compact summaries are sorted.
+//!
 //! The planner keeps no state. While ranks are leaving, each pass reaches the same decision again.
 
 mod allocation;
@@ -25,76 +28,66 @@ mod preemption;
 mod service;
 mod verdicts;
 
-use std::cmp::Reverse;
-
 pub use decision::{Action, Allotment, Decision, QueueStatus};
 
 use super::devices::Devices;
 use super::observed::Observed;
 use super::timeouts::Timeouts;
-use crate::device::Device;
-use crate::ids::WorkerName;
-use crate::state::{ClusterState, Job};
+use super::workers::{Resource, Workers};
+use crate::state::ClusterState;
 use allocation::Allocation;
-use inventory::Inventory;
+use inventory::{GroupId, Inventory};
 
 /// The queue's decisions for all open jobs.
-#[derive(Debug)]
-pub struct Schedule<'a> {
-    /// One decision per job, in the order in which the jobs get devices.
-    pub decisions: Vec<Decision<'a>>,
+pub(super) struct Schedule<'a> {
+    /// One decision per job, ordered by name.
+    pub(super) decisions: Vec<Decision<'a>>,
     /// Whether the queue has allotted the devices. Otherwise they go to the first job that asks.
-    pub is_allotted: bool,
-    inventory: Option<Inventory<'a>>,
+    pub(super) is_allotted: bool,
+    /// The group of each resource, if the queue has allotted the devices.
+    groups: Vec<Option<GroupId>>,
 }
 
 impl Schedule<'_> {
-    /// Whether an allotment covers every GPU, or every CPU slot, as on a uniform cluster.
-    pub(super) fn permits_all(&self, allotment: &Allotment) -> bool {
-        let inventory = self.inventory.as_ref();
-        inventory.is_some_and(|devices| devices.covers_one_kind(&allotment.groups))
-    }
-
     /// Whether a free device is of a kind that an allotment adds to its job.
-    #[must_use]
-    pub fn permits(&self, allotment: &Allotment, worker: &WorkerName, device: Device) -> bool {
-        let group = (self.inventory.as_ref()).and_then(|devices| devices.group_of(worker, device));
-        group.is_some_and(|group| allotment.groups.contains(&group))
+    pub(super) fn permits(&self, allotment: &Allotment, resource: &Resource<'_>) -> bool {
+        self.groups[resource.id].is_some_and(|group| allotment.groups.contains(&group))
     }
 }
 
-/// Decides what the queue does with every open job.
+/// Decides what the queue does with every open job. Returns the decisions in the order in which the
+/// jobs get devices.
 #[must_use]
 pub fn schedule<'a>(
     state: &'a ClusterState,
-    observed: &'a Observed,
+    observed: &Observed,
     timeouts: Timeouts,
     now_ms: u64,
-) -> Schedule<'a> {
-    let free = Devices::free(state, observed);
-    schedule_on(state, observed, &free, (timeouts, now_ms))
+) -> Vec<Decision<'a>> {
+    let workers = Workers::new(state, observed, (timeouts, now_ms));
+    let (mut schedule, _) = schedule_on(state, observed, &workers, (timeouts, now_ms));
+    (schedule.decisions).sort_by_cached_key(|decision| decision.turn);
+    schedule.decisions
 }
 
-/// Like [`schedule`], for a caller that has already found the free devices.
-pub(super) fn schedule_on<'a>(
+/// Like [`schedule`], but also returns what the placement of ranks needs: the device groups and the
+/// free devices.
+pub(super) fn schedule_on<'a: 'w, 'w>(
     state: &'a ClusterState,
-    observed: &'a Observed,
-    free: &Devices,
-    (timeouts, now_ms): (Timeouts, u64),
-) -> Schedule<'a> {
+    observed: &'w Observed,
+    workers: &'w Workers<'w>,
+    clock: (Timeouts, u64),
+) -> (Schedule<'a>, Devices<'w>) {
     let wall_ms = state.stamp_ms.max(observed.wall_ms);
-    let mut jobs: Vec<_> = state.open_jobs().collect();
-    // The sort is stable, so ties are broken by name.
-    jobs.sort_by_cached_key(|(_, job)| (Reverse(job.spec.queue.priority), job.submitted_ms));
+    let jobs: Vec<_> = state.open_jobs().collect();
+    let free = Devices::free(workers, jobs.iter().map(|(_, job)| job.as_ref()));
     let mut decisions = gates::decide((state, observed), &jobs, wall_ms);
-    let active = (decisions.iter()).filter(|decision| decision.action == Action::Unrestricted);
-    let active: Vec<&Job> = active.map(|decision| decision.job).collect();
-    let is_allotted = needs_allotment(state, &active);
-    let mut inventory = None;
-    if is_allotted || active.iter().any(|job| !job.has_world()) {
-        let devices = inventory.insert(Inventory::new(state, observed, free, (timeouts, now_ms)));
-        let mut allocation = Allocation::new(&state.policy, devices, wall_ms);
-        claimants::add_all(&mut allocation, devices, &mut decisions);
+    let is_allotted = needs_allotment(state, &decisions);
+    let mut groups = Vec::new();
+    if is_allotted || active(&decisions).any(|decision| !decision.has_world) {
+        let mut inventory = Inventory::new((state, observed), &free, clock);
+        let mut allocation = Allocation::new(&state.policy, &inventory, wall_ms);
+        claimants::add_all(&mut allocation, &mut inventory, &mut decisions);
         let queue = match is_allotted {
             true => service::serve(&mut allocation),
             false => allocation.waiting().map(|job| (job, None)).collect(),
@@ -106,28 +99,36 @@ pub(super) fn schedule_on<'a>(
         }
         if is_allotted {
             verdicts::record(&allocation, queue, &mut decisions);
-            decisions.sort_by_cached_key(|decision| {
-                (!decision.job.has_world(), decision.status.position)
-            });
+            for decision in decisions.iter_mut().filter(|decision| !decision.has_world) {
+                decision.turn.position = Some(decision.status.position);
+            }
+            groups = inventory.resource_groups;
         }
     }
-    Schedule {
+    let schedule = Schedule {
         decisions,
         is_allotted,
-        inventory,
-    }
+        groups,
+    };
+    (schedule, free)
+}
+
+/// Iterates over the decisions of the jobs that passed the gates.
+fn active<'d, 'a>(decisions: &'d [Decision<'a>]) -> impl Iterator<Item = &'d Decision<'a>> {
+    (decisions.iter()).filter(|decision| decision.action == Action::Unrestricted)
 }
 
 /// Whether the jobs may be served in any other way than first come, first served.
-fn needs_allotment(state: &ClusterState, jobs: &[&Job]) -> bool {
-    let priority = |job: &&Job| job.spec.queue.priority;
-    let mut queued = jobs.iter().filter(|job| !job.has_world());
-    let is_any_running = jobs.iter().any(|job| job.has_world());
+fn needs_allotment(state: &ClusterState, decisions: &[Decision<'_>]) -> bool {
+    let priority = |decision: &Decision<'_>| decision.job.spec.queue.priority;
+    let first_priority = active(decisions).next().map(priority);
+    let is_any_running = active(decisions).any(|decision| decision.has_world);
     state.policy.fair_share
         || !state.policy.teams.is_empty()
-        || jobs.first().map(priority) != jobs.last().map(priority)
-        || queued.any(|job| {
+        || active(decisions).any(|decision| {
+            let job = decision.job;
             let may_backfill = is_any_running && job.spec.queue.time_limit_ms.is_some();
-            may_backfill || job.queue.eviction.is_some()
+            Some(priority(decision)) != first_priority
+                || (!decision.has_world && (may_backfill || job.queue.eviction.is_some()))
         })
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use super::observed::Observed;
 use super::observed_world::{CloseReport, ObservedWorld, Standby};
 use super::timeouts::Timeouts;
+use super::workers::Workers;
 use crate::ids::{JobName, ProcessId, RankId, WorkerName};
 use crate::state::{ClusterState, DeviceLocation, Job, Placement, ProgramFailure, World};
 
@@ -21,6 +22,7 @@ pub(super) struct RunningJob<'a> {
     pub(super) observed_world: Option<&'a ObservedWorld>,
     pub(super) state: &'a ClusterState,
     pub(super) observed: &'a Observed,
+    pub(super) workers: &'a Workers<'a>,
     pub(super) timeouts: Timeouts,
     pub(super) now_ms: u64,
     /// The queue's limit on the job's processes, if it has set one.
@@ -62,8 +64,7 @@ impl<'a> RunningJob<'a> {
     pub(super) fn new(
         name: &'a JobName,
         job: &'a Job,
-        state: &'a ClusterState,
-        observed: &'a Observed,
+        (state, observed, workers): (&'a ClusterState, &'a Observed, &'a Workers<'a>),
         (timeouts, now_ms): (Timeouts, u64),
     ) -> Self {
         let observed_world = observed.worlds.get(name);
@@ -73,6 +74,7 @@ impl<'a> RunningJob<'a> {
             observed_world: observed_world.filter(|world| world.generation == job.generation),
             state,
             observed,
+            workers,
             timeouts,
             now_ms,
             limit: None,
@@ -134,7 +136,8 @@ impl<'a> RunningJob<'a> {
 
     fn status(&self, rank: RankId, placement: &Placement) -> RankStatus<'a> {
         let (worker, observed_world) = (&placement.location.worker, self.observed_world);
-        if let Some(fault) = self.device_fault(&placement.location) {
+        let (presence, fault) = self.health(&placement.location);
+        if let Some(fault) = fault {
             return RankStatus::Gone(fault);
         }
         if let Some(cause) = observed_world.and_then(|observations| observations.exits.get(&rank)) {
@@ -149,7 +152,7 @@ impl<'a> RunningJob<'a> {
         let any_rank_closed =
             observed_world.is_some_and(|observations| !observations.close_reports.is_empty());
         let report = observed_world.and_then(|observations| observations.close_reports.get(&rank));
-        match (self.presence(&placement.location), report) {
+        match (presence, report) {
             (Presence::Restarted, _) => RankStatus::Gone("its worker restarted".to_owned()),
             (Presence::SilentForMs(ms), _) if ms > self.timeouts.fallback_after_ms => {
                 RankStatus::Gone(format!("no heartbeat from its worker for {} s", ms / 1000))
@@ -206,40 +209,41 @@ impl<'a> RunningJob<'a> {
         }
     }
 
-    /// Describes the fault of the device at a location, if it has one.
-    fn device_fault(&self, location: &DeviceLocation) -> Option<String> {
-        let node = self.state.nodes.get(&location.worker)?;
-        let fault = node.fault(location.device)?;
-        Some(format!("{} is faulty: {fault}", location.device))
-    }
-
-    fn presence(&self, location: &DeviceLocation) -> Presence {
-        match self.observed.connected.get(&location.worker) {
-            Some(current) if *current == location.incarnation => Presence::Connected,
+    /// Returns the connection state of a location's worker, and describes the fault of its device
+    /// if it has one.
+    fn health(&self, location: &DeviceLocation) -> (Presence, Option<String>) {
+        let worker = self.workers.get(&location.worker);
+        let presence = match worker.and_then(|worker| worker.connected) {
+            Some(current) if current == location.incarnation => Presence::Connected,
             Some(_) => Presence::Restarted,
             None => {
                 let since = self.observed.silent_since_ms.get(&location.worker).copied();
                 let since = since.unwrap_or(self.now_ms);
                 Presence::SilentForMs(self.now_ms.saturating_sub(since))
             }
-        }
+        };
+        let faulty = worker.filter(|worker| worker.has_faulty_gpu);
+        let fault = faulty.and_then(|worker| worker.node.fault(location.device));
+        let describe = |fault| format!("{} is faulty: {fault}", location.device);
+        (presence, fault.map(describe))
     }
 
     /// Returns whether the worker of a process is connected, and can therefore kill it.
     pub(super) fn is_worker_connected(&self, placement: &Placement) -> bool {
-        matches!(self.presence(&placement.location), Presence::Connected)
+        matches!(self.health(&placement.location).0, Presence::Connected)
     }
 
     /// Returns the reason why a process is unavailable, if its worker has restarted or has stopped
     /// sending heartbeats, or if its device is faulty.
     pub(super) fn unavailable_reason(&self, location: &DeviceLocation) -> Option<String> {
         let worker = &location.worker;
-        match self.presence(location) {
+        let (presence, fault) = self.health(location);
+        match presence {
             Presence::Restarted => Some(format!("{worker} restarted")),
             Presence::SilentForMs(ms) if ms > self.timeouts.detect_ms => {
                 Some(format!("no heartbeat from {worker}"))
             }
-            Presence::Connected | Presence::SilentForMs(_) => self.device_fault(location),
+            Presence::Connected | Presence::SilentForMs(_) => fault,
         }
     }
 
@@ -247,7 +251,7 @@ impl<'a> RunningJob<'a> {
     pub(super) fn has_exited(&self, rank: RankId, placement: &Placement) -> bool {
         let is_gone = |observations: &ObservedWorld| observations.exits.contains_key(&rank);
         self.observed_world.is_some_and(is_gone)
-            || matches!(self.presence(&placement.location), Presence::Restarted)
+            || matches!(self.health(&placement.location).0, Presence::Restarted)
     }
 
     /// Returns the standbys that are initialized, oldest first.
@@ -267,7 +271,7 @@ impl<'a> RunningJob<'a> {
     /// Returns the standbys that can join the `staying` ranks without delay, oldest first. They
     /// replicate the job's steps, and can reach those ranks and each other.
     pub(super) fn joinable_standbys(&self, staying: &BTreeSet<ProcessId>) -> Vec<ProcessId> {
-        if !self.job.spec.standbys_replicate_steps() {
+        if self.job.standbys.is_empty() || !self.job.spec.standbys_replicate_steps() {
             return self.ready_standbys();
         }
         let mut joining: Vec<(ProcessId, &BTreeSet<ProcessId>)> = Vec::new();
@@ -289,11 +293,9 @@ impl<'a> RunningJob<'a> {
     /// Iterates over the usable standbys with their progress, oldest first.
     fn usable_standbys(&self) -> impl Iterator<Item = (ProcessId, &'a Standby)> {
         let usable = self.job.standbys.iter().filter(|(process, location)| {
-            let is_connected = matches!(self.presence(location), Presence::Connected);
-            is_connected
+            matches!(self.health(location), (Presence::Connected, None))
                 && !self.is_preempted(**process)
                 && !self.must_leave(&location.worker)
-                && self.device_fault(location).is_none()
         });
         usable.filter_map(|(process, _)| {
             let standby = self.observed_world?.standbys.get(process)?;

@@ -1,13 +1,14 @@
 //! The properties of a job that decide which devices it can use. Jobs with equal requirements share
 //! one search, so that a long queue does not cost one pass over the workers per job.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::devices::Kind;
+use super::workers::Workers;
 use crate::device::{DeviceSpec, NumericsClass};
 use crate::ids::WorkerName;
 use crate::job::queue::Labels;
-use crate::state::{ClusterState, Job};
+use crate::state::Job;
 
 /// Everything that decides whether a job can use a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,41 +29,28 @@ pub(super) struct Demand<'a> {
     last_class: Option<&'a NumericsClass>,
 }
 
-/// Computes the requirements of jobs in one cluster.
-#[derive(Debug)]
-pub(super) struct Classifier<'a> {
-    /// The users who have a worker that accepts only their jobs.
-    only_owners: BTreeSet<&'a str>,
-}
-
-impl<'a> Classifier<'a> {
-    pub(super) fn new(state: &'a ClusterState) -> Self {
-        let nodes = state.nodes.values();
-        let only_owners = nodes.filter_map(|node| node.only_owner.as_deref());
+impl<'a> Requirements<'a> {
+    pub(super) fn new(job: &'a Job, kind: Kind<'a>, workers: &Workers<'a>) -> Self {
         Self {
-            only_owners: only_owners.collect(),
-        }
-    }
-
-    pub(super) fn requirements(&self, job: &'a Job, kind: Kind<'a>) -> Requirements<'a> {
-        Requirements {
             kind,
-            owner: self.only_owners.get(job.spec.owner.as_str()).copied(),
+            owner: workers.only_owners.get(job.spec.owner.as_str()).copied(),
             labels: &job.spec.queue.labels,
             excluded_workers: &job.excluded_workers,
         }
     }
+}
 
-    pub(super) fn demand(&self, job: &'a Job) -> Demand<'a> {
-        let workers = job.spec.workers;
-        let kind = match workers.device {
+impl<'a> Demand<'a> {
+    pub(super) fn new(job: &'a Job, workers: &Workers<'a>) -> Self {
+        let spec = job.spec.workers;
+        let kind = match spec.device {
             DeviceSpec::Cpu => Kind::Slots,
             DeviceSpec::Cuda(_) | DeviceSpec::Auto => Kind::gpus_for(&job.spec),
         };
-        Demand {
-            num_ranks: (workers.min, workers.max),
-            accepts_any_kind: workers.device == DeviceSpec::Auto,
-            requirements: self.requirements(job, kind),
+        Self {
+            num_ranks: (spec.min, spec.max),
+            accepts_any_kind: spec.device == DeviceSpec::Auto,
+            requirements: Requirements::new(job, kind, workers),
             last_class: job.class_of_checkpoint(),
         }
     }

@@ -5,31 +5,25 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::devices::{Devices, Kind, Pool};
-use super::observed::Observed;
-use super::requirements::{Classifier, Demand, Requirements};
-use super::timeouts::Timeouts;
+use super::devices::{Devices, Kind};
+use super::requirements::{Demand, Requirements};
 use super::verdict::Wait;
+use super::workers::Pool;
 use crate::command::Command;
 use crate::ids::JobName;
-use crate::state::{ClusterState, DeviceLocation, Job};
+use crate::state::{DeviceLocation, Job};
 
 /// The number of devices in each pool (devices that one job can use together), including busy ones.
 type Capacity<'a> = Rc<BTreeMap<Pool<'a>, u32>>;
 
 /// The free devices, and the jobs that some of them are reserved for.
 pub(super) struct Reservations<'a> {
-    state: &'a ClusterState,
-    observed: &'a Observed,
-    timeouts: Timeouts,
-    now_ms: u64,
     /// All devices that no process occupies.
-    free: Devices,
+    free: Devices<'a>,
     /// The free devices that are not reserved; `None` if no job is waiting.
-    unreserved: Option<Devices>,
+    unreserved: Option<Devices<'a>>,
     /// The jobs that have reservations, in submission order.
     waiting: Vec<(Kind<'a>, &'a JobName)>,
-    classifier: Classifier<'a>,
     capacities: BTreeMap<Requirements<'a>, Capacity<'a>>,
     /// The reasons why queued jobs wait, which hold until a device is taken or reserved.
     waits: BTreeMap<Demand<'a>, Wait>,
@@ -45,35 +39,25 @@ pub(super) struct QueuePosition<'a> {
 }
 
 impl<'a> Reservations<'a> {
-    pub(super) fn new(
-        state: &'a ClusterState,
-        observed: &'a Observed,
-        free: Devices,
-        (timeouts, now_ms): (Timeouts, u64),
-    ) -> Self {
+    pub(super) fn new(free: Devices<'a>) -> Self {
         Self {
-            state,
-            observed,
-            timeouts,
-            now_ms,
             free,
             unreserved: None,
             waiting: Vec::new(),
-            classifier: Classifier::new(state),
             capacities: BTreeMap::new(),
             waits: BTreeMap::new(),
         }
     }
 
     /// Returns the devices available to a job that has no world (running process group).
-    pub(super) fn unreserved(&self) -> &Devices {
+    pub(super) fn unreserved(&self) -> &Devices<'a> {
         self.unreserved.as_ref().unwrap_or(&self.free)
     }
 
     /// Returns all free devices, including reserved ones. A running job that needs more devices to
     /// continue may use them. Otherwise two jobs could deadlock, each holding devices that the
     /// other needs.
-    pub(super) fn free(&self) -> &Devices {
+    pub(super) fn free(&self) -> &Devices<'a> {
         &self.free
     }
 
@@ -88,13 +72,16 @@ impl<'a> Reservations<'a> {
 
     /// Returns the reason why a queued job waits, if that is known from a job with the same demand.
     pub(super) fn known_wait(&self, job: &'a Job) -> Option<Wait> {
-        self.waits.get(&self.classifier.demand(job)).cloned()
+        self.waits
+            .get(&Demand::new(job, self.free.workers))
+            .cloned()
     }
 
     /// Records the reason why a queued job waits. Call this before [`Self::reserve`].
     pub(super) fn record_wait(&mut self, job: &'a Job, wait: &Wait) {
         if !wait.waits_for_more_ranks {
-            self.waits.insert(self.classifier.demand(job), wait.clone());
+            self.waits
+                .insert(Demand::new(job, self.free.workers), wait.clone());
         }
     }
 
@@ -108,10 +95,10 @@ impl<'a> Reservations<'a> {
             return;
         }
         let mut unreserved = self.unreserved.take().unwrap_or_else(|| self.free.clone());
-        let nodes = self.state.nodes.iter();
+        let workers = self.free.workers.all().iter();
         let mut reserves_any = false;
-        for (worker, node) in nodes.filter(|(worker, node)| job.can_run_on(worker, node)) {
-            reserves_any |= unreserved.reserve(worker, node, kind, fits);
+        for worker in workers.filter(|worker| job.can_run_on(worker.name, worker.node)) {
+            reserves_any |= unreserved.reserve(worker, kind, fits);
         }
         self.unreserved = Some(unreserved);
         if reserves_any {
@@ -145,7 +132,7 @@ impl<'a> Reservations<'a> {
 
     /// Allocates the devices of a world that replaces a lost one. `remaining` are the devices that
     /// remain free.
-    pub(super) fn replace_world(&mut self, command: &Command, remaining: &Devices) {
+    pub(super) fn replace_world(&mut self, command: &Command, remaining: &Devices<'_>) {
         // The leader may defer this command and still propose those of later jobs, so the devices
         // that the job releases become free only in the next pass.
         self.free.intersect(remaining);
@@ -156,25 +143,20 @@ impl<'a> Reservations<'a> {
     }
 
     fn capacity(&mut self, job: &'a Job, kind: Kind<'a>) -> Capacity<'a> {
-        let requirements = self.classifier.requirements(job, kind);
+        let requirements = Requirements::new(job, kind, self.free.workers);
         if let Some(cached) = self.capacities.get(&requirements) {
             return Rc::clone(cached);
         }
         let mut counts: BTreeMap<Pool<'a>, u32> = BTreeMap::new();
-        let state = self.state;
-        for (worker, node) in &state.nodes {
-            let clock = (self.timeouts, self.now_ms);
-            if !job.can_run_on(worker, node)
-                || !self.observed.counts_as_capacity(state, worker, node, clock)
-            {
+        let workers = self.free.workers;
+        for worker in workers.all() {
+            if !worker.counts_as_capacity || !job.can_run_on(worker.name, worker.node) {
                 continue;
             }
-            if kind == Kind::Slots {
-                let count = counts.entry(Pool::new(node, &node.class)).or_default();
-                *count = count.saturating_add(node.num_devices);
-            }
-            for gpu in node.gpus.iter().filter(|gpu| kind.allows_gpu(gpu)) {
-                *counts.entry(Pool::new(node, &gpu.class)).or_default() += 1;
+            let resources = workers.resources_of(worker).iter();
+            for resource in resources.filter(|resource| kind.allows(resource)) {
+                let count = counts.entry(resource.pool).or_default();
+                *count = count.saturating_add(resource.capacity);
             }
         }
         let counts = Rc::new(counts);

@@ -6,14 +6,15 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::devices::{Devices, Kind, is_local};
+use super::devices::{Devices, Kind};
 use super::observed_world::{ObservedWorld, Standby};
 use super::rank_status::{RankStatus, RunningJob};
+use super::workers::Worker;
 use super::{exclusion, locality};
 use crate::command::Command;
 use crate::device::{Device, DeviceSpec, NumericsClass};
 use crate::ids::{ProcessId, RankId, WorkerName};
-use crate::state::{DeviceLocation, Node, Phase, Placement, World};
+use crate::state::{DeviceLocation, Phase, Placement, World};
 
 /// The score of a worker as the host of a new standby. Fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -143,7 +144,10 @@ pub(super) fn ranks<'w>(
 /// Chooses the worker and device for a new standby, in the job's numerics class (the same build and
 /// kind of hardware). Skips workers that are in backoff after startup failures, and workers whose
 /// machine currently cannot run the job.
-pub(super) fn best_location(running: &RunningJob<'_>, free: &Devices) -> Option<DeviceLocation> {
+pub(super) fn best_location(
+    running: &RunningJob<'_>,
+    free: &Devices<'_>,
+) -> Option<DeviceLocation> {
     let (job, world) = (running.job, running.job.world.as_ref()?);
     let class = job.ledger.last()?.class.as_ref()?;
     let first = &world.ranks.first()?.location;
@@ -152,19 +156,20 @@ pub(super) fn best_location(running: &RunningJob<'_>, free: &Devices) -> Option<
     if !has_free_device(running, free) && freed.num_slots.is_empty() && freed.gpus.is_empty() {
         return None;
     }
-    let nodes = &running.state.nodes;
-    let is_world_local = is_local(nodes.get(&first.worker)?);
+    let (nodes, workers) = (&running.state.nodes, running.workers);
+    let is_world_local = workers.get(&first.worker)?.is_local;
     // A hot spare is of more use away from the ranks whose failure it covers.
     let is_spare = num_staying(running, world) + job.standbys.len() >= running.bounds().1;
     let neighbors = world.ranks.iter().filter(|_| !is_spare);
     let neighbors = neighbors.filter_map(|rank| nodes.get(&rank.location.worker));
     let hosts: BTreeSet<&String> = neighbors.clone().map(|node| &node.host).collect();
     let racks: BTreeSet<&str> = neighbors.filter_map(locality::rack).collect();
-    let scores = free.workers().filter_map(|worker| {
-        let node = nodes.get(worker);
-        let node = node.filter(|node| is_local(node) == is_world_local);
-        let node = node.filter(|node| running.job.can_run_on(worker, node))?;
-        let (num_free, device) = freed.available_on(free, worker, node, class, kind)?;
+    let usable = workers.all().iter();
+    let usable = usable.filter(|worker| worker.is_usable && worker.is_local == is_world_local);
+    let scores = usable.filter_map(|entry| {
+        let (worker, node) = (entry.name, entry.node);
+        let available = freed.available_on(free, entry, class, kind);
+        let (num_free, device) = available.filter(|_| job.can_run_on(worker, node))?;
         let failures = running
             .observed_world
             .and_then(|observations| observations.failures.get(worker))
@@ -194,7 +199,7 @@ pub(super) fn best_location(running: &RunningJob<'_>, free: &Devices) -> Option<
 }
 
 /// Returns whether any device of the kind that the job runs on is free.
-fn has_free_device(running: &RunningJob<'_>, free: &Devices) -> bool {
+fn has_free_device(running: &RunningJob<'_>, free: &Devices<'_>) -> bool {
     let mut devices = running.job.occupied_devices();
     free.can_serve(match devices.next() {
         Some((_, Device::Cuda(_))) => DeviceSpec::Cuda(None),
@@ -237,33 +242,24 @@ impl<'a> FreedDevices<'a> {
     /// and the first such device.
     fn available_on(
         &self,
-        free: &Devices,
-        worker: &WorkerName,
-        node: &Node,
+        free: &Devices<'_>,
+        worker: &Worker<'_>,
         class: &NumericsClass,
         kind: Kind<'_>,
     ) -> Option<(i64, Device)> {
-        if kind == Kind::Slots {
-            let exited = self.num_slots.get(worker).copied().unwrap_or_default();
-            let num_free = free.slots(worker) + exited;
-            return (num_free > 0 && node.class == *class).then_some((num_free, Device::Cpu));
-        }
-        let mut gpus: BTreeSet<u32> = BTreeSet::new();
-        gpus.extend(
-            free.gpus_by_class(worker, node, kind)
-                .remove(class)
-                .into_iter()
-                .flatten(),
-        );
-        let same_class = node.gpus.iter().filter(|gpu| gpu.class == *class);
-        gpus.extend(
-            same_class
-                .filter(|gpu| kind.allows_gpu(gpu))
-                .map(|gpu| gpu.index)
-                .filter(|index| self.gpus.contains(&(worker, *index))),
-        );
-        let first = *gpus.first()?;
-        let num_free = i64::try_from(gpus.len()).unwrap_or(i64::MAX);
-        Some((num_free, Device::Cuda(first)))
+        let resources = free.workers.resources_of(worker).iter();
+        let available = resources.filter_map(|resource| {
+            let count = match resource.device {
+                Device::Cpu => {
+                    free.balance(resource) + self.num_slots.get(worker.name).unwrap_or(&0)
+                }
+                Device::Cuda(index) => {
+                    (free.count(resource) > 0 || self.gpus.contains(&(worker.name, index))).into()
+                }
+            };
+            let is_match = count > 0 && kind.allows(resource) && resource.pool.class == class;
+            is_match.then_some((count, resource.device))
+        });
+        available.reduce(|(sum, first), (count, _)| (sum + count, first))
     }
 }

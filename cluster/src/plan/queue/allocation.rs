@@ -4,6 +4,7 @@
 use std::rc::Rc;
 
 use super::inventory::{DeviceSet, GroupId, Inventory};
+use crate::device::NumericsClass;
 use crate::ids::{JobName, ProcessId};
 use crate::policy::Policy;
 use crate::state::Job;
@@ -32,11 +33,14 @@ pub(super) struct Allocation<'a> {
 pub(super) struct Claimant<'a> {
     pub(super) name: &'a JobName,
     pub(super) job: &'a Job,
+    pub(super) has_world: bool,
     /// The index of the job's decision.
     pub(super) decision: usize,
     pub(super) account: usize,
     pub(super) priority: i32,
     pub(super) min: u32,
+    /// The job's `workers.max`.
+    pub(super) max: u32,
     /// The number of devices up to which the job grows.
     pub(super) num_wanted: u32,
     /// The pools that the job can start in, or the one that it runs in.
@@ -45,6 +49,9 @@ pub(super) struct Claimant<'a> {
     pub(super) seats: Vec<Seat<'a>>,
     /// The number of seats that are not released.
     pub(super) num_held: u32,
+    /// The numerics class of the job's checkpoint.
+    pub(super) last_class: Option<&'a NumericsClass>,
+    pub(super) running_since_ms: Option<u64>,
     /// Whether the job has run for the policy's minimum time.
     pub(super) has_run_long_enough: bool,
     /// Whether the job has also kept its ranks for that time.
@@ -157,7 +164,7 @@ impl<'a> Allocation<'a> {
 
     /// Iterates over the jobs that have no world.
     pub(super) fn waiting(&self) -> impl Iterator<Item = JobId> {
-        (0..self.jobs.len()).filter(|job| !self.jobs[*job].job.has_world())
+        (0..self.jobs.len()).filter(|job| !self.jobs[*job].has_world)
     }
 
     /// Counts the devices of these groups that are free or about to be.

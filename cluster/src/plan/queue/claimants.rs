@@ -6,7 +6,7 @@ use std::rc::Rc;
 use super::allocation::{Account, Allocation, Claimant, Occupant, Seat};
 use super::decision::{Action, Decision};
 use super::inventory::{DeviceSet, Inventory};
-use crate::plan::devices::{Kind, is_local};
+use crate::plan::devices::Kind;
 use crate::plan::rank_status::{RankStatus, RunningJob};
 use crate::plan::standby;
 use crate::policy::{Policy, Team};
@@ -18,21 +18,17 @@ const WARM_UP_HALF_LIVES: f64 = 0.01;
 
 /// Adds the jobs that passed the gates, and counts the devices of those that are stopping. A job
 /// that is too large for the cluster does not compete.
-pub(super) fn add_all<'a>(
+pub(super) fn add_all<'a, 'j: 'a>(
     allocation: &mut Allocation<'a>,
     inventory: &mut Inventory<'a>,
-    decisions: &mut [Decision<'a>],
+    decisions: &mut [Decision<'j>],
 ) {
     let (policy, now_ms) = (allocation.policy, allocation.now_ms);
-    let mut accounts: BTreeMap<&str, usize> = BTreeMap::new();
+    let (accounts, account_ids) = add_accounts(allocation, decisions);
     allocation.jobs.reserve(decisions.len());
     for (index, decision) in decisions.iter_mut().enumerate() {
         let (job, is_active) = (decision.job, decision.action == Action::Unrestricted);
-        let name = account_name(policy, &job.spec.owner, policy.team_of(&job.spec));
-        let account = *accounts.entry(name).or_insert_with(|| {
-            allocation.accounts.push(new_account(policy, name));
-            allocation.accounts.len() - 1
-        });
+        let account = account_ids[index];
         let remaining_ms = |limit_ms: u64| limit_ms.saturating_sub(job.queue.run_ms(now_ms));
         let deadline_ms = (job.spec.queue.time_limit_ms)
             .map(|limit_ms| now_ms.saturating_add(remaining_ms(limit_ms)));
@@ -40,9 +36,13 @@ pub(super) fn add_all<'a>(
         let mut claimant = Claimant {
             name: decision.name,
             job,
+            has_world: decision.has_world,
             decision: index,
             account,
             priority: job.spec.queue.priority,
+            max: job.spec.workers.max,
+            running_since_ms: job.queue.running_since_ms,
+            last_class: job.class_of_checkpoint(),
             min: job.spec.workers.min,
             num_wanted: job.spec.workers.max,
             sets: Vec::new(),
@@ -82,9 +82,32 @@ pub(super) fn add_all<'a>(
         }
         allocation.jobs.push(claimant);
     }
+    (allocation.jobs).sort_by_cached_key(|claimant| decisions[claimant.decision].turn.precedence);
     if policy.fair_share {
         add_past_usage(allocation, inventory, &accounts);
     }
+}
+
+/// Adds the accounts of the jobs, in the order of their first jobs. Returns the index of each
+/// account by name, and that of each job's account.
+fn add_accounts<'a>(
+    allocation: &mut Allocation<'a>,
+    decisions: &[Decision<'a>],
+) -> (BTreeMap<&'a str, usize>, Vec<usize>) {
+    let policy = allocation.policy;
+    let mut names = vec![("", 0); decisions.len()];
+    for (index, Decision { job, turn, .. }) in decisions.iter().enumerate() {
+        let name = account_name(policy, &job.spec.owner, policy.team_of(&job.spec));
+        names[turn.precedence as usize] = (name, index);
+    }
+    let (mut accounts, mut ids) = (BTreeMap::new(), vec![0; decisions.len()]);
+    for (name, index) in names {
+        ids[index] = *accounts.entry(name).or_insert_with(|| {
+            allocation.accounts.push(new_account(policy, name));
+            allocation.accounts.len() - 1
+        });
+    }
+    (accounts, ids)
 }
 
 /// Returns the time at which a job got its current ranks. A world that only hands over the state of
@@ -130,7 +153,7 @@ fn add_past_usage(
 ) {
     let policy = allocation.policy;
     let mut total_ms = 0.0;
-    for ((user, team), usage) in &inventory.state.usage.accounts {
+    for ((user, team), usage) in &inventory.cluster.0.usage.accounts {
         if let Some(account) = accounts.get(account_name(policy, user, team)) {
             let usage = usage.at(allocation.now_ms, policy.half_life_ms);
             allocation.accounts[*account].past_usage += usage.recent_device_ms;
@@ -189,14 +212,8 @@ fn add_running<'a>(
     world: &'a World,
     now_ms: u64,
 ) -> u32 {
-    let (job, state) = (claimant.job, inventory.state);
-    let running = RunningJob::new(
-        claimant.name,
-        job,
-        state,
-        inventory.observed,
-        inventory.clock,
-    );
+    let job = claimant.job;
+    let running = RunningJob::new(claimant.name, job, inventory.cluster, inventory.clock);
     let seat = |location: &DeviceLocation, occupant| Seat {
         group: inventory.group_of(&location.worker, location.device),
         occupant,
@@ -244,7 +261,7 @@ fn add_running<'a>(
 
     let class = job.ledger.last().and_then(|entry| entry.class.as_ref());
     if let Some(first) = world.ranks.first().map(|rank| &rank.location) {
-        let is_local = state.nodes.get(&first.worker).is_some_and(is_local);
+        let is_local = (running.workers.get(&first.worker)).is_some_and(|worker| worker.is_local);
         let sets = inventory
             .sets_for(job, Kind::of(first.device, &job.spec))
             .iter();

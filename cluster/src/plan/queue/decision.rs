@@ -12,10 +12,30 @@ pub struct Decision<'a> {
     pub name: &'a JobName,
     /// The job's state.
     pub job: &'a Job,
+    pub(in crate::plan) turn: Turn,
+    pub(super) has_world: bool,
     /// The action to take.
     pub action: Action,
     /// The job's place in the queue, for users.
     pub status: QueueStatus,
+}
+
+impl Decision<'_> {
+    pub(in crate::plan) fn allotment(&self) -> Option<&Allotment> {
+        match &self.action {
+            Action::Allot(allotment) => Some(allotment),
+            _ => None,
+        }
+    }
+}
+
+/// The order in which jobs get devices, from the smallest. Fields are compared in order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::plan) struct Turn {
+    /// For a queued job, its [`QueueStatus::position`], if the queue has allotted the devices.
+    pub(super) position: Option<Option<u32>>,
+    /// The job's index when all are ordered by priority, submission time and name.
+    pub(super) precedence: u32,
 }
 
 /// An action of the queue.

@@ -1,10 +1,11 @@
 //! The conditions that keep a job from running regardless of free devices: holds, dependencies,
 //! array limits and time limits.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::decision::{Action, Decision, QueueStatus};
+use super::decision::{Action, Decision, QueueStatus, Turn};
 use crate::ids::JobName;
 use crate::plan::observed::Observed;
 use crate::plan::observed_world::ObservedWorld;
@@ -18,28 +19,12 @@ pub(super) fn decide<'a>(
     jobs: &[(&'a JobName, &'a Arc<Job>)],
     wall_ms: u64,
 ) -> Vec<Decision<'a>> {
-    let array_of = |job: &'a Job| Some((job.spec.queue.array.as_ref()?, &job.spec.owner));
-    let mut num_active: BTreeMap<_, u32> = BTreeMap::new();
-    for (_, job) in jobs.iter().filter(|(_, job)| job.has_world()) {
-        if let Some(array) = array_of(job) {
-            *num_active.entry(array).or_default() += 1;
-        }
-    }
-    let mut check_array_limit = |job: &'a Job| {
-        let (limit, array) = (job.spec.queue.array_limit?, array_of(job)?);
-        let num_active = num_active.entry(array).or_default();
-        *num_active += 1;
-        (*num_active > limit).then(|| {
-            let (name, jobs) = (array.0, format_count(limit.into(), "job"));
-            Action::Wait(format!("array {name} runs at most {jobs} at a time"))
-        })
-    };
     let has_caps = state.policy.teams.values().any(|team| team.cap.is_some());
     let decide = |&(name, job): &(&'a JobName, &'a Arc<Job>)| {
         let action = match job.phase {
-            Phase::Queued => (check_queued(name, job))
-                .or_else(|| has_caps.then(|| check_cap(state, job))?)
-                .or_else(|| check_array_limit(job)),
+            Phase::Queued => {
+                (check_queued(name, job)).or_else(|| has_caps.then(|| check_cap(state, job))?)
+            }
             Phase::Running => check_running(job, wall_ms)
                 .or_else(|| {
                     has_caps.then(|| check_memory(state, observed.worlds.get(name)?, job))?
@@ -50,11 +35,53 @@ pub(super) fn decide<'a>(
         Decision {
             name,
             job,
+            turn: Turn::default(),
+            has_world: job.has_world(),
             action: action.unwrap_or(Action::Unrestricted),
             status: QueueStatus::default(),
         }
     };
-    jobs.iter().map(decide).collect()
+    let (mut decisions, mut order) = (Vec::with_capacity(jobs.len()), Vec::new());
+    let mut has_array_limits = false;
+    for (index, entry @ (_, job)) in (0u32..).zip(jobs) {
+        decisions.push(decide(entry));
+        order.push((Reverse(job.spec.queue.priority), job.submitted_ms, index));
+        has_array_limits |= job.spec.queue.array_limit.is_some();
+    }
+    order.sort_unstable();
+    for (precedence, (_, _, index)) in (0..).zip(order) {
+        decisions[index as usize].turn.precedence = precedence;
+    }
+    if has_array_limits {
+        apply_array_limits(&mut decisions);
+    }
+    decisions
+}
+
+/// Makes the queued jobs of an array wait if the jobs ahead of them use up its limit.
+fn apply_array_limits(decisions: &mut [Decision<'_>]) {
+    let members = decisions.iter_mut().filter_map(|decision| {
+        let spec = &decision.job.spec;
+        Some(((spec.queue.array.as_ref()?, &spec.owner), decision))
+    });
+    let mut members: Vec<_> = members.collect();
+    members.sort_by_key(|(_, decision)| (!decision.has_world, decision.turn));
+    let mut num_active: BTreeMap<_, u32> = BTreeMap::new();
+    for (array, decision) in members {
+        let num_active = num_active.entry(array).or_default();
+        if decision.has_world {
+            *num_active += 1;
+        } else if let Some(limit) = decision.job.spec.queue.array_limit
+            && decision.action == Action::Unrestricted
+        {
+            *num_active += 1;
+            if *num_active > limit {
+                let (name, jobs) = (array.0, format_count(limit.into(), "job"));
+                decision.action =
+                    Action::Wait(format!("array {name} runs at most {jobs} at a time"));
+            }
+        }
+    }
 }
 
 fn check_queued(name: &JobName, job: &Job) -> Option<Action> {

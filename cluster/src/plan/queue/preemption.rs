@@ -69,10 +69,10 @@ struct ShrinkScore {
 impl Victims {
     pub(super) fn new(allocation: &Allocation<'_>) -> Self {
         let jobs = &allocation.jobs;
-        let running = (0..jobs.len()).filter(|job| jobs[*job].job.has_world());
+        let running = (0..jobs.len()).filter(|job| jobs[*job].has_world);
         let mut running: Vec<JobId> = running.collect();
         running.sort_by_cached_key(|job| {
-            let since_ms = jobs[*job].job.queue.running_since_ms;
+            let since_ms = jobs[*job].running_since_ms;
             (jobs[*job].priority, Reverse((since_ms, *job)))
         });
         let is_elastic =
@@ -198,10 +198,11 @@ impl Victims {
         }
         self.num_examined += self.elastic.len();
         let score = |allocation: &Allocation<'_>, job: JobId| {
+            let victim =
+                Some(&allocation.jobs[job]).filter(|victim| victim.num_held > victim.min)?;
             claim.shrink_cause(allocation, job)?;
-            let victim = &allocation.jobs[job];
             let account = &allocation.accounts[victim.account];
-            (victim.num_held > victim.min).then(|| ShrinkScore {
+            Some(ShrinkScore {
                 lowers_excess: victim.account == claim.account && claim.has_excess(allocation),
                 priority: Reverse(victim.priority),
                 share: account.share(account.num_held).to_bits(),
@@ -209,11 +210,9 @@ impl Victims {
                 job,
             })
         };
-        let scores = self
-            .elastic
-            .iter()
-            .filter_map(|job| score(allocation, *job));
-        let mut scores: BinaryHeap<ShrinkScore> = scores.collect();
+        let mut scores = Vec::with_capacity(self.elastic.len());
+        scores.extend((self.elastic.iter()).filter_map(|job| score(allocation, *job)));
+        let mut scores = BinaryHeap::from(scores);
         while let Some(ShrinkScore { job, .. }) = scores.pop() {
             if claim.shrink_by_one(allocation, job).is_some() {
                 if claim.fits(allocation) {
@@ -243,6 +242,7 @@ impl Claim<'_> {
     }
 
     /// Returns the reason why the claim may take a device above a job's minimum, if it may.
+    #[inline]
     pub(super) fn shrink_cause<'a>(
         &self,
         allocation: &Allocation<'a>,
@@ -285,6 +285,7 @@ impl Claim<'_> {
     }
 
     /// Returns the reason why the claim is stronger than all claims of a job, if it is.
+    #[inline]
     fn outranks<'a>(&self, allocation: &Allocation<'a>, job: JobId) -> Option<Cause<'a>> {
         let victim = &allocation.jobs[job];
         let (own, other) = (

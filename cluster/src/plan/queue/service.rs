@@ -122,7 +122,7 @@ impl<'a> Service<'_, 'a> {
 
     fn add_requests(&mut self, job: JobId) {
         let claimant = &self.allocation.jobs[job];
-        if !claimant.job.has_world() {
+        if !claimant.has_world {
             return self.requests[claimant.account].starts.push_back(job);
         }
         let is_short = claimant.suspended.is_none() && claimant.num_held < claimant.min;
@@ -244,9 +244,8 @@ impl<'a> Service<'_, 'a> {
         let may_use_quota = min <= quota && at_quota.is_none();
         // Prefer a pool that needs no preemption, and then the numerics class of the checkpoint.
         sets.sort_by_key(|set| {
-            let class = claimant.job.class_of_checkpoint();
             let num_available = self.allocation.num_available(&set.groups);
-            let keeps_class = Some(set.pool.class) == class;
+            let keeps_class = Some(set.pool.class) == claimant.last_class;
             Reverse((num_available >= min, keeps_class, num_available))
         });
         for set in &sets {

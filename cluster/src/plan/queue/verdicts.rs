@@ -13,13 +13,13 @@ pub(super) fn record(allocation: &Allocation<'_>, queue: Queue, decisions: &mut 
     let accounts = allocation.accounts.iter();
     let headroom = accounts.map(|account| account.cap.saturating_sub(account.num_occupied));
     let mut headroom: Vec<u32> = headroom.collect();
-    let running = (0..allocation.jobs.len()).filter(|job| allocation.jobs[*job].job.has_world());
+    let running = (0..allocation.jobs.len()).filter(|job| allocation.jobs[*job].has_world);
     for (job, obstacle) in running.map(|job| (job, None)).chain(queue) {
         let job = &allocation.jobs[job];
         let decision = &mut decisions[job.decision];
         decision.action = match (obstacle, job.suspended) {
             (Some(obstacle), _) => Action::Wait(explain_obstacle(allocation, job, obstacle)),
-            (None, Some(cause)) if !job.job.has_world() => {
+            (None, Some(cause)) if !job.has_world => {
                 Action::Wait(format!("waiting {}", explain_cause(cause)))
             }
             (None, Some(cause)) => Action::Evict(Eviction {
@@ -33,7 +33,7 @@ pub(super) fn record(allocation: &Allocation<'_>, queue: Queue, decisions: &mut 
             ),
         };
         if let Action::Allot(allotment) = &decision.action
-            && allotment.limit < job.job.spec.workers.max
+            && allotment.limit < job.max
         {
             let reason = explain_limit(allocation, job, allotment);
             decision.status.limit = Some((allotment.limit, reason));
@@ -47,7 +47,7 @@ fn allot(job: &Claimant<'_>, account: &Account<'_>, headroom: &mut u32) -> Actio
     let num_added = (free().count() as u32).min(*headroom);
     *headroom -= num_added;
     let num_usable = held().filter_map(Seat::process).count() as u32 + num_added;
-    if !job.job.has_world() && num_usable < job.min {
+    if !job.has_world && num_usable < job.min {
         let devices = format_count((job.min - num_usable).into(), "device");
         return Action::Wait(format!("waiting for other jobs to release {devices}"));
     }
