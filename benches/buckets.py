@@ -4,7 +4,6 @@ sh scripts/test-s3.sh python3 benches/buckets.py MUSTER [MEGABYTES] [ROUNDS]
 
 A rank's failpoints mark the start and end of each phase. The upload includes encoding and hashing. The restore
 includes the download, the hash check and loading the state into the trainer, so its memory includes that state.
-The download is the part of the restore up to the end of the hash check. rclone's copy is compared with both.
 rclone runs with its defaults. No round is started that would end after five minutes.
 """
 
@@ -23,7 +22,6 @@ from statistics import median
 
 JOB = Path(__file__).resolve().parents[1] / "examples/digits/mlp.toml"
 TIME_LIMIT_S = 300
-ANONYMOUS, MAPPED = ("RssAnon:",), ("RssFile:", "RssShmem:")
 
 
 @dataclass(frozen=True)
@@ -32,12 +30,12 @@ class Sample:
     added_megabytes: float
 
 
-def resident_megabytes(pid: int, kinds: tuple[str, ...]) -> float:
+def anonymous_megabytes(pid: int) -> float:
     try:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     except OSError:
         return 0
-    return sum(int(line.split()[1]) * 1024 / 1e6 for line in lines if line.startswith(kinds))
+    return sum(int(line.split()[1]) * 1024 / 1e6 for line in lines if line.startswith("RssAnon:"))
 
 
 class Meter:
@@ -45,13 +43,13 @@ class Meter:
 
     def __init__(self, pid: int) -> None:
         self._pid, self._stopped = pid, threading.Event()
-        self._initial = self._peak = resident_megabytes(pid, ANONYMOUS)
+        self._initial = self._peak = anonymous_megabytes(pid)
         self._started_at = time.monotonic()
         threading.Thread(target=self._poll, daemon=True).start()
 
     def _poll(self) -> None:
         while not self._stopped.wait(0.02):
-            self._peak = max(self._peak, resident_megabytes(self._pid, ANONYMOUS))
+            self._peak = max(self._peak, anonymous_megabytes(self._pid))
 
     def stop(self) -> Sample:
         self._stopped.set()
@@ -87,18 +85,7 @@ class Failpoints:
         raise SystemExit(f"muster exited early with code {run.returncode}")
 
 
-def measure_download(pid: int, megabytes: int) -> Sample:
-    """A rank maps each downloaded file to hash it, so all are verified once its mapped memory has grown that much."""
-    meter, initial = Meter(pid), resident_megabytes(pid, MAPPED)
-    deadline = time.monotonic() + TIME_LIMIT_S
-    while resident_megabytes(pid, MAPPED) - initial < 0.99 * megabytes:
-        if time.monotonic() > deadline:
-            raise SystemExit("the rank never mapped the whole checkpoint")
-        time.sleep(0.01)
-    return meter.stop()
-
-
-def train(muster: str, megabytes: int, prefix: str, is_restore: bool) -> dict[str, Sample]:
+def train(muster: str, megabytes: int, prefix: str, is_restore: bool) -> Sample:
     """Run a job of one step in a new state folder. It resumes if the bucket has its checkpoint."""
     # Two hidden layers between 64 inputs and 10 classes. With AdamW, a parameter has 12 bytes of state.
     width = round((megabytes * 1e6 / 12 + 37**2) ** 0.5 - 37)
@@ -115,13 +102,12 @@ def train(muster: str, megabytes: int, prefix: str, is_restore: bool) -> dict[st
             points = failpoints.of(run)
             pid = next(pid for pid, name in points if name == first)
             meter = Meter(pid)
-            samples = {"muster download": measure_download(pid, megabytes)} if is_restore else {}
             next(name for _, name in points if name == last)
-            samples["muster restore" if is_restore else "muster upload"] = meter.stop()
+            sample = meter.stop()
             events = run.communicate()[0]
         if run.returncode or (b'"event":"step"' in events) == is_restore:
             raise SystemExit(f"{' '.join(command)} failed:\n{events.decode()}")
-    return samples
+    return sample
 
 
 def rclone(*arguments: str) -> Sample:
@@ -140,8 +126,8 @@ def measure(muster: str, megabytes: int, number: int, files: Path) -> dict[str, 
     actions = {
         "muster upload": lambda: train(muster, megabytes, ours, is_restore=False),
         "muster restore": lambda: train(muster, megabytes, ours, is_restore=True),
-        "rclone upload": lambda: {"rclone upload": rclone("copy", str(files / str(number - number % 2)), theirs)},
-        "rclone restore": lambda: {"rclone restore": rclone("copy", f"s3:muster/{ours}", str(files / str(number)))},
+        "rclone upload": lambda: rclone("copy", str(files / str(number - number % 2)), theirs),
+        "rclone restore": lambda: rclone("copy", f"s3:muster/{ours}", str(files / str(number))),
     }
     order = ["muster upload", "muster restore", "rclone restore", "rclone upload"]
     if number % 2:
@@ -149,9 +135,9 @@ def measure(muster: str, megabytes: int, number: int, files: Path) -> dict[str, 
     samples: dict[str, Sample] = {}
     for name in order:
         os.sync()
-        samples |= actions[name]()
+        samples[name] = actions[name]()
         print(f"round {number}: {name}: {samples[name].seconds:.2f} s", file=sys.stderr)
-    return samples | {"rclone download": samples["rclone restore"]}
+    return samples
 
 
 def main(muster: str, megabytes: str = "1000", num_rounds: str = "3") -> None:
@@ -167,7 +153,7 @@ def main(muster: str, megabytes: str = "1000", num_rounds: str = "3") -> None:
         size = sum(file.stat().st_size for file in Path(folder, "0").rglob("*.safetensors"))
     print(f"A checkpoint of {size / 1e6:.0f} MB; medians of {len(rounds)} rounds.\n")
     print("| operation | Muster | rclone | speed ratio (range) | added memory, Muster | rclone |\n" + "|---" * 6 + "|")
-    for operation in ("upload", "download", "restore"):
+    for operation in ("upload", "restore"):
         both = [[samples[f"{tool} {operation}"] for samples in rounds] for tool in ("muster", "rclone")]
         ratios = [theirs.seconds / ours.seconds for ours, theirs in zip(*both, strict=True)]
         cells = [operation, *(f"{median(sample.seconds for sample in samples):.2f} s" for samples in both)]

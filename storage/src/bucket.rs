@@ -126,6 +126,17 @@ impl Store for Bucket {
         })
     }
 
+    fn read_range(&self, name: &str, offset: u64, into: &mut [u8]) -> Result<(), Error> {
+        self.run("read", Some(name), async move |path| {
+            let range = offset..offset + into.len() as u64;
+            let write = |position: u64, bytes: &[u8]| {
+                into[(position - offset) as usize..][..bytes.len()].copy_from_slice(bytes);
+                Ok(())
+            };
+            (self.client.download_range(&path, None, range, None, write)).await
+        })
+    }
+
     fn read(&self, name: &str) -> Result<Vec<u8>, Error> {
         let client = &self.client;
         self.run("read", Some(name), async |path| {

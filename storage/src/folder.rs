@@ -6,6 +6,7 @@
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Seek as _, Write as _};
+use std::os::unix::fs::FileExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -98,6 +99,12 @@ impl Store for Folder {
             into.rewind().map(|()| bytes)
         };
         copy().map_err(Error::at("copy", &path))
+    }
+
+    fn read_range(&self, name: &str, offset: u64, into: &mut [u8]) -> Result<(), Error> {
+        let path = self.path(name)?;
+        let read = File::open(&path).and_then(|file| file.read_exact_at(into, offset));
+        read.map_err(Error::at("read", &path))
     }
 
     fn read(&self, name: &str) -> Result<Vec<u8>, Error> {

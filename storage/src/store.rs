@@ -23,6 +23,12 @@ pub trait Store: Debug + Send + Sync {
     /// Returns an error if the object is missing or unreadable, or if `into` cannot be written.
     fn get(&self, name: &str, into: &mut File) -> Result<u64, Error>;
 
+    /// Fills `into`, which must not be empty, with the bytes of an object from `offset` on.
+    ///
+    /// # Errors
+    /// Returns an error if the object is missing, unreadable or too short.
+    fn read_range(&self, name: &str, offset: u64, into: &mut [u8]) -> Result<(), Error>;
+
     /// Reads a small object into memory.
     ///
     /// # Errors

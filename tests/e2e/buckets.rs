@@ -286,6 +286,42 @@ fn corrupt_object_falls_back_to_an_earlier_checkpoint() {
 }
 
 #[test]
+fn large_checkpoint_is_streamed_and_verified() {
+    let Some(s3) = S3::enter("large_checkpoint_is_streamed_and_verified") else {
+        return;
+    };
+    // The parameters take 9 MB, and the optimizer state twice that.
+    let model = "model.hidden=[1500, 1500]";
+    let run = |folder: &str, steps: u32| {
+        let sandbox = sandbox(&s3, &[]);
+        let train = sandbox.train("mlp.toml").workers(1).set(model);
+        let train = train.set(&format!("checkpoint.folder={}", s3.url(folder)));
+        let train = train
+            .set("checkpoint.every_steps=2")
+            .set("checkpoint.keep=9");
+        let train = train
+            .set("schedule.kind=constant")
+            .set("schedule.warmup_steps=0");
+        let outcome = train.set(&format!("train.steps={steps}")).start().finish();
+        outcome.assert_completed(&sandbox, "a run with a bucket");
+        outcome
+    };
+    let expected = run("whole", 6).hashes();
+    run("resumed", 2);
+    s3.inject(S3Fault::Disconnect, 3, "GET optimizer");
+    assert_eq!(run("resumed", 4).steps().len(), 2);
+
+    let is_newest = |key: &String| key.starts_with("resumed/") && key.contains("00004-optimizer");
+    let key = s3.keys().into_iter().find(is_newest).unwrap();
+    let mut bytes = s3.get(&key);
+    bytes[10 << 20] ^= 1;
+    s3.put(&key, &bytes);
+    let outcome = run("resumed", 6);
+    assert_contains(&reasons(&outcome, "damaged"), &[&s3.url(&key), "corrupt"]);
+    assert_eq!((outcome.steps().len(), outcome.hashes()), (4, expected));
+}
+
+#[test]
 fn unusable_buckets_are_reported_before_the_first_step() {
     let Some(s3) = S3::enter("unusable_buckets_are_reported_before_the_first_step") else {
         return;

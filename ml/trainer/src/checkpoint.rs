@@ -1,5 +1,5 @@
-//! Checkpoint files: their format ([`format`], `reader`) and their durable storage in a folder
-//! or bucket (`files`).
+//! Checkpoint files: their format ([`format`], `reader`, `load`) and their durable storage in a folder
+//! or bucket (`files`, `streamed`).
 //!
 //! Files are named after their content, not after the rank that wrote them:
 //!
@@ -23,14 +23,16 @@ mod description;
 mod error;
 mod files;
 mod format;
+mod load;
 mod parallel;
 mod reader;
 mod saved;
+mod streamed;
 mod tensors;
 
 pub use bytes::Bytes;
 pub use card::ModelCard;
-pub use content::{FileKind, Files};
+pub use content::{Content, FileKind, Files};
 pub use description::{Description, describe, descriptions, newest};
 pub use error::CheckpointError;
 pub use files::{
@@ -38,55 +40,32 @@ pub use files::{
     remove_retired,
 };
 pub use format::{Meta, encode};
+pub(crate) use load::load;
 pub use muster_cluster::state::FileRef;
 pub(crate) use reader::Reader;
+pub use reader::{tensor, tensor_len};
 pub use saved::{ParameterChoice, SavedError, SavedModel, StoredTensor, export};
+pub use streamed::StreamedFile;
 pub use tensors::NamedTensor;
 
 use crate::flat_params::Layout;
 use crate::snapshot::Progress;
 
-/// Returns the bytes of one tensor in a checkpoint's `params` file.
-///
-/// # Errors
-/// Returns an error if the file is invalid or has no such tensor.
-pub fn tensor(params: &[u8], name: &str) -> Result<Vec<u8>, CheckpointError> {
-    reader::tensor(params, name)
-}
-
 /// Reads training state that is stored as a single vector, as in
-/// [`Snapshot::from_flat_params`](crate::Snapshot::from_flat_params).
+/// [`Snapshot::from_flat_params`](crate::Snapshot::from_flat_params). Passes the vector to `write`
+/// in small parts, each with its offset, in any order.
 ///
 /// # Errors
-/// Returns the same errors as [`Trainer::restore`](crate::Trainer::restore).
-pub fn restore_flat_params(
-    files: &Files,
-    layout: &Layout,
-    identity: &str,
-) -> Result<(Progress, Vec<f32>), CheckpointError> {
-    let reader = Reader::new(files, layout, identity)?;
-    Ok((reader.progress(), reader.parameters(0..layout.len())?))
-}
-
-/// Like [`restore_flat_params`], but passes the vector to `write` in consecutive parts, each with
-/// its offset. Only one part is in memory at a time.
-///
-/// # Errors
-/// Returns the same errors as [`restore_flat_params`], possibly after some parts have been written.
+/// Returns the same errors as [`Trainer::restore`](crate::Trainer::restore), possibly after some
+/// parts have been written. Those parts may be corrupt.
 pub fn restore_flat_params_in_parts(
     files: &Files,
     layout: &Layout,
     identity: &str,
-    mut write: impl FnMut(usize, &[f32]),
+    write: impl FnMut(usize, &[f32]) + Send,
 ) -> Result<Progress, CheckpointError> {
-    const PART_LEN: usize = 1 << 22;
     let reader = Reader::new(files, layout, identity)?;
-    for start in (0..layout.len()).step_by(PART_LEN) {
-        write(
-            start,
-            &reader.parameters(start..layout.len().min(start + PART_LEN))?,
-        );
-    }
+    load::load_in_parts(files, &reader.parameters(0..layout.len())?, write)?;
     Ok(reader.progress())
 }
 

@@ -91,9 +91,15 @@ impl Client {
         let whole = within(self.timeout, self.backend.get(path)).await?;
         let (total, version) = (whole.meta.size, whole.meta.e_tag.clone());
         let mut whole = Some(whole);
+        let write = |offset: u64, bytes: &[u8]| {
+            file.write_all_at(bytes, offset).map_err(|error| {
+                let message = format!("its local copy cannot be written: {error}");
+                io::Error::new(error.kind(), message)
+            })
+        };
         let receive = |index: u64| {
             let range = index * RANGE_BYTES..total.min((index + 1).saturating_mul(RANGE_BYTES));
-            self.download_range(path, version.as_deref(), range, whole.take(), file)
+            self.download_range(path, version.as_deref(), range, whole.take(), write)
         };
         let ranges = stream::iter(0..total.div_ceil(RANGE_BYTES)).map(receive);
         let ranges = ranges.buffer_unordered(CONCURRENCY);
@@ -101,14 +107,15 @@ impl Client {
         Ok(total)
     }
 
-    /// Writes one range of an object to `file`. `opened` is a response that starts at this range.
-    async fn download_range(
+    /// Passes one range of an object to `write` in chunks, each with its offset. A retry starts
+    /// over. `opened` is a response that starts at this range.
+    pub(super) async fn download_range(
         &self,
         path: &Path,
         version: Option<&str>,
         range: Range<u64>,
         mut opened: Option<GetResult>,
-        file: &File,
+        mut write: impl FnMut(u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut attempt = 1;
         loop {
@@ -122,7 +129,7 @@ impl Client {
                 None => within(self.timeout, self.backend.get_opts(path, options)).await,
             };
             let result = match response {
-                Ok(response) => self.receive(response, range.clone(), file).await,
+                Ok(response) => self.receive(response, range.clone(), &mut write).await,
                 Err(error) => Err(error),
             };
             match result {
@@ -132,18 +139,19 @@ impl Client {
         }
     }
 
-    /// Writes the start of a response to `range` of `file`. `object_store` resumes a broken body.
-    async fn receive(&self, response: GetResult, range: Range<u64>, file: &File) -> io::Result<()> {
+    /// Passes the start of a response to `write` as `range`. `object_store` resumes a broken body.
+    async fn receive(
+        &self,
+        response: GetResult,
+        range: Range<u64>,
+        mut write: impl FnMut(u64, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
         let (mut chunks, mut offset) = (response.into_stream(), range.start);
         while offset < range.end {
             let chunk = within(self.timeout, chunks.try_next()).await?;
             let chunk = chunk.ok_or_else(|| io::Error::other("the store sent too few bytes"))?;
             let len = (range.end - offset).min(chunk.len() as u64);
-            let written = file.write_all_at(&chunk[..len as usize], offset);
-            written.map_err(|error| {
-                let message = format!("its local copy cannot be written: {error}");
-                io::Error::new(error.kind(), message)
-            })?;
+            write(offset, &chunk[..len as usize])?;
             offset += len;
         }
         Ok(())

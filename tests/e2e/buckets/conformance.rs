@@ -87,6 +87,11 @@ fn objects_of_any_size_round_trip(store: &dyn Store) {
         let (first, second) = bytes.split_at(len / 3);
         store.put("a b+é%20", &[first, b"", second]).unwrap();
         assert!(download(store, "a b+é%20") == bytes, "{len} bytes");
+        let mut tail = vec![0; len - len / 2 + 1];
+        let read_tail = |into: &mut [u8]| store.read_range("a b+é%20", len as u64 / 2, into);
+        assert!(read_tail(&mut tail).is_err(), "{len} bytes");
+        tail.pop();
+        assert!(len == 0 || read_tail(&mut tail).is_ok() && tail == bytes[len / 2..]);
         let object = store.head("a b+é%20").unwrap().unwrap();
         assert_eq!(object.bytes, len as u64);
         assert_eq!(store.list().unwrap(), std::slice::from_ref(&object));

@@ -23,7 +23,7 @@ use muster_rank_engine::offer::Resources;
 use muster_rank_engine::process::{ExpectedLengths, FaultSite, LifecyclePoint};
 use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task, fatal};
 use muster_trainer::Training;
-use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind};
+use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind, StreamedFile};
 
 use crate::checkpoint_server::Client;
 use crate::connect::{WorldConnector, membership, token};
@@ -33,7 +33,7 @@ use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
 use crate::feed_client::FeedClient;
 use crate::memory;
-use crate::prepare::read;
+use crate::prepare::{checkpoint_folder, read};
 use crate::resources::{self, Heap};
 use crate::shared::Shared;
 use crate::telemetry;
@@ -194,6 +194,17 @@ impl Process for RankProcess {
             None if file.holders.is_empty() => read(checkpoint, file),
             None => read(checkpoint, file).or_else(|_| self.0.shared.files.read(checkpoint, file)),
         }
+    }
+
+    fn stream(&self, checkpoint: &v1::Manifest, file: &FileRef) -> Option<StreamedFile> {
+        let folder = checkpoint_folder(checkpoint);
+        if !StreamedFile::is_worthwhile(folder, file)
+            || Client::for_folder(Path::new(&checkpoint.folder_now)).is_some()
+        {
+            return None;
+        }
+        failpoints::hit(&self.0.shared, "read");
+        StreamedFile::open(folder, file)
     }
 
     async fn publish(

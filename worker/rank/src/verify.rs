@@ -90,11 +90,7 @@ fn verify_program(
     let (mut verified, mut problems, mut order) = (Verified::default(), Vec::new(), None);
     for manifest in &ledger.manifests {
         let state_bytes = read_files(manifest).and_then(|files| {
-            let params = files
-                .get("params")
-                .map(|bytes| &bytes[..])
-                .unwrap_or_default();
-            checkpoint::tensor(params, "rest").map_err(|error| error_chain(&error))
+            checkpoint::tensor(&files, "rest").map_err(|error| error_chain(&error))
         });
         match state_bytes {
             Ok(state) => {

@@ -265,7 +265,16 @@ fn load_checked(
     if bytes.len() as u64 != file.bytes {
         return Err(wrong_size(bytes.len() as u64));
     }
-    let found = parallel::hash(&bytes).to_hex().to_string();
+    check_hash(path, file, parallel::hash(&bytes))?;
+    Ok(bytes)
+}
+
+pub(super) fn check_hash(
+    path: &Path,
+    file: &FileRef,
+    found: blake3::Hash,
+) -> Result<(), CheckpointError> {
+    let found = found.to_hex().to_string();
     if found != file.hash {
         return Err(CheckpointError::WrongHash {
             path: path.to_owned(),
@@ -273,7 +282,7 @@ fn load_checked(
             found,
         });
     }
-    Ok(bytes)
+    Ok(())
 }
 
 /// Checks that `folder`, or its nearest existing ancestor, is writable. Leaves no files in it.

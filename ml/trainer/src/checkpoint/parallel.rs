@@ -24,11 +24,22 @@ pub(super) fn map<T, R: Send>(
     num_bytes: usize,
     work: impl Fn(T) -> R + Sync,
 ) -> Vec<R> {
-    let num_threads = (num_bytes / PART_BYTES).min(MAX_THREADS);
+    let num_threads = match (num_bytes / PART_BYTES).min(MAX_THREADS) {
+        0 | 1 => 1,
+        wanted => wanted.min(thread::available_parallelism().map_or(1, usize::from)),
+    };
+    map_on(items, num_threads, work)
+}
+
+/// Like [`map`], with a given number of threads.
+pub(super) fn map_on<T, R: Send>(
+    items: impl Iterator<Item = T> + Send,
+    num_threads: usize,
+    work: impl Fn(T) -> R + Sync,
+) -> Vec<R> {
     if num_threads < 2 {
         return items.map(work).collect();
     }
-    let num_cores = thread::available_parallelism().map_or(1, usize::from);
     let items = Mutex::new(items.enumerate());
     let next = || items.lock().unwrap_or_else(PoisonError::into_inner).next();
     let drain = || -> Vec<(usize, R)> {
@@ -37,7 +48,7 @@ pub(super) fn map<T, R: Send>(
     };
     let mut results = thread::scope(|scope| {
         // If a thread cannot be created, the others do its share.
-        let threads: Vec<_> = (1..num_threads.min(num_cores))
+        let threads: Vec<_> = (1..num_threads)
             .filter_map(|_| thread::Builder::new().spawn_scoped(scope, drain).ok())
             .collect();
         let mut results = drain();
@@ -57,12 +68,20 @@ pub(super) fn hash(bytes: &[u8]) -> blake3::Hash {
         return blake3::hash(bytes);
     }
     let parts = bytes.chunks(PART_BYTES).enumerate();
-    let subtrees = map(parts, bytes.len(), |(index, part)| {
-        let mut hasher = blake3::Hasher::new();
-        hasher.set_input_offset((index * PART_BYTES) as u64);
-        hasher.update(part).finalize_non_root()
-    });
-    let [left, right] = children(&subtrees);
+    let hash = |(index, part)| hash_part(index * PART_BYTES, part);
+    combine_hashes(&map(parts, bytes.len(), hash))
+}
+
+/// Hashes the part of a file at `offset`, a multiple of [`PART_BYTES`].
+pub(super) fn hash_part(offset: usize, part: &[u8]) -> ChainingValue {
+    let mut hasher = blake3::Hasher::new();
+    hasher.set_input_offset(offset as u64);
+    hasher.update(part).finalize_non_root()
+}
+
+/// Returns the hash of a file from those of its two or more parts.
+pub(super) fn combine_hashes(subtrees: &[ChainingValue]) -> blake3::Hash {
+    let [left, right] = children(subtrees);
     merge_subtrees_root(&left, &right, Mode::Hash)
 }
 

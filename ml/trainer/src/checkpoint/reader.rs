@@ -1,18 +1,18 @@
-//! Reads any part of the training state from checkpoint files, regardless of how it was sharded
-//! when written. The files are treated as untrusted input, and only the requested values are
-//! copied.
+//! Locates any part of the training state in checkpoint files, regardless of how it was sharded
+//! when written. The files are treated as untrusted input. `load` then copies the located values.
 //!
 //! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 use std::ops::Range;
 
 use muster_cluster::Step;
-use safetensors::tensor::{SafeTensors, TensorView};
+use safetensors::tensor::{Metadata, SafeTensors, TensorInfo};
 use serde::Deserialize;
 
 use super::format::{BEST_VECTOR, Header, METADATA_KEY, TensorSlice, VERSION, tensor_slices};
-use super::{CheckpointError, FileKind, Files, parallel};
+use super::load::{Extent, Located, load};
+use super::{CheckpointError, Content, FileKind, Files};
 use crate::flat_params::Layout;
 use crate::segments::{self, SegmentLayout};
 use crate::snapshot::Progress;
@@ -40,7 +40,7 @@ impl<'a> Reader<'a> {
         identity: &str,
     ) -> Result<Self, CheckpointError> {
         let is_partitioned = files.contains_key(&FileKind::Head.to_string());
-        let primary = ParsedFile::from_files(
+        let primary = ParsedFile::new(
             files,
             if is_partitioned {
                 FileKind::Head
@@ -76,64 +76,54 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the `requested` range of the parameter buffer.
-    pub(crate) fn parameters(&self, requested: Range<usize>) -> Result<Vec<f32>, CheckpointError> {
-        const PART_LEN: usize = parallel::PART_BYTES / size_of::<f32>();
-        let mut values = vec![0.0; requested.len()];
-        let num_bytes = size_of_val(values.as_slice());
-        let parts = requested.step_by(PART_LEN).zip(values.chunks_mut(PART_LEN));
-        let results = parallel::map(parts, num_bytes, |(start, part)| {
-            self.read_parameters(&(start..start + part.len()), part)
-        });
-        results.into_iter().collect::<Result<(), _>>()?;
-        Ok(values)
-    }
-
-    fn read_parameters(
-        &self,
-        requested: &Range<usize>,
-        out: &mut [f32],
-    ) -> Result<(), CheckpointError> {
-        let layout = self.layout;
+    /// Locates the `requested` range of the parameter buffer.
+    pub(crate) fn parameters(&self, requested: Range<usize>) -> Result<Located, CheckpointError> {
+        let (layout, mut extents) = (self.layout, Vec::new());
         if self.primary.file == FileKind::Params {
             let tensors = tensor_slices(layout, None, 0..layout.len());
-            return self.primary.read(tensors, requested, out);
-        }
-        for segment in segments::all() {
-            let range = SegmentLayout::new(layout.len()).range(segment);
-            if !intersect(&range, requested).is_empty() {
-                let file = self.open(FileKind::Partitioned(segment))?;
-                file.read(tensor_slices(layout, None, range), requested, out)?;
+            extents = self.primary.locate(tensors, &requested, 0)?;
+        } else {
+            for segment in segments::all() {
+                let range = SegmentLayout::new(layout.len()).range(segment);
+                if !intersect(&range, &requested).is_empty() {
+                    let file = self.open(FileKind::Partitioned(segment))?;
+                    extents.extend(file.locate(
+                        tensor_slices(layout, None, range),
+                        &requested,
+                        0,
+                    )?);
+                }
             }
         }
-        Ok(())
+        let len = requested.len();
+        Ok(Located { len, extents })
     }
 
-    /// Reads the segments in `indices` from an optimizer state whose vectors are named `vectors`.
+    /// Locates the segments in `indices` of an optimizer state whose vectors are named `vectors`.
     pub(crate) fn segments(
         &self,
         vectors: &[&str],
         indices: &[u32],
-    ) -> Result<Vec<(u32, Vec<f32>)>, CheckpointError> {
-        self.read_vectors(vectors, vectors, indices)
+    ) -> Result<Vec<Located>, CheckpointError> {
+        self.locate_vectors(vectors, vectors, indices)
     }
 
-    /// Reads the best model's parameters for the segments in `indices`. They are stored with the
+    /// Locates the best model's parameters for the segments in `indices`. They are stored with the
     /// optimizer state, whose vectors are named `vectors`.
     pub(crate) fn best(
         &self,
         vectors: &[&str],
         indices: &[u32],
-    ) -> Result<Vec<(u32, Vec<f32>)>, CheckpointError> {
-        self.read_vectors(vectors, &[BEST_VECTOR], indices)
+    ) -> Result<Vec<Located>, CheckpointError> {
+        self.locate_vectors(vectors, &[BEST_VECTOR], indices)
     }
 
-    fn read_vectors(
+    fn locate_vectors(
         &self,
         optimizer_vectors: &[&str],
         vectors: &[&str],
         indices: &[u32],
-    ) -> Result<Vec<(u32, Vec<f32>)>, CheckpointError> {
+    ) -> Result<Vec<Located>, CheckpointError> {
         let stored_vectors = [
             optimizer_vectors,
             self.primary.header.best.map(|_| BEST_VECTOR).as_slice(),
@@ -152,11 +142,8 @@ impl<'a> Reader<'a> {
                     .count(),
             )?;
         }
-        let range_of = |segment: u32| SegmentLayout::new(layout.len()).range(segment);
-        let len: usize = indices.iter().map(|&segment| range_of(segment).len()).sum();
-        let num_bytes = len * vectors.len() * size_of::<f32>();
-        let segments = parallel::map(indices.iter(), num_bytes, |&segment| {
-            let requested = range_of(segment);
+        let segments = indices.iter().map(|&segment| {
+            let requested = SegmentLayout::new(layout.len()).range(segment);
             let (file, range) = match &single_file {
                 Some(single_file) => (single_file, 0..layout.len()),
                 None => (
@@ -164,20 +151,15 @@ impl<'a> Reader<'a> {
                     requested.clone(),
                 ),
             };
-            let mut values = vec![0.0; requested.len() * vectors.len()];
-            for (vector, values) in vectors
-                .iter()
-                .zip(values.chunks_mut(requested.len().max(1)))
-            {
-                file.read(
-                    tensor_slices(layout, Some(vector), range.clone()),
-                    &requested,
-                    values,
-                )?;
+            let (mut extents, mut len) = (Vec::new(), 0);
+            for vector in vectors {
+                let tensors = tensor_slices(layout, Some(vector), range.clone());
+                extents.extend(file.locate(tensors, &requested, len)?);
+                len += requested.len();
             }
-            Ok((segment, values))
+            Ok(Located { len, extents })
         });
-        segments.into_iter().collect()
+        segments.collect()
     }
 
     fn open_segment(
@@ -209,7 +191,7 @@ impl<'a> Reader<'a> {
     }
 
     fn open(&self, content: FileKind) -> Result<ParsedFile<'a>, CheckpointError> {
-        let file = ParsedFile::from_files(self.files, content)?;
+        let file = ParsedFile::new(self.files, content)?;
         file.check_same_checkpoint(&self.primary.header)?;
         Ok(file)
     }
@@ -219,37 +201,61 @@ fn intersect(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
     a.start.max(b.start)..a.end.min(b.end)
 }
 
-/// Returns the bytes of one tensor in the `params` file.
-pub(super) fn tensor(params: &[u8], name: &str) -> Result<Vec<u8>, CheckpointError> {
-    let params = ParsedFile::new(FileKind::Params, params)?;
-    let found = params.tensors.get(name);
-    let found = found.ok_or_else(|| params.malformed(format!("it has no tensor {name:?}")))?;
-    Ok(found.data().to_vec())
+/// Returns the number of values of one tensor in a checkpoint's `params` file.
+///
+/// # Errors
+/// Returns an error if the file is missing or invalid, or has no such tensor.
+pub fn tensor_len(files: &Files, name: &str) -> Result<usize, CheckpointError> {
+    let (start, end) = ParsedFile::new(files, FileKind::Params)?
+        .info(name)?
+        .data_offsets;
+    Ok((end - start) / size_of::<f32>())
 }
 
-/// A file whose structure has been validated. Its tensors are validated on read.
+/// Returns the bytes of one tensor in a checkpoint's `params` file.
+///
+/// # Errors
+/// Returns the same errors as [`tensor_len`].
+pub fn tensor(files: &Files, name: &str) -> Result<Vec<u8>, CheckpointError> {
+    let params = ParsedFile::new(files, FileKind::Params)?;
+    let len = tensor_len(files, name)?;
+    let extents = vec![Extent {
+        file: FileKind::Params,
+        offset: params.data_start + params.info(name)?.data_offsets.0,
+        values: 0..len,
+    }];
+    let loaded = load(files, &[Located { len, extents }])?;
+    Ok(bytemuck::cast_slice(&loaded[0]).to_vec())
+}
+
+/// A file whose structure has been validated. Its tensors are validated when they are located.
 struct ParsedFile<'a> {
     file: FileKind,
     header: Header,
-    tensors: BTreeMap<String, TensorView<'a>>,
+    metadata: Cow<'a, Metadata>,
+    /// The offset of the first tensor.
+    data_start: usize,
 }
 
 impl<'a> ParsedFile<'a> {
-    fn from_files(files: &'a Files, content: FileKind) -> Result<Self, CheckpointError> {
-        let file = content.to_string();
-        Self::new(
-            content,
-            files.get(&file).ok_or(CheckpointError::Missing { file })?,
-        )
-    }
-
-    fn new(file: FileKind, bytes: &'a [u8]) -> Result<Self, CheckpointError> {
+    fn new(files: &'a Files, file: FileKind) -> Result<Self, CheckpointError> {
         let malformed = |reason: String| CheckpointError::Malformed {
             file: file.to_string(),
             reason,
         };
-        let (_, metadata) =
-            SafeTensors::read_metadata(bytes).map_err(|error| malformed(format!("{error:?}")))?;
+        let name = file.to_string();
+        let (data_start, metadata) = match files
+            .get(&name)
+            .ok_or(CheckpointError::Missing { file: name })?
+        {
+            Content::Streamed(file) => (file.header.len(), Cow::Borrowed(&file.metadata)),
+            Content::Bytes(bytes) => {
+                let parsed = SafeTensors::read_metadata(bytes);
+                let (json_len, metadata) =
+                    parsed.map_err(|error| malformed(format!("{error:?}")))?;
+                (size_of::<u64>() + json_len, Cow::Owned(metadata))
+            }
+        };
         let text = metadata
             .metadata()
             .as_ref()
@@ -272,12 +278,11 @@ impl<'a> ParsedFile<'a> {
             });
         }
         let header = serde_json::from_str(text).map_err(json)?;
-        let tensors =
-            SafeTensors::deserialize(bytes).map_err(|error| malformed(format!("{error:?}")))?;
         Ok(Self {
             file,
             header,
-            tensors: tensors.tensors().into_iter().collect(),
+            metadata,
+            data_start,
         })
     }
 
@@ -335,56 +340,53 @@ impl<'a> ParsedFile<'a> {
         self.check_equal(
             "the number of tensors",
             &expected.to_string(),
-            &self.tensors.len().to_string(),
+            &self.metadata.tensors().len().to_string(),
         )
     }
 
-    /// Copies the parts of `tensors` that overlap the element range `requested` into `out`.
-    fn read<'b>(
+    /// Locates the parts of `tensors` that overlap the element range `requested`, which starts at
+    /// index `first` of its vector.
+    fn locate<'b>(
         &self,
         tensors: impl Iterator<Item = TensorSlice<'b>>,
         requested: &Range<usize>,
-        out: &mut [f32],
-    ) -> Result<(), CheckpointError> {
+        first: usize,
+    ) -> Result<Vec<Extent>, CheckpointError> {
+        let mut extents = Vec::new();
         for slice in tensors {
             let overlap = intersect(&slice.overlap, requested);
-            if overlap.is_empty() {
-                continue;
-            }
-            let values =
-                &self.values(&slice.name(), &slice.shape())?[overlap.start - slice.overlap.start..];
-            for (out, value) in out[overlap.start - requested.start..overlap.end - requested.start]
-                .iter_mut()
-                .zip(values)
-            {
-                *out = f32::from_le_bytes(*value);
+            if !overlap.is_empty() {
+                let skipped_bytes = (overlap.start - slice.overlap.start) * size_of::<f32>();
+                let start = first + overlap.start - requested.start;
+                extents.push(Extent {
+                    file: self.file,
+                    offset: self.offset_of(&slice.name(), &slice.shape())? + skipped_bytes,
+                    values: start..start + overlap.len(),
+                });
             }
         }
-        Ok(())
+        Ok(extents)
     }
 
-    fn values(&self, name: &str, shape: &[usize]) -> Result<&[[u8; 4]], CheckpointError> {
-        let tensor = self
-            .tensors
-            .get(name)
-            .ok_or_else(|| self.malformed(format!("it has no tensor {name:?}")))?;
+    fn info(&self, name: &str) -> Result<&TensorInfo, CheckpointError> {
+        let info = self.metadata.info(name);
+        info.ok_or_else(|| self.malformed(format!("it has no tensor {name:?}")))
+    }
+
+    /// Checks a tensor's type and shape, and returns its offset in the file. Parsing the header has
+    /// checked that its size matches them.
+    fn offset_of(&self, name: &str, shape: &[usize]) -> Result<usize, CheckpointError> {
+        let tensor = self.info(name)?;
         self.check_equal(
             &format!("the type of {name}"),
             "F32",
-            &format!("{:?}", tensor.dtype()),
+            &format!("{:?}", tensor.dtype),
         )?;
         self.check_equal(
             &format!("the shape of {name}"),
             &format!("{shape:?}"),
-            &format!("{:?}", tensor.shape()),
+            &format!("{:?}", tensor.shape),
         )?;
-        // Tensor data in the file may not be aligned for f32.
-        let (values, rest) = tensor.data().as_chunks();
-        if values.len() != shape.iter().product::<usize>() || !rest.is_empty() {
-            return Err(
-                self.malformed(format!("tensor {name:?} has {} bytes", tensor.data().len()))
-            );
-        }
-        Ok(values)
+        Ok(self.data_start + tensor.data_offsets.0)
     }
 }

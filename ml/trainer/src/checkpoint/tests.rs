@@ -10,6 +10,7 @@ mod partitioned;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -149,15 +150,23 @@ fn decode_segments(
 ) -> Result<RestoredState, CheckpointError> {
     let indices: Vec<u32> = state.segments.keys().copied().collect();
     let reader = Reader::new(files, layout, IDENTITY)?;
+    let mut located = reader.segments(state.vector_names, &indices)?;
+    located.push(reader.parameters(0..layout.len())?);
+    let mut loaded = load(files, &located)?;
     Ok(RestoredState {
         progress: reader.progress(),
-        flat_params: reader.parameters(0..layout.len())?,
-        segments: reader
-            .segments(state.vector_names, &indices)?
+        flat_params: loaded.pop().expect("the parameters are last"),
+        segments: indices
             .into_iter()
-            .map(|(segment, values)| (segment, Arc::new(values)))
+            .zip(loaded.into_iter().map(Arc::new))
             .collect(),
     })
+}
+
+fn load_parameters(files: &Files, layout: &Layout, range: Range<usize>) -> Vec<f32> {
+    let reader = Reader::new(files, layout, IDENTITY).expect("a params or head file");
+    let located = reader.parameters(range).expect("complete files");
+    load(files, &[located]).expect("readable").concat()
 }
 
 #[test]
@@ -268,11 +277,8 @@ fn partitioned_checkpoint_round_trips_and_each_segment_is_readable_alone() {
 
     files.retain(|name, _| ["head", "segment.17"].contains(&name.as_str()));
     for files in [&files, &encode_files(&large_snapshot(), false)] {
-        let reader = Reader::new(files, &snapshot.layout, IDENTITY).expect("a params or head file");
         assert_eq!(
-            reader
-                .parameters(segment_layout.range(17))
-                .expect("segment 17 is readable"),
+            load_parameters(files, &snapshot.layout, segment_layout.range(17)),
             snapshot.partitioned[&17]
         );
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Trainer;
 use super::parameters::Storage;
-use crate::checkpoint::{CheckpointError, Files, ModelCard, Reader};
+use crate::checkpoint::{self, CheckpointError, Files, ModelCard, Reader};
 use crate::optimizer::State;
 use crate::segments;
 use crate::shared_values::SharedValues;
@@ -96,30 +96,30 @@ impl Trainer {
             true => reader.best(vectors, &local_segments)?,
             false => Vec::new(),
         };
-        let state = match &mut self.flat_params {
-            Storage::Full(flat_params) => {
-                let parameters = reader.parameters(0..self.layout.len())?;
-                let state = reader.segments(vectors, &local_segments)?;
-                flat_params.set(parameters);
-                state
-            }
-            Storage::Partitioned(segments) => {
-                let state = reader.segments(vectors, &local_segments)?;
-                let read = |&segment| {
-                    Ok((
-                        segment,
-                        reader.parameters(self.segment_layout.range(segment))?,
-                    ))
-                };
-                *segments = local_segments
-                    .iter()
-                    .map(read)
-                    .collect::<Result<_, CheckpointError>>()?;
-                state
+        let ranges = match &self.flat_params {
+            Storage::Full(_) => Vec::from_iter(std::iter::once(0..self.layout.len())),
+            Storage::Partitioned(_) => {
+                let segments = local_segments.iter();
+                (segments.map(|&segment| self.segment_layout.range(segment))).collect()
             }
         };
-        self.optimizer.insert_segments(state);
-        self.evaluations.parameters = best.into_iter().collect();
+        let parameters = ranges.into_iter().map(|range| reader.parameters(range));
+        let mut located = parameters.collect::<Result<Vec<_>, _>>()?;
+        let num_parameter_vectors = located.len();
+        located.extend(reader.segments(vectors, &local_segments)?);
+        located.extend(best);
+        // One call loads everything, so that no file is downloaded twice.
+        let mut parameters = checkpoint::load(files, &located)?;
+        let mut state = parameters.split_off(num_parameter_vectors);
+        let best = state.split_off(local_segments.len());
+        let by_segment = |vectors: Vec<Vec<f32>>| local_segments.iter().copied().zip(vectors);
+        match &mut self.flat_params {
+            Storage::Full(flat_params) => flat_params.set(parameters.swap_remove(0)),
+            Storage::Partitioned(segments) => *segments = by_segment(parameters).collect(),
+        }
+        self.optimizer
+            .insert_segments(by_segment(state).collect::<Vec<_>>());
+        self.evaluations.parameters = by_segment(best).collect();
         self.set_progress(reader.progress());
         Ok(())
     }

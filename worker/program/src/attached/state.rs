@@ -124,21 +124,19 @@ impl ProgramTrainer {
         identity: &str,
     ) -> Result<Progress, CheckpointError> {
         let file = FileKind::Params.to_string();
-        let params = files
-            .get(&file)
-            .ok_or(CheckpointError::Missing { file: file.clone() })?;
-        let stored_len = checkpoint::tensor(params, extra::NAME)?.len() / size_of::<f32>();
+        let stored_len = checkpoint::tensor_len(files, extra::NAME)?;
         let mut stored = self.hello.clone();
         if let Some((_, shape)) = stored.tensors.last_mut() {
             *shape = vec![stored_len];
         }
         let (stored, start) = (stored.layout(), self.state_start());
-        let (objects_start, mut objects) = (stored.len().saturating_sub(stored_len), Vec::new());
+        let objects_start = stored.len().saturating_sub(stored_len);
+        let mut objects = vec![0.0; stored.len() - objects_start];
         let progress = restore_flat_params_in_parts(files, &stored, identity, |offset, values| {
             let num_before = objects_start.saturating_sub(offset).min(values.len());
             let (tensors, rest) = values.split_at(num_before);
             self.write_held(offset.min(objects_start), tensors);
-            objects.extend_from_slice(rest);
+            objects[offset.saturating_sub(objects_start)..][..rest.len()].copy_from_slice(rest);
         })?;
         let len = self.layout.len().saturating_sub(objects_start);
         if len != stored_len {

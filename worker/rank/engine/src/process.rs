@@ -18,7 +18,7 @@ use muster_cluster::state::FileRef;
 use muster_cluster::tree::IndexRange;
 use muster_collective::{DirectPeers, Error, Pool};
 use muster_proto::v1;
-use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind};
+use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind, StreamedFile};
 use muster_trainer::sums::SegmentSums;
 use muster_trainer::{SharedValues, Training, Vector};
 
@@ -113,6 +113,11 @@ pub trait Process: Clone {
         checkpoint: &v1::Manifest,
         file: &FileRef,
     ) -> impl Future<Output = Result<Bytes, RankError>>;
+
+    /// Opens a checkpoint file for streaming, if that is faster than [`Self::read`] and possible.
+    fn stream(&self, _checkpoint: &v1::Manifest, _file: &FileRef) -> Option<StreamedFile> {
+        None
+    }
 
     /// Writes a checkpoint file.
     ///

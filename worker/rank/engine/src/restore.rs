@@ -4,7 +4,7 @@
 //! A segment is one of 32 fixed slices of the training state. A standby is a process that is
 //! waiting to join the job.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use muster_cluster::job::spec::WorkersSpec;
 use muster_cluster::partition::{WorldResources, explain_memory_shortage};
@@ -12,7 +12,7 @@ use muster_cluster::segments::NUM_SEGMENTS;
 use muster_cluster::state::FileRef;
 use muster_proto::v1;
 use muster_trainer::Training;
-use muster_trainer::checkpoint::FileKind;
+use muster_trainer::checkpoint::{Content, FileKind, Files};
 
 use crate::error::{RankError, fatal};
 use crate::process::{LifecyclePoint, Process};
@@ -43,23 +43,7 @@ pub(crate) async fn restore<P: Process>(
     }
     process.reach(LifecyclePoint::Restore).await;
     if let Some(source) = &assignment.source {
-        let mut files = BTreeMap::new();
-        for file in source.files.iter().cloned().map(FileRef::from) {
-            let is_held = |segment| trainer.held_segments().contains(&segment);
-            let content = FileKind::from_file_name(&file.name).filter(|content| match content {
-                FileKind::Segment(segment) => is_held(*segment),
-                FileKind::Partitioned(segment) => !is_partitioned || is_held(*segment),
-                FileKind::Params | FileKind::Optimizer | FileKind::Head => true,
-            });
-            if let Some(content) = content {
-                let bytes = process.read(source, &file).await?;
-                files.insert(content.to_string(), bytes);
-            }
-        }
-        let identity = checkpoint_identity(source, trainer).to_owned();
-        trainer
-            .restore(&files, &identity)
-            .map_err(|error| fatal(&error))?;
+        load_checkpoint(process, source, is_partitioned, trainer).await?;
     } else if starts_from_initial_values(assignment) {
         trainer.begin().map_err(|error| fatal(&error))?;
     }
@@ -70,6 +54,46 @@ pub(crate) async fn restore<P: Process>(
         )));
     }
     Ok(has_state)
+}
+
+/// Loads the files of a checkpoint that this rank needs.
+async fn load_checkpoint<P: Process>(
+    process: &P,
+    source: &v1::Manifest,
+    is_partitioned: bool,
+    trainer: &mut dyn Training,
+) -> Result<(), RankError> {
+    let (mut files, mut streamed) = (Files::new(), Vec::new());
+    for file in source.files.iter().cloned().map(FileRef::from) {
+        let is_held = |segment| trainer.held_segments().contains(&segment);
+        let kind = FileKind::from_file_name(&file.name).filter(|kind| match kind {
+            FileKind::Segment(segment) => is_held(*segment),
+            FileKind::Partitioned(segment) => !is_partitioned || is_held(*segment),
+            FileKind::Params | FileKind::Optimizer | FileKind::Head => true,
+        });
+        let Some(kind) = kind else { continue };
+        let content = match process.stream(source, &file) {
+            Some(stream) => {
+                let stream = Arc::new(stream);
+                streamed.push((kind, file, Arc::clone(&stream)));
+                Content::Streamed(stream)
+            }
+            None => Content::Bytes(process.read(source, &file).await?),
+        };
+        files.insert(kind.to_string(), content);
+    }
+    let identity = checkpoint_identity(source, trainer).to_owned();
+    let mut restored = trainer.restore(&files, &identity);
+    if restored.is_err() && (streamed.iter()).any(|(_, _, stream)| !stream.is_verified()) {
+        // The error may come from a corrupt byte. Only a verified download shows whether the
+        // checkpoint is corrupt, unreachable or unsuitable.
+        for (kind, file, _) in streamed {
+            let bytes = process.read(source, &file).await?;
+            files.insert(kind.to_string(), Content::Bytes(bytes));
+        }
+        restored = trainer.restore(&files, &identity);
+    }
+    restored.map_err(|error| fatal(&error))
 }
 
 /// Whether the process receives its state from the other ranks.

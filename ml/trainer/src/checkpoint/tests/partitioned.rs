@@ -55,14 +55,15 @@ fn version_1_golden_segment_files_are_read_and_reproduced() {
     let reader = Reader::new(&files, &snapshot.layout, IDENTITY).expect("a valid head file");
     assert_eq!(reader.progress().best, Some(score));
     assert_eq!(
-        reader
-            .parameters(segment_layout.range(segment))
-            .expect("readable"),
+        load_parameters(&files, &snapshot.layout, segment_layout.range(segment)),
         parameters
     );
-    assert_eq!(reader.best(&VECTORS, &[segment]).expect("readable"), best);
+    let read =
+        |located: Result<Vec<_>, _>| load(&files, &located.expect("complete")).expect("readable");
+    let read_best = read(reader.best(&VECTORS, &[segment]));
+    assert_eq!(Vec::from_iter([segment].into_iter().zip(read_best)), best);
     assert_eq!(
-        reader.segments(&VECTORS, &[segment]).expect("readable")[0].1,
+        read(reader.segments(&VECTORS, &[segment]))[0],
         *snapshot.optimizer.segments[&segment]
     );
 }
