@@ -55,7 +55,10 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             "program.restarts" => spec.restarts = Some(value.parse().unwrap()),
             "workers.device" => spec.workers.device = value.parse().unwrap(),
             "user" => spec.owner = value.to_owned(),
-            "priority" => spec.queue.priority = value.parse().unwrap(),
+            "priority" => {
+                spec.queue.priority = value.parse().unwrap();
+                spec.queue.resets_priority = value == "0";
+            }
             "team" => spec.queue.team = Some(value.to_owned()),
             "time_limit" => spec.queue.time_limit_ms = Some(parse_time_limit_ms(value).unwrap()),
             "after" => spec.queue.after.extend([(job(value), Condition::Success)]),

@@ -6,18 +6,13 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use muster_coordinator_core::{RemovedJobs, Snapshot};
 use tokio::sync::watch;
-use tonic::Code;
 
 use crate::event_files::EventFiles;
 use crate::lazy_metrics_store::LazyMetricsStore;
 use crate::logs::Logs;
-
-/// The interval at which the task checks whether the metrics store has opened.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The driver's handle to the cleanup task.
 #[derive(Debug, Default)]
@@ -79,15 +74,8 @@ impl Cleanup {
 }
 
 async fn delete_curves(store: &LazyMetricsStore, removed: Arc<RemovedJobs>) -> io::Result<()> {
-    let store = loop {
-        match store.get() {
-            Ok(store) => break store,
-            Err(status) if status.code() == Code::Unavailable => {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            // The failure to open the store has been logged.
-            Err(_) => return Ok(()),
-        }
+    let Some(store) = store.wait().await else {
+        return Ok(());
     };
     let delete = move || store.delete_jobs(|key| removed.contains(key));
     (tokio::task::spawn_blocking(delete).await?).map_err(io::Error::other)
@@ -98,6 +86,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::fs;
     use std::path::Path;
+    use std::time::Duration;
 
     use muster_coordinator_core::JobKey;
 

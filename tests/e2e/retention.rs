@@ -80,8 +80,10 @@ fn expired_job_is_removed_and_its_name_starts_clean_without_losing_its_checkpoin
     );
     let old_folder = checkpoints.join(&list(&checkpoints)[0]);
     let old_checkpoints = list(&old_folder);
+    let rank_log = cluster.first_process_log("a");
     set_policy(&cluster, "retention.max_age = '1s'");
     wait_for_files(&events, &["open.jsonl"]);
+    wait_for_files(rank_log.ancestors().nth(2).unwrap(), &[]);
     assert!(!exists(&cluster, JOB) && exists(&cluster, "open"));
     let log = fs::read_to_string(cluster.log_path("coordinator")).unwrap();
     let line = "job digits-mlp: removed, because it ended more than 1s ago";

@@ -23,6 +23,7 @@ use v1::to_worker::Message as FromCoordinator;
 use crate::child::{self, LaunchOptions, Supervisor};
 use crate::error::Error;
 use crate::host;
+use crate::log_retention::LogSweeper;
 use crate::machine::UsageReporter;
 use crate::masking::Masker;
 use crate::process_handle::ProcessHandle;
@@ -117,6 +118,7 @@ pub(crate) struct EventLoop {
     /// Set once the worker is asked to shut down.
     graceful_shutdown: Option<GracefulShutdown>,
     machine: UsageReporter,
+    log_sweeper: LogSweeper,
     /// The OpenTelemetry trace for each job's local ranks.
     traces: BTreeMap<String, Trace>,
 }
@@ -148,6 +150,7 @@ impl EventLoop {
             rejection_reason: None,
             graceful_shutdown: None,
             machine,
+            log_sweeper: LogSweeper::default(),
             traces: BTreeMap::new(),
         }
     }
@@ -224,6 +227,7 @@ impl EventLoop {
                     self.send_heartbeat();
                     self.check_libraries();
                     self.move_to_next_host();
+                    self.log_sweeper.poll(&self.launch.logs, self.processes.keys());
                 }
                 Some(event) = events.recv() => self.handle(event),
             }
@@ -279,6 +283,7 @@ impl EventLoop {
             TaskEvent::Disconnected => {
                 self.control = None;
                 self.records = None;
+                self.log_sweeper.set_limits(v1::LogRetention::default());
                 self.log_sender.send_replace(None);
                 set_ready(&self.launch.state_folder, false);
                 self.handle_input(Input::Disconnected);
@@ -300,6 +305,9 @@ impl EventLoop {
             }
             TaskEvent::FromCoordinator(FromCoordinator::ClearGpuFaults(_)) => {
                 self.clear_gpu_faults();
+            }
+            TaskEvent::FromCoordinator(FromCoordinator::LogRetention(limits)) => {
+                self.log_sweeper.set_limits(limits);
             }
             TaskEvent::GpuFault { index, fault } => self.on_gpu_fault(index, fault),
             TaskEvent::FromCoordinator(message) => {

@@ -42,6 +42,7 @@ mod host;
 mod identity;
 mod isolation;
 mod log_forwarder;
+mod log_retention;
 mod machine;
 mod masking;
 pub mod memory;

@@ -45,15 +45,25 @@ pub(crate) struct LogTail {
 /// # Errors
 /// Returns an error if the file cannot be created.
 pub(crate) fn open_log(folder: &Path, process: u64) -> io::Result<File> {
-    std::fs::create_dir_all(folder)?;
     let mut options = OpenOptions::new();
     options.create(true).append(true).read(true).mode(0o600);
-    options.open(log_path(folder, process))
+    let open = || {
+        std::fs::create_dir_all(folder)?;
+        options.open(log_path(folder, process))
+    };
+    // Retention may remove the folder while it is empty.
+    open().or_else(|_| open())
 }
 
 /// Returns the path of a process's log in its job's folder.
 pub(crate) fn log_path(folder: &Path, process: u64) -> PathBuf {
     folder.join(format!("p{process}.log"))
+}
+
+/// Returns the process whose log is at this path, if it is a log.
+pub(crate) fn process_of_log(path: &Path) -> Option<u64> {
+    let name = path.file_name()?.to_str()?;
+    name.strip_prefix('p')?.strip_suffix(".log")?.parse().ok()
 }
 
 impl LogTail {

@@ -344,7 +344,13 @@ impl Worker {
                     }
                 }
                 Some(To::Refused(refused)) => return Err(Status::aborted(refused.reason)),
-                Some(To::Directive(_) | To::End(_) | To::Stacks(_) | To::ClearGpuFaults(_))
+                Some(
+                    To::Directive(_)
+                    | To::End(_)
+                    | To::Stacks(_)
+                    | To::ClearGpuFaults(_)
+                    | To::LogRetention(_),
+                )
                 | None => {}
             }
         }

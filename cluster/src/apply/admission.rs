@@ -7,8 +7,12 @@ use crate::access::{Actor, Role};
 use crate::command::JobUpdate;
 use crate::ids::JobName;
 use crate::job::JobSpec;
+use crate::job::queue::Condition;
 use crate::policy::DEFAULT_TEAM;
 use crate::state::{ClusterState, Job, Phase, QueueState};
+
+/// The number of team names that one user may introduce if the policy defines no teams.
+const MAX_TEAMS_PER_USER: usize = 100;
 
 impl ClusterState {
     /// Refuses a new job of a user who has too many open jobs. The leader checks this before it
@@ -44,10 +48,8 @@ impl ClusterState {
         for (name, condition) in &spec.queue.after {
             let Some(job) = self.jobs.get(name) else {
                 // Retention may have removed a dependency that this job has already seen end.
-                if self.jobs.get(&spec.name).is_some_and(|existing| {
-                    existing.spec.queue.after.get(name) == Some(condition)
-                        && !existing.queue.pending.contains_key(name)
-                }) {
+                let existing = self.jobs.get(&spec.name);
+                if existing.is_some_and(|existing| self.has_seen_end(existing, name, *condition)) {
                     continue;
                 }
                 return Err(Refusal::Queue(format!(
@@ -91,9 +93,18 @@ impl ClusterState {
         fn differs<T: PartialEq + Default>(old: &T, new: &T) -> bool {
             new != old && *new != T::default()
         }
+        // The client expands an array into its jobs, but sends the array's name once retention has
+        // removed them.
+        let (removed, listed): (Vec<_>, Vec<_>) = (new.after.iter()).partition(|(name, _)| {
+            !old.after.contains_key(*name) && !self.jobs.contains_key(*name)
+        });
+        let repeats_removed_arrays = !removed.is_empty()
+            && (removed.iter()).all(|(name, condition)| self.has_seen_end(job, name, **condition))
+            && (listed.iter()).all(|(name, condition)| old.after.get(*name) == Some(condition));
+        let has_other_dependencies = differs(&old.after, &new.after) && !repeats_removed_arrays;
         let changes = [
             ("team", differs(&old.team, &new.team)),
-            ("list of dependencies", differs(&old.after, &new.after)),
+            ("list of dependencies", has_other_dependencies),
             ("list of labels", differs(&old.labels, &new.labels)),
             ("GPU model", differs(&old.gpu_model, &new.gpu_model)),
             ("array", differs(&old.array, &new.array)),
@@ -107,7 +118,9 @@ impl ClusterState {
             )));
         }
         let update = JobUpdate {
-            priority: differs(&job.queue.submitted_priority, &new.priority).then_some(new.priority),
+            priority: (new.priority != 0 || new.resets_priority)
+                .then_some(new.priority)
+                .filter(|priority| *priority != job.queue.submitted_priority),
             time_limit_ms: (new.time_limit_ms)
                 .filter(|ms| Some(*ms) != job.queue.submitted_time_limit_ms),
             is_held: (new.starts_held && !old.starts_held).then_some(true),
@@ -188,9 +201,38 @@ impl ClusterState {
                 spec.workers.min,
                 team.cap.unwrap_or_default()
             ),
+            (Some(_), None) if teams.is_empty() && self.has_too_many_teams(owner, name) => format!(
+                "user {owner:?} has already used {MAX_TEAMS_PER_USER} team names, and the usage of \
+                 each is kept; choose one that `muster usage` lists, or omit the team"
+            ),
             _ => return Ok(()),
         };
         Err(Refusal::Queue(problem))
+    }
+
+    fn has_too_many_teams(&self, user: &str, team: &str) -> bool {
+        let teams = || self.usage.accounts_of(user).map(|(team, _)| team);
+        team != DEFAULT_TEAM
+            && teams().all(|other| other != team)
+            && teams().filter(|other| *other != DEFAULT_TEAM).count() >= MAX_TEAMS_PER_USER
+    }
+
+    /// Whether a job depended on the job or array `name`, which has ended as required and has not
+    /// been submitted again.
+    fn has_seen_end(&self, job: &Job, name: &JobName, condition: Condition) -> bool {
+        let is_match = |other: &JobName| {
+            let member = other.as_str().rsplit_once('-');
+            let member = member.filter(|(_, index)| index.parse::<u32>().is_ok());
+            other == name || member.is_some_and(|(array, _)| array == name.as_str())
+        };
+        let dependencies = job.spec.queue.after.iter();
+        let mut matches = dependencies.filter(|(other, _)| is_match(other)).peekable();
+        matches.peek().is_some()
+            && matches.all(|(other, required)| {
+                *required == condition
+                    && !job.queue.pending.contains_key(other)
+                    && !self.jobs.contains_key(other)
+            })
     }
 
     fn check_cycle(&self, spec: &JobSpec) -> Result<(), Refusal> {

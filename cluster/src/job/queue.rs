@@ -24,6 +24,9 @@ pub type Labels = BTreeMap<String, String>;
 pub struct QueueSpec {
     /// Jobs with a higher priority go first, and preempt jobs with a lower one.
     pub priority: i32,
+    /// Whether the submission sets the priority to 0. If it only omits the priority, a job that is
+    /// already open keeps its own.
+    pub resets_priority: bool,
     /// The team that the job is charged to; `None` selects the owner's team.
     pub team: Option<String>,
     /// The longest time that the job may run, excluding the time in the queue.
@@ -112,8 +115,10 @@ pub(super) const KEYS: [Key; 11] = [
 impl QueueSpec {
     /// Reads the section, and records an error for each invalid value.
     pub(super) fn read(resolved: &mut Resolved<'_>) -> Self {
+        let priority = parse(resolved, "queue.priority", parse_priority);
         let mut spec = Self {
-            priority: parse(resolved, "queue.priority", parse_priority).unwrap_or(0),
+            priority: priority.unwrap_or(0),
+            resets_priority: priority == Some(0),
             team: parse(resolved, "queue.team", parse_name).map(|name| name.to_string()),
             time_limit_ms: parse(resolved, "queue.time_limit", parse_time_limit_ms),
             gpu_model: parse(resolved, "queue.gpu_model", parse_gpu_model),

@@ -130,6 +130,10 @@ impl Reader<'_> {
             weight.ok_or("expected a number from 0.001 to 1000000".to_owned())
         });
         let members = self.value(members, |item| {
+            if item.as_array().is_some_and(toml_edit::Array::is_empty) {
+                let advice = "omit this key to let everyone use the team, or remove the team";
+                return Err(format!("expected at least one user; {advice}"));
+            }
             let names = item.as_array().and_then(|names| {
                 let names = names.iter().map(|name| name.as_str().map(str::to_owned));
                 names.collect()
@@ -260,11 +264,12 @@ mod tests {
     #[test]
     fn each_problem_is_reported_with_its_line() {
         let text = "half_life = 7\nusers = 1\n[teams.a]\nqouta = 1\nweight = nan\n\
-                    [teams.'b c']\nquota = 4\ncap = 2\n";
+                    [teams.'b c']\nquota = 4\ncap = 2\nmembers = []\n";
         expect_test::expect![[r#"
             policy.toml:4: "qouta": unknown key; did you mean "quota"?
             policy.toml:5: "weight": expected a number from 0.001 to 1000000
             policy.toml:6: "b c": invalid team name; expected 1 to 63 letters, digits, '-', '_' or '.', starting with a letter or digit
+            policy.toml:9: "members": expected at least one user; omit this key to let everyone use the team, or remove the team
             policy.toml:6: "b c": cap = 2 is less than quota = 4; raise the cap or lower the quota
             policy.toml:2: "users": expected a table, such as [teams.vision]
             policy.toml:1: "half_life": expected a duration of at most 100 years, such as "90s", "30m", "2h", "7d" or "1-12:00:00""#]]

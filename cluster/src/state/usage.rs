@@ -57,9 +57,15 @@ impl Usage {
     /// Returns the number of a user's jobs that are queued or running.
     #[must_use]
     pub fn num_jobs_of(&self, user: &str) -> u64 {
+        let accounts = self.accounts_of(user);
+        accounts.map(|(_, account)| account.num_jobs).sum()
+    }
+
+    /// Iterates over a user's accounts, each with its team.
+    pub(crate) fn accounts_of(&self, user: &str) -> impl Iterator<Item = (&str, &Account)> {
         let accounts = self.accounts.range((user.to_owned(), String::new())..);
-        let own = accounts.take_while(|((owner, _), _)| owner == user);
-        own.map(|(_, account)| account.num_jobs).sum()
+        let own = accounts.take_while(move |((owner, _), _)| owner == user);
+        own.map(|((_, team), account)| (team.as_str(), account))
     }
 
     /// Starts charging a job. An existing account is charged from its last update.

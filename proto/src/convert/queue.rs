@@ -21,6 +21,7 @@ use crate::v1;
 pub(super) fn spec_to_proto(spec: &QueueSpec) -> Option<v1::QueueSpec> {
     (*spec != QueueSpec::default()).then(|| v1::QueueSpec {
         priority: spec.priority,
+        resets_priority: spec.resets_priority,
         team: spec.team.clone(),
         time_limit_ms: spec.time_limit_ms,
         after: dependencies_to_proto(&spec.after),
@@ -35,6 +36,7 @@ pub(super) fn spec_to_proto(spec: &QueueSpec) -> Option<v1::QueueSpec> {
 pub(super) fn spec_from_proto(message: v1::QueueSpec) -> Result<QueueSpec, BadMessage> {
     Ok(QueueSpec {
         priority: message.priority,
+        resets_priority: message.resets_priority,
         team: message.team,
         time_limit_ms: message.time_limit_ms,
         after: dependencies_from_proto(message.after)?,

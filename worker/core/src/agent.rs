@@ -381,6 +381,7 @@ impl Agent {
             // The daemon handles these itself.
             FromCoordinator::Welcome(_)
             | FromCoordinator::Stacks(_)
+            | FromCoordinator::LogRetention(_)
             | FromCoordinator::ClearGpuFaults(_) => {}
             FromCoordinator::Assignment(assignment) => self.on_assignment(assignment, outputs),
             FromCoordinator::Directive(directive) => self.on_directive(directive, outputs),

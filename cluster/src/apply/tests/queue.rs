@@ -92,6 +92,61 @@ fn job_limit_counts_the_open_jobs_of_one_user() {
     assert!(is_accepted(state, "c", "user=ann"));
 }
 
+#[test]
+fn resubmission_changes_the_priority_only_if_it_names_one() {
+    let state = &mut ClusterState::default();
+    for (settings, priority) in [(&["priority=10"][..], 10), (&[], 10), (&["priority=0"], 0)] {
+        apply(state, submit("j", settings)).unwrap();
+        assert_eq!(state.jobs[&job("j")].spec.queue.priority, priority);
+    }
+    assert!(resolve("queue.priority = 0").unwrap().queue.resets_priority);
+}
+
+#[test]
+fn job_can_be_resubmitted_after_the_array_that_it_waited_for_is_removed() {
+    let state = &mut ClusterState::default();
+    let cancel = |state: &mut ClusterState, name| {
+        let (job, reason) = (job(name), StopReason::Cancelled);
+        apply(state, Command::Stop { job, reason }).unwrap();
+    };
+    let members = ["prep-0", "prep-1"];
+    for name in members {
+        apply(state, submit(name, &["array=prep"])).unwrap();
+    }
+    apply(
+        state,
+        submit("j", &["after_any=prep-0", "after_any=prep-1"]),
+    )
+    .unwrap();
+    for name in members {
+        assert!(apply(state, submit("j", &["after_any=prep"])).is_err());
+        cancel(state, name);
+        state.jobs.remove(&job(name));
+    }
+    let mut rerun = state.clone();
+    apply(&mut rerun, submit("prep-0", &["array=prep"])).unwrap();
+    assert!(apply(&mut rerun, submit("j", &["after_any=prep"])).is_err());
+    for _ in 0..3 {
+        assert!(apply(state, submit("j", &["after_any=pre"])).is_err());
+        assert!(apply(state, submit("j", &["after=prep"])).is_err());
+        apply(state, submit("j", &["after_any=prep"])).unwrap();
+        cancel(state, "j");
+    }
+}
+
+#[test]
+fn user_introduces_a_limited_number_of_teams() {
+    let state = &mut ClusterState::default();
+    let mut submit_to = |name: &str, team: u32| {
+        let result = apply(state, submit(name, &[&format!("team=t{team}")]));
+        result.map(drop).map_err(|refusal| refusal.to_string())
+    };
+    (0..100).for_each(|team| submit_to(&format!("j{team}"), team).unwrap());
+    assert!(submit_to("a", 100).unwrap_err().contains("100 team names"));
+    submit_to("a", 7).unwrap();
+    apply(state, submit("b", &["team=default"])).unwrap();
+}
+
 fn resolve(text: &str) -> Result<JobSpec, String> {
     let schema = Schema {
         sections: [top_level()].into_iter().chain(sections()).collect(),

@@ -133,6 +133,10 @@ impl Coordinator {
                     worker,
                     is_draining: false,
                 }) => self.clear_gpu_faults(worker, outputs),
+                Some(Command::Queue(QueueCommand::SetPolicy(_))) => {
+                    let sessions = self.links.iter().map(|(session, _)| session);
+                    outputs.extend(sessions.map(|session| self.log_retention_message(session)));
+                }
                 _ => {}
             }
         }

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use muster_cluster::ids::{JobName, ProcessId};
 use muster_cluster::policy::Retention;
 use muster_cluster::state::ClusterState;
+use muster_proto::v1;
 
-use super::Coordinator;
+use super::{Coordinator, Output};
 use crate::job_key::{JobKey, folder_id};
 use crate::job_progress::JobProgress;
+use crate::links::Session;
 use crate::retention::FinishedJob;
 
 impl Coordinator {
@@ -45,6 +47,16 @@ impl Coordinator {
         if self.state.policy.retention != Retention::default() {
             self.snapshots.has_removals |= self.archive.forget(jobs, &open_arrays(&self.state));
         }
+    }
+
+    /// Returns the message that applies the retention limits to a worker's own logs.
+    pub(super) fn log_retention_message(&self, session: Session) -> Output {
+        let retention = &self.state.policy.retention;
+        let message = v1::to_worker::Message::LogRetention(v1::LogRetention {
+            max_age_ms: retention.max_age_ms,
+            max_bytes: retention.max_bytes,
+        });
+        Output::ToWorker { session, message }
     }
 
     /// Gives a job that was just queued the current removal round, if the job is new.

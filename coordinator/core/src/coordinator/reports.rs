@@ -9,6 +9,7 @@
 use muster_cluster::apply::Refusal;
 use muster_cluster::ids::{Generation, History, JobName, ProcessId, RankId, Step, WorkerName};
 use muster_cluster::plan::SuspectSamples;
+use muster_cluster::policy::Retention;
 use muster_cluster::state::ProgramFailure;
 use muster_proto::{convert, v1};
 use v1::from_worker::Message as FromWorker;
@@ -112,6 +113,9 @@ impl Coordinator {
             session,
             message: ToWorker::Welcome(welcome),
         });
+        if self.state.policy.retention != Retention::default() {
+            outputs.push(self.log_retention_message(session));
+        }
         for running in hello.ranks {
             self.on_process_running(session, running);
         }
