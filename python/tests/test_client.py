@@ -338,8 +338,9 @@ except ModuleNotFoundError as error:
         self.client.wait(self.submit("summary", after=array), TIMEOUT_S)
         self.assertEqual([self.client.status(job).array for job in array.jobs], ["a-b", "a-b"])
         wait_until(lambda: [self.output(job) for job in array.jobs] == [["1 seed-1"], ["3 seed-3"]])
-        with self.assertRaisesRegex(InvalidRequestError, "a-b is an array"):
-            self.client.wait(array)
+        for reference in (array, array.name):
+            with self.assertRaisesRegex(InvalidRequestError, "a-b is an array"):
+                self.client.wait(reference)
 
 
 class FailoverTest(ClusterTest):

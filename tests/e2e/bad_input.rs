@@ -237,6 +237,19 @@ fn unreachable_coordinator_error_includes_address_and_timeout() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     // No process listens on this port.
     let address = "127.0.0.1:1";
+    // A past local run with the same name must not hide the error.
+    let local_run = ["run", "--name=local", "--", "true"];
+    let output = sandbox.muster().args(local_run).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let show_local = ["show", "local", "--coordinator", address, "--timeout", "1"];
+    let output = sandbox.muster().args(show_local).output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && error.contains(address),
+        "{error}"
+    );
+
+    let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     for command in [
         &["ps"][..],
         &["show", "digits"],

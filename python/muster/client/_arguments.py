@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
 
 from muster.client._errors import InvalidRequestError
-from muster.client._records import JobRef
+from muster.client._records import JobRef, Submission
 
 
 def flag(name: str, *values: object) -> list[str]:
@@ -23,9 +23,9 @@ def job_name(job: JobRef) -> str:
 
 
 def job_names(jobs: JobRef | Iterable[JobRef]) -> list[str]:
-    if isinstance(jobs, Iterable) and not isinstance(jobs, str):
-        return [job_name(job) for job in jobs]
-    return [job_name(jobs)]
+    """Return names, expanding a ``Submission`` into its jobs. An array's name would include its earlier jobs too."""
+    listed = jobs if isinstance(jobs, Iterable) and not isinstance(jobs, str) else [jobs]
+    return [job_name(job) for item in listed for job in (item.jobs if isinstance(item, Submission) else [item])]
 
 
 def duration(time: str | timedelta | None) -> str | None:

@@ -141,7 +141,7 @@ class Client:
             lines = command.read_all()
             notices = command.check()
         if any(notice.startswith("this is a past run") for notice in notices):
-            # `muster show` hides the cluster's error if a local run has the same name. `muster logs` reports it.
+            # `muster show` fell back to a local run with the same name. `muster logs` reports the cluster's error.
             self._run("logs", name, "--events")
             raise MusterError(f"the cluster did not report the status of job {name}; try again")
         return from_json(JobStatus, lines[0])
@@ -171,8 +171,12 @@ class Client:
 
 def _single_job(job: JobRef) -> str:
     if isinstance(job, Submission) and job.name != job.jobs[0].name:
-        raise InvalidRequestError(f"{job.name} is an array; pass one of its jobs, which are in Submission.jobs")
+        raise _array_error(job.name)
     return job_name(job)
+
+
+def _array_error(name: str) -> InvalidRequestError:
+    return InvalidRequestError(f"{name} is an array; pass one of its jobs, which are in Submission.jobs")
 
 
 def _read_result(waiter: Command, name: str, timeout_s: float = math.inf) -> JobResult:
@@ -184,6 +188,8 @@ def _read_result(waiter: Command, name: str, timeout_s: float = math.inf) -> Job
     if not lines:
         waiter.check()
         raise MusterError(f"muster wait printed no result for job {name}")
+    if lines[-1]["job"] != name:
+        raise _array_error(name)
     return from_json(JobResult, lines[-1])
 
 

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use muster_client::json;
+use muster_client::{Code, Error, json};
 
 use crate::connect::ReadArguments;
 use crate::failure::Outcome;
@@ -48,7 +48,17 @@ impl Show {
         };
         let job = match (cluster_job, find_past_run()) {
             (Some(Ok(job)), _) => job,
-            (_, Some(run)) => {
+            (Some(Err(error)), _)
+                if self.cluster.has_explicit_coordinator() && !is_not_found(&error) =>
+            {
+                return Err(error.into());
+            }
+            (cluster_job, Some(run)) => {
+                if let Some(Err(error)) =
+                    cluster_job.filter(|job| !job.as_ref().is_err_and(is_not_found))
+                {
+                    eprint_line(&format!("warning: the cluster's job is not shown: {error}"));
+                }
                 eprint_line(
                     "this is a past run of `muster train` on this machine; use --plot to \
                      see its curves",
@@ -69,4 +79,14 @@ impl Show {
         }]);
         Ok(ExitCode::SUCCESS)
     }
+}
+
+fn is_not_found(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Refused {
+            code: Code::NotFound,
+            ..
+        }
+    )
 }
