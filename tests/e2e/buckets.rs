@@ -318,7 +318,8 @@ fn large_checkpoint_is_streamed_and_verified() {
     s3.put(&key, &bytes);
     let outcome = run("resumed", 6);
     assert_contains(&reasons(&outcome, "damaged"), &[&s3.url(&key), "corrupt"]);
-    assert_eq!((outcome.steps().len(), outcome.hashes()), (4, expected));
+    // The second run also saved its first step, to have a checkpoint in its own folder.
+    assert_eq!((outcome.steps().len(), outcome.hashes()), (3, expected));
 }
 
 #[test]

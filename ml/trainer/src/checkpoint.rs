@@ -32,7 +32,7 @@ mod tensors;
 
 pub use bytes::Bytes;
 pub use card::ModelCard;
-pub use content::{Content, FileKind, Files};
+pub use content::FileKind;
 pub use description::{Description, describe, descriptions, newest};
 pub use error::CheckpointError;
 pub use files::{
@@ -41,6 +41,7 @@ pub use files::{
 };
 pub use format::{Meta, encode};
 pub(crate) use load::load;
+pub use load::{Content, Files};
 pub use muster_cluster::state::FileRef;
 pub(crate) use reader::Reader;
 pub use reader::{tensor, tensor_len};

@@ -2,32 +2,9 @@
 //!
 //! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
-use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 
-use bytes::Bytes;
 use muster_cluster::segments::NUM_SEGMENTS;
-
-use super::StreamedFile;
-
-/// A checkpoint's files, keyed by logical name.
-pub type Files = BTreeMap<String, Content>;
-
-/// The content of a checkpoint file.
-#[derive(Clone, Debug)]
-pub enum Content {
-    /// Verified bytes, in memory or mapped.
-    Bytes(Bytes),
-    /// A file that is verified while the state is loaded from it.
-    Streamed(Arc<StreamedFile>),
-}
-
-impl From<Vec<u8>> for Content {
-    fn from(bytes: Vec<u8>) -> Self {
-        Self::Bytes(bytes.into())
-    }
-}
 
 /// The kind of a checkpoint file. [`Display`](fmt::Display) prints the file's logical name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

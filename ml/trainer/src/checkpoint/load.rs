@@ -1,12 +1,34 @@
 //! Copies the values that a [`Reader`](super::Reader) has located out of a checkpoint's files. One
 //! call reads and verifies every streamed file exactly once.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
 
 use super::parallel::{self, PART_BYTES};
-use super::{CheckpointError, Content, FileKind, Files};
+use super::{CheckpointError, FileKind, StreamedFile};
 
 const VALUE_BYTES: usize = size_of::<f32>();
+
+/// A checkpoint's files, keyed by logical name.
+pub type Files = BTreeMap<String, Content>;
+
+/// The content of a checkpoint file.
+#[derive(Clone, Debug)]
+pub enum Content {
+    /// Verified bytes, in memory or mapped.
+    Bytes(Bytes),
+    /// A file that is verified while the state is loaded from it.
+    Streamed(Arc<StreamedFile>),
+}
+
+impl From<Vec<u8>> for Content {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self::Bytes(bytes.into())
+    }
+}
 
 /// The locations of a vector's values. Values that no file stores are zero.
 #[derive(Debug)]

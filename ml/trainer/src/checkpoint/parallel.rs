@@ -1,4 +1,4 @@
-//! Hashes and copies large checkpoint files on several threads.
+//! Downloads, hashes and copies large checkpoint files on several threads.
 //!
 //! These threads are separate from the compute threads. A rank often has only one of those, while
 //! the machine's other cores are idle until the restore ends. Results do not depend on the number

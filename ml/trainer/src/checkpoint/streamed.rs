@@ -46,6 +46,8 @@ impl StreamedFile {
     pub fn open(folder: &Path, file: &FileRef) -> Option<Self> {
         files::parse(&file.name).filter(|_| file.bytes > PART_BYTES as u64)?;
         let store = files::open(folder).ok()?;
+        let object = store.head(&file.name).ok()?;
+        object.filter(|object| object.bytes == file.bytes)?;
         let mut header = vec![0; FIRST_READ_BYTES];
         store.read_range(&file.name, 0, &mut header).ok()?;
         let json_len = usize::try_from(u64::from_le_bytes(*header.first_chunk()?)).ok()?;

@@ -150,12 +150,12 @@ fn decode_segments(
 ) -> Result<RestoredState, CheckpointError> {
     let indices: Vec<u32> = state.segments.keys().copied().collect();
     let reader = Reader::new(files, layout, IDENTITY)?;
-    let mut located = reader.segments(state.vector_names, &indices)?;
-    located.push(reader.parameters(0..layout.len())?);
+    let mut located = vec![reader.parameters(0..layout.len())?];
+    located.extend(reader.segments(state.vector_names, &indices)?);
     let mut loaded = load(files, &located)?;
     Ok(RestoredState {
         progress: reader.progress(),
-        flat_params: loaded.pop().expect("the parameters are last"),
+        flat_params: loaded.remove(0),
         segments: indices
             .into_iter()
             .zip(loaded.into_iter().map(Arc::new))

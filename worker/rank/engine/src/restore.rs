@@ -84,8 +84,8 @@ async fn load_checkpoint<P: Process>(
     }
     let identity = checkpoint_identity(source, trainer).to_owned();
     let mut restored = trainer.restore(&files, &identity);
-    if restored.is_err() && (streamed.iter()).any(|(_, _, stream)| !stream.is_verified()) {
-        // The error may come from a corrupt byte. Only a verified download shows whether the
+    if (streamed.iter()).any(|(_, _, stream)| !stream.is_verified()) {
+        // An error may come from a corrupt byte. Only a verified download shows whether the
         // checkpoint is corrupt, unreachable or unsuitable.
         for (kind, file, _) in streamed {
             let bytes = process.read(source, &file).await?;
