@@ -1,9 +1,13 @@
 //! Reads from `/proc` which processes a program has, and which signals they handle.
 
+use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
 
 use rustix::process::{Pid, getpgid};
+
+/// Bounds the search for a handler in a program that creates orphans all the time.
+const MAX_SEARCH_ROUNDS: usize = 16;
 
 /// Returns the children of all threads of a process.
 pub(super) fn children(parent: Pid) -> Vec<Pid> {
@@ -19,21 +23,41 @@ pub(super) fn children(parent: Pid) -> Vec<Pid> {
     children.collect()
 }
 
-/// Whether a descendant of `ancestor` in the process group `group` has a handler for a signal. This
-/// also checks the children of wrappers such as shell scripts. It skips the children of a Python
-/// process, because PyTorch's data loaders handle SIGTERM even if their script does not.
-pub(super) fn group_handles(ancestor: Pid, group: Pid, signal: i32) -> bool {
-    children(ancestor).into_iter().any(|child| {
-        if getpgid(Some(child)) != Ok(group) {
-            return group_handles(child, group, signal);
+/// Whether a descendant of `keeper` in the process group `group` has a handler for a signal.
+///
+/// If a wrapper exits during the search, its children are reparented to the keeper. The search
+/// therefore continues until the keeper has no new children.
+pub(super) fn group_handles(keeper: Pid, group: Pid, signal: i32) -> bool {
+    let mut searched = HashSet::new();
+    for _ in 0..MAX_SEARCH_ROUNDS {
+        let mut new_children = children(keeper);
+        new_children.retain(|child| searched.insert(*child));
+        if new_children.is_empty() {
+            break;
         }
-        let folder = format!("/proc/{}", child.as_raw_pid());
+        if (new_children.iter()).any(|child| tree_handles(*child, group, signal)) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Whether a process in the process group `group` has a handler for a signal. This also checks the
+/// children of wrappers such as shell scripts. It skips the children of a Python process, because
+/// PyTorch's data loaders handle SIGTERM even if their script does not.
+fn tree_handles(process: Pid, group: Pid, signal: i32) -> bool {
+    if getpgid(Some(process)) == Ok(group) {
+        let folder = format!("/proc/{}", process.as_raw_pid());
         let status = fs::read(format!("{folder}/status")).unwrap_or_default();
-        let is_wrapper =
-            || fs::read_link(format!("{folder}/exe")).is_ok_and(|exe| !is_python(&exe));
-        has_handler(&String::from_utf8_lossy(&status), signal)
-            || is_wrapper() && group_handles(child, group, signal)
-    })
+        if has_handler(&String::from_utf8_lossy(&status), signal) {
+            return true;
+        }
+        // A process that is exiting has no executable, but may still have children.
+        if fs::read_link(format!("{folder}/exe")).is_ok_and(|exe| is_python(&exe)) {
+            return false;
+        }
+    }
+    (children(process).into_iter()).any(|child| tree_handles(child, group, signal))
 }
 
 /// Whether a file has the name of a Python interpreter, such as `python3.12`.
@@ -54,7 +78,38 @@ fn has_handler(status: &str, signal: i32) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read as _;
+    use std::os::unix::process::CommandExt as _;
+    use std::process::{Command, Stdio};
+
+    use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, waitpgid};
+
     use super::*;
+
+    #[test]
+    fn handler_is_found_while_its_wrapper_exits() {
+        set_child_subreaper(Some(getpid())).unwrap();
+        for round in 0..200 {
+            let mut wrapper = Command::new("sh")
+                .args(["-c", "sh -c 'trap : TERM; echo; read line'; true"])
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .process_group(0)
+                .spawn()
+                .unwrap();
+            let group = Pid::from_child(&wrapper);
+            // The script prints a line after it has installed its handler.
+            wrapper.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+            wrapper.kill().unwrap();
+            while wrapper.try_wait().unwrap().is_none() {
+                let is_found = group_handles(getpid(), group, Signal::TERM.as_raw());
+                assert!(is_found, "round {round}");
+            }
+            // This closes the script's input, so that it exits.
+            wrapper.wait().unwrap();
+            waitpgid(group, WaitOptions::empty()).unwrap();
+        }
+    }
 
     #[test]
     fn handlers_are_read_from_proc_status() {
