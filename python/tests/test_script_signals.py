@@ -50,7 +50,11 @@ class ScriptSignalTest(LauncherTest):
             with self.subTest(sent=sent, handled=handled, to_all=to_all, wrapped=wrapped):
                 keywords = {"command": WRAPPED, "SAVE_S": "0.2"} if wrapped else {}
                 launcher = self.start("--detect-ms", "10000", HANDLE=handled, **keywords)
-                launcher.signal(signal.Signals[sent], launcher.processes() if to_all else [launcher.process.pid])
+                targets = launcher.processes() if to_all else [launcher.process.pid]
+                if not handled:
+                    # The launcher comes last, or its SIGINT could reach a script before this signal does.
+                    targets.append(targets.pop(0))
+                launcher.signal(signal.Signals[sent], targets)
                 # The scripts exit with code 0, but the run is not complete.
                 self.assertEqual(launcher.wait(), 130, launcher.read())
                 self.assertEqual([launcher.read("saved0"), launcher.read("saved1")], [expected] * 2, launcher.read())
