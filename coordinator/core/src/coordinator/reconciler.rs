@@ -17,7 +17,7 @@ use muster_proto::{convert, v1};
 use v1::rank_directive::Directive;
 use v1::to_worker::Message;
 
-use super::{Coordinator, Output, SendBudget, Session};
+use super::{Coordinator, Output, ProposalKind, SendBudget, Session};
 use crate::job_key::folder_id;
 use crate::links::SentDirectives;
 use crate::ranks::WorldTracker;
@@ -34,11 +34,15 @@ impl Coordinator {
                 .worlds
                 .get(name)
                 .filter(|tracker| tracker.observed.generation == world.generation);
+            let is_ending = (self.in_flight).contains_key(&ProposalKind::Finish(name.clone()));
+            // If the proposal is dropped, the next tick sends the addresses that were withheld.
+            send_budget.has_backlog |= is_ending;
             let reconciler = Reconciler {
                 name,
                 job,
                 world,
                 tracker,
+                is_ending,
                 peers: OnceCell::new(),
                 assignment: OnceCell::new(),
                 closing: self
@@ -202,6 +206,9 @@ struct Reconciler<'a> {
     job: &'a Job,
     world: &'a World,
     tracker: Option<&'a WorldTracker>,
+    /// Whether the job's end has been proposed. Ranks then get no peer addresses, because any step
+    /// that they ran would be lost.
+    is_ending: bool,
     /// The ranks' addresses, or `None` until all ranks are listening. Computed on first use.
     peers: OnceCell<Option<v1::Peers>>,
     /// The part of the assignment that all ranks share, and its size in bytes. Computed on first
@@ -253,6 +260,7 @@ impl Reconciler<'_> {
             }));
         }
         if sent.peers != Some(generation)
+            && !self.is_ending
             && let Some(peers) = self.peers.get_or_init(|| self.tracker?.peers(self.world))
             && send_budget.try_spend(peers.addresses.len())
         {

@@ -60,6 +60,13 @@ fn start_world_on(harness: &mut Harness, sessions: [Session; 2]) -> [(Session, v
     ranks
 }
 
+fn cancel() -> Command {
+    Command::Stop {
+        job: JobName::new(JOB).unwrap(),
+        reason: StopReason::Cancelled,
+    }
+}
+
 fn done_report(step: u64, stopped: bool) -> Report {
     Report::Done(v1::Done {
         step,

@@ -44,6 +44,8 @@ pub(super) struct Harness {
     pub(super) replies: Vec<Reply>,
     /// The snapshots that the coordinator has asked for. None is ever written.
     pub(super) snapshots: Vec<Snapshot>,
+    /// If set, collects the notifications of completed writes instead of delivering them.
+    pub(super) delayed_writes: Option<Vec<Input>>,
     sent: Vec<(Session, ToWorker)>,
     next_session: u64,
 }
@@ -77,6 +79,7 @@ impl Harness {
             acks,
             replies,
             snapshots: Vec::new(),
+            delayed_writes: None,
             sent,
             next_session: 1,
         };
@@ -124,8 +127,11 @@ impl Harness {
                         }
                         self.log.extend(entries);
                         self.hard_state = hard_state.unwrap_or(self.hard_state);
-                        self.coordinator
-                            .handle(Input::Persisted { batch }, self.now, &mut next);
+                        let persisted = Input::Persisted { batch };
+                        match &mut self.delayed_writes {
+                            Some(delayed) => delayed.push(persisted),
+                            None => self.coordinator.handle(persisted, self.now, &mut next),
+                        }
                     }
                     Output::Reply { reply, .. } => self.replies.push(reply),
                     Output::ToWorker { session, message } => self.sent.push((session, message)),

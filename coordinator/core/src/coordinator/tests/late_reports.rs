@@ -51,8 +51,8 @@ fn exit_of_a_process_without_a_job_is_acknowledged() {
     );
 }
 
-#[test]
-fn job_stops_immediately_if_its_ranks_are_not_ready() {
+/// Starts a job on two workers. The first rank is ready, and the second is still starting.
+fn start_job_with_one_ready_rank() -> (Harness, [(Session, v1::RankKey); 2]) {
     let mut harness = Harness::new();
     let a = harness.hello("a", 1, Vec::new());
     let b = harness.hello("b", 1, Vec::new());
@@ -67,11 +67,13 @@ fn job_stops_immediately_if_its_ranks_are_not_ready() {
         harness.send(session, FromWorker::Started(started));
     }
     harness.report_ready(a, &rank_a);
-    let stop = Command::Stop {
-        job: JobName::new(JOB).unwrap(),
-        reason: StopReason::Cancelled,
-    };
-    harness.request(2, stop);
+    (harness, [(a, rank_a), (b, rank_b)])
+}
+
+#[test]
+fn job_stops_immediately_if_its_ranks_are_not_ready() {
+    let (mut harness, [(a, _), (b, _)]) = start_job_with_one_ready_rank();
+    harness.request(2, cancel());
     assert_eq!(
         harness.coordinator.job_view(JOB).unwrap().state,
         "cancelled"
@@ -80,6 +82,27 @@ fn job_stops_immediately_if_its_ranks_are_not_ready() {
         has_terminate_directive(&harness.take_sent(a))
             && has_terminate_directive(&harness.take_sent(b))
     );
+}
+
+#[test]
+fn ranks_do_not_start_training_while_the_end_of_their_job_is_being_committed() {
+    let (mut harness, [(a, _), (b, rank_b)]) = start_job_with_one_ready_rank();
+    harness.delayed_writes = Some(Vec::new());
+    harness.input(Input::Request {
+        actor: None,
+        reply_to: ReplyTo(9),
+        request: None,
+        command: cancel(),
+    });
+    // Commit the cancellation, but not the end of the job that the leader proposes in response.
+    let cancellation = harness.delayed_writes.replace(Vec::new()).unwrap();
+    harness.inputs(cancellation);
+    harness.report_ready(b, &rank_b);
+    let sent = directives(harness.take_sent(a));
+    assert!(matches!(sent[..], [Directive::Stop(_)]), "{sent:?}");
+    let end = harness.delayed_writes.take().unwrap();
+    harness.inputs(end);
+    assert!(has_terminate_directive(&harness.take_sent(a)));
 }
 
 #[test]

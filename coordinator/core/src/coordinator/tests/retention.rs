@@ -18,13 +18,6 @@ fn set_policy(text: &str) -> Command {
     Command::Queue(QueueCommand::SetPolicy(Arc::new(policy)))
 }
 
-fn cancel() -> Command {
-    Command::Stop {
-        job: name(),
-        reason: StopReason::Cancelled,
-    }
-}
-
 /// Waits until the only finished job has expired, and returns the command that removes it.
 fn decide(harness: &mut Harness, alive: &[Session]) -> Command {
     harness.request(100, set_policy(POLICY));

@@ -9,14 +9,6 @@ fn name() -> JobName {
     JobName::new(JOB).unwrap()
 }
 
-fn cancel() -> Command {
-    let reason = StopReason::Cancelled;
-    Command::Stop {
-        job: name(),
-        reason,
-    }
-}
-
 /// Returns the job's `data.reading` setting, which describes how to parse the data file.
 fn stored_parse_settings(harness: &Harness) -> Option<String> {
     let job = harness.coordinator.job(&name()).unwrap();
