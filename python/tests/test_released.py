@@ -1,4 +1,4 @@
-"""Tests that a program written for release 3d7cfbf still resumes from a checkpoint saved by that release."""
+"""Tests that a program written for an earlier release still resumes from a checkpoint saved by that release."""
 
 import fcntl
 import json
@@ -10,14 +10,15 @@ import unittest
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1]
-RECORDING = PACKAGE.parent / "tests/released/3d7cfbf"
 # The recorded data contains this absolute path.
 UNPACKED = Path("/var/tmp/muster-released")
 MUSTER = os.environ.get("MUSTER")
 
 
 @unittest.skipUnless(MUSTER, "MUSTER is not set")
-class ReleasedTest(unittest.TestCase):
+class SecondReleaseTest(unittest.TestCase):
+    recording = PACKAGE.parent / "tests/released/3d7cfbf"
+
     def setUp(self):
         # The Rust tests lock the same directory.
         lock = os.open(UNPACKED.parent, os.O_RDONLY)
@@ -25,10 +26,10 @@ class ReleasedTest(unittest.TestCase):
         fcntl.flock(lock, fcntl.LOCK_EX)
         shutil.rmtree(UNPACKED, ignore_errors=True)
         self.addCleanup(shutil.rmtree, UNPACKED, ignore_errors=True)
-        subprocess.run(["tar", "-C", UNPACKED.parent, "-xozf", RECORDING / "state.tar.gz"], check=True)
+        subprocess.run(["tar", "-C", UNPACKED.parent, "-xozf", self.recording / "state.tar.gz"], check=True)
 
     def test_stored_program_resumes(self):
-        resumes = json.loads((RECORDING / "stored.json").read_text())["resumes"]
+        resumes = json.loads((self.recording / "stored.json").read_text())["resumes"]
         (case,) = (resume for resume in resumes if resume["args"][0] == "run")
         # The recorded command starts "python", which must be this interpreter.
         launcher = UNPACKED / "python"
@@ -49,3 +50,7 @@ class ReleasedTest(unittest.TestCase):
         self.assertEqual((end["step"], end["steps_run"]), (case["to"], case["to"] - case["from"]))
         # Another version of PyTorch may round differently.
         self.assertAlmostEqual(end["metrics"]["accuracy"], case["metrics"]["accuracy"], delta=0.03)
+
+
+class ThirdReleaseTest(SecondReleaseTest):
+    recording = PACKAGE.parent / "tests/released/97a48961"

@@ -6,6 +6,7 @@
 
 mod first;
 mod second;
+mod secure;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -26,6 +27,8 @@ const RECORDED_PARENT_DIR: &str = "/var/tmp";
 
 /// The address of the recorded coordinator.
 const RECORDED_ADDRESS: &str = "127.0.0.1:4611";
+
+const THIRD_RELEASE: &str = "97a48961";
 
 const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
 
@@ -116,13 +119,13 @@ fn every_recorded_key_of_a_program_job_is_known() {
         .output()
         .unwrap();
     let current_keys = keys(&String::from_utf8(output.stdout).unwrap());
-    let reference = fs::read_to_string(format!("{RECORDINGS}/3d7cfbf/program-reference.toml"));
-    let recorded = keys(&reference.unwrap());
-    assert!(recorded.contains("program.command"), "{recorded:?}");
-    assert!(
-        recorded.is_subset(&current_keys),
-        "{recorded:?}, {current_keys:?}"
-    );
+    for release in ["3d7cfbf", THIRD_RELEASE] {
+        let reference = format!("{RECORDINGS}/{release}/program-reference.toml");
+        let recorded = keys(&fs::read_to_string(reference).unwrap());
+        assert!(recorded.contains("program.command"), "{recorded:?}");
+        let missing: Vec<_> = recorded.difference(&current_keys).collect();
+        assert!(missing.is_empty(), "{release}: {missing:?}");
+    }
 }
 
 /// A recording, unpacked at its original path. Dropping it removes the data.
@@ -134,6 +137,10 @@ struct UnpackedRecording {
 
 impl UnpackedRecording {
     fn new(release: &str) -> Self {
+        Self::from_archive(release, "state.tar.gz")
+    }
+
+    fn from_archive(release: &str, archive: &str) -> Self {
         let lock = File::open(RECORDED_PARENT_DIR).unwrap();
         lock.lock().unwrap();
         // A killed test may have left the directory in place.
@@ -141,7 +148,7 @@ impl UnpackedRecording {
             fs::remove_dir_all(RECORDED_DIR).unwrap();
         }
         let unpacked = Self { _lock: lock };
-        let archive = File::open(format!("{RECORDINGS}/{release}/state.tar.gz")).unwrap();
+        let archive = File::open(format!("{RECORDINGS}/{release}/{archive}")).unwrap();
         let mut tar = Command::new("tar")
             .args(["-C", RECORDED_PARENT_DIR, "-xof", "-"])
             .stdin(Stdio::piped())

@@ -78,17 +78,23 @@ impl S3 {
     }
 
     /// Like [`Self::start`], on an address that other machines can reach: [`Network::HOST`].
+    #[must_use]
+    pub fn bind(ip: &str) -> Self {
+        static NUM_BUCKETS: AtomicU32 = AtomicU32::new(0);
+        let number = NUM_BUCKETS.fetch_add(1, Ordering::Relaxed);
+        Self::with_bucket(ip, format!("test-{}-{number}", std::process::id()))
+    }
+
+    /// Like [`Self::bind`], for data that contains the name of its bucket.
     ///
     /// # Panics
     /// Panics if the address does not belong to this machine.
     #[must_use]
-    pub fn bind(ip: &str) -> Self {
-        static NUM_BUCKETS: AtomicU32 = AtomicU32::new(0);
+    pub fn with_bucket(ip: &str, bucket: String) -> Self {
         let listener = TcpListener::bind((ip, 0)).expect("bind the S3 server");
-        let number = NUM_BUCKETS.fetch_add(1, Ordering::Relaxed);
         let s3 = Self {
             endpoint: format!("http://{}", listener.local_addr().expect("an address")),
-            bucket: format!("test-{}-{number}", std::process::id()),
+            bucket,
             server: Arc::default(),
         };
         let server = Arc::clone(&s3.server);

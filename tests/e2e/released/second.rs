@@ -1,5 +1,5 @@
-//! Data stored by the second release: sharded checkpoints, model files, ledgers and a cluster.
-//! `python/tests/test_released.py` resumes that release's PyTorch program.
+//! Data stored by the second and third releases: sharded checkpoints, model files, ledgers and a
+//! cluster. `python/tests/test_released.py` resumes their PyTorch programs.
 //!
 //! A world is a job's process group. The ledger is a job's audit record of its worlds and their
 //! steps.
@@ -16,7 +16,32 @@ use super::{
 use crate::dashboard;
 use crate::up::LocalCluster;
 
-const RELEASE: &str = "3d7cfbf";
+const SECOND_RELEASE: &str = "3d7cfbf";
+
+/// Defines a test of each release for each of the given functions.
+macro_rules! test_each_release {
+    ($($test:ident),+) => {$(
+        mod $test {
+            #[test]
+            fn release_2() {
+                super::$test(super::SECOND_RELEASE);
+            }
+
+            #[test]
+            fn release_3() {
+                super::$test(crate::released::THIRD_RELEASE);
+            }
+        }
+    )+};
+}
+
+test_each_release!(
+    interrupted_runs_resume_without_repeating_a_step,
+    replaying_the_log_reproduces_the_ledger_hash,
+    stored_and_exported_models_give_the_recorded_predictions,
+    queued_job_of_a_stored_cluster_runs,
+    every_recorded_http_route_still_exists
+);
 
 fn json_lines(text: &str) -> Vec<Value> {
     let lines = text.lines().map(serde_json::from_str);
@@ -36,10 +61,9 @@ fn open_coordinator(data: &str, address: &str) -> Cluster {
     cluster
 }
 
-#[test]
-fn interrupted_runs_resume_without_repeating_a_step() {
-    let _unpacked = UnpackedRecording::new(RELEASE);
-    let stored = recorded_json(RELEASE, "stored.json");
+fn interrupted_runs_resume_without_repeating_a_step(release: &str) {
+    let _unpacked = UnpackedRecording::new(release);
+    let stored = recorded_json(release, "stored.json");
     let cases = stored["resumes"].as_array().unwrap().iter();
     let cases: Vec<&Value> = cases.filter(|case| case["args"][0] == "train").collect();
     assert_eq!(cases.len(), 2);
@@ -63,7 +87,7 @@ fn interrupted_runs_resume_without_repeating_a_step() {
             "{accuracy}"
         );
         let is_partitioned = arguments.contains(&"workers.partition=segments");
-        for (kind, fields) in recorded_json(RELEASE, "events.json").as_object().unwrap() {
+        for (kind, fields) in recorded_json(release, "events.json").as_object().unwrap() {
             if kind != "partition" || is_partitioned {
                 assert_has_fields(&outcome, kind, fields);
             }
@@ -71,9 +95,8 @@ fn interrupted_runs_resume_without_repeating_a_step() {
     }
 }
 
-#[test]
-fn replaying_the_log_reproduces_the_ledger_hash() {
-    let _unpacked = UnpackedRecording::new(RELEASE);
+fn replaying_the_log_reproduces_the_ledger_hash(release: &str) {
+    let _unpacked = UnpackedRecording::new(release);
     let events = format!("{RECORDED_DIR}/state/train/whole/coordinator/events/whole.jsonl");
     let events = json_lines(&fs::read_to_string(events).unwrap());
     let last_world = events
@@ -91,10 +114,9 @@ fn replaying_the_log_reproduces_the_ledger_hash() {
     assert_eq!(ledger.last().unwrap()["verified"], true, "{ledger:#?}");
 }
 
-#[test]
-fn stored_and_exported_models_give_the_recorded_predictions() {
-    let _unpacked = UnpackedRecording::new(RELEASE);
-    let stored = recorded_json(RELEASE, "stored.json");
+fn stored_and_exported_models_give_the_recorded_predictions(release: &str) {
+    let _unpacked = UnpackedRecording::new(release);
+    let stored = recorded_json(release, "stored.json");
     let expected = stored["predictions"].as_array().unwrap();
     for model in ["best", "best.safetensors"] {
         let sandbox = Sandbox::new(BINARY);
@@ -116,9 +138,8 @@ fn stored_and_exported_models_give_the_recorded_predictions() {
     }
 }
 
-#[test]
-fn queued_job_of_a_stored_cluster_runs() {
-    let _unpacked = UnpackedRecording::new(RELEASE);
+fn queued_job_of_a_stored_cluster_runs(release: &str) {
+    let _unpacked = UnpackedRecording::new(release);
     let mut cluster = open_coordinator("up/coordinator", RECORDED_ADDRESS);
     cluster.start_worker("a", 2);
     assert_eq!(
@@ -127,15 +148,14 @@ fn queued_job_of_a_stored_cluster_runs() {
     );
 }
 
-#[test]
-fn every_recorded_http_route_still_exists() {
+fn every_recorded_http_route_still_exists(release: &str) {
     let sandbox = Sandbox::new(BINARY);
     let up = LocalCluster::start_with_command(sandbox.muster(), &sandbox, &[]);
     let response =
         dashboard::http_get(up.ready["dashboard"].as_str().unwrap(), "/api/openapi.json");
     let (_, body) = response.split_once("\r\n\r\n").unwrap();
     let openapi: Value = serde_json::from_str(body).unwrap();
-    for route in strings(&recorded_json(RELEASE, "stored.json")["routes"]) {
+    for route in strings(&recorded_json(release, "stored.json")["routes"]) {
         assert!(openapi["paths"].get(route).is_some(), "{route}");
     }
     up.interrupt();
