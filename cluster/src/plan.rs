@@ -22,6 +22,7 @@ pub mod queue;
 mod rank_order;
 mod rank_status;
 mod recovery;
+mod relocation;
 mod requirements;
 mod reservations;
 mod segments;

@@ -54,6 +54,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             "workers.partition" => spec.workers.partition = value.parse().unwrap(),
             "program.restarts" => spec.restarts = Some(value.parse().unwrap()),
             "workers.device" => spec.workers.device = value.parse().unwrap(),
+            "shards" => spec.num_shards = value.parse().unwrap(),
             "user" => spec.owner = value.to_owned(),
             "priority" => {
                 spec.queue.priority = value.parse().unwrap();

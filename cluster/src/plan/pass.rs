@@ -9,6 +9,7 @@ use super::observed_world::ObservedWorld;
 use super::placement::{self, WorldRequest, place_world};
 use super::queue::{self, Action, Allotment, Decision, QueueStatus, Schedule};
 use super::rank_status::{Limit, RunningJob};
+use super::relocation::{self, OtherClasses};
 use super::reservations::Reservations;
 use super::timeouts::Timeouts;
 use super::verdict::{CloseDirective, Verdict, Wait};
@@ -54,6 +55,7 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
     let mut pass = Pass {
         plan: Plan::default(),
         waits: Vec::new(),
+        class_change: None,
         cluster: (state, observed, &workers),
         clock,
         schedule: &schedule,
@@ -71,6 +73,7 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
     let Pass {
         mut plan,
         mut waits,
+        class_change,
         ..
     } = pass;
     let mut queue = Vec::new();
@@ -91,7 +94,18 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
     // Building a map in bulk is faster than inserting the jobs of a long queue one by one.
     plan.waits.append(&mut BTreeMap::from_iter(waits));
     plan.queue = BTreeMap::from_iter(queue);
+    let class_change = class_change.filter(|_| is_settled(state, &plan));
+    plan.commands.extend(class_change);
     plan
+}
+
+/// Whether no job is about to take free devices. Otherwise, a job that is suspended in order to
+/// move could find them taken.
+fn is_settled(state: &ClusterState, plan: &Plan) -> bool {
+    let is_being_evicted = |job: &Job| job.has_world() && job.queue.eviction.is_some();
+    plan.commands.is_empty()
+        && !plan.waits.values().any(|wait| wait.waits_for_more_ranks)
+        && !state.open_jobs().any(|(_, job)| is_being_evicted(job))
 }
 
 /// A job's remaining work, which is carried out in queue order.
@@ -102,6 +116,8 @@ enum Task {
     Start,
     /// Start or stop a standby, if necessary.
     AdjustStandbys,
+    /// Find ranks for a job whose remaining ones have its state, but cannot train.
+    FindRanks,
     /// Replace a lost world with new processes, for this reason.
     Replace(String, Option<SuspectShards>),
 }
@@ -117,6 +133,8 @@ struct Pass<'a> {
     plan: Plan,
     /// The queued jobs that cannot be placed.
     waits: Vec<(JobName, Wait)>,
+    /// The suspension of the first job that can continue only in another numerics class.
+    class_change: Option<Command>,
     cluster: (&'a ClusterState, &'a Observed, &'a Workers<'a>),
     clock: (Timeouts, u64),
     schedule: &'a Schedule<'a>,
@@ -153,9 +171,29 @@ impl<'a> Pass<'a> {
         match task {
             Task::Propose(command) => self.plan.commands.push(*command),
             Task::Start => self.start(&running, allotment),
-            Task::AdjustStandbys => self.plan_standby(&running, allotment),
+            Task::AdjustStandbys => {
+                self.plan_standby(&running, allotment);
+                if let Some(others) = self.other_classes(&running) {
+                    self.class_change = self.class_change.take().or(others.move_draining());
+                }
+            }
+            Task::FindRanks => {
+                self.plan_standby(&running, allotment);
+                if let Some(others) = self.other_classes(&running) {
+                    self.class_change = self.class_change.take().or(others.move_stalled());
+                    if let Some(wait) = self.plan.waits.get_mut(running.name) {
+                        wait.reason += &others.describe();
+                    }
+                }
+            }
             Task::Replace(reason, shards) => self.place(&running, allotment, reason, shards),
         }
+    }
+
+    /// Returns the devices of other numerics classes, if a job is short of ranks.
+    fn other_classes<'r>(&self, running: &'r RunningJob<'r>) -> Option<OtherClasses<'r>> {
+        let find = || OtherClasses::find(running, self.reservations.free());
+        standby::is_short_of_ranks(running).then(find)?
     }
 
     fn running(&self, decision: &'a Decision<'a>) -> RunningJob<'a> {
@@ -221,14 +259,21 @@ impl<'a> Pass<'a> {
         if let Some(outcome) = overdue_outcome(running) {
             return finish(outcome);
         }
+        if let Some(command) = relocation::move_only_rank(running) {
+            return Some(command.into());
+        }
         let (reason, suspect_shards) = match recovery::decide(running) {
             Verdict::FallBack(reason, suspect_shards) => (reason, suspect_shards),
             // Standbys (processes that wait to join) are planned once the new world exists.
             Verdict::Recover(command) => return Some(command.into()),
             verdict => {
+                let task = match verdict {
+                    Verdict::Wait { .. } => Task::FindRanks,
+                    _ => Task::AdjustStandbys,
+                };
                 self.plan.keep_running(running, verdict);
                 let is_full = allotment.is_some_and(|allotment| allotment.is_full);
-                return (!is_full || !job.standbys.is_empty()).then_some(Task::AdjustStandbys);
+                return (!is_full || !job.standbys.is_empty()).then_some(task);
             }
         };
         let outcome = final_outcome(job, observed_world, &reason).or_else(|| {

@@ -438,7 +438,7 @@ fn unused_workers(pools: &[Candidate<'_>], best: &Candidate<'_>) -> String {
 }
 
 /// Lists the first few workers and counts the rest, as a trailing clause.
-fn summarize_workers(explanation: &str, names: impl Iterator<Item = String>) -> String {
+pub(super) fn summarize_workers(explanation: &str, names: impl Iterator<Item = String>) -> String {
     const MAX_NAMED: usize = 3;
     let names: Vec<String> = names.collect();
     if names.is_empty() {

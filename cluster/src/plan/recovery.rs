@@ -171,7 +171,7 @@ fn reconfiguration_reason(
         .partition(|rank| running.must_leave(&rank.location.worker));
     let ready = running.joinable_standbys(&staying.iter().map(|rank| rank.process).collect());
     // Every rank needs a logical shard (slice of the global batch). With only one shard, a world
-    // cannot contain both the leaving rank and its replacement.
+    // cannot contain both the leaving rank and its replacement; see `relocation`.
     let can_hand_over = !staying.is_empty() || running.job.spec.num_shards > 1;
     if let Some(first) = leaving.first()
         && staying.len() + ready.len() >= min

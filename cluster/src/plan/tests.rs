@@ -80,6 +80,9 @@ scenarios! {
     failing_start
     drain
     drain_of_the_only_rank
+    drain_with_one_shard
+    rolling_upgrade
+    other_hardware
     sharded_state
     failure_while_gathering_parameters
     segments_are_lost

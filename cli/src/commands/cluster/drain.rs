@@ -15,7 +15,8 @@ use crate::render::output::{eprint_line, print_lines};
 #[derive(Debug, Args)]
 #[command(
     after_help = "Ranks leave at a step boundary, so no step is lost. A job that would drop below \
-         workers.min ranks keeps them until other workers have capacity.\n\nExamples: muster \
+         workers.min ranks keeps them until other workers have capacity. A job that cannot hand \
+         over its state, such as a script with one rank, is suspended and resumes elsewhere.\n\nExamples: muster \
          drain gpu-7 --wait; muster drain gpu-7 --undo"
 )]
 pub(crate) struct Drain {

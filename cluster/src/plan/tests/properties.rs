@@ -248,6 +248,10 @@ impl Cluster {
         let timeouts = Timeouts::default();
         let decisions = plan(&self.state, &self.observed, timeouts, self.now_ms);
         let num_decisions = decisions.commands.len();
+        // A job that this round suspends gets its reason in the next one.
+        let jobs = self.state.jobs.iter();
+        let was_running = jobs.filter(|(_, job)| job.has_world());
+        let was_running: BTreeSet<JobName> = was_running.map(|(name, _)| name.clone()).collect();
         for command in &decisions.commands {
             self.check(command)?;
             self.record_decision(command);
@@ -255,7 +259,7 @@ impl Cluster {
             self.check_devices(command)?;
         }
         for (name, job_state) in &self.state.jobs {
-            if job_state.phase == Phase::Queued {
+            if job_state.phase == Phase::Queued && !was_running.contains(name) {
                 prop_assert!(
                     decisions.waits.contains_key(name),
                     "{name} waits without a reason"
