@@ -55,10 +55,18 @@ impl GroupStatus {
         })
     }
 
-    /// Whether there is a leader and all members respond.
+    /// Whether there is a leader, all members respond, and no worker is cut off from the leader.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        self.leader.is_some() && self.members.iter().all(|(_, reply)| reply.is_some())
+        self.leader.is_some()
+            && self.members.iter().all(|(_, reply)| reply.is_some())
+            && self.stranded_workers().is_empty()
+    }
+
+    /// Returns the workers that reach other members, but not the leader.
+    #[must_use]
+    pub fn stranded_workers(&self) -> &[String] {
+        &self.best_answer().stranded_workers
     }
 
     /// Returns the cluster id, in hex.

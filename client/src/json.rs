@@ -70,6 +70,7 @@ pub fn node(node: &v1::NodeView) -> Value {
         "incarnation": node.incarnation,
         "last_seen_ms_ago": node.last_seen_ms_ago,
         "draining": node.draining,
+        "drain_reason": (!node.drain_reason.is_empty()).then_some(&node.drain_reason),
         "jobs": node.jobs,
         "drains": (!node.drains.is_empty()).then_some(&node.drains),
         "class": { "build": class.build, "canary": class.canary, "libc": class.libc, "cpu": class.cpu },
@@ -257,6 +258,7 @@ pub fn group(status: &GroupStatus) -> Value {
         "term": reply.term,
         "committed": reply.committed,
         "members": members.collect::<Vec<_>>(),
+        "stranded_workers": status.stranded_workers(),
     })
 }
 

@@ -9,6 +9,7 @@
 
 mod actors;
 mod admission;
+mod drain;
 mod queue;
 mod stored_text;
 mod submit;
@@ -22,7 +23,7 @@ use crate::command::{Command, StampedCommand};
 use crate::device::{Device, NumericsClass};
 use crate::ids::{Generation, JobName, ProcessId, RequestId, WorkerName};
 use crate::state::{
-    ClusterState, DeviceLocation, Job, LedgerEntry, Manifest, Outcome, OutcomeKind, Phase,
+    ClusterState, DeviceLocation, Job, LedgerEntry, Manifest, Outcome, OutcomeKind, Phase, Shift,
     StopReason, SuspectShards, World,
 };
 
@@ -38,9 +39,10 @@ impl ClusterState {
         {
             return response;
         }
+        let entry_ms = self.wall_clock.to_wall_ms(stamped.stamp_ms);
         let response = match stamped.actor {
-            Some(actor) => self.apply_as(actor, stamped.command, stamped.stamp_ms),
-            None => self.apply_command(None, stamped.command, stamped.stamp_ms),
+            Some(actor) => self.apply_as(actor, stamped.command, entry_ms),
+            None => self.apply_command(None, stamped.command, entry_ms),
         };
         if let Some(request) = stamped.request {
             self.responses.insert(request, &response, self.stamp_ms);
@@ -120,8 +122,7 @@ impl ClusterState {
         response
     }
 
-    /// Tokens expire by `entry_ms`, the entry's own time. The state's clock never moves backwards,
-    /// so one leader with a wrong clock would otherwise expire every later token.
+    /// Tokens expire by `entry_ms`, the entry's wall-clock time, which includes long outages.
     fn dispatch(
         &mut self,
         actor: Option<&Actor>,
@@ -171,19 +172,14 @@ impl ClusterState {
             Command::Drain {
                 worker,
                 is_draining,
-            } => {
-                if !self.nodes.contains_key(&worker) {
-                    return Err(Refusal::UnknownWorker(worker));
+            } => self.drain(worker, is_draining),
+            Command::AutoDrain { worker, drain } => self.auto_drain(worker, drain),
+            Command::SetClock(step) => {
+                if let Some(Shift { since_ms, by_ms }) = self.wall_clock.shift(step) {
+                    Arc::make_mut(&mut self.access).shift_tokens(since_ms, by_ms);
                 }
-                if is_draining {
-                    self.draining.insert(worker.clone());
-                } else {
-                    self.draining.remove(&worker);
-                }
-                Ok(Effect::Drained {
-                    worker,
-                    is_draining,
-                })
+                self.wall_clock.record(self.stamp_ms, step);
+                Ok(Effect::Registered)
             }
             Command::ExcludeWorker {
                 job,
@@ -280,6 +276,7 @@ impl ClusterState {
         digests_variables: bool,
     ) -> CommandResult {
         let stamp_ms = self.stamp_ms;
+        let wall_ms = self.wall_clock.to_wall_ms(stamp_ms);
         let class = self.class_of(&world).cloned();
         let job = self.job_mut(name)?;
         // The state may have changed since the plan was made. Resubmitting a job advances its
@@ -342,7 +339,7 @@ impl ClusterState {
             ranks: world.ranks.clone(),
             class,
             reason,
-            stamp_ms,
+            stamp_ms: wall_ms,
             hash: String::new(),
         };
         let previous = job.ledger.last().map_or("", |previous| &previous.hash);

@@ -12,7 +12,9 @@ use crate::access::{AccessCommand, Actor, JobSecrets};
 use crate::ids::{Generation, History, JobName, ProcessId, Step, WorkerName};
 use crate::job::{Error, JobSpec};
 use crate::policy::Policy;
-use crate::state::{DeviceLocation, Eviction, Manifest, SuspectShards, World};
+use crate::state::{
+    AutoDrain, ClockStep, DeviceLocation, Eviction, Manifest, SuspectShards, World,
+};
 
 pub use crate::device::NumericsClass;
 pub use crate::ids::RequestId;
@@ -21,7 +23,8 @@ pub use crate::state::{FoundCheckpoints, Node, Outcome, OutcomeKind, StopReason}
 /// A command with its timestamp and request id.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StampedCommand {
-    /// Milliseconds since the epoch on the proposing leader's clock.
+    /// Milliseconds since the epoch, apart from the offset in
+    /// [`WallClock`](crate::state::WallClock).
     pub stamp_ms: u64,
     /// Chosen by a client, so that a retry is applied once; `None` for the leader's own commands.
     pub request: Option<RequestId>,
@@ -109,6 +112,16 @@ pub enum Command {
         /// Whether the node's ranks must leave; `false` returns it to service.
         is_draining: bool,
     },
+    /// Takes a worker on which jobs keep failing out of service, or revises that decision. Neither
+    /// changes an operator's drain.
+    AutoDrain {
+        /// A worker that has registered at some point.
+        worker: WorkerName,
+        /// The cause; `None` returns the worker to service.
+        drain: Option<AutoDrain>,
+    },
+    /// Changes the offset between log timestamps and wall-clock time.
+    SetClock(ClockStep),
     /// Excludes a worker from a job because it computes incorrect results.
     ExcludeWorker {
         /// The job whose ranks detected the problem. Other jobs continue to use the worker.
@@ -246,6 +259,8 @@ impl Command {
             ) => Some(job.clone()),
             Command::RegisterWorker { .. }
             | Command::Drain { .. }
+            | Command::AutoDrain { .. }
+            | Command::SetClock(_)
             | Command::Access(_)
             | Command::Queue(QueueCommand::SetPolicy(_) | QueueCommand::Forget { .. }) => None,
         }

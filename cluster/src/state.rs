@@ -9,6 +9,7 @@ mod manifest;
 mod outcome;
 mod queue;
 mod usage;
+mod wall_clock;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +30,7 @@ pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
 pub use queue::{Eviction, QueueState};
 pub(crate) use usage::Charge;
 pub use usage::{Account, Usage};
+pub use wall_clock::{ClockStep, Shift, WallClock};
 pub use world::{
     CatchUp, DeviceLocation, Placement, RankRecovery, RecoveryPlan, SuspectShards, World,
 };
@@ -45,11 +47,15 @@ pub struct ClusterState {
     pub(crate) dependents: BTreeSet<JobName>,
     /// Every worker that ever registered, by name.
     pub nodes: BTreeMap<WorkerName, Node>,
-    /// The workers that an operator is draining. They get no new ranks, and their current ranks
-    /// leave at a step boundary.
+    /// The workers that get no new ranks. If an operator is draining one, its current ranks leave
+    /// at a step boundary.
     pub draining: BTreeSet<WorkerName>,
-    /// The latest timestamp of a log entry, in milliseconds since the epoch. It never decreases.
+    /// The draining workers that the leader took out of service. Their current ranks stay.
+    pub auto_drains: BTreeMap<WorkerName, AutoDrain>,
+    /// The latest timestamp of a log entry, in milliseconds. It never decreases.
     pub stamp_ms: u64,
+    /// The conversion of timestamps to wall-clock time.
+    pub wall_clock: WallClock,
     /// The responses to recent requests, so that a retry gets the original response.
     pub responses: ResponseCache,
     /// The roots, tokens and credentials of a secure cluster.
@@ -60,6 +66,15 @@ pub struct ClusterState {
     pub policy: Arc<Policy>,
     /// The device time of each user and team.
     pub usage: Usage,
+}
+
+/// The cause of a drain that no operator requested.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AutoDrain {
+    /// The user whose jobs failed on the worker.
+    pub owner: String,
+    /// The evidence, in one sentence.
+    pub reason: String,
 }
 
 /// A machine, as registered by its worker.
@@ -147,7 +162,7 @@ pub struct Job {
     pub num_worlds_without_progress: u32,
     /// The number of times that the job was submitted, including resumptions.
     pub num_submissions: u64,
-    /// The time of the latest submission, in milliseconds since the epoch.
+    /// The log timestamp of the latest submission.
     pub submitted_ms: u64,
     /// The key and the encrypted secrets of the latest submission, until the job ends.
     pub secrets: JobSecrets,

@@ -328,7 +328,8 @@ impl Clients for ClientsService {
             .driver
             .read(allows_stale(&request), move |coordinator, now| {
                 let mut nodes = coordinator.node_views(now);
-                for node in nodes.iter_mut().filter(|node| node.draining) {
+                let draining = nodes.iter_mut().filter(|node| node.draining);
+                for node in draining.filter(|node| node.drain_reason.is_empty()) {
                     let jobs = node.jobs.iter();
                     let views = jobs.filter_map(|job| coordinator.job_view(job));
                     let views: Vec<v1::JobView> = views.collect();

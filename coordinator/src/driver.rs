@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use muster_coordinator_core::consensus::ReplicaId;
@@ -101,6 +102,7 @@ pub(crate) struct Driver {
     access: watch::Sender<Arc<AccessView>>,
     revoked: watch::Sender<Vec<Digest>>,
     acks: broadcast::Sender<v1::RecordAck>,
+    wall_ms: Arc<AtomicU64>,
     start: Instant,
     sessions: BTreeMap<Session, DirectiveSender>,
     responders: BTreeMap<ReplyTo, Responder>,
@@ -142,6 +144,7 @@ impl Driver {
             access,
             revoked: handle.revoked.clone(),
             acks: handle.acks.clone(),
+            wall_ms: Arc::clone(&handle.wall_ms),
             start: Instant::now(),
             sessions: BTreeMap::new(),
             responders: BTreeMap::new(),
@@ -327,6 +330,10 @@ impl Driver {
                 });
                 self.inputs.extend(inputs);
             }
+            PeerCall::Redirected { from, worker } => {
+                let member = from;
+                self.inputs.push(Input::WorkerCalled { worker, member });
+            }
             PeerCall::Snapshot {
                 from,
                 bytes,
@@ -346,6 +353,14 @@ impl Driver {
                     self.sessions.remove(&session);
                 }
                 self.inputs.push(input);
+            }
+            Call::WorkerCalled(worker) => {
+                let coordinator = &self.components.coordinator;
+                let member = coordinator.options().id;
+                match coordinator.leader().filter(|leader| *leader != member) {
+                    Some(leader) => self.components.peers.report_redirect(leader, &worker),
+                    None => self.inputs.push(Input::WorkerCalled { worker, member }),
+                }
             }
             Call::Record { epoch, record } => {
                 // Drop a record from an earlier leadership epoch; the worker resends it on a new

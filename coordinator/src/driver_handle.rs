@@ -2,10 +2,12 @@
 //! the task that owns the coordinator's state machine; see the `driver` module.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use muster_cluster::access::{Access, Actor};
 use muster_cluster::apply::{Effect, Refusal};
 use muster_cluster::command::{Command, RequestId};
+use muster_cluster::ids::WorkerName;
 use muster_coordinator_core::consensus::{Change, ReplicaId};
 use muster_coordinator_core::coordinator::AdmissionError;
 use muster_coordinator_core::{Coordinator, Input, Members, Now, Reply, Session, Snapshot};
@@ -15,6 +17,7 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tonic::Status;
 
 use crate::leader_change::LeaderChange;
+use crate::system::wall_ms;
 
 /// Maximum number of calls queued for the driver.
 const MAX_QUEUED_CALLS: usize = 1024;
@@ -48,6 +51,8 @@ pub(crate) enum Call {
         directives: DirectiveSender,
         responder: oneshot::Sender<Result<(), Status>>,
     },
+    /// A worker is opening a control stream, whether or not this member leads.
+    WorkerCalled(WorkerName),
     /// A rank's step record; `epoch` is the leadership epoch in which the worker's stream was
     /// accepted.
     Record { epoch: u64, record: v1::StepRecord },
@@ -91,6 +96,8 @@ pub(crate) enum PeerCall {
         from: ReplicaId,
         messages: Vec<Vec<u8>>,
     },
+    /// A member has redirected a worker to this one.
+    Redirected { from: ReplicaId, worker: WorkerName },
     /// A received snapshot that is durable on local disk; `bytes` is the accompanying Raft message.
     Snapshot {
         from: ReplicaId,
@@ -146,6 +153,8 @@ pub(crate) struct Handle {
     /// The revoked keys. Connections watch this, because `access` changes at every join.
     pub(crate) revoked: watch::Sender<Vec<Digest>>,
     pub(crate) acks: broadcast::Sender<v1::RecordAck>,
+    /// The cluster's wall-clock time at the driver's last step.
+    pub(crate) wall_ms: Arc<AtomicU64>,
 }
 
 /// The error returned once the driver has stopped.
@@ -182,6 +191,7 @@ impl Handle {
             access,
             revoked: watch::Sender::default(),
             acks,
+            wall_ms: Arc::new(AtomicU64::new(wall_ms())),
         };
         (
             handle,
@@ -190,6 +200,12 @@ impl Handle {
             leadership_sender,
             access_sender,
         )
+    }
+
+    /// Returns the time by which tokens expire. Unlike this machine's clock, it jumps only together
+    /// with the tokens' expiry times.
+    pub(crate) fn token_time_ms(&self) -> u64 {
+        self.wall_ms.load(Ordering::Relaxed)
     }
 
     pub(crate) async fn call(&self, call: Call) -> Result<(), DriverStopped> {

@@ -144,9 +144,10 @@ async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupRepl
     let state = driver.read(true, |coordinator, _| {
         let options = coordinator.options();
         let (status, members) = (coordinator.status(), coordinator.members().clone());
-        (options.cluster_id, options.id, status, members)
+        let stranded = coordinator.stranded_workers();
+        (options.cluster_id, options.id, status, members, stranded)
     });
-    let (cluster_id, id, status, members) = state.await?;
+    let (cluster_id, id, status, members, stranded_workers) = state.await?;
     let last_change = driver.request(Call::LastLeaderChange).await?;
     let storage_copy = storage.clone();
     let index = status.snapshot;
@@ -178,6 +179,7 @@ async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupRepl
         pid: std::process::id(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         newest_member: members.highest_id(),
+        stranded_workers,
     })
 }
 

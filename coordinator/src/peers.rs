@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use muster_cluster::command::ResolveJob;
 use muster_cluster::error_chain;
+use muster_cluster::ids::WorkerName;
 use muster_coordinator_core::Members;
 use muster_coordinator_core::consensus::ReplicaId;
 use muster_proto::v1::coordinators_client::CoordinatorsClient;
@@ -73,6 +74,8 @@ pub(crate) struct Peers {
 struct Peer {
     address: String,
     messages: mpsc::Sender<Vec<u8>>,
+    /// The names of the workers that were redirected to the member.
+    redirects: mpsc::Sender<String>,
     connection: AbortHandle,
 }
 
@@ -129,7 +132,9 @@ impl Peers {
         for (id, address) in addresses {
             if *id != local_id && !self.peers.contains_key(id) {
                 let (messages, receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
+                let (redirects, redirect_receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
                 let connection = Connection {
+                    redirects: redirect_receiver,
                     to: *id,
                     address: address.clone(),
                     connector: self.connector.clone(),
@@ -140,6 +145,7 @@ impl Peers {
                 let peer = Peer {
                     address: address.clone(),
                     messages,
+                    redirects,
                     connection: tokio::spawn(connection.run(receiver)).abort_handle(),
                 };
                 self.peers.insert(*id, peer);
@@ -152,6 +158,14 @@ impl Peers {
     pub(crate) fn send(&self, to: ReplicaId, bytes: Vec<u8>) -> bool {
         let peer = self.peers.get(&to);
         peer.is_none_or(|peer| peer.messages.try_send(bytes).is_ok())
+    }
+
+    /// Tells the leader that a worker has called this member instead.
+    pub(crate) fn report_redirect(&self, leader: ReplicaId, worker: &WorkerName) {
+        if let Some(peer) = self.peers.get(&leader) {
+            // A worker that cannot reach the leader calls again.
+            let _ = peer.redirects.try_send(worker.to_string());
+        }
     }
 
     /// Sends the snapshot at log index `index`, followed by the accompanying Raft message.
@@ -188,6 +202,7 @@ impl Peers {
 
 /// The connection to one member.
 struct Connection {
+    redirects: mpsc::Receiver<String>,
     to: ReplicaId,
     address: String,
     connector: Connector,
@@ -198,7 +213,7 @@ struct Connection {
 
 impl Connection {
     /// Keeps the connection open, reconnecting as needed, until the coordinator shuts down.
-    async fn run(self, mut messages: mpsc::Receiver<Vec<u8>>) {
+    async fn run(mut self, mut messages: mpsc::Receiver<Vec<u8>>) {
         let mut backoff = MIN_BACKOFF;
         loop {
             let start = tokio::time::Instant::now();
@@ -222,11 +237,12 @@ impl Connection {
             backoff = (backoff * 2).min(MAX_BACKOFF);
             // Messages queued while disconnected are stale.
             while messages.try_recv().is_ok() {}
+            while self.redirects.try_recv().is_ok() {}
         }
     }
 
     /// Connects and sends messages until the connection fails. The error describes the failure.
-    async fn exchange(&self, messages: &mut mpsc::Receiver<Vec<u8>>) -> Result<(), String> {
+    async fn exchange(&mut self, messages: &mut mpsc::Receiver<Vec<u8>>) -> Result<(), String> {
         let to = self.to;
         let Ok(hello) = self
             .handle
@@ -255,6 +271,13 @@ impl Connection {
                         let line = v1::PeerLine { job, record: Some(record) };
                         let frame = Some(v1::peer_frame::Frame::Line(line));
                         let _ = frames.try_send(v1::PeerFrame { frame });
+                    }
+                }
+                Some(worker) = self.redirects.recv() => {
+                    let frame = Some(v1::peer_frame::Frame::RedirectedWorker(worker));
+                    tokio::select! {
+                        result = &mut exchange => return Err(self.close_reason(result)),
+                        _ = frames.send(v1::PeerFrame { frame }) => {}
                     }
                 }
                 count = messages.recv_many(&mut batch, MAX_FRAME_MESSAGES) => {

@@ -12,7 +12,6 @@ use crate::driver_handle::Handle;
 use crate::event_files::EventFiles;
 use crate::hooks::DeliveredUntil;
 use crate::logs::Logs;
-use crate::system::wall_ms;
 
 /// The bounds of the time between two passes.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,11 +66,15 @@ impl Enforcer {
 
     /// Returns the jobs to remove. `num_exempt` is the last logged number of exempt jobs.
     async fn plan(&self, num_exempt: &mut usize) -> Result<Vec<Removal>, Status> {
-        let read = self.driver.read(true, |coordinator, _| {
-            let limits = coordinator.state().policy.retention;
-            (limits != Retention::default()).then(|| (limits, coordinator.finished_jobs()))
+        let notified_ms = self.delivered.as_ref().map(DeliveredUntil::get);
+        let read = self.driver.read(true, move |coordinator, now| {
+            let state = coordinator.state();
+            let limits = state.policy.retention;
+            let notified_ms = notified_ms.map_or(u64::MAX, |ms| state.wall_clock.to_stamp_ms(ms));
+            let times = (coordinator.stamp_ms(now), notified_ms);
+            (limits != Retention::default()).then(|| (limits, coordinator.finished_jobs(), times))
         });
-        let Some((limits, jobs)) = read.await? else {
+        let Some((limits, mut jobs, (now_ms, notified_ms))) = read.await? else {
             return Ok(Vec::new());
         };
         let count = jobs.iter().filter(|job| job.has_copies).count();
@@ -82,21 +85,22 @@ impl Enforcer {
             );
         }
         let enforcer = self.clone();
-        let planned = tokio::task::spawn_blocking(move || enforcer.measure_and_plan(limits, jobs));
+        let planned = tokio::task::spawn_blocking(move || {
+            enforcer.measure(limits, &mut jobs);
+            retention::plan(limits, jobs, now_ms, notified_ms)
+        });
         (planned.await).map_err(|error| Status::internal(error.to_string()))
     }
 
-    fn measure_and_plan(&self, limits: Retention, mut jobs: Vec<FinishedJob>) -> Vec<Removal> {
+    fn measure(&self, limits: Retention, jobs: &mut [FinishedJob]) {
         let followed = self.event_files.followed();
-        for job in &mut jobs {
+        for job in jobs {
             let key = job.key.to_string();
             job.is_followed = followed.contains(&key);
             if limits.max_bytes.is_some() {
                 job.num_bytes += self.logs.num_bytes(&key);
             }
         }
-        let notified_until_ms = (self.delivered.as_ref()).map_or(u64::MAX, DeliveredUntil::get);
-        retention::plan(limits, jobs, wall_ms(), notified_until_ms)
     }
 
     /// Commits the removals one batch at a time, and logs those that took effect.

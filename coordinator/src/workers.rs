@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+use muster_cluster::ids::WorkerName;
 use muster_coordinator_core::{Input, Session};
 use muster_proto::v1;
 use muster_proto::v1::workers_server::Workers;
@@ -148,10 +149,13 @@ impl Workers for WorkersService {
             self.refusals.count(from, expected);
             return Err(Status::invalid_argument(expected));
         };
-        self.driver.leadership().borrow().require_leader()?;
-        let (directives, receiver) = directive_queue();
         let worker = hello.worker.clone().unwrap_or_default();
         caller.check_name(&worker.worker)?;
+        if let Ok(name) = WorkerName::new(&worker.worker) {
+            self.driver.call(Call::WorkerCalled(name)).await?;
+        }
+        self.driver.leadership().borrow().require_leader()?;
+        let (directives, receiver) = directive_queue();
         let control = ControlSession {
             driver: self.driver.clone(),
             session: Session(self.num_sessions.fetch_add(1, Ordering::Relaxed) + 1),

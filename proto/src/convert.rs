@@ -9,6 +9,7 @@
 //! that a job has read. A job's identity is a fingerprint of the settings that affect its results.
 
 mod access;
+mod clock;
 mod error;
 mod layout;
 mod legacy;
@@ -32,6 +33,7 @@ use prost::Message;
 use crate::v1;
 
 pub use access::{actor, revoke_target};
+pub use clock::{clock_steps_from_proto, clock_steps_to_proto};
 pub use error::BadMessage;
 pub use layout::{decode_layout, encode_layout};
 pub use peers::{addresses, peers};
@@ -92,6 +94,7 @@ impl LogEntry {
 fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
     use v1::stamped_command::Command as Wire;
     let (mut job_spec, mut secrets) = (None, None);
+    let mut auto_drain = None;
     let command = match &stamped.command {
         Command::Submit { submission, spec } => {
             job_spec = spec.as_deref().map(job_to_proto);
@@ -158,6 +161,14 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
             worker: worker.to_string(),
             drains: *is_draining,
         }),
+        Command::AutoDrain { worker, drain } => {
+            auto_drain = Some(drain.as_ref().map(Into::into).unwrap_or_default());
+            Wire::Drain(v1::Drain {
+                worker: worker.to_string(),
+                drains: drain.is_some(),
+            })
+        }
+        Command::SetClock(step) => Wire::SetClock((*step).into()),
         // Excludes a worker that produces incorrect results from a job.
         Command::ExcludeWorker {
             job,
@@ -219,6 +230,7 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
         job_spec,
         actor: stamped.actor.as_ref().map(Into::into),
         secrets,
+        auto_drain,
     }
 }
 
@@ -277,10 +289,17 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
             job: job_name(&scale.job)?,
             max: scale.max,
         },
-        Wire::Drain(drain) => Command::Drain {
-            worker: worker_name(&drain.worker)?,
-            is_draining: drain.drains,
+        Wire::Drain(drain) => match message.auto_drain {
+            Some(cause) => Command::AutoDrain {
+                worker: worker_name(&drain.worker)?,
+                drain: drain.drains.then(|| cause.into()),
+            },
+            None => Command::Drain {
+                worker: worker_name(&drain.worker)?,
+                is_draining: drain.drains,
+            },
         },
+        Wire::SetClock(step) => Command::SetClock(step.into()),
         Wire::Distrust(distrust) => Command::ExcludeWorker {
             job: job_name(&distrust.job)?,
             generation: Generation(distrust.generation),

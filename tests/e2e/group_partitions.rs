@@ -280,3 +280,36 @@ fn worker_reaching_only_former_leader_keeps_its_ranks_in_the_world() {
     drop(final_pause);
     fixture.finish();
 }
+
+#[test]
+fn leadership_moves_to_a_member_that_most_workers_reach() {
+    let name = "leadership_moves_to_a_member_that_most_workers_reach";
+    let Some(network) = Network::enter(name) else {
+        return;
+    };
+    let Fixture { group, .. } = &Fixture::new(network);
+    let cluster = &group.cluster;
+    cluster.wait_for_workers(2);
+    let cut = |member, worker| {
+        (cluster.network()).cut_between(group.machine(member), cluster.machine(worker));
+    };
+    // With one worker on each side, no other member is better, so the status reports the problem.
+    let first = group.leader();
+    cut(first, "a");
+    eventually(TIMEOUT, "a report of the stranded worker", || {
+        // The leader may have changed since, if it stalled.
+        if group.leader() != first {
+            let _ = cluster.run(&["coordinator", "transfer", &first.to_string()]);
+        }
+        let status = cluster.run(&["coordinator", "status"]);
+        let is_reported = String::from_utf8_lossy(&status.stdout).contains("not the leader: a;");
+        is_reported.then(|| assert_eq!(status.status.code(), Some(3)))
+    });
+    cut(first, "b");
+    assert_ne!(group.leader_other_than(first), first);
+    cluster.wait_for_workers(2);
+    assert_eq!(
+        group.status().unwrap()["stranded_workers"],
+        Value::Array(Vec::new())
+    );
+}

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod dependencies;
+mod drains;
 mod long;
 mod options;
 mod policy;

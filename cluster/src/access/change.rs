@@ -194,6 +194,17 @@ impl Access {
         result
     }
 
+    /// Moves the lifetimes of the tokens that were created at or after `since_ms`.
+    pub(crate) fn shift_tokens(&mut self, since_ms: u64, by_ms: i64) {
+        for token in self.tokens.values_mut() {
+            if token.created_ms >= since_ms && token.expires_ms != Token::PRESHARED_EXPIRY {
+                let token = Arc::make_mut(token);
+                token.created_ms = token.created_ms.saturating_add_signed(by_ms);
+                token.expires_ms = token.expires_ms.map(|ms| ms.saturating_add_signed(by_ms));
+            }
+        }
+    }
+
     fn change(&mut self, command: AccessCommand, now_ms: u64) -> Result<(), String> {
         match command {
             AccessCommand::CreateToken(token) => {

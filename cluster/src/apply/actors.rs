@@ -93,6 +93,8 @@ fn describe(command: &Command) -> (String, String) {
         },
         // The leader proposes these itself, without an actor.
         Command::RegisterWorker { .. }
+        | Command::AutoDrain { .. }
+        | Command::SetClock(_)
         | Command::StartWorld { .. }
         | Command::StartStandby { .. }
         | Command::EndStandby { .. }

@@ -14,11 +14,11 @@ pub struct Observed {
     pub connected: BTreeMap<WorkerName, Incarnation>,
     /// The workers without an open stream, with the time at which the leader lost contact.
     pub silent_since_ms: BTreeMap<WorkerName, u64>,
-    /// The workers that get no new processes, because they are waiting for their ranks to leave or
-    /// are registering again.
+    /// The workers that get no new processes, because they are waiting for their ranks to leave,
+    /// are registering again, or are suspected of failing every job.
     pub leaving: BTreeSet<WorkerName>,
     /// The observations of each job's newest world.
     pub worlds: BTreeMap<JobName, ObservedWorld>,
-    /// The leader's clock in milliseconds since the epoch, for time limits and usage.
+    /// The current log timestamp, for time limits and usage.
     pub wall_ms: u64,
 }

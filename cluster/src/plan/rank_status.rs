@@ -303,8 +303,10 @@ impl<'a> RunningJob<'a> {
         })
     }
 
-    /// Returns whether the job must leave a worker, because it is draining or excluded.
+    /// Returns whether the job must leave a worker, because an operator is draining it or the job
+    /// has excluded it.
     pub(super) fn must_leave(&self, worker: &WorkerName) -> bool {
-        self.state.draining.contains(worker) || self.job.excluded_workers.contains_key(worker)
+        (self.state.draining.contains(worker) && !self.state.auto_drains.contains_key(worker))
+            || self.job.excluded_workers.contains_key(worker)
     }
 }

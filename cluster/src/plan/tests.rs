@@ -5,6 +5,7 @@
 mod properties;
 mod ranks;
 mod scenario;
+mod start_failures;
 
 use expect_test::expect_file;
 

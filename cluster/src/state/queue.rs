@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::ids::JobName;
 use crate::job::queue::Condition;
 
-/// The queue's record of a job's latest submission. Times are in milliseconds since the epoch.
+/// The queue's record of a job's latest submission. Times are log timestamps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueueState {
     /// Whether the job must not run until it is released.

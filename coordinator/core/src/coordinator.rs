@@ -13,7 +13,7 @@ use std::sync::Arc;
 use muster_cluster::access::Actor;
 use muster_cluster::command::{Command, RequestId, StampedCommand};
 use muster_cluster::ids::{Generation, JobName, ProcessId, WorkerName};
-use muster_cluster::plan::{CloseDirective, Observed, QueueStatus, Timeouts, Wait};
+use muster_cluster::plan::{CloseDirective, Observed, QueueStatus, StartFailures, Timeouts, Wait};
 use muster_cluster::state::{ClusterState, Job, World};
 use muster_consensus::{Recovered, Replica, ReplicaId};
 use muster_proto::convert::LogEntry;
@@ -27,8 +27,11 @@ use crate::links::{Link, Links, Session};
 use crate::members::Members;
 use crate::ranks::WorldTracker;
 use crate::snapshot::Snapshot;
+use crate::steady_clock::SteadyClock;
+use crate::stranded::StrandedWorkers;
 
 mod admission;
+mod clock;
 mod compaction;
 mod decisions;
 mod entries;
@@ -46,6 +49,7 @@ mod send_budget;
 mod snapshots;
 mod stalls;
 mod submissions;
+mod worker_health;
 
 pub use admission::AdmissionError;
 use compaction::Snapshots;
@@ -85,6 +89,7 @@ pub struct Coordinator {
     needs_decision: bool,
     /// The number of ticks since the last periodic decision.
     num_ticks: u64,
+    clock: SteadyClock,
     // Leader state. Observations are discarded when leadership changes.
     timeouts: Timeouts,
     last_tick_ms: Option<u64>,
@@ -92,6 +97,8 @@ pub struct Coordinator {
     pub(crate) now: Now,
     observed: Observed,
     links: Links,
+    stranded: StrandedWorkers,
+    start_failures: StartFailures,
     /// The remaining budget for large messages in the current tick.
     send_budget: SendBudget,
     worlds: BTreeMap<JobName, WorldTracker>,
@@ -154,11 +161,14 @@ impl Coordinator {
             is_leader: false,
             needs_decision: false,
             num_ticks: 0,
+            clock: SteadyClock::default(),
             timeouts: Timeouts::default(),
             last_tick_ms: None,
             now: Now::default(),
             observed: Observed::default(),
             links: Links::default(),
+            stranded: StrandedWorkers::default(),
+            start_failures: StartFailures::default(),
             send_budget: SendBudget::default(),
             worlds: BTreeMap::new(),
             waits: BTreeMap::new(),
@@ -261,7 +271,7 @@ impl Coordinator {
 
     /// Returns how a job's ranks have spent their time so far.
     pub(crate) fn rank_time(&self, name: &JobName, job: &Job, progress: &JobProgress) -> RankTime {
-        let now_s = wall_seconds(self.now);
+        let now_s = ms_to_seconds(self.wall_ms(self.now));
         let tracker = self.worlds.get(name).map(|world| &world.observed);
         let closed_ms = tracker
             .filter(|tracker| tracker.generation == job.generation)
@@ -301,11 +311,14 @@ impl Coordinator {
         self.now = now;
         let mut must_decide = false;
         let mut is_tick = false;
+        self.keep_time(outputs);
         for input in inputs {
             is_tick |= matches!(input, Input::Tick);
             // Step records and heartbeats do not affect decisions. Deciding after each one would
             // overload the leader of a busy cluster.
             must_decide |= self.handle_one(input, outputs);
+            // The input may have made this member the leader.
+            self.keep_time(outputs);
         }
         self.flush_proposals(outputs);
         must_decide |= std::mem::take(&mut self.needs_decision);
@@ -381,6 +394,7 @@ impl Coordinator {
                 return self.handle_worker_message(session, message, now, outputs);
             }
             Input::WorkerGone { session } => return self.links.remove(session).is_some(),
+            Input::WorkerCalled { worker, member } => self.on_worker_call(worker, member),
             Input::Record(record) if self.is_leader => self.handle_record(record, outputs),
             Input::Hello { .. } | Input::FromWorker { .. } | Input::Record(_) => {}
             Input::Peer {
@@ -442,7 +456,7 @@ impl Coordinator {
         outputs: &mut Vec<Output>,
     ) {
         let stamped = StampedCommand {
-            stamp_ms: self.now.wall_ms,
+            stamp_ms: self.stamp_ms(self.now),
             request,
             actor,
             command,

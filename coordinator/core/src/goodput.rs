@@ -187,6 +187,26 @@ impl Goodput {
         });
     }
 
+    /// Moves the timeline of an open job, after a jump of the clock.
+    pub(crate) fn shift(&mut self, by_s: f64) {
+        self.submitted_s += by_s;
+        for world in &mut self.worlds {
+            let times = [
+                &mut world.created_s,
+                &mut world.last_s,
+                &mut world.evaluated_s,
+            ];
+            let optional = [
+                &mut world.started_s,
+                &mut world.lost_s,
+                &mut world.suspended_s,
+            ];
+            for time_s in times.into_iter().chain(optional.into_iter().flatten()) {
+                *time_s += by_s;
+            }
+        }
+    }
+
     fn record_step(&mut self, step: u64, generation: u64, event: &Event) {
         let EventKind::Step {
             wall_ms,

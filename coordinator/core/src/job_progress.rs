@@ -14,7 +14,7 @@ use crate::goodput::Goodput;
 /// The progress of a job since it was last submitted.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JobProgress {
-    submitted_s: f64,
+    pub(crate) submitted_s: f64,
     /// The number of steps run, including those discarded by a rollback.
     pub(crate) steps_run: u64,
     pub(crate) goodput: Goodput,

@@ -11,6 +11,7 @@
 //! 7. [`members`]: Raft group membership; `archive`: ended jobs; [`snapshot`]: the serialized
 //!    replicated state.
 //! 8. [`retention`]: the choice of finished jobs to remove; `job_key`: the names of jobs' files.
+//! 9. `steady_clock`: the log's timestamps; `stranded`: workers that cannot reach the leader.
 //!
 //! This crate uses no clocks, sockets, disks or threads. The IO layer (`muster-coordinator`) owns
 //! them. The crate also has no knowledge of models: the caller supplies the function that parses
@@ -41,6 +42,8 @@ pub mod ranks;
 pub mod retention;
 pub mod snapshot;
 mod stall;
+mod steady_clock;
+mod stranded;
 mod timings;
 pub mod view;
 

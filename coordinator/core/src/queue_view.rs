@@ -19,12 +19,13 @@ impl Coordinator {
         let status = self.queue_status(name).filter(|_| !job.has_ended());
         let waiting = status.filter(|_| !job.has_world());
         let limit = status.and_then(|status| status.limit.clone());
-        let (spec, now_ms) = (&job.spec.queue, self.now.wall_ms);
+        let (spec, now_ms) = (&job.spec.queue, self.stamp_ms(self.now));
+        let start_ms = waiting.and_then(|status| status.estimated_start_ms);
         v1::QueueView {
             priority: spec.priority,
             team: self.state().policy.team_of(&job.spec).to_owned(),
             position: waiting.and_then(|status| status.position),
-            estimated_start_ms: waiting.and_then(|status| status.estimated_start_ms),
+            estimated_start_ms: start_ms.map(|ms| self.state().wall_clock.to_wall_ms(ms)),
             held: job.queue.is_held && !job.has_ended(),
             time_limit_ms: spec.time_limit_ms,
             run_ms: job.queue.run_ms(job.queue.ended_ms.unwrap_or(now_ms)),
@@ -49,7 +50,7 @@ impl Coordinator {
         }
         let mut rows: BTreeMap<(&str, &str), v1::UsageRow> = BTreeMap::new();
         for ((user, team), account) in &accounts {
-            let account = account.at(now.wall_ms, state.policy.half_life_ms);
+            let account = account.at(self.stamp_ms(now), state.policy.half_life_ms);
             let user = if is_visible(user) { user } else { OTHER_USERS };
             let row = rows.entry((user, team)).or_default();
             (row.user, row.team) = (user.to_owned(), team.clone());

@@ -23,7 +23,7 @@ const MAX_BATCH_LEN: usize = 500;
 pub struct FinishedJob {
     /// The job's name and removal round.
     pub key: JobKey,
-    /// The time at which the job ended, in milliseconds since the epoch.
+    /// The log timestamp at which the job ended.
     pub ended_ms: u64,
     /// The size of the job's record and events. The IO layer adds the size of its logs.
     pub num_bytes: u64,

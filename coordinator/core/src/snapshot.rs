@@ -101,12 +101,17 @@ impl Snapshot {
             cluster_id,
             cluster_id_with_queue,
             stamp_ms: self.state.stamp_ms,
+            clock_steps: convert::clock_steps_to_proto(&self.state.wall_clock.steps),
+            has_regular_stamps: self.state.wall_clock.has_regular_stamps,
             members: self.members.to_proto(),
             newest_member: self.members.highest_id(),
             nodes: nodes
                 .map(|(worker, node)| convert::register(worker, node))
                 .collect(),
             draining: draining.map(ToString::to_string).collect(),
+            auto_drains: (self.state.auto_drains.iter())
+                .map(|(worker, drain)| (worker.to_string(), drain.into()))
+                .collect(),
             responses: responses
                 .map(|(stamp_ms, request, response)| {
                     convert::response_to_proto(stamp_ms, request, response)
@@ -146,6 +151,8 @@ impl Snapshot {
         let mut state = ClusterState::default();
         let mut progress = BTreeMap::new();
         state.advance_clock(message.stamp_ms);
+        state.wall_clock.steps = convert::clock_steps_from_proto(&message.clock_steps);
+        state.wall_clock.has_regular_stamps = message.has_regular_stamps;
         archive.removal_round = message.removal_round;
         for node in message.nodes {
             let worker = convert::worker_name(&node.worker)?;
@@ -153,6 +160,9 @@ impl Snapshot {
         }
         for worker in message.draining {
             state.draining.insert(convert::worker_name(&worker)?);
+        }
+        for (worker, drain) in message.auto_drains {
+            (state.auto_drains).insert(convert::worker_name(&worker)?, drain.into());
         }
         for response in message.responses {
             let (stamp_ms, request, response) = convert::response_from_proto(response)?;

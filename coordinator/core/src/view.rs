@@ -209,6 +209,7 @@ impl Coordinator {
                     draining: self.state().draining.contains(worker),
                     jobs: jobs.remove(worker).unwrap_or_default(),
                     drains: String::new(),
+                    drain_reason: self.drain_reason(worker),
                     gpus: node
                         .gpus
                         .iter()
@@ -313,7 +314,7 @@ impl Coordinator {
                 .map_or(0, |world| saturating_u32(world.ranks.len())),
             workers_min: job.spec.workers.min,
             workers_max: job.spec.workers.max,
-            submitted_ms: job.submitted_ms,
+            submitted_ms: self.state().wall_clock.past_wall_ms(job.submitted_ms),
             loss: latest.loss,
             identity: job.spec.work.identity.clone(),
             ranks: self.rank_views(name, job, applied_steps(job, progress)),

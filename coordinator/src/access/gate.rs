@@ -21,7 +21,6 @@ use super::rules::{Rule, is_needed_to_register, rule};
 use crate::driver_handle::{AccessView, Handle};
 use crate::http2_guard::{self, Channel, RefusalCounter, Session};
 use crate::peers::refusal_status;
-use crate::system::wall_ms;
 
 /// The interval at which the connections of tokens and of other members are checked again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -136,7 +135,8 @@ impl Gate {
             Proof::Token(digest) => {
                 let token = view.access.known_token(digest);
                 let token = token.map_err(|reason| self.unknown(&reason))?;
-                token.check(wall_ms()).map_err(Status::unauthenticated)?;
+                let now_ms = self.driver.token_time_ms();
+                token.check(now_ms).map_err(Status::unauthenticated)?;
                 if token.actor.role.is_machine() {
                     let message =
                         format!("a {}'s token can only be used to join", token.actor.role);

@@ -11,7 +11,7 @@ use super::founding::FoundingToken;
 use super::gate::Gate;
 use super::principal::Principal;
 use crate::driver_handle::AccessView;
-use crate::system::{millis, wall_ms};
+use crate::system::millis;
 
 pub(super) async fn join(
     gate: &Gate,
@@ -51,7 +51,8 @@ pub(super) async fn join(
         (None, _) => granted.actor.clone(),
     };
     // Check first, so that a caller without a valid token cannot write to the log.
-    let is_new = view.access.check_join(&token, &key, &actor, wall_ms());
+    let now_ms = gate.driver.token_time_ms();
+    let is_new = view.access.check_join(&token, &key, &actor, now_ms);
     let is_new = is_new.map_err(Status::unauthenticated)?;
     if actor.role == Role::Coordinator {
         check_other_member(gate, &view, &actor)?;

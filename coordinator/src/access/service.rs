@@ -14,7 +14,6 @@ use super::principal::Principal;
 use super::rotation::Rotation;
 use crate::clients::{allows_stale, invalid_argument};
 use crate::http2_guard::RefusalCounter;
-use crate::system::wall_ms;
 
 /// The maximum number of audit records in one reply.
 const AUDIT_PAGE_LEN: usize = 2_000;
@@ -105,7 +104,7 @@ impl Access for AccessService {
             return Err(Status::invalid_argument("a token needs at least one use"));
         }
         let secret = JoinToken::generate(gate.keyring.signing_root().map_err(internal)?);
-        let (secret, now_ms) = (secret.map_err(internal)?, wall_ms());
+        let (secret, now_ms) = (secret.map_err(internal)?, gate.driver.token_time_ms());
         let command = Command::Access(AccessCommand::CreateToken(Token {
             digest: secret.digest(),
             actor,

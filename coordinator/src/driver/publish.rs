@@ -1,6 +1,7 @@
 //! Publishes the parts of the state that the services read without calling the driver.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use muster_security::Digest;
 
@@ -15,6 +16,7 @@ impl Driver {
             return;
         };
         let coordinator = &self.components.coordinator;
+        (self.wall_ms).store(coordinator.wall_ms(self.now()), Ordering::Relaxed);
         let (access, members) = (&coordinator.state().access, coordinator.members());
         let has_changed = self.access.send_if_modified(|view| {
             // The view shares the state's copy, so any change replaces that copy.

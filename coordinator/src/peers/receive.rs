@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use muster_cluster::command::ResolveJob;
+use muster_cluster::ids::WorkerName;
 use muster_coordinator_core::consensus::ReplicaId;
 use muster_coordinator_core::coordinator::AdmissionError;
 use muster_coordinator_core::{JobKey, Snapshot};
@@ -120,6 +121,12 @@ impl Coordinators for CoordinatorsService {
                     self.driver.peer_call(call).await?;
                 }
                 Some(Frame::Line(line)) => self.logs.append_numbered(line).await,
+                Some(Frame::RedirectedWorker(name)) => {
+                    if let Ok(worker) = WorkerName::new(&name) {
+                        let call = PeerCall::Redirected { from, worker };
+                        self.driver.peer_call(call).await?;
+                    }
+                }
                 Some(Frame::Hello(_)) | None => {}
             }
         }

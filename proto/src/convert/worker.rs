@@ -6,7 +6,7 @@
 
 use muster_cluster::device::{Gpu, NumericsClass};
 use muster_cluster::ids::{Incarnation, WorkerName};
-use muster_cluster::state::Node;
+use muster_cluster::state::{AutoDrain, Node};
 
 use super::error::BadMessage;
 use super::queue::labels_from_proto;
@@ -124,6 +124,19 @@ impl From<v1::NumericsClass> for NumericsClass {
             cpu,
             gpu,
         }
+    }
+}
+
+impl From<&AutoDrain> for v1::AutoDrain {
+    fn from(drain: &AutoDrain) -> Self {
+        let AutoDrain { owner, reason } = drain.clone();
+        Self { owner, reason }
+    }
+}
+
+impl From<v1::AutoDrain> for AutoDrain {
+    fn from(v1::AutoDrain { owner, reason }: v1::AutoDrain) -> Self {
+        Self { owner, reason }
     }
 }
 

@@ -19,7 +19,7 @@ use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::render::output::print_lines;
 
-/// The exit code of `status` if a member is unreachable or there is no leader.
+/// The exit code of `status` if a member is unreachable, or there is no leader for some worker.
 const UNHEALTHY_EXIT_CODE: u8 = 3;
 
 /// The commands that manage the coordinators' Raft group.
@@ -57,7 +57,7 @@ impl GroupCommand {
 #[command(
     after_help = "Example: muster coordinator status --coordinator 10.0.0.1:4600\n\nExit code: 0 if all \
      members respond and there is a leader, 2 if no member responds, 3 if a member does not \
-     respond or there is no leader."
+     respond, there is no leader, or a worker reaches only other members than the leader."
 )]
 pub(crate) struct Status {
     #[command(flatten)]
@@ -234,6 +234,13 @@ impl Status {
             return Ok(code);
         }
         let mut lines = vec![summary_line(&status)];
+        if !status.stranded_workers().is_empty() {
+            lines.push(format!(
+                "workers that reach other members but not the leader: {}; check the network \
+                 between them and the leader",
+                status.stranded_workers().join(", ")
+            ));
+        }
         for (member, reply) in &status.members {
             lines.extend(member_lines(&status, member, reply.as_ref()));
         }

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_client::json;
+use muster_proto::v1;
 
 use crate::connect::ReadArguments;
 use crate::failure::Outcome;
@@ -28,7 +29,19 @@ impl Nodes {
             print_lines(nodes.iter().map(|node| json::node(node).to_string()));
         } else {
             print_lines([show::nodes(&nodes)]);
+            print_lines(nodes.iter().filter_map(drain_note));
         }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Explains a drain that no operator requested.
+fn drain_note(node: &v1::NodeView) -> Option<String> {
+    let (worker, reason) = (&node.worker, &node.drain_reason);
+    (!reason.is_empty()).then(|| {
+        format!(
+            "{worker} was drained automatically: {reason}; after a repair, run `muster drain \
+             {worker} --undo`"
+        )
+    })
 }

@@ -33,6 +33,10 @@ pub(super) fn add_all<'a, 'j: 'a>(
         let deadline_ms = (job.spec.queue.time_limit_ms)
             .map(|limit_ms| now_ms.saturating_add(remaining_ms(limit_ms)));
         let is_old = |since_ms: u64| now_ms.saturating_sub(since_ms) >= policy.min_run_ms;
+        // The ledger has wall-clock times, which a clock that was ahead has left in the future.
+        let wall_clock = &inventory.cluster.0.wall_clock;
+        let resized_ms = last_resize_ms(job).map(|ms| wall_clock.to_stamp_ms(ms));
+        let resized_ms = (resized_ms.filter(|ms| *ms <= now_ms)).or(job.queue.running_since_ms);
         let mut claimant = Claimant {
             name: decision.name,
             job,
@@ -49,7 +53,7 @@ pub(super) fn add_all<'a, 'j: 'a>(
             seats: Vec::new(),
             num_held: 0,
             has_run_long_enough: job.queue.running_since_ms.is_none_or(is_old),
-            is_settled: !job.has_world() || last_resize_ms(job).is_none_or(is_old),
+            is_settled: !job.has_world() || resized_ms.is_none_or(is_old),
             may_be_intact: false,
             deadline_ms,
             expected_end_ms: deadline_ms,

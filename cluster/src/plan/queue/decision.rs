@@ -74,7 +74,7 @@ pub struct Allotment {
 pub struct QueueStatus {
     /// The position among the jobs that wait only for devices, starting at 1.
     pub position: Option<u32>,
-    /// The expected start, in milliseconds since the epoch, if it can be predicted.
+    /// The expected start as a log timestamp, if it can be predicted.
     pub estimated_start_ms: Option<u64>,
     /// The job's number of ranks and the reason for it, if the queue holds it below `workers.max`.
     pub limit: Option<(u32, String)>,

@@ -27,6 +27,8 @@ impl Coordinator {
     pub(super) fn decide(&mut self, now: Now, outputs: &mut Vec<Output>) {
         self.maintain_group(outputs);
         self.observe(now);
+        self.yield_to_reachable_member(outputs);
+        self.avoid_failing_workers(outputs);
         self.register_workers(outputs);
         self.propose_from_reports(outputs);
         if self
@@ -203,7 +205,7 @@ impl Coordinator {
             }
         }
         self.observed.connected = connected;
-        self.observed.wall_ms = now.wall_ms;
+        self.observed.wall_ms = self.clock.stamp_ms(now);
         // A worker whose new registration has not been applied yet may offer fewer devices than the
         // state shows.
         let is_registered = |link: &Link| self.state.nodes.get(&link.worker) == Some(&link.node);
@@ -314,7 +316,12 @@ impl Coordinator {
         }
     }
 
-    fn propose_once(&mut self, kind: ProposalKind, command: Command, outputs: &mut Vec<Output>) {
+    pub(super) fn propose_once(
+        &mut self,
+        kind: ProposalKind,
+        command: Command,
+        outputs: &mut Vec<Output>,
+    ) {
         if self.in_flight.contains_key(&kind) {
             return;
         }

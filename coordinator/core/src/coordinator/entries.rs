@@ -28,6 +28,9 @@ impl Coordinator {
         self.snapshots.record_applied(data.len());
         match LogEntry::decode(data) {
             Ok(LogEntry::Command(stamped)) => self.apply_command(stamped, request, outputs),
+            Ok(LogEntry::Records(records)) if records.observed.is_empty() => {
+                self.apply_stamp(records.stamp_ms, request);
+            }
             Ok(LogEntry::Records(records)) => self.apply_records(records, request, outputs),
             Ok(LogEntry::MemberAnnounced(member)) => {
                 self.in_flight
@@ -113,6 +116,15 @@ impl Coordinator {
             }
             _ => None,
         };
+        let ending_job = match &command {
+            Some(Command::Finish { job, .. }) if self.is_leader => {
+                self.state.jobs.get(job).cloned()
+            }
+            _ => None,
+        };
+        if let Some(Command::SetClock(step)) = command {
+            self.shift_progress(step);
+        }
         let response = self.state.apply(stamped);
         match (&command, &response) {
             (_, Ok(Effect::Queued { job, .. })) => self.assign_removal_round(job),
@@ -132,7 +144,19 @@ impl Coordinator {
                 Some(Command::Drain {
                     worker,
                     is_draining: false,
-                }) => self.clear_gpu_faults(worker, outputs),
+                }) => {
+                    self.start_failures.reset(worker);
+                    self.clear_gpu_faults(worker, outputs);
+                }
+                Some(Command::AutoDrain {
+                    worker,
+                    drain: None,
+                }) => self.start_failures.reset(worker),
+                Some(Command::Finish { job, outcome, .. }) => {
+                    if let Some(ending_job) = ending_job {
+                        self.record_job_end(job, &ending_job, outcome);
+                    }
+                }
                 Some(Command::Queue(QueueCommand::SetPolicy(_))) => {
                     let sessions = self.links.iter().map(|(session, _)| session);
                     outputs.extend(sessions.map(|session| self.log_retention_message(session)));

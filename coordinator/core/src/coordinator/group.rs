@@ -16,6 +16,7 @@ use super::{Coordinator, Options, Output, PendingReply, ProposalKind, Reply, Rep
 use crate::members::{Members, is_wildcard_address};
 use crate::ranks::WorldTracker;
 use crate::snapshot::Snapshot;
+use crate::stranded::StrandedWorkers;
 
 /// The maximum gap between the highest member ID so far and a new one. IDs only increase, so a
 /// mistyped large ID could exhaust the IDs available to later members.
@@ -389,6 +390,8 @@ impl Coordinator {
         self.needs_decision = true;
         self.observed = muster_cluster::plan::Observed::default();
         self.links.clear();
+        self.stranded = StrandedWorkers::default();
+        self.start_failures = muster_cluster::plan::StartFailures::default();
         self.worlds.clear();
         self.waits.clear();
         self.queue.clear();

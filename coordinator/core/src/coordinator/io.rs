@@ -3,6 +3,7 @@
 use muster_cluster::access::Actor;
 use muster_cluster::apply::CommandResult;
 use muster_cluster::command::{Command, RequestId};
+use muster_cluster::ids::WorkerName;
 use muster_consensus::{Change, Entry, HardState, Membership, ReplicaId, SnapshotMeta};
 use muster_proto::event::Event;
 use muster_proto::v1;
@@ -17,7 +18,7 @@ use crate::snapshot::{Snapshot, SnapshotWithMeta};
 pub struct Now {
     /// Monotonic time in milliseconds, for timeouts.
     pub monotonic_ms: u64,
-    /// Milliseconds since the epoch, for the timestamps of log entries.
+    /// Milliseconds since the epoch on this machine's clock, which may jump.
     pub wall_ms: u64,
 }
 
@@ -60,6 +61,13 @@ pub enum Input {
     WorkerGone {
         /// The closed stream.
         session: Session,
+    },
+    /// A worker tried to open a stream to a member, which may be this one.
+    WorkerCalled {
+        /// The name that the worker gave.
+        worker: WorkerName,
+        /// The member that it reached.
+        member: ReplicaId,
     },
     /// Rank 0 of a job reported a training step or an evaluation.
     Record(v1::StepRecord),

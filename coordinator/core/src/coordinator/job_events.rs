@@ -152,7 +152,7 @@ impl Coordinator {
 
     /// Returns the timestamp of the latest entry in seconds since the epoch.
     fn time_s(&self) -> f64 {
-        ms_to_seconds(self.state.stamp_ms)
+        ms_to_seconds(self.state.wall_clock.to_wall_ms(self.state.stamp_ms))
     }
 
     /// Builds a job's last event. `arena_hash` is the hash of the parameters, and `trace` is the

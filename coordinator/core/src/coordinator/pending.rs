@@ -31,6 +31,12 @@ pub(super) enum ProposalKind {
     Finish(JobName),
     /// Register the worker on this stream, or update its registration.
     Register(Session),
+    /// Drain a worker on which jobs keep failing, or lift such a drain.
+    AutoDrain,
+    /// Record a jump of the wall clock.
+    SetClock,
+    /// Write a timestamp to an idle log.
+    Stamp,
     /// Promote a caught-up learner to voter.
     Promote,
     /// Update the address or disk ID that the log records for this member.

@@ -503,7 +503,10 @@ impl Coordinator {
     /// Returns the trace ID of a job's latest submission, which is also sent to its ranks.
     #[must_use]
     pub fn job_trace_id(&self, job: &v1::JobView) -> Vec<u8> {
-        trace_id(&self.options.cluster_id, &job.job, job.submitted_ms)
+        // The view has the wall-clock time of the submission, not its timestamp.
+        let stored = JobName::new(&job.job).ok().and_then(|name| self.job(&name));
+        let submitted_ms = stored.map_or(job.submitted_ms, |job| job.submitted_ms);
+        trace_id(&self.options.cluster_id, &job.job, submitted_ms)
     }
 }
 

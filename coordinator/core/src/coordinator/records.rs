@@ -28,7 +28,7 @@ impl Coordinator {
             let proposal = self.next_proposal();
             self.observations.proposed = Some((proposal, batch.clone()));
             let records = v1::Records {
-                stamp_ms: self.now.wall_ms,
+                stamp_ms: self.stamp_ms(self.now),
                 observed: batch,
             };
             self.propose_entry(proposal, LogEntry::Records(records), outputs);

@@ -20,7 +20,13 @@ impl Coordinator {
     #[must_use]
     pub fn finished_jobs(&self) -> Vec<FinishedJob> {
         let open = open_arrays(&self.state);
-        let jobs = self.archive.finished_jobs();
+        let clock = &self.state.wall_clock;
+        let jobs = self.archive.finished_jobs().map(|mut job| {
+            // Under an earlier build, a jump ahead has advanced the timestamps but not the age.
+            let by_wall_clock = clock.to_stamp_ms(clock.past_wall_ms(job.ended_ms));
+            job.ended_ms = job.ended_ms.max(by_wall_clock);
+            job
+        });
         jobs.filter(|job| job.array.as_ref().is_none_or(|array| !open.contains(array)))
             .collect()
     }

@@ -7,6 +7,7 @@
 
 mod audits;
 mod checkpoints;
+mod clock;
 mod devices;
 mod exits;
 mod harness;

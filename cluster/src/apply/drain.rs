@@ -1,0 +1,37 @@
+//! Takes workers out of service and returns them, for an operator or for the leader.
+
+use super::{CommandResult, Effect, Refusal};
+use crate::ids::WorkerName;
+use crate::state::{AutoDrain, ClusterState};
+
+impl ClusterState {
+    /// Applies an operator's decision, which replaces the leader's.
+    pub(super) fn drain(&mut self, worker: WorkerName, is_draining: bool) -> CommandResult {
+        if !self.nodes.contains_key(&worker) {
+            return Err(Refusal::UnknownWorker(worker));
+        }
+        self.auto_drains.remove(&worker);
+        if is_draining {
+            self.draining.insert(worker.clone());
+        } else {
+            self.draining.remove(&worker);
+        }
+        Ok(Effect::Drained {
+            worker,
+            is_draining,
+        })
+    }
+
+    pub(super) fn auto_drain(
+        &mut self,
+        worker: WorkerName,
+        drain: Option<AutoDrain>,
+    ) -> CommandResult {
+        if self.draining.contains(&worker) && !self.auto_drains.contains_key(&worker) {
+            return Ok(Effect::Registered);
+        }
+        let effect = self.drain(worker.clone(), drain.is_some())?;
+        self.auto_drains.extend(drain.map(|drain| (worker, drain)));
+        Ok(effect)
+    }
+}

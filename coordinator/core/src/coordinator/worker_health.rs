@@ -1,0 +1,60 @@
+//! The leader's response to workers that fail every job, and to workers that cannot reach it.
+
+use muster_cluster::command::Outcome;
+use muster_cluster::ids::{JobName, WorkerName};
+use muster_cluster::state::Job;
+use muster_consensus::ReplicaId;
+
+use super::{Coordinator, Output, ProposalKind};
+
+impl Coordinator {
+    /// Returns the workers that reach other members but not this leader.
+    #[must_use]
+    pub fn stranded_workers(&self) -> Vec<String> {
+        self.stranded.names().map(ToString::to_string).collect()
+    }
+
+    /// Returns the reason why the leader drained a worker; empty unless it did.
+    pub(crate) fn drain_reason(&self, worker: &WorkerName) -> String {
+        let drain = self.state.auto_drains.get(worker);
+        drain.map(|drain| drain.reason.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn on_worker_call(&mut self, worker: WorkerName, member: ReplicaId) {
+        if member == self.options.id {
+            self.stranded.record_arrival(&worker);
+        } else if self.is_leader {
+            (self.stranded).record_redirect(worker, member, self.now.monotonic_ms);
+        }
+    }
+
+    /// Transfers leadership if more workers reach another member than this one.
+    pub(super) fn yield_to_reachable_member(&mut self, outputs: &mut Vec<Output>) {
+        let (connected, now_ms) = (&self.observed.connected, self.now.monotonic_ms);
+        (self.stranded).expire(|worker| connected.contains_key(worker), now_ms);
+        let can_lead = |member: ReplicaId| {
+            let status = self.replica.status();
+            status.membership.voters.contains(&member)
+                && (status.peers.iter()).any(|peer| peer.id == member && peer.is_active)
+        };
+        if let Some(to) = (self.stranded).choose_leader(connected.len(), can_lead, now_ms) {
+            self.transfer_leadership(Some(to), outputs);
+        }
+    }
+
+    /// Records the end of a job. `job` is its state before the end.
+    pub(super) fn record_job_end(&mut self, name: &JobName, job: &Job, outcome: &Outcome) {
+        let has_steps = (self.job_progress(name)).is_some_and(|progress| progress.steps_run > 0);
+        (self.start_failures).record_end(job, outcome, has_steps, self.state.stamp_ms);
+    }
+
+    /// Keeps new processes off the workers on which jobs fail at their start, and drains them.
+    pub(super) fn avoid_failing_workers(&mut self, outputs: &mut Vec<Output>) {
+        let now_ms = self.stamp_ms(self.now);
+        let suspects = (self.start_failures).decide(&self.state, &self.observed, now_ms);
+        self.observed.leaving.extend(suspects.avoided);
+        if let Some(command) = suspects.command {
+            self.propose_once(ProposalKind::AutoDrain, command, outputs);
+        }
+    }
+}
