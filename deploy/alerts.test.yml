@@ -56,3 +56,24 @@ tests:
             exp_annotations:
               summary: digits spends only 25% of its time on useful steps
               description: "`muster show digits` breaks down the remaining time."
+  - interval: 1m
+    input_series:
+      - { series: 'muster_job_checkpoint_failing{job="muster", muster_job="digits"}', values: "0x4 1x9 0x9" }
+      - { series: 'muster_job_checkpoint_timestamp_seconds{job="muster", muster_job="digits"}', values: "0 60x13 900x9" }
+      - { series: 'muster_job_checkpoint_failing{job="muster", muster_job="new"}', values: "0x14 1x9" }
+    alert_rule_test:
+      - { eval_time: 6m, alertname: MusterCheckpointsFailing, exp_alerts: [] }
+      - eval_time: 11m
+        alertname: MusterCheckpointsFailing
+        exp_alerts:
+          - exp_labels: { severity: critical, job: muster, muster_job: digits }
+            exp_annotations:
+              summary: digits cannot write checkpoints, and its last good one is 10m 0s old
+              description: "If all of its ranks fail, the job loses the steps since its last good checkpoint. `muster show digits` names the cause."
+      - eval_time: 20m
+        alertname: MusterCheckpointsFailing
+        exp_alerts:
+          - exp_labels: { severity: critical, job: muster, muster_job: new }
+            exp_annotations:
+              summary: new cannot write checkpoints
+              description: "If all of its ranks fail, the job loses the steps since its last good checkpoint. `muster show new` names the cause."

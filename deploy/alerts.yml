@@ -49,6 +49,14 @@ groups:
         annotations:
           summary: A job failed
           description: "`muster ps` shows the job and the reason."
+      - alert: MusterCheckpointsFailing
+        # The value is the age of the last good checkpoint, or -1 if there is none or its age is unknown.
+        expr: (time() - muster_job_checkpoint_timestamp_seconds and muster_job_checkpoint_failing == 1) or -(muster_job_checkpoint_failing == 1)
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.muster_job }} cannot write checkpoints{{ if ge $value 0.0 }}, and its last good one is {{ $value | humanizeDuration }} old{{ end }}"
+          description: "If all of its ranks fail, the job loses the steps since its last good checkpoint. `muster show {{ $labels.muster_job }}` names the cause."
       - alert: MusterJobMakesNoSteps
         expr: min_over_time(muster_job_ranks[30m]) > 0 and muster_job_total_steps > 0 and changes(muster_job_steps[30m]) == 0 and time() - muster_job_submitted_timestamp_seconds > 1800
         labels: { severity: warning }

@@ -33,9 +33,12 @@ pub fn submitted(status: v1::SubmitStatus) -> &'static str {
     }
 }
 
-/// Converts one line of rank output to JSON.
+/// Converts one line of rank output, or a notice about missing lines, to JSON.
 #[must_use]
 pub fn log(line: &v1::LogRecord) -> Value {
+    if line.num_missing > 0 {
+        return json!({ "time": line.time, "missing": line.num_missing, "text": line.text });
+    }
     json!({ "time": line.time, "generation": line.generation, "rank": line.rank, "text": line.text })
 }
 
@@ -106,7 +109,6 @@ pub fn job_summary(job: &v1::JobView) -> Value {
     let rank_time: RankTime = job.rank_time.unwrap_or_default().into();
     let queue = job.queue.as_ref();
     let text = |text: &String| (!text.is_empty()).then(|| text.clone());
-    let seconds = |ms: u64| ms as f64 / 1000.0;
     json!({
         "job": job.job,
         "owner": job.owner,
@@ -129,7 +131,30 @@ pub fn job_summary(job: &v1::JobView) -> Value {
         "array": queue.and_then(|queue| text(&queue.array)),
         "rank_limit": queue.and_then(|queue| queue.rank_limit),
         "limit_reason": queue.and_then(|queue| text(&queue.limit_reason)),
+        "last_checkpoint": job.last_checkpoint.map(last_checkpoint),
+        "checkpoint_failure": job.checkpoint_failure.as_ref().map(checkpoint_failure),
     })
+}
+
+fn last_checkpoint(last: v1::LastCheckpoint) -> Value {
+    json!({ "step": last.step, "time": last.committed_ms.map(seconds) })
+}
+
+fn checkpoint_failure(view: &v1::CheckpointFailureView) -> Value {
+    let failure = view.failure.clone().unwrap_or_default();
+    json!({
+        "message": view.message,
+        "reason": failure.reason,
+        "worker": failure.worker,
+        "first_step": failure.first_step,
+        "step": failure.step,
+        "since": seconds(failure.since_ms),
+        "last_checkpoint_age_s": view.last_checkpoint_age_ms.map(seconds),
+    })
+}
+
+fn seconds(ms: u64) -> f64 {
+    ms as f64 / 1000.0
 }
 
 /// Converts a job to JSON, with its ranks, standbys (processes waiting to join), checkpoints and

@@ -6,6 +6,7 @@
 mod curves;
 mod follow;
 mod lists;
+mod logs;
 mod queue;
 
 use std::pin::Pin;
@@ -14,7 +15,6 @@ use muster_cluster::apply::{Effect, Refusal};
 use muster_cluster::command::{Command, ResolveJob, SUBMISSION_RULES_VERSION, Submission};
 use muster_proto::v1::clients_server::Clients;
 use muster_proto::{convert, leader, v1};
-use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -443,60 +443,7 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::LogsRequest>,
     ) -> Result<Response<Self::LogsStream>, Status> {
-        let caller = Principal::of(&request)?;
-        let allow_stale = allows_stale(&request);
-        let epoch = self.driver.leadership().borrow().epoch;
-        let request = request.into_inner();
-        let (_, key) = self.find_job(&caller, allow_stale, &request.job).await?;
-        let driver = self.driver.clone();
-        let read_error = |error| {
-            Status::internal(format!(
-                "cannot read the log of job {}: {error}",
-                request.job
-            ))
-        };
-        let (stored, mut live) = self.logs.read(&key).await.map_err(read_error)?;
-        let (sender, receiver) = mpsc::channel(MAX_QUEUED_RECORDS);
-        tokio::spawn(async move {
-            let is_wanted = |record: &v1::LogRecord| {
-                record.seq >= request.from && request.rank.is_none_or(|rank| rank == record.rank)
-            };
-            for record in stored.into_iter().filter(is_wanted) {
-                if sender.send(Ok(record)).await.is_err() {
-                    return;
-                }
-            }
-            if !request.follow {
-                return;
-            }
-            let leadership_lost = driver.leadership_lost(epoch);
-            tokio::pin!(leadership_lost);
-            loop {
-                let (job, record) = tokio::select! {
-                    () = sender.closed() => return,
-                    status = &mut leadership_lost, if !allow_stale => {
-                        let _ = sender.send(Err(status)).await;
-                        return;
-                    }
-                    line = live.recv() => match line {
-                        Ok(line) => line,
-                        Err(RecvError::Lagged(_)) => {
-                            let lagged = Status::unavailable(
-                                "the client fell too far behind; request the log again from the \
-                                 last line received"
-                            );
-                            let _ = sender.send(Err(lagged)).await;
-                            return;
-                        }
-                        Err(RecvError::Closed) => return,
-                    },
-                };
-                if job == key && is_wanted(&record) && sender.send(Ok(record)).await.is_err() {
-                    return;
-                }
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+        self.stream_logs(request).await
     }
 }
 

@@ -362,6 +362,7 @@ impl Driver {
                     None => self.inputs.push(Input::WorkerCalled { worker, member }),
                 }
             }
+            Call::Printed(count) => self.inputs.push(Input::Printed(count)),
             Call::Record { epoch, record } => {
                 // Drop a record from an earlier leadership epoch; the worker resends it on a new
                 // stream.

@@ -56,6 +56,8 @@ pub(crate) enum Call {
     /// A rank's step record; `epoch` is the leadership epoch in which the worker's stream was
     /// accepted.
     Record { epoch: u64, record: v1::StepRecord },
+    /// The number of lines of a job's output that this coordinator has stored.
+    Printed(v1::OutputCount),
     /// A client's command.
     Request {
         request: Option<RequestId>,

@@ -144,13 +144,16 @@ pub(crate) async fn watch(
             (
                 coordinator.node_views(now),
                 (reachable.count() + 1, voters.len()),
+                coordinator.checkpoint_failures(),
             )
         });
-        let Ok((nodes, members)) = snapshot.await else {
+        let Ok((nodes, members, failures)) = snapshot.await else {
             continue;
         };
         let free = free_bytes(&data_folder).unwrap_or(u64::MAX);
-        for message in conditions.check(&nodes, members, free, wall_ms()) {
+        let mut messages = conditions.check(&nodes, members, free, wall_ms());
+        messages.extend(conditions.check_checkpoints(&failures));
+        for message in messages {
             queues.iter().for_each(|queue| queue.push(&message));
         }
         let now = wall_ms().saturating_sub(APPLIED_WITHIN_MS);

@@ -43,6 +43,7 @@ mod logs;
 mod machines;
 mod operators;
 mod options;
+mod other_members;
 mod peers;
 mod permissions;
 mod replies;

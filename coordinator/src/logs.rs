@@ -1,6 +1,13 @@
-//! Stores the output of ranks for users to read, in one current and one rotated file per job. Logs
-//! are best effort: nothing depends on them, lost lines are not resent, and the files are never
-//! synced. Files and subscriptions name a job by its [`JobKey`].
+//! Stores the output of ranks for users to read, in one current and one rotated file per job. Files
+//! and subscriptions name a job by its [`JobKey`].
+//!
+//! The leader numbers the lines, and a file has them in ascending order. The files are never synced,
+//! so lines can be lost: `replication` fetches them from the other members, and `gaps` reports those
+//! that no member has.
+
+mod gaps;
+mod replication;
+mod stored;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,11 +16,12 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 
 use muster_coordinator_core::{JobKey, RemovedJobs};
 use muster_proto::{convert, v1};
-use serde::{Deserialize, Serialize};
 use tokio::fs::{self, File, OpenOptions};
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::sync::{Mutex, broadcast};
 
+use self::replication::Replication;
+pub(crate) use self::replication::member_request_key;
 use crate::event_files::{delete_jsonl, list_jsonl};
 
 /// A job's file is rotated once it exceeds this size, replacing the previously rotated file.
@@ -28,18 +36,6 @@ const MAX_LINE_BYTES: usize = 16 << 10;
 /// Maximum number of lines that a subscriber may lag by before it misses older lines.
 const MAX_LINE_LAG: usize = 4096;
 
-/// One JSON line in a job's log file.
-#[derive(Debug, Serialize, Deserialize)]
-struct StoredLine {
-    time: f64,
-    /// The generation (sequence number) of the job's process group that the rank belonged to.
-    generation: u64,
-    rank: u32,
-    text: String,
-    /// The line's sequence number within the job, starting at 1.
-    seq: u64,
-}
-
 /// A job's current log file.
 #[derive(Debug)]
 struct OpenFile {
@@ -49,16 +45,25 @@ struct OpenFile {
     next_seq: u64,
 }
 
+type OpenFiles = BTreeMap<String, OpenFile>;
+
+/// A job's existing lines, and a subscription to the new lines of all jobs.
+pub(crate) type Lines = (
+    Vec<v1::LogRecord>,
+    broadcast::Receiver<(String, v1::LogRecord)>,
+);
+
 #[derive(Debug)]
 struct Inner {
     folder: PathBuf,
-    files: Mutex<BTreeMap<String, OpenFile>>,
+    files: Mutex<OpenFiles>,
     /// The key of each job whose key is not its name. Workers know only names.
     keys: std::sync::Mutex<BTreeMap<String, String>>,
     /// Broadcasts every new line, with its job's key, to clients.
     live: broadcast::Sender<(String, v1::LogRecord)>,
     /// Broadcasts new lines received from workers to the other coordinators.
     from_workers: broadcast::Sender<(String, v1::LogRecord)>,
+    replication: Replication,
 }
 
 /// The logs of all jobs.
@@ -75,11 +80,13 @@ impl Logs {
             keys: std::sync::Mutex::default(),
             live,
             from_workers: broadcast::Sender::new(MAX_LINE_LAG),
+            replication: Replication::default(),
         })))
     }
 
-    /// Stores the future lines of a job under this key.
+    /// Stores the future lines of a job under this key, and fetches those that this member lacks.
     pub(crate) fn set_key(&self, key: &JobKey) {
+        self.expect(&key.to_string(), 0);
         if key.removal_round > 0 {
             self.keys().insert(key.name.to_string(), key.to_string());
         }
@@ -99,6 +106,7 @@ impl Logs {
     /// Deletes the files of removed jobs.
     pub(crate) async fn delete(&self, removed: Arc<RemovedJobs>) -> io::Result<()> {
         self.keys().retain(|_, key| !removed.contains(key));
+        self.0.replication.forget(&removed);
         (self.0.files.lock().await).retain(|key, _| !removed.contains(key));
         let is_obsolete = move |stem: &str| {
             // `a.1.jsonl` is the rotated file of job `a`, or the current file of job `a.1`.
@@ -113,36 +121,35 @@ impl Logs {
 
     /// Assigns sequence numbers to lines that ranks printed, and stores them.
     pub(crate) async fn append(&self, lines: &[v1::LogLine]) {
+        let mut records: Vec<_> = lines.iter().filter_map(|it| self.to_record(it)).collect();
+        for (job, record) in &mut records {
+            record.seq = self.first_free_seq(job).await;
+        }
         // Hold the lock so that subscribers receive the lines in sequence order.
         let mut files = self.0.files.lock().await;
-        for line in lines {
-            self.append_line(&mut files, line).await;
+        for (job, mut record) in records {
+            self.store(&mut files, &job, &mut record).await;
+            self.0.replication.count(&job, record.seq);
+            // There may be no subscribers.
+            let _ = self.0.from_workers.send((job, record));
         }
         flush(&mut files).await;
     }
 
-    async fn append_line(&self, files: &mut BTreeMap<String, OpenFile>, line: &v1::LogLine) {
-        let Some(key) = &line.key else { return };
+    /// Returns the key of a line's job, and the line without a sequence number.
+    fn to_record(&self, line: &v1::LogLine) -> Option<(String, v1::LogRecord)> {
+        let key = line.key.as_ref()?;
         // Validate the job name, because it becomes a file name.
-        if convert::job_name(&key.job).is_err() {
-            return;
-        }
+        convert::job_name(&key.job).ok()?;
         let job = self.keys().get(&key.job).unwrap_or(&key.job).clone();
-        let mut text = line.text.clone();
-        text.truncate(text.floor_char_boundary(MAX_LINE_BYTES));
-        let mut record = v1::LogRecord {
+        let record = v1::LogRecord {
             rank: key.rank,
             time: line.time,
-            text,
+            text: line.text[..line.text.floor_char_boundary(MAX_LINE_BYTES)].to_owned(),
             generation: key.generation,
-            seq: 0,
+            ..v1::LogRecord::default()
         };
-        if let Err(error) = self.write(files, &job, &mut record).await {
-            tracing::warn!("dropped a rank log line of job {}: {error}", key.job);
-        }
-        // There may be no subscribers.
-        let _ = self.0.from_workers.send((job.clone(), record.clone()));
-        let _ = self.0.live.send((job, record));
+        Some((job, record))
     }
 
     /// Subscribes to new lines from workers.
@@ -150,72 +157,79 @@ impl Logs {
         self.0.from_workers.subscribe()
     }
 
-    /// Stores a line that the leader has already numbered, so that it is available after a
-    /// failover.
+    /// Stores a line that the leader has forwarded. If earlier lines were dropped on the way, it is
+    /// fetched with them later.
     pub(crate) async fn append_numbered(&self, line: v1::PeerLine) {
-        let Some(mut record) = line.record else {
+        // Validate the key, because it becomes a file name.
+        let Some(mut record) = line.record.filter(|_| JobKey::parse(&line.job).is_some()) else {
             return;
         };
-        // Validate the key, because it becomes a file name.
-        if JobKey::parse(&line.job).is_none() {
-            return;
-        }
         let mut files = self.0.files.lock().await;
-        if let Some(log_file) = files.get_mut(&line.job) {
-            log_file.next_seq = log_file.next_seq.max(record.seq);
+        match self.current_file(&mut files, &line.job).await {
+            Ok(log_file) if log_file.next_seq == record.seq => {
+                self.store(&mut files, &line.job, &mut record).await;
+                flush(&mut files).await;
+            }
+            _ => self.expect(&line.job, record.seq),
         }
-        if let Err(error) = self.write(&mut files, &line.job, &mut record).await {
-            tracing::warn!("dropped a rank log line of job {}: {error}", line.job);
-        }
-        flush(&mut files).await;
-        let _ = self.0.live.send((line.job, record));
     }
 
-    /// Assigns the next sequence number to a line and appends it.
+    /// Stores those of the ascending `records` that follow the job's last stored line.
+    async fn append_fetched(&self, job: &str, records: impl IntoIterator<Item = v1::LogRecord>) {
+        let mut files = self.0.files.lock().await;
+        for mut record in records {
+            let log_file = self.current_file(&mut files, job).await;
+            if log_file.is_ok_and(|log_file| record.seq >= log_file.next_seq) {
+                self.store(&mut files, job, &mut record).await;
+            }
+        }
+        flush(&mut files).await;
+    }
+
+    /// Writes a line and sends it to the subscribers.
+    async fn store(&self, files: &mut OpenFiles, job: &str, record: &mut v1::LogRecord) {
+        if let Err(error) = self.write(files, job, record).await {
+            tracing::warn!("dropped a rank log line of job {job}: {error}");
+        }
+        // There may be no subscribers.
+        let _ = self.0.live.send((job.to_owned(), record.clone()));
+    }
+
+    /// Appends a line, after raising its sequence number above those of the stored lines.
     async fn write(
         &self,
-        files: &mut BTreeMap<String, OpenFile>,
+        files: &mut OpenFiles,
         job: &str,
         record: &mut v1::LogRecord,
     ) -> io::Result<()> {
-        if let Some(full_file) = files
-            .get_mut(job)
-            .filter(|log_file| log_file.num_bytes > MAX_FILE_BYTES)
-        {
-            full_file.file.flush().await?;
+        let log_file = self.current_file(files, job).await?;
+        record.seq = record.seq.max(log_file.next_seq);
+        log_file.next_seq = record.seq.saturating_add(1);
+        if log_file.num_bytes > MAX_FILE_BYTES {
+            log_file.file.flush().await?;
             fs::rename(self.path(job, "jsonl"), self.path(job, "1.jsonl")).await?;
-            *full_file = self.open_file(job, full_file.next_seq).await?;
+            *log_file = self.open_file(job, log_file.next_seq).await?;
         }
+        let text = stored::encode(record)?;
+        log_file.file.write_all(&text).await?;
+        log_file.num_bytes += text.len() as u64;
+        Ok(())
+    }
+
+    async fn current_file<'a>(
+        &self,
+        files: &'a mut OpenFiles,
+        job: &str,
+    ) -> io::Result<&'a mut OpenFile> {
         if !files.contains_key(job) {
             if files.len() >= MAX_OPEN_FILES {
                 flush(files).await;
                 files.clear();
             }
-            let last = self
-                .stored_lines(job)
-                .await?
-                .last()
-                .map_or(0, |line| line.seq);
-            let log_file = self.open_file(job, record.seq.max(last + 1)).await?;
-            files.insert(job.to_owned(), log_file);
+            let next_seq = self.last_seq(job).await?.saturating_add(1);
+            files.insert(job.to_owned(), self.open_file(job, next_seq).await?);
         }
-        let log_file = files
-            .get_mut(job)
-            .ok_or_else(|| io::Error::other("the file was not opened"))?;
-        record.seq = log_file.next_seq;
-        log_file.next_seq += 1;
-        let line = StoredLine {
-            time: record.time,
-            generation: record.generation,
-            rank: record.rank,
-            text: record.text.clone(),
-            seq: record.seq,
-        };
-        let mut text = serde_json::to_vec(&line).map_err(io::Error::other)?;
-        text.push(b'\n');
-        log_file.file.write_all(&text).await?;
-        log_file.num_bytes += text.len() as u64;
-        Ok(())
+        Ok(files.get_mut(job).expect("the file was opened"))
     }
 
     async fn open_file(&self, job: &str, next_seq: u64) -> io::Result<OpenFile> {
@@ -237,48 +251,30 @@ impl Logs {
         self.0.folder.join(format!("{job}.{extension}"))
     }
 
-    /// Returns a job's stored lines, oldest first, and a subscription to the new lines of all jobs.
-    pub(crate) async fn read(
-        &self,
-        job: &str,
-    ) -> io::Result<(
-        Vec<v1::LogRecord>,
-        broadcast::Receiver<(String, v1::LogRecord)>,
-    )> {
+    /// Returns this member's lines of a job from number `from`, oldest first, and a subscription to
+    /// the new lines of all jobs.
+    pub(crate) async fn read_local(&self, job: &str, from: u64) -> io::Result<Lines> {
         // Hold the lock so that no line is missed between reading and subscribing.
         let _files = self.0.files.lock().await;
         let live = self.0.live.subscribe();
-        Ok((self.stored_lines(job).await?, live))
+        let mut records = self.read_tail(job, from).await?;
+        records.retain(|record| record.seq >= from);
+        Ok((records, live))
     }
 
-    /// Reads the lines in a job's files, oldest first.
-    async fn stored_lines(&self, job: &str) -> io::Result<Vec<v1::LogRecord>> {
-        let mut records = Vec::new();
-        for extension in ["1.jsonl", "jsonl"] {
-            let bytes = match fs::read(self.path(job, extension)).await {
-                Ok(bytes) => bytes,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                Err(error) => return Err(error),
-            };
-            let lines = bytes.split(|byte| *byte == b'\n');
-            // Skip any line that was only partly written before a crash.
-            records.extend(
-                lines
-                    .filter_map(|line| serde_json::from_slice::<StoredLine>(line).ok())
-                    .map(|line| v1::LogRecord {
-                        rank: line.rank,
-                        time: line.time,
-                        text: line.text,
-                        generation: line.generation,
-                        seq: line.seq,
-                    }),
-            );
-        }
-        Ok(records)
+    /// Returns the number of a job's last stored line, or 0.
+    async fn last_seq(&self, job: &str) -> io::Result<u64> {
+        let tail = self.read_tail(job, u64::MAX).await?;
+        Ok(tail.last().map_or(0, |line| line.seq))
+    }
+
+    async fn read_tail(&self, job: &str, from: u64) -> io::Result<Vec<v1::LogRecord>> {
+        let paths = ["jsonl", "1.jsonl"].map(|extension| self.path(job, extension));
+        tokio::task::spawn_blocking(move || stored::read_tail(&paths, from)).await?
     }
 }
 
-async fn flush(files: &mut BTreeMap<String, OpenFile>) {
+async fn flush(files: &mut OpenFiles) {
     for (job, log_file) in files {
         if let Err(error) = log_file.file.flush().await {
             tracing::warn!("cannot write the rank log of job {job}: {error}");
@@ -302,7 +298,7 @@ mod tests {
     }
 
     async fn stored_lines(logs: &Logs) -> Vec<(u64, String)> {
-        let (stored, _) = logs.read("digits").await.unwrap();
+        let (stored, _) = logs.read("digits", 0).await.unwrap();
         stored
             .into_iter()
             .map(|line| (line.seq, line.text))
@@ -316,7 +312,7 @@ mod tests {
         logs.append(&[line("one")]).await;
         drop(logs);
         let logs = Logs::open(folder.path()).unwrap();
-        let (_, mut live) = logs.read("digits").await.unwrap();
+        let (_, mut live) = logs.read("digits", 0).await.unwrap();
         logs.append(&[line("two")]).await;
         assert_eq!(live.recv().await.unwrap().1.seq, 2);
         let expected = [(1, "one".to_owned()), (2, "two".to_owned())];
@@ -337,5 +333,24 @@ mod tests {
             stored_lines(&logs).await.last(),
             Some(&(4, "four".to_owned()))
         );
+    }
+
+    #[tokio::test]
+    async fn forwarded_lines_keep_their_numbers_and_wait_for_dropped_ones() {
+        let folder = tempfile::tempdir().unwrap();
+        let logs = Logs::open(folder.path()).unwrap();
+        let record = |seq: u64| v1::LogRecord {
+            seq,
+            text: seq.to_string(),
+            ..Default::default()
+        };
+        for seq in [1, 1, 3] {
+            let (job, record) = ("digits".to_owned(), Some(record(seq)));
+            logs.append_numbered(v1::PeerLine { job, record }).await;
+        }
+        assert_eq!(stored_lines(&logs).await, [(1, "1".to_owned())]);
+        logs.append_fetched("digits", [1, 2, 3].map(record)).await;
+        let expected = [1, 2, 3].map(|seq: u64| (seq, seq.to_string()));
+        assert_eq!(stored_lines(&logs).await, expected);
     }
 }

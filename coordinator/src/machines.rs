@@ -1,22 +1,23 @@
 //! Samples the resource usage of worker machines into the metrics store. Workers report to the
 //! leader; the other coordinators poll the leader and backfill any samples that they missed.
+//! A member that becomes the leader with a gap in its samples backfills them from the others.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use muster_coordinator_core::Coordinator;
 use muster_history::{Error, MetricsStore, SAMPLE_INTERVAL_S};
+use muster_proto::v1;
 use muster_proto::v1::clients_client::ClientsClient;
-use muster_proto::{address, v1};
-use muster_security::{Channel, Connector};
+use muster_security::Channel;
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
 
-use crate::driver_handle::Handle;
 use crate::hooks::DeliveredUntil;
 use crate::lazy_metrics_store::LazyMetricsStore;
+use crate::other_members::{OtherMembers, Reach, stale_request};
 
-/// If a machine's last sample is older than this, the gap is backfilled from the leader.
+/// If a machine's last sample is older than this, the gap is backfilled from another member.
 const BACKFILL_THRESHOLD_S: u64 = 3 * SAMPLE_INTERVAL_S;
 
 /// A worker is not sampled if its last usage report is older than this.
@@ -25,15 +26,11 @@ const MAX_REPORT_AGE_MS: u64 = 30_000;
 /// Number of samples between checks of the store's size.
 const SAMPLES_PER_TRIM: u32 = 360;
 
-/// Timeout for requests to the leader.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Takes samples periodically until the future is dropped.
 pub(crate) async fn sample(
     metrics_store: LazyMetricsStore,
-    driver: Handle,
+    members: OtherMembers,
     delivered: DeliveredUntil,
-    connector: Connector,
 ) {
     let mut ticks = tokio::time::interval(Duration::from_secs(SAMPLE_INTERVAL_S));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -44,7 +41,7 @@ pub(crate) async fn sample(
             continue;
         };
         // There is nothing to sample without a leader; the next sample backfills the gap.
-        if let Err(status) = sample_once(&metrics_store, &driver, &delivered, &connector).await {
+        if let Err(status) = sample_once(&metrics_store, &members, &delivered).await {
             tracing::debug!("cannot sample the worker machines: {}", status.message());
         }
         num_samples += 1;
@@ -56,34 +53,32 @@ pub(crate) async fn sample(
 
 async fn sample_once(
     metrics_store: &Arc<MetricsStore>,
-    driver: &Handle,
+    members: &OtherMembers,
     delivered: &DeliveredUntil,
-    connector: &Connector,
 ) -> Result<(), Status> {
+    let driver = &members.driver;
     let leadership = driver.leadership().borrow().clone();
     let samples = if leadership.is_leader {
         let nodes = driver.read(true, Coordinator::node_views);
-        recent_samples(nodes.await?, crate::system::wall_ms())
+        let samples = recent_samples(nodes.await?, crate::system::wall_ms());
+        for address in members.addresses(Reach::Active).await {
+            if let Ok(mut member) = members.connect(&address).await {
+                backfill_all(metrics_store, &mut member, &samples).await;
+            }
+        }
+        samples
     } else {
         let Some(leader) = leadership.leader_address else {
             return Ok(());
         };
-        let mut leader = connect(connector, &leader).await?;
+        let mut leader = members.connect(&leader).await?;
         let nodes = leader
             .list_nodes(v1::ListNodesRequest {})
             .await?
             .into_inner();
         delivered.advance(nodes.hooks_told_ms);
         let samples = recent_samples(nodes.nodes, nodes.now_ms);
-        for (worker, time, _) in &samples {
-            // A failed backfill for one machine must not lose the samples of the others.
-            if let Err(status) = backfill(metrics_store, &mut leader, worker, *time).await {
-                tracing::debug!(
-                    "cannot backfill the samples of {worker}: {}",
-                    status.message()
-                );
-            }
-        }
+        backfill_all(metrics_store, &mut leader, &samples).await;
         samples
     };
     let metrics_store = Arc::clone(metrics_store);
@@ -101,17 +96,27 @@ fn recent_samples(nodes: Vec<v1::NodeView>, now_ms: u64) -> Vec<(String, u64, v1
         .collect()
 }
 
-async fn connect(connector: &Connector, leader: &str) -> Result<ClientsClient<Channel>, Status> {
-    let endpoint = address::endpoint(leader).map_err(Status::unavailable)?;
-    let channel = connector.connect(&endpoint.timeout(REQUEST_TIMEOUT)).await;
-    let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-    Ok(ClientsClient::new(channel))
+/// Backfills the samples that precede `samples`.
+async fn backfill_all(
+    metrics_store: &Arc<MetricsStore>,
+    member: &mut ClientsClient<Channel>,
+    samples: &[(String, u64, v1::MachineUse)],
+) {
+    for (worker, time, _) in samples {
+        // A failed backfill for one machine must not lose the samples of the others.
+        if let Err(status) = backfill(metrics_store, member, worker, *time).await {
+            tracing::debug!(
+                "cannot backfill the samples of {worker}: {}",
+                status.message()
+            );
+        }
+    }
 }
 
-/// Backfills a machine's samples from the leader, starting after the last local sample.
+/// Backfills a machine's samples from another member, starting after the last local sample.
 async fn backfill(
     metrics_store: &Arc<MetricsStore>,
-    leader: &mut ClientsClient<Channel>,
+    member: &mut ClientsClient<Channel>,
     worker: &str,
     now: u64,
 ) -> Result<(), Status> {
@@ -125,7 +130,7 @@ async fn backfill(
         from: last + SAMPLE_INTERVAL_S,
         ..v1::CurvesRequest::default()
     };
-    let curves = leader.curves(request).await?.into_inner();
+    let curves = member.curves(stale_request(request)).await?.into_inner();
     let (store, name) = (Arc::clone(metrics_store), worker.to_owned());
     run_blocking(move || store.backfill(&name, &curves)).await
 }

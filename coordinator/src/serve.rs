@@ -41,6 +41,7 @@ use crate::logs::Logs;
 use crate::machines;
 use crate::operators::{OperatorsService, Storage};
 use crate::options::{MAX_MESSAGE_BYTES, Options};
+use crate::other_members::OtherMembers;
 use crate::peers::{CoordinatorsService, Peers};
 use crate::retention::Enforcer;
 use crate::snapshots::{self, SnapshotError, Snapshotter};
@@ -194,6 +195,11 @@ pub async fn serve_with(
     let _cleanup = AbortOnDrop(tokio::spawn(cleanup));
     let (finished_sender, finished_receiver) = mpsc::unbounded_channel();
     let (driver, handle) = Driver::new(components, finished_sender);
+    let other_members = OtherMembers {
+        driver: handle.clone(),
+        connector: connector.clone(),
+    };
+    let _logs = AbortOnDrop(tokio::spawn(logs.replicate(other_members.clone())));
     let delivered = DeliveredUntil::open(&storage.data, !options.hooks.is_empty());
     let _hooks = (!options.hooks.is_empty()).then(|| {
         let (handle, files) = (handle.clone(), event_files.clone());
@@ -251,7 +257,7 @@ pub async fn serve_with(
         delivered.clone(),
         gate.clone(),
     );
-    let sampler = machines::sample(metrics_store, handle.clone(), delivered, connector);
+    let sampler = machines::sample(metrics_store, other_members, delivered);
     let _sampler = AbortOnDrop(tokio::spawn(sampler));
     let operators =
         OperatorsService::new(handle.clone(), event_files, storage, options.hooks.clone());

@@ -7,6 +7,7 @@ mod bad_groups; // misconfigured Raft groups of coordinators
 mod bad_input;
 mod buckets; // checkpoints in S3, and the store conformance suite
 mod chaos;
+mod checkpoint_health; // reports of failing checkpoints
 mod checkpoints;
 mod cluster;
 mod containers; // process 1, changing addresses, and machine names in errors
@@ -30,6 +31,7 @@ mod isolation; // Unix accounts and secrets on secure clusters
 mod kills;
 mod ledger; // `muster ledger --verify`
 mod linearizable;
+mod logs; // the output of ranks on every coordinator
 mod machine; // host conditions: replaced binaries, resource limits
 mod models;
 mod moved; // resuming after directories have moved

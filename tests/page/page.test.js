@@ -1,5 +1,8 @@
 // A person's way through the page: submit a job, see its curves move, lose a rank and the leader, and cancel the job.
 import assert from "node:assert/strict";
+import { mkdtempSync, renameSync, rmSync, symlinkSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { cluster, coordinator } from "./cluster.js";
 
@@ -92,6 +95,24 @@ test("queued jobs show their team, priority and time limit, and count in the usa
   await page.locator("[aria-label='Usage by team'] tr", { hasText: "vision" }).waitFor();
   await row.getByRole("link", { name: "later" }).click();
   await page.locator("dd", { hasText: "held" }).waitFor();
+});
+
+test("a job whose checkpoints fail is marked, with the cause as text", { timeout: 2 * MS }, async (t) => {
+  const folder = mkdtempSync(join(tmpdir(), "muster-<i>-"));
+  t.after(() => rmSync(folder, { recursive: true }));
+  const link = join(folder, "disk");
+  symlinkSync(folder, link);
+  const settings = ["name=risky", "train.epochs=2000", "workers.max=1", "checkpoint.every_steps=10", `checkpoint.folder=${link}`];
+  it.muster("submit", "examples/digits/job.toml", ...settings.flatMap((setting) => ["--set", setting]));
+  await page.goto(`${it.address.split("#")[0]}#job/risky`);
+  await page.locator("dd", { hasText: /^step .* ago$/ }).waitFor();
+  symlinkSync("/dev/null", `${link}.next`);
+  renameSync(`${link}.next`, link);
+  await page.locator("p.fault", { hasText: /the last good one .* old; .*muster-<i>-/ }).waitFor();
+  await page.goto(`${it.address.split("#")[0]}#`);
+  await page.getByText("Checkpoints failing").waitFor();
+  await page.locator("[aria-label=Jobs] .fault", { hasText: "muster-<i>-" }).waitFor();
+  it.muster("cancel", "risky");
 });
 
 test("a secure dashboard asks for a token, and asks again after logout and revocation", { timeout: 2 * MS }, async (t) => {

@@ -224,6 +224,10 @@ impl OutputState {
     }
 
     fn print(&mut self, line: &v1::LogRecord) {
+        // `advance` warns about missing lines when the next line arrives.
+        if line.num_missing > 0 {
+            return;
+        }
         if let Some(warning) = self.advance(line.seq) {
             eprint_line(&warning);
         }

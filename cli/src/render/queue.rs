@@ -52,10 +52,16 @@ pub(crate) fn columns(jobs: &[Value], now_s: u64) -> Vec<Column> {
     columns.into_iter().flatten().collect()
 }
 
-/// Returns the reason for a job's state, followed by the reason for its rank limit.
+/// Returns the reason for a job's state, the reason for its rank limit, and the failure of its
+/// checkpoints.
 pub(crate) fn reason(job: &Value) -> String {
     let reason = job["reason"].as_str().filter(|reason| !reason.is_empty());
-    let parts = [reason.map(str::to_owned), rank_limit(job)];
+    let failure = job["checkpoint_failure"]["message"].as_str();
+    let parts = [
+        reason.map(str::to_owned),
+        rank_limit(job),
+        failure.map(str::to_owned),
+    ];
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
@@ -126,7 +132,7 @@ fn rank_limit(job: &Value) -> Option<String> {
 
 /// Formats a duration, rounded down to seconds below a minute, to minutes below a day, and
 /// otherwise to hours.
-fn short_duration(seconds: u64) -> String {
+pub(super) fn short_duration(seconds: u64) -> String {
     let unit_s = match seconds {
         ..60 => 1,
         60..86_400 => 60,

@@ -147,6 +147,19 @@ fn checkpoint_place(manifest: &v1::Manifest) -> String {
     format!("{} (not shared; kept on {holders})", manifest.folder)
 }
 
+/// Returns the failure of a job's checkpoints, or else the age of the last one if that is known.
+fn checkpoint_status(job: &v1::JobView, now_s: u64) -> Option<String> {
+    if let Some(failure) = &job.checkpoint_failure {
+        return Some(format!(
+            "warning: {}",
+            escape_control_chars(&failure.message)
+        ));
+    }
+    let last = job.last_checkpoint?;
+    let age = queue::short_duration(now_s.saturating_sub(last.committed_ms? / 1000));
+    Some(format!("last checkpoint: step {}, {age} ago", last.step))
+}
+
 /// Formats one job with its ranks, standbys (processes waiting to join), checkpoints and membership
 /// changes (its ledger). The job's identity is a fingerprint of the settings that affect its
 /// results.
@@ -171,6 +184,9 @@ pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
         text += &format!("\nsubmitted by {}", job.owner.escape_debug());
     }
     for line in queue::details(&json::job_summary(job), now_s) {
+        text += &format!("\n{line}");
+    }
+    if let Some(line) = checkpoint_status(job, now_s) {
         text += &format!("\n{line}");
     }
     if let Some(time) = job.rank_time {
@@ -434,8 +450,11 @@ fn worker_with_device(worker: &str, device: &str) -> String {
     }
 }
 
-/// Formats one line of a rank's output.
+/// Formats one line of a rank's output, or a notice about missing lines.
 pub(crate) fn log(line: &v1::LogRecord) -> String {
+    if line.num_missing > 0 {
+        return format!("warning: {}", line.text);
+    }
     format!("[g{} rank {}] {}", line.generation, line.rank, line.text)
 }
 

@@ -15,6 +15,13 @@ function chartOf(curve) {
 // The name of a curve as it is displayed.
 const labelOf = (curve) => curve.replace(/^held-out /, "validation ").replace(/^contribute ms$/, "compute ms");
 
+// The step of a job's last good checkpoint, and its age if the job is running.
+function lastCheckpointOf({ checkpoints, last_checkpoint: last, state }) {
+  if (!checkpoints.length) return "none yet";
+  const age = last?.time && state === "running" ? `, ${since(last.time * 1000)} ago` : "";
+  return `step ${number(checkpoints.at(-1).step)}${age}`;
+}
+
 class Job {
   constructor(name) {
     this.name = name;
@@ -101,9 +108,9 @@ class Job {
     this.lines.push(...lines);
     this.lines.splice(0, this.lines.length - MAX_LINES);
     const wanted = this.search.value.toLowerCase();
-    const found = this.lines.filter((line) => line.text.toLowerCase().includes(wanted));
+    const found = this.lines.filter((line) => line.missing || line.text.toLowerCase().includes(wanted));
     const isAtEnd = this.output.scrollTop + this.output.clientHeight >= this.output.scrollHeight - 30;
-    this.output.textContent = found.map((line) => `${clock(line.time)}  [${line.rank}] ${line.text}`).join("\n") || "no output";
+    this.output.textContent = found.map((line) => `${clock(line.time)}  ${line.missing ? "warning:" : `[${line.rank}]`} ${line.text}`).join("\n") || "no output";
     if (isAtEnd) this.output.scrollTop = this.output.scrollHeight;
   }
 
@@ -126,10 +133,11 @@ class Job {
         ["Ranks", `${job.world_size} of ${job.workers.max}`],
         ["Generation", number(job.generation)],
         ["Goodput", total ? percent(job.goodput) : ""],
-        ["Checkpoint", job.checkpoints.length ? `step ${number(job.checkpoints.at(-1).step)}` : "none yet"],
+        ["Checkpoint", lastCheckpointOf(job), job.checkpoint_failure ? "fault" : undefined],
         ...queueFields([job]).map(([title, text]) => [title.replace("#", ""), text(job)]),
         job.array && ["Array", job.array],
       ]),
+      job.checkpoint_failure ? el("p", { class: "fault" }, job.checkpoint_failure.message) : undefined,
       reasonOf(job) ? el("p", { class: "why" }, reasonOf(job)) : undefined,
       job.partition ? el("p", { class: "why" }, `Partition: ${job.partition.name} (${job.partition.reason})`) : undefined,
       parts.length ? el("p", { class: "why" }, `Rank time: ${parts.join(", ")}`) : undefined,

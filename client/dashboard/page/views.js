@@ -80,10 +80,12 @@ class Cluster {
     const count = (state) => jobs.filter((job) => job.state === state).length;
     const sum = (name) => workers.reduce((all, worker) => all + worker[name], 0);
     const heard = workers.filter((worker) => worker.connected).length;
+    const failing = jobs.filter((job) => job.checkpoint_failure).length;
     const answering = group.members.filter((member) => member.answers).length;
     replace(this.top, [facts([
       ["Running", String(count("running"))],
       ["Queued", String(count("queued")), count("queued") ? "queued" : undefined],
+      failing && ["Checkpoints failing", `${failing} ${failing === 1 ? "job" : "jobs"}`, "fault"],
       ["Devices in use", `${sum("busy")} of ${sum("devices")}`],
       ["Workers online", `${heard} of ${workers.length}`, heard < workers.length ? "gone" : undefined],
       ["Coordinators", `${answering} of ${group.members.length}`, answering < group.members.length ? "gone" : undefined],
@@ -104,7 +106,7 @@ class Cluster {
       job.owner,
       ...fields.map(([, text]) => text(job)),
       since(job.submitted_ms),
-      el("td", { class: "why" }, reasonOf(job)),
+      el("td", { class: "why" }, reasonOf(job), job.checkpoint_failure && el("div", { class: "fault" }, job.checkpoint_failure.message)),
     ]);
     const more = (all) => (all > MAX_ROWS ? el("p", { class: "empty" }, `${all - MAX_ROWS} more: filter by name to see them`) : undefined);
     replace(this.jobs, [table("Jobs", ["Job", "State", "#Steps", "#Ranks", "#Loss", "Owner", ...fields.map(([title]) => title), "#Submitted", "Reason"], rows,

@@ -25,6 +25,27 @@ const STATES: [&str; 6] = [
 /// The maximum number of jobs with per-job series.
 const MAX_JOBS: usize = 1000;
 
+const CHECKPOINT_METRICS: [Metric<v1::JobView>; 3] = [
+    (
+        "muster_job_checkpoint_failing",
+        "Whether a checkpoint of the job has failed, and no later one has been committed.",
+        |job| f64::from(u8::from(job.checkpoint_failure.is_some())),
+    ),
+    (
+        "muster_job_checkpoint_step",
+        "Step of the job's last good checkpoint.",
+        |job| (job.last_checkpoint).map_or(f64::NAN, |last| last.step as f64),
+    ),
+    (
+        "muster_job_checkpoint_timestamp_seconds",
+        "Unix time at which the job's last good checkpoint was committed.",
+        |job| {
+            let committed_ms = job.last_checkpoint.and_then(|last| last.committed_ms);
+            committed_ms.map_or(f64::NAN, |ms| ms as f64 / 1000.0)
+        },
+    ),
+];
+
 /// Renders all metrics. Job, worker and usage metrics are omitted if that data is unavailable.
 ///
 /// # Errors
@@ -122,7 +143,9 @@ fn add_jobs(gauges: &mut Gauges, jobs: &[v1::JobView]) {
     ];
     // Prometheus adds its own `job` label and renames ours unless `honor_labels` is set, so
     // `muster_job` repeats the job name.
-    gauges.add_all(&["job", "muster_job"], &job_metrics, &active_jobs);
+    for metrics in [&job_metrics[..], &CHECKPOINT_METRICS] {
+        gauges.add_all(&["job", "muster_job"], metrics, &active_jobs);
+    }
 }
 
 fn add_workers(gauges: &mut Gauges, nodes: &[v1::NodeView]) {

@@ -39,6 +39,7 @@ mod group;
 mod io;
 mod job_events;
 mod options;
+mod output_counts;
 mod pending;
 mod process_role;
 mod reconciler;
@@ -396,7 +397,11 @@ impl Coordinator {
             Input::WorkerGone { session } => return self.links.remove(session).is_some(),
             Input::WorkerCalled { worker, member } => self.on_worker_call(worker, member),
             Input::Record(record) if self.is_leader => self.handle_record(record, outputs),
-            Input::Hello { .. } | Input::FromWorker { .. } | Input::Record(_) => {}
+            Input::Printed(count) if self.is_leader => self.observe_output(count),
+            Input::Hello { .. }
+            | Input::FromWorker { .. }
+            | Input::Record(_)
+            | Input::Printed(_) => {}
             Input::Peer {
                 from,
                 bytes,

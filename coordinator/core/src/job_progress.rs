@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_proto::event::{Event, EventKind};
 use muster_proto::v1;
 
+use crate::checkpoint_health::CheckpointHealth;
 use crate::goodput::Goodput;
 
 /// The progress of a job since it was last submitted.
@@ -39,6 +40,9 @@ pub(crate) struct JobProgress {
     pub(crate) ledger_hashes: BTreeMap<u64, String>,
     /// The manifest hash of every committed checkpoint, by history and step.
     pub(crate) manifest_hashes: BTreeMap<(u64, u64), String>,
+    pub(crate) checkpoints: CheckpointHealth,
+    /// The number of lines that the ranks are known to have printed, in all submissions.
+    pub(crate) num_output_lines: u64,
     /// The number of events in the job's stream. `num_bytes` is their total size.
     num_events: u64,
     pub(crate) num_bytes: u64,
@@ -92,6 +96,7 @@ impl JobProgress {
     pub(crate) fn record(&mut self, event: &Event) {
         self.num_events += 1;
         self.goodput.record(event);
+        self.checkpoints.record(event);
         if let EventKind::Generation {
             generation,
             ledger_hash,
@@ -200,6 +205,9 @@ impl JobProgress {
                     manifest_hash: hash.clone(),
                 })
                 .collect(),
+            commit_times: self.checkpoints.commit_times.clone(),
+            checkpoint_failure: self.checkpoints.failure.clone(),
+            num_output_lines: self.num_output_lines,
             num_events: self.num_events,
             num_bytes: self.num_bytes,
             first_event: self.first_event,
@@ -235,6 +243,11 @@ impl JobProgress {
                     )
                 })
                 .collect(),
+            checkpoints: CheckpointHealth {
+                commit_times: progress.commit_times,
+                failure: progress.checkpoint_failure,
+            },
+            num_output_lines: progress.num_output_lines,
             num_events: progress.num_events,
             num_bytes: progress.num_bytes,
             first_event: progress.first_event,

@@ -6,7 +6,8 @@
 //! 3. [`ranks`]: the leader's observations of each world (a job's process group). They determine
 //!    when a world can start and when it has finished.
 //! 4. `timings`: rank speeds and straggler detection; `stall`: explanations for stalled jobs.
-//! 5. `job_progress`: job progress derived from events; `goodput`: the breakdown of rank time.
+//! 5. `job_progress`: job progress derived from events; `goodput`: the breakdown of rank time;
+//!    `checkpoint_health`: failing checkpoints.
 //! 6. [`view`]: user-facing views of jobs and workers.
 //! 7. [`members`]: Raft group membership; `archive`: ended jobs; [`snapshot`]: the serialized
 //!    replicated state.
@@ -31,6 +32,7 @@
 //! - A job restarts from scratch only on explicit request.
 
 mod archive;
+mod checkpoint_health;
 pub mod coordinator;
 mod goodput;
 mod job_key;

@@ -58,6 +58,20 @@ impl Coordinator {
         Some(self.build_job_view(&name, &job, &progress))
     }
 
+    /// Returns the jobs whose checkpoints are failing.
+    #[must_use]
+    pub fn checkpoint_failures(&self) -> Vec<(String, v1::CheckpointFailureView)> {
+        let jobs = self.state().open_jobs();
+        jobs.filter_map(|(name, job)| {
+            let health = &self.job_progress(name)?.checkpoints;
+            Some((
+                name.to_string(),
+                health.failure_view(job, self.now.wall_ms)?,
+            ))
+        })
+        .collect()
+    }
+
     /// Returns a job's ledger, which records the steps that each world ran and the hashes needed to
     /// verify them. Returns `None` if no job has this name.
     #[must_use]
@@ -330,6 +344,8 @@ impl Coordinator {
             arrangement: self.arrangement(name, job).cloned(),
             owner: job.spec.owner.clone(),
             queue: Some(self.queue_view(name, job)),
+            last_checkpoint: progress.checkpoints.last_checkpoint(job),
+            checkpoint_failure: progress.checkpoints.failure_view(job, self.now.wall_ms),
             step_us: self
                 .current_tracker(name, job)
                 .map_or(0, |tracker| tracker.observed.speed.step_us),

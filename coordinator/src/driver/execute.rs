@@ -51,6 +51,7 @@ impl Driver {
                     self.log_event(&event);
                     self.components.event_files.append(key.to_string(), line);
                 }
+                Output::Printed(count) => self.components.logs.expect(&count.job, count.num_lines),
                 Output::Ack(ack) => {
                     // There are no receivers while no worker is connected.
                     let _ = self.acks.send(ack);

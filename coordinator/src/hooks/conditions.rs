@@ -39,6 +39,9 @@ pub(super) struct Conditions {
     states: BTreeMap<Key, ConditionState>,
     /// The workers that have connected to this leader. Other workers may have left long ago.
     known_workers: BTreeSet<String>,
+    /// The jobs whose failing checkpoints were reported, each with the number of checks since it
+    /// last had a failure.
+    failing_jobs: BTreeMap<String, u32>,
 }
 
 impl Conditions {
@@ -77,6 +80,23 @@ impl Conditions {
             }
         }
         messages
+    }
+
+    /// Runs one check of the jobs whose checkpoints are failing. A failure is reported at once,
+    /// because a rank has already given up a checkpoint.
+    pub(super) fn check_checkpoints(
+        &mut self,
+        failures: &[(String, v1::CheckpointFailureView)],
+    ) -> Vec<Message> {
+        self.failing_jobs.retain(|_, num_checks| {
+            *num_checks += 1;
+            *num_checks <= CHECKS_TO_CLEAR
+        });
+        let failures = failures.iter();
+        failures
+            .filter(|(job, _)| self.failing_jobs.insert(job.clone(), 0).is_none())
+            .map(|(job, view)| Message::from_checkpoint_failure(job, view))
+            .collect()
     }
 
     fn active_conditions(
@@ -141,6 +161,21 @@ impl Conditions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failing_checkpoints_are_reported_at_once_and_again_only_after_a_quiet_period() {
+        let failing = [("digits".to_owned(), v1::CheckpointFailureView::default())];
+        let mut conditions = Conditions::default();
+        let mut count = |times: u32, failures: &[_]| {
+            let checks = (0..times).flat_map(|_| conditions.check_checkpoints(failures));
+            checks.count()
+        };
+        assert_eq!(count(1, &failing), 1);
+        assert_eq!(count(2 * CHECKS_TO_CLEAR, &failing), 0);
+        assert_eq!(count(CHECKS_TO_CLEAR - 1, &[]) + count(1, &failing), 0);
+        assert_eq!(count(CHECKS_TO_CLEAR, &[]), 0);
+        assert_eq!(count(1, &failing), 1);
+    }
 
     #[test]
     fn persistent_condition_is_reported_once_and_again_if_it_recurs() {

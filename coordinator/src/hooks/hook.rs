@@ -3,12 +3,14 @@
 use std::str::FromStr;
 
 use muster_proto::event::{Event, EventKind};
+use muster_proto::v1;
 use serde_json::{Value, json};
 
 /// The conditions that a hook can subscribe to, by name.
-const CONDITION_NAMES: [(&str, Trigger); 5] = [
+const CONDITION_NAMES: [(&str, Trigger); 6] = [
     ("job-ended", Trigger::JobEnded),
     ("job-failed", Trigger::JobFailed),
+    ("checkpoint-failed", Trigger::CheckpointFailed),
     ("worker-gone", Trigger::WorkerGone),
     ("no-spare", Trigger::NoSpare),
     ("disk", Trigger::Disk),
@@ -21,6 +23,8 @@ pub enum Trigger {
     JobEnded,
     /// A job failed.
     JobFailed,
+    /// A job cannot write its checkpoints.
+    CheckpointFailed,
     /// A worker that is not being drained stopped responding.
     WorkerGone,
     /// The coordinators' Raft group will lose its quorum if one more member fails.
@@ -130,6 +134,18 @@ impl Message {
         let mut message = Self::new(trigger, time_ms, &event.job, &text);
         message.json["state"] = state.as_str().into();
         Some(message)
+    }
+
+    /// Returns the message for a job whose checkpoints are failing. Its time is that of the first
+    /// failure, so that the next leader's message has the same id.
+    pub(super) fn from_checkpoint_failure(job: &str, view: &v1::CheckpointFailureView) -> Self {
+        let failure = view.failure.clone().unwrap_or_default();
+        let text = format!("job {job}: {}", view.message);
+        let mut message = Self::new(Trigger::CheckpointFailed, failure.since_ms, job, &text);
+        message.json["reason"] = failure.reason.into();
+        let age_s = view.last_checkpoint_age_ms.map(|ms| ms as f64 / 1000.0);
+        message.json["last_checkpoint_age_s"] = age_s.into();
+        message
     }
 }
 

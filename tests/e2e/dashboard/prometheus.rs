@@ -93,7 +93,8 @@ fn alerts_and_grafana_panels_use_the_job_label_of_a_real_scrape() {
     let url = up.ready["dashboard"].as_str().unwrap();
     let prometheus = Prometheus::start(sandbox.path(), url.strip_prefix("http://").unwrap());
     let pause = failpoints.pause_at(0, 30);
-    let _ = up.run_ok(&["submit", "small.toml", "--set", "train.steps=60"]);
+    let settings = ["--set=train.steps=60", "--set=checkpoint.every_steps=1"];
+    let _ = up.run_ok(&["submit", "small.toml", settings[0], settings[1]]);
     let paused_rank = pause.wait("some steps", TIMEOUT);
 
     let with_deploy_config = &prometheus.labels(r#"muster_job_steps{scrape=""}"#, 1)[0];
@@ -133,7 +134,7 @@ fn alerts_and_grafana_panels_use_the_job_label_of_a_real_scrape() {
         }
         num_job_panels += 1;
     }
-    assert_eq!(num_job_panels, 4);
+    assert_eq!(num_job_panels, 6);
     drop(paused_rank);
     up.interrupt();
 }

@@ -374,6 +374,7 @@ impl CoordinatorProcess {
                             .send(self.node(), *stream, Message::Ack(ack.clone()));
                     }
                 }
+                Output::Printed(_) => unreachable!("simulated ranks print nothing"),
                 Output::Send { to, bytes } => self.send(to, bytes, env),
                 Output::SendSnapshot { to, index, bytes } => {
                     env.hit_failpoint(Failpoint::SendingSnapshot, self.node());

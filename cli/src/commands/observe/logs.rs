@@ -11,7 +11,7 @@ use muster_proto::v1;
 
 use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
-use crate::render::output::{print_colored, print_lines};
+use crate::render::output::{eprint_line, print_colored, print_lines};
 use crate::render::show;
 
 /// Print a job's events and the output of its ranks
@@ -65,6 +65,10 @@ impl Logs {
         };
         let mut lines = client.logs(request);
         while let Some(line) = lines.next().await? {
+            if line.num_missing > 0 {
+                eprint_line(&show::log(&line));
+                continue;
+            }
             let is_open = if self.json {
                 print_lines([json::log(&line).to_string()])
             } else {

@@ -262,3 +262,26 @@ fn labels_get_a_column_if_a_worker_has_any() {
         "{text}"
     );
 }
+
+#[test]
+fn failing_checkpoints_replace_the_age_of_the_last_one() {
+    let mut view = v1::JobView {
+        last_checkpoint: Some(v1::LastCheckpoint {
+            step: 400,
+            committed_ms: Some(10_000),
+        }),
+        ..Default::default()
+    };
+    let text = job(&view, 135);
+    assert!(
+        text.ends_with("\nlast checkpoint: step 400, 2m ago"),
+        "{text}"
+    );
+    view.checkpoint_failure = Some(v1::CheckpointFailureView {
+        message: "denied\n\u{1b}[2J".to_owned(),
+        ..Default::default()
+    });
+    for text in [job(&view, 135), jobs(&[view], 135, None)] {
+        assert!(text.ends_with(r" denied\n\u{1b}[2J"), "{text}");
+    }
+}

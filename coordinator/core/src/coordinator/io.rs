@@ -71,6 +71,8 @@ pub enum Input {
     },
     /// Rank 0 of a job reported a training step or an evaluation.
     Record(v1::StepRecord),
+    /// This coordinator has numbered and stored more lines of a job's output.
+    Printed(v1::OutputCount),
     /// The writes of an [`Output::Persist`] are durable.
     Persisted {
         /// The batch number from that output.
@@ -166,6 +168,8 @@ pub enum Output {
     /// Acknowledge a step or evaluation record to the rank that sent it. The record has been either
     /// committed to the log or permanently discarded.
     Ack(v1::RecordAck),
+    /// A job has printed this many lines. Fetch any that this member lacks from the others.
+    Printed(v1::OutputCount),
     /// Send a message to another member. It may be lost, delayed or duplicated.
     Send {
         /// The receiver.

@@ -99,7 +99,7 @@ impl PendingObservations {
         observations
             .filter_map(|observation| match observation.kind.as_ref()? {
                 Observed::Record(record) if with_steps => job_name(record.key.as_ref()),
-                Observed::Record(_) => None,
+                Observed::Record(_) | Observed::Output(_) => None,
                 Observed::Running(running) => job_name(running.key.as_ref()),
                 Observed::Lost(lost) => job_name(lost.key.as_ref()),
                 Observed::Arrangement(arrangement) => job_name(arrangement.key.as_ref()),

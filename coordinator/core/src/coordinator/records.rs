@@ -96,6 +96,10 @@ impl Coordinator {
             .push(Observed::WriteFailure(write_failure));
     }
 
+    pub(super) fn observe_output(&mut self, count: v1::OutputCount) {
+        self.observations.push(Observed::Output(count));
+    }
+
     /// Records the ranks of a new world whose processes are already running. This happens when the
     /// new world reuses processes from the previous one.
     pub(super) fn observe_ranks(&mut self, job: &JobName, world: &World) {
@@ -155,21 +159,27 @@ impl Coordinator {
         if let Some(proposal) = request {
             self.observations.mark_applied(proposal);
             // Decisions that were waiting for these observations can proceed.
-            let is_step = |observation: &v1::Observation| {
-                matches!(observation.kind, Some(Observed::Record(_)))
+            let is_routine = |observation: &v1::Observation| {
+                matches!(
+                    observation.kind,
+                    Some(Observed::Record(_) | Observed::Output(_))
+                )
             };
-            self.needs_decision |= !records.observed.iter().all(is_step) || self.is_deferred;
+            self.needs_decision |= !records.observed.iter().all(is_routine) || self.is_deferred;
         }
         for observation in records.observed {
             let Some(payload) = observation.kind else {
                 continue;
             };
-            if let Observed::Record(record) = payload {
-                self.apply_record(&record, outputs);
-                continue;
-            }
             let event_parts = match payload {
-                Observed::Record(_) => None,
+                Observed::Record(record) => {
+                    self.apply_record(&record, outputs);
+                    None
+                }
+                Observed::Output(count) => {
+                    self.apply_output_count(count, outputs);
+                    None
+                }
                 Observed::Running(v1::RankRunning {
                     key,
                     time,

@@ -6,6 +6,7 @@
 //! rolls back to a checkpoint or is submitted again.
 
 mod audits;
+mod checkpoint_health;
 mod checkpoints;
 mod clock;
 mod devices;

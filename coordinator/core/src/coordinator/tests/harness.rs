@@ -138,7 +138,7 @@ impl Harness {
                     Output::Event { event, .. } => self.events.push(event),
                     Output::Ack(ack) => self.acks.push(ack),
                     Output::Snapshot(taken) => self.snapshots.push(taken.snapshot),
-                    Output::LeadershipChanged(_) | Output::Members(_) => {}
+                    Output::LeadershipChanged(_) | Output::Members(_) | Output::Printed(_) => {}
                     Output::Send { .. }
                     | Output::SendSnapshot { .. }
                     | Output::Discard { .. }

@@ -1,0 +1,114 @@
+//! The format of a job's log files: one JSON object per line of output.
+
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::path::{Path, PathBuf};
+
+use muster_proto::v1;
+use serde::{Deserialize, Serialize};
+
+/// The number of bytes that are read first from the end of a file.
+const TAIL_BYTES: u64 = 16 << 10;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct StoredLine {
+    time: f64,
+    /// The generation (sequence number) of the job's process group that the rank belonged to.
+    generation: u64,
+    rank: u32,
+    text: String,
+    /// The line's sequence number within the job, starting at 1.
+    seq: u64,
+}
+
+pub(super) fn encode(record: &v1::LogRecord) -> io::Result<Vec<u8>> {
+    let line = StoredLine {
+        time: record.time,
+        generation: record.generation,
+        rank: record.rank,
+        text: record.text.clone(),
+        seq: record.seq,
+    };
+    let mut text = serde_json::to_vec(&line).map_err(io::Error::other)?;
+    text.push(b'\n');
+    Ok(text)
+}
+
+/// Returns the last lines of a job's files, oldest first. They include the last line and all lines
+/// from number `from`. `paths` has the newest file first.
+pub(super) fn read_tail(paths: &[PathBuf], from: u64) -> io::Result<Vec<v1::LogRecord>> {
+    let mut records = Vec::new();
+    for path in paths {
+        let mut older = read_file_tail(path, from)?;
+        older.append(&mut records);
+        records = older;
+        if reaches(&records, from) {
+            break;
+        }
+    }
+    Ok(records)
+}
+
+fn read_file_tail(path: &Path, from: u64) -> io::Result<Vec<v1::LogRecord>> {
+    let mut file = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        file => file?,
+    };
+    let len = file.metadata()?.len();
+    let mut num_bytes = if from <= 1 { len } else { TAIL_BYTES };
+    loop {
+        let mut bytes = Vec::new();
+        file.seek(SeekFrom::Start(len.saturating_sub(num_bytes)))?;
+        file.read_to_end(&mut bytes)?;
+        let lines = bytes.split(|byte| *byte == b'\n');
+        // Skip a line that the tail cuts, or that was only partly written before a crash.
+        let records: Vec<_> = lines.filter_map(decode).collect();
+        if num_bytes >= len || reaches(&records, from) {
+            return Ok(records);
+        }
+        num_bytes *= 8;
+    }
+}
+
+fn reaches(records: &[v1::LogRecord], from: u64) -> bool {
+    records.first().is_some_and(|first| first.seq <= from)
+}
+
+fn decode(bytes: &[u8]) -> Option<v1::LogRecord> {
+    let line: StoredLine = serde_json::from_slice(bytes).ok()?;
+    Some(v1::LogRecord {
+        rank: line.rank,
+        time: line.time,
+        text: line.text,
+        generation: line.generation,
+        seq: line.seq,
+        num_missing: 0,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tail_reaches_the_requested_line_in_either_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let paths = ["current", "rotated"].map(|name| folder.path().join(name));
+        for (path, numbers) in paths.iter().zip([101..201, 1..101]) {
+            let record = |seq| v1::LogRecord {
+                seq,
+                text: "x".repeat(5000),
+                ..Default::default()
+            };
+            let lines = numbers.flat_map(|seq| encode(&record(seq)).unwrap());
+            std::fs::write(path, lines.collect::<Vec<u8>>()).unwrap();
+        }
+        for (from, expected_first) in [(0, 1..=1), (95, 2..=95), (190, 102..=190), (999, 191..=200)]
+        {
+            let tail = read_tail(&paths, from).unwrap();
+            let numbers: Vec<u64> = tail.iter().map(|line| line.seq).collect();
+            assert!(expected_first.contains(&numbers[0]), "{from}: {numbers:?}");
+            assert_eq!(numbers, Vec::from_iter(numbers[0]..=200));
+        }
+    }
+}
