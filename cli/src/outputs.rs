@@ -10,8 +10,8 @@ use muster_client::Client;
 use muster_cluster::text::format_count;
 use muster_program::snapshot::{hash_file, name_some};
 use muster_proto::convert;
-use muster_rank::OutputsSummary;
-use muster_storage::archive;
+use muster_rank::{OutputsSummary, ProgramFolder};
+use muster_storage::{archive, durable, is_network_file_system};
 
 use crate::failure::Failure;
 use crate::render::output::eprint_line;
@@ -31,7 +31,8 @@ pub(crate) struct Collected {
     pub(crate) files: Vec<PathBuf>,
     /// The submitter's folder.
     pub(crate) program_folder: String,
-    /// The workers that have no working directory for the job, because they have that folder.
+    /// The workers that have no working directory for the job, and share that folder with this
+    /// machine.
     pub(crate) shared_workers: Vec<String>,
     /// One message for each worker or file that was left out.
     pub(crate) problems: Vec<String>,
@@ -102,7 +103,15 @@ pub(crate) async fn collect(
     };
     // A job without a snapshot always runs in the submitter's folder.
     if spec.iter().all(|spec| spec.inputs().next().is_none()) {
-        collected.shared_workers = workers.into_iter().map(str::to_owned).collect();
+        let workers: Vec<String> = workers.into_iter().map(str::to_owned).collect();
+        match workers.is_empty() || Path::new(folder).is_dir() {
+            true => collected.shared_workers = workers,
+            false => collected.problems.push(format!(
+                "job {job} was submitted without a snapshot and ran in {folder} on {}, which this \
+                 machine does not have; copy its files from there",
+                name_some(&workers)
+            )),
+        }
         return Ok(collected);
     }
     let nodes = client.nodes().await?.nodes;
@@ -120,22 +129,28 @@ pub(crate) async fn collect(
         .map_or(&[][..], |world| &world.ranks[..]);
     let mut versions = Versions::new();
     for (number, worker) in workers.into_iter().enumerate() {
+        let report_missing = |problem: String, problems: &mut Vec<String>| {
+            // A job on spot machines loses workers as a matter of course.
+            match last_ranks.iter().any(|rank| rank.worker == worker) {
+                true => problems.push(problem),
+                false => eprint_line(&format!("warning: {problem}; it had left the job earlier")),
+            }
+        };
         if !nodes
             .iter()
             .any(|node| node.worker == worker && node.connected)
         {
             let problem = format!("worker {worker} is offline, so any files on it are missing");
-            // A job on spot machines loses workers as a matter of course.
-            match last_ranks.iter().any(|rank| rank.worker == worker) {
-                true => collected.problems.push(problem),
-                false => eprint_line(&format!("warning: {problem}; it had left the job earlier")),
-            }
+            report_missing(problem, &mut collected.problems);
             continue;
         }
         let into = staging.path().join(number.to_string());
         match fetch(client, job, worker, &into, &mut collected.problems).await {
-            Ok(None) => collected.shared_workers.push(worker.to_owned()),
-            Ok(Some(names)) => {
+            Ok(Fetched::NoWorkFolder(summary)) => match check_shared(&summary, worker, folder) {
+                Ok(()) => collected.shared_workers.push(worker.to_owned()),
+                Err(problem) => report_missing(problem, &mut collected.problems),
+            },
+            Ok(Fetched::Files(names)) => {
                 for name in names {
                     let version = (worker, into.join(&name));
                     versions.entry(name).or_default().push(version);
@@ -147,6 +162,7 @@ pub(crate) async fn collect(
             }
         }
     }
+    durable::sync_tree(staging.path()).map_err(failed)?;
     for (name, staged) in merge(&versions).map_err(failed)? {
         match place(staged, destination, &name, may_overwrite) {
             Ok(()) => collected.files.push(name),
@@ -156,21 +172,58 @@ pub(crate) async fn collect(
             }
         }
     }
+    durable::sync_names(destination, &collected.files).map_err(failed)?;
     Ok(collected)
+}
+
+/// Checks that a worker without a working directory has the same `folder` as this machine, so that
+/// there is nothing to download. Otherwise returns what is known about the job's files.
+fn check_shared(summary: &OutputsSummary, worker: &str, folder: &str) -> Result<(), String> {
+    let path = summary.missing_folder.as_deref();
+    let path = path.unwrap_or("work-UID/JOB-ID/files");
+    let remedy = "restore that directory from a backup, or submit the job again";
+    match &summary.program_folder {
+        ProgramFolder::Found(origin)
+            if origin.is(folder.as_ref(), is_network_file_system(folder.as_ref())) =>
+        {
+            Ok(())
+        }
+        ProgramFolder::Found(_) => Err(format!(
+            "worker {worker} has no working directory {path}, and does not share its folder \
+             {folder} with this machine; if the job ran in that folder, copy its files from there, \
+             and otherwise {remedy}"
+        )),
+        ProgramFolder::Missing => Err(format!(
+            "the job's files on worker {worker} are gone: it has neither the working directory \
+             {path} nor {folder}. If the job has started there, the worker was reinstalled, its \
+             MUSTER_WORK was changed or the directory was deleted; {remedy}"
+        )),
+        ProgramFolder::Unknown => Err(format!(
+            "worker {worker} has no working directory {path}, and it or the coordinator is too old \
+             to tell whether the job ran in {folder}; look for the files there"
+        )),
+    }
+}
+
+/// The reply of one worker.
+enum Fetched {
+    /// The names of the files that were unpacked and verified.
+    Files(Vec<PathBuf>),
+    NoWorkFolder(OutputsSummary),
 }
 
 /// The workers that have each file, with the path of their copy.
 type Versions<'a> = BTreeMap<PathBuf, Vec<(&'a str, PathBuf)>>;
 
-/// Unpacks a worker's outputs and returns their names, or `None` if it has no working directory.
-/// Adds a message to `problems` for each file that the worker could not read.
+/// Unpacks a worker's outputs. Adds a message to `problems` for each file that the worker could not
+/// read.
 async fn fetch(
     client: &Client,
     job: &str,
     worker: &str,
     into: &Path,
     problems: &mut Vec<String>,
-) -> io::Result<Option<Vec<PathBuf>>> {
+) -> io::Result<Fetched> {
     let mut file = tempfile::tempfile_in(into.parent().unwrap_or(into))?;
     let downloaded = client.download_outputs(job, worker, &mut file).await;
     downloaded.map_err(io::Error::other)?;
@@ -178,10 +231,10 @@ async fn fetch(
     if let Some(error) = summary.error {
         return Err(io::Error::other(error));
     }
-    let Some(folder) = summary.folder else {
-        return Ok(None);
+    let Some(folder) = &summary.folder else {
+        return Ok(Fetched::NoWorkFolder(summary));
     };
-    if let Some(names) = summary.skipped {
+    if let Some(names) = &summary.skipped {
         eprint_line(&format!(
             "warning: skipped links and special files in {folder} on {worker}: {names}"
         ));
@@ -191,12 +244,20 @@ async fn fetch(
     let files = entries.filter(|(_, metadata)| metadata.is_file());
     let mut names: Vec<PathBuf> = files.map(|(name, _)| name).collect();
     names.retain(|name| !summary.unread.contains_key(&*name.to_string_lossy()));
+    if let Some(expected) = &summary.digest
+        && *expected != archive::digest(into, &names)?
+    {
+        return Err(io::Error::other(
+            "the saved files differ from those that it sent; try again, or choose an --output on \
+             another disk",
+        ));
+    }
     for (name, reason) in &summary.unread {
         problems.push(format!(
             "cannot read {name} in {folder} on {worker}: {reason}"
         ));
     }
-    Ok(Some(names))
+    Ok(Fetched::Files(names))
 }
 
 /// Returns the final name of each staged file. Identical copies become one file.
@@ -226,7 +287,7 @@ fn merge<'a>(versions: &'a Versions<'_>) -> io::Result<Vec<(PathBuf, &'a Path)>>
 
 /// Moves a staged file to `destination/name`.
 fn place(staged: &Path, destination: &Path, name: &Path, may_overwrite: bool) -> io::Result<()> {
-    fs::create_dir_all(destination)?;
+    durable::create_folder(destination, 0o777)?;
     archive::create_dirs(destination, name.parent().unwrap_or(Path::new("")))?;
     let path = destination.join(name);
     if !may_overwrite && path.symlink_metadata().is_ok() {
@@ -238,4 +299,33 @@ fn place(staged: &Path, destination: &Path, name: &Path, may_overwrite: bool) ->
         };
     }
     fs::rename(staged, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_program::snapshot::Origin;
+
+    use super::*;
+
+    #[test]
+    fn files_are_already_there_only_if_the_worker_has_this_very_folder() {
+        let [here, elsewhere] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let found = |folder: &Path| ProgramFolder::Found(Origin::of(folder, []).unwrap());
+        let check = |program_folder| {
+            let summary = OutputsSummary {
+                program_folder,
+                ..OutputsSummary::default()
+            };
+            check_shared(&summary, "w", here.path().to_str().unwrap())
+        };
+        assert_eq!(check(found(here.path())), Ok(()));
+        for (program_folder, expected) in [
+            (found(elsewhere.path()), "does not share its folder"),
+            (ProgramFolder::Missing, "are gone"),
+            (ProgramFolder::Unknown, "too old"),
+        ] {
+            let problem = check(program_folder).unwrap_err();
+            assert!(problem.contains(expected), "{problem}");
+        }
+    }
 }

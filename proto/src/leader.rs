@@ -98,6 +98,19 @@ impl LeaderResolver {
         })
     }
 
+    /// Replaces the configured addresses, unless the list is empty. The current address stays the
+    /// same until a call to it fails.
+    pub fn set_addresses(&mut self, configured: Vec<String>) {
+        if configured.is_empty() || configured == self.configured {
+            return;
+        }
+        let current = self.current().to_owned();
+        let index = configured.iter().position(|address| *address == current);
+        self.index = index.unwrap_or(configured.len() - 1);
+        self.redirect = index.is_none().then_some(current);
+        self.configured = configured;
+    }
+
     /// Returns the address to call next.
     #[must_use]
     pub fn current(&self) -> &str {
@@ -227,6 +240,20 @@ mod tests {
         assert_eq!(resolver.record_rejection(Some("b:1")), Retry::Immediately);
         assert_eq!(resolver.record_rejection(Some("a:1")), Retry::AfterDelay);
         assert_eq!(resolver.current(), "c:1");
+    }
+
+    #[test]
+    fn new_addresses_are_tried_once_the_current_one_fails() {
+        let mut resolver = resolver(&["a:1"]);
+        for (addresses, current, next) in [
+            (["a:1", "b:1"], "a:1", "b:1"),
+            (["c:1", "d:1"], "b:1", "c:1"),
+        ] {
+            resolver.set_addresses(addresses.map(str::to_owned).to_vec());
+            assert_eq!(resolver.current(), current);
+            assert_eq!(resolver.record_failure(), Retry::AfterDelay);
+            assert_eq!(resolver.current(), next);
+        }
     }
 
     #[test]

@@ -1,11 +1,10 @@
 //! Files that only their owner can read.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::Write as _;
-use std::os::unix::fs::{
-    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
-};
+use std::fs::{self, OpenOptions};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
+
+use muster_storage::durable;
 
 use crate::error::Error;
 
@@ -14,8 +13,7 @@ use crate::error::Error;
 /// # Errors
 /// Returns an error if a folder cannot be created.
 pub fn create_private_folder(folder: &Path) -> Result<(), Error> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-    created.map_err(Error::io(folder))
+    durable::create_folder(folder, 0o700).map_err(Error::io(folder))
 }
 
 /// Removes all permissions but `allowed` from a file or folder. A symbolic link is left unchanged,
@@ -48,14 +46,7 @@ pub fn write_private(path: &Path, text: &str) -> Result<(), Error> {
     let folder = path.parent().filter(|parent| *parent != Path::new(""));
     let folder = folder.unwrap_or(Path::new("."));
     create_private_folder(folder)?;
-    let write = || {
-        let mut file = tempfile::NamedTempFile::new_in(folder)?;
-        file.write_all(text.as_bytes())?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        File::open(folder)?.sync_all()
-    };
-    write().map_err(Error::io(path))
+    durable::write(path, text.as_bytes()).map_err(Error::io(path))
 }
 
 /// Reads a file that holds a key. Returns `None` if it does not exist.

@@ -7,6 +7,7 @@
 
 mod select;
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
@@ -34,24 +35,30 @@ pub fn pack(root: &Path, files: &[PathBuf], out: impl Write) -> io::Result<()> {
     builder.into_inner()?.flush()
 }
 
+/// The result of [`pack_readable`].
+#[derive(Debug)]
+pub struct Packed {
+    /// The files that could not be read. The reader must discard any entry for one of them.
+    pub failures: Vec<(PathBuf, io::Error)>,
+    /// The [`digest`] of the other files, as they were read.
+    pub digest: String,
+}
+
 /// Writes an archive of regular files that may change meanwhile, and omits those that have vanished.
-/// Returns the files that could not be read. The reader must discard any entry for one of them.
 ///
 /// # Errors
 /// Returns an error if a name leaves `root`, or reading or writing fails in the middle of a file.
-pub fn pack_readable(
-    root: &Path,
-    files: &[PathBuf],
-    out: impl Write,
-) -> io::Result<Vec<(PathBuf, io::Error)>> {
+pub fn pack_readable(root: &Path, files: &[PathBuf], out: impl Write) -> io::Result<Packed> {
     let (mut builder, mut failures) = (tar::Builder::new(out), Vec::new());
+    let mut hashes = BTreeMap::new();
     for name in files {
         check_name(name)?;
         match File::open(root.join(name)) {
             Ok(file) => {
                 let appended = append_file(&mut builder, name, file);
-                if !appended.map_err(|error| with_path(&root.join(name), &error))? {
-                    failures.push((name.clone(), invalid(SHRANK)));
+                match appended.map_err(|error| with_path(&root.join(name), &error))? {
+                    Some(hash) => _ = hashes.insert(name, hash),
+                    None => failures.push((name.clone(), invalid(SHRANK))),
                 }
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -59,7 +66,31 @@ pub fn pack_readable(
         }
     }
     builder.into_inner()?.flush()?;
-    Ok(failures)
+    let digest = combine(&hashes);
+    Ok(Packed { failures, digest })
+}
+
+/// Returns a hash of the names and contents of `files`, which are relative to `root`.
+///
+/// # Errors
+/// Returns an error that names a file which cannot be read.
+pub fn digest(root: &Path, files: &[PathBuf]) -> io::Result<String> {
+    let mut hashes = BTreeMap::new();
+    for name in files {
+        let (path, mut hasher) = (root.join(name), blake3::Hasher::new());
+        let hash = File::open(&path).and_then(|file| Ok(hasher.update_reader(file)?.finalize()));
+        hashes.insert(name, hash.map_err(|error| with_path(&path, &error))?);
+    }
+    Ok(combine(&hashes))
+}
+
+fn combine(hashes: &BTreeMap<&PathBuf, blake3::Hash>) -> String {
+    let mut hasher = blake3::Hasher::new();
+    for (name, hash) in hashes {
+        hasher.update(name.as_os_str().as_encoded_bytes());
+        hasher.update(&[0]).update(hash.as_bytes());
+    }
+    hasher.finalize().to_hex().to_string()
 }
 
 /// Unpacks an untrusted archive into a directory, which is created if necessary. No existing file
@@ -145,24 +176,36 @@ fn append(builder: &mut tar::Builder<impl Write>, root: &Path, name: &Path) -> i
         return Err(invalid("not a regular file"));
     }
     match append_file(builder, name, File::open(path)?)? {
-        true => Ok(()),
-        false => Err(invalid(SHRANK)),
+        Some(_) => Ok(()),
+        None => Err(invalid(SHRANK)),
     }
 }
 
-/// Appends a file. Returns false if it shrank meanwhile, so that its entry is padded with zeros.
+/// A reader that hashes what passes through it.
+struct Hashing<R>(R, blake3::Hasher);
+
+impl<R: Read> Read for Hashing<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.0.read(buffer)?;
+        self.1.update(&buffer[..length]);
+        Ok(length)
+    }
+}
+
+/// Appends a file, and returns its hash. Returns `None` if it shrank meanwhile, so that its entry
+/// is padded with zeros.
 fn append_file(
     builder: &mut tar::Builder<impl Write>,
     name: &Path,
     file: File,
-) -> io::Result<bool> {
+) -> io::Result<Option<blake3::Hash>> {
     let metadata = file.metadata()?;
     let (is_executable, size) = (metadata.permissions().mode() & 0o100 != 0, metadata.len());
     let mut header = header(EntryType::Regular, is_executable, size);
-    let mut contents = file.take(size);
+    let mut contents = Hashing(file.take(size), blake3::Hasher::new());
     let padded = (&mut contents).chain(io::repeat(0)).take(size);
     builder.append_data(&mut header, name, padded)?;
-    Ok(contents.limit() == 0)
+    Ok((contents.0.limit() == 0).then(|| contents.1.finalize()))
 }
 
 fn header(kind: EntryType, is_executable: bool, size: u64) -> Header {
@@ -286,10 +329,14 @@ mod tests {
         fs::write(root.join("a"), "text").unwrap();
         symlink("cycle", root.join("cycle")).unwrap();
         let (names, mut archive) = (["gone", "cycle", "a"].map(PathBuf::from), Vec::new());
-        let failures = pack_readable(root, &names, &mut archive).unwrap();
-        let failed: Vec<PathBuf> = failures.into_iter().map(|(name, _)| name).collect();
+        let result = pack_readable(root, &names, &mut archive).unwrap();
+        let failed: Vec<PathBuf> = result.failures.into_iter().map(|(name, _)| name).collect();
         assert_eq!(failed, [PathBuf::from("cycle")]);
         assert_eq!(archive, packed(root, &["a"]).unwrap());
+        assert_eq!(digest(root, &names[2..]).unwrap(), result.digest);
+        assert_ne!(digest(root, &[]).unwrap(), result.digest);
+        fs::write(root.join("a"), "next").unwrap();
+        assert_ne!(digest(root, &names[2..]).unwrap(), result.digest);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::durable::{self, or_current};
 use crate::error::Error;
 use crate::store::{Children, Object, Store, check_name};
 
@@ -192,14 +193,6 @@ fn object(name: String, metadata: &Metadata) -> Object {
     }
 }
 
-/// Replaces the empty path, which is the parent of a bare file name.
-fn or_current(folder: &Path) -> &Path {
-    match folder.as_os_str().is_empty() {
-        true => Path::new("."),
-        false => folder,
-    }
-}
-
 fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -212,29 +205,12 @@ fn remove(path: &Path) -> Result<(), Error> {
     removed.map(drop).map_err(Error::at("remove", path))
 }
 
-/// Creates a folder and its missing ancestors, and syncs them so that they survive a power loss.
 fn create_durably(folder: &Path) -> Result<(), Error> {
-    let missing: Vec<&Path> = folder
-        .ancestors()
-        .take_while(|path| !path.exists())
-        .collect();
-    fs::create_dir_all(folder).map_err(Error::at("create folder", folder))?;
-    missing
-        .into_iter()
-        .filter_map(Path::parent)
-        .try_for_each(sync_folder)
+    durable::create_folder(folder, 0o777).map_err(Error::at("create folder", folder))
 }
 
-/// Syncs a folder's directory entries to disk.
 fn sync_folder(folder: &Path) -> Result<(), Error> {
-    let folder = or_current(folder);
-    match File::open(folder).and_then(|folder| folder.sync_all()) {
-        // File systems that do not support syncing a directory return `InvalidInput`.
-        Err(error) if error.kind() != io::ErrorKind::InvalidInput => {
-            Err(Error::at("sync folder", folder)(error))
-        }
-        _ => Ok(()),
-    }
+    durable::sync_folder(folder).map_err(Error::at("sync folder", or_current(folder)))
 }
 
 /// Creates a temporary file for `name`. A killed process with the same process id may have left a

@@ -2,12 +2,14 @@
 //!
 //! [`open()`] returns the [`Store`] at a path or URL. A write that has returned is durable and
 //! atomic, every request to a bucket has a time limit, and no error contains a secret. A process
-//! that opens no URL starts no threads and loads no certificates.
+//! that opens no URL starts no threads and loads no certificates. Other local files are made
+//! durable with [`durable`].
 
 pub mod archive;
 mod bucket;
 pub mod cache;
 mod credentials;
+pub mod durable;
 mod error;
 mod file_system;
 mod folder;

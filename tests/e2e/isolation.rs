@@ -73,6 +73,7 @@ pub(crate) fn start_worker(cluster: &mut Cluster, name: &str, uid: u32, state: &
         .env("MUSTER_TOKEN", cluster.token("worker", &[]))
         .env("WORKER_PASSWORD", "private")
         .env("NCCL_DEBUG", "WARN")
+        .envs(cluster.environment.clone())
         .current_dir(cluster.sandbox.path());
     cluster.spawn(name, &mut command).id()
 }

@@ -4,9 +4,13 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod leftovers;
+
 use std::time::Duration;
 
-use muster_tests::{Cluster, Failpoints, Signal, baseline_hashes, eventually, list_processes};
+use muster_tests::{
+    Cluster, Failpoints, Group, Signal, baseline_hashes, eventually, list_processes,
+};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -181,4 +185,27 @@ fn second_daemon_cannot_use_the_same_state_folder() {
     let expected = format!("in use by another worker (pid {first})");
     let log = log(&cluster, "a");
     assert!(log.contains(&expected), "{log}");
+}
+
+#[test]
+fn restarted_daemon_finds_the_group_while_its_join_address_is_down() {
+    let mut group = Group::new(BINARY, 3);
+    let start_worker = |group: &mut Group| {
+        let first = group.address(1).to_owned();
+        let all = std::mem::replace(&mut group.cluster.address, first);
+        let daemon = start_daemon(&mut group.cluster, "a", LONG_ORPHAN_MS);
+        group.cluster.address = all;
+        daemon
+    };
+    let daemon = start_worker(&mut group);
+    let members = group.cluster.sandbox.state_dir().join("a/coordinators");
+    eventually(TIMEOUT, "the worker to store the members", || {
+        members.exists().then_some(())
+    });
+    kill_daemon(&mut group.cluster, daemon);
+    group.kill(1);
+    let _ = group.leader_other_than(1);
+    start_worker(&mut group);
+    group.cluster.submit("small.toml", &["workers.max=1"]);
+    wait_for_step(&group.cluster, 1);
 }

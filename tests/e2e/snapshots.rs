@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod downloads;
+mod power_loss;
 mod shared;
 
 use std::fs;
@@ -215,6 +216,35 @@ fn resubmission_keeps_an_output_that_its_snapshot_replaces() {
     let _ = cluster.run_ok(&["drain", "w", "--undo"]);
     let log = wait_for_log(&cluster, "found older newer");
     assert_contains(&log, &["the new snapshot replaces ckpt"]);
+}
+
+#[test]
+fn fresh_submission_starts_in_a_new_directory_and_keeps_the_earlier_one() {
+    let mut cluster = cluster();
+    let script = "echo run $N found $(cat ckpt 2> /dev/null) end; echo $N > ckpt";
+    write(&cluster, &[("job.toml", JOB), ("run.sh", script)]);
+    start_worker(&mut cluster, "w");
+    cluster.wait_for_workers(1);
+    let run = |number: u32, flags: &[&str], expected: &str| {
+        let _ = cluster.run_ok(&["drain", "w"]);
+        write(
+            &cluster,
+            &[("run.sh", &script.replace("$N", &number.to_string()))],
+        );
+        let notices = submit(&cluster, flags);
+        hide_project(&cluster);
+        let _ = cluster.run_ok(&["drain", "w", "--undo"]);
+        let _ = cluster.run_ok(&["wait", "p"]);
+        restore_project(&cluster);
+        notices + &wait_for_log(&cluster, expected)
+    };
+    run(1, &[], "run 1 found end");
+    let output = run(2, &["--fresh"], "run 2 found end");
+    assert_contains(&output, &["--fresh deletes none"]);
+    let (_, rest) = output.split_once("earlier files are kept in ").unwrap();
+    let earlier = Path::new(rest.split_whitespace().next().unwrap());
+    run(3, &[], "run 3 found 2 end");
+    assert_eq!(fs::read_to_string(earlier.join("ckpt")).unwrap(), "1\n");
 }
 
 #[test]

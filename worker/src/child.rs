@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::isolation::Refusal;
+use crate::leftovers::Leftovers;
 use crate::log_forwarder::LogForwarder;
 use crate::masking::MASK_ENV_VAR;
 use crate::memory::OomDetector;
@@ -137,9 +138,12 @@ pub(crate) async fn run(
                 let _ = supervisor.events.send(TaskEvent::Started { key, pid });
             }
             let mask = mask.map(RankProcess::Child);
-            supervisor
-                .supervise(RankProcess::Child(rank), mask, tail)
-                .await
+            let process = RankProcess::Child(rank);
+            let exit = supervisor.supervise(process, mask, tail).await;
+            if exit.exit_code != Some(0) {
+                kill_leftovers(&key, token, &launch);
+            }
+            exit
         }
         Err(Refusal::Temporary(reason)) => Exit {
             reason: format!("failed to start: {reason}"),
@@ -214,7 +218,15 @@ pub(crate) async fn adopt(
             }
         }
     };
+    kill_leftovers(&key, token, &launch);
     supervisor.report_exit(key, exit);
+}
+
+/// Kills the processes that have outlived a rank. This runs in the background, because recovery
+/// waits for the exit report.
+fn kill_leftovers(key: &v1::RankKey, token: String, launch: &LaunchOptions) {
+    let leftovers = Leftovers::new(key, token, &launch.logs);
+    tokio::task::spawn_blocking(move || leftovers.kill());
 }
 
 impl Supervisor {

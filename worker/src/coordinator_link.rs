@@ -4,6 +4,7 @@
 //! coordinator is the leader.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use muster_cluster::error_chain;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::host::{self, HostOptions};
+use crate::members::Members;
 use crate::task_event::{EventSender, LogSender, TaskEvent};
 
 /// The initial delay between connection attempts; it doubles up to [`MAX_BACKOFF`].
@@ -38,9 +40,13 @@ const MAX_QUEUED_LINES: usize = 4096;
 
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
+/// Inspects a coordinator's first message, and returns the reason if the worker must disconnect.
+type OnWelcome<'a> = dyn Fn(&v1::Welcome) -> Result<(), String> + Sync + 'a;
+
 /// Stays connected to the leader until `cancel` is cancelled.
 pub(crate) async fn maintain_connection(
     mut resolver: LeaderResolver,
+    members: Arc<Members>,
     connector: Connector,
     host: HostOptions,
     events: EventSender,
@@ -50,13 +56,18 @@ pub(crate) async fn maintain_connection(
     let mut disconnected_since = Instant::now();
     let mut last_warning = None::<Instant>;
     let mut has_renewed = false;
+    resolver.set_addresses(members.candidates());
+    // The address whose redirects have led to the current one.
+    let mut origin = resolver.current().to_owned();
     loop {
         let address = resolver.current().to_owned();
         let start = Instant::now();
+        let on_welcome = |welcome: &v1::Welcome| members.learn(welcome, &origin, &address);
         let outcome = tokio::select! {
             () = cancel.cancelled() => return,
-            outcome = connect(&resolver, &connector, &host, &events) => outcome,
+            outcome = connect(&resolver, &connector, &host, &events, &on_welcome) => outcome,
         };
+        resolver.set_addresses(members.candidates());
         let status = match outcome {
             // The worker was connected, so retry soon.
             Ok(status) => {
@@ -84,7 +95,9 @@ pub(crate) async fn maintain_connection(
         } else if matches!(
             status.code(),
             Code::PermissionDenied | Code::Unauthenticated
-        ) {
+        ) // Without TLS, a refusal at a learned address may come from another cluster.
+            && (connector.is_secure() || members.is_configured(&origin))
+        {
             // A worker with running ranks keeps retrying. Another user's coordinator may have taken
             // the port while this worker's coordinator was down.
             let _ = events.send(TaskEvent::PermissionDenied(status.message().to_owned()));
@@ -97,6 +110,7 @@ pub(crate) async fn maintain_connection(
             );
             continue;
         }
+        resolver.current().clone_into(&mut origin);
         if last_warning.is_none_or(|time| time.elapsed() > WARN_INTERVAL) {
             last_warning = Some(Instant::now());
             let seconds = disconnected_since.elapsed().as_secs();
@@ -121,6 +135,7 @@ async fn connect(
     connector: &Connector,
     host: &HostOptions,
     events: &EventSender,
+    on_welcome: &OnWelcome<'_>,
 ) -> Result<Status, Status> {
     let clients = Clients {
         control: client(resolver, connector).await?,
@@ -146,6 +161,7 @@ async fn connect(
     let outcome = run_streams(
         clients,
         events,
+        on_welcome,
         control_receiver,
         records_receiver,
         is_closed_by_worker,
@@ -176,15 +192,20 @@ async fn client(
         let identity = connector.login().and_then(|login| login.path());
         match (Mismatch::find(&error), identity) {
             // A wrong clock often corrects itself after a boot, so it is not a reason to exit.
-            (Some(mismatch @ (Mismatch::Plaintext | Mismatch::ForeignCluster)), Some(identity))
-                if !resolver.has_fallback() =>
-            {
-                Status::unauthenticated(format!(
-                    "cannot trust the coordinator at {}: {mismatch}. To leave the worker's \
+            (Some(mismatch @ (Mismatch::Plaintext | Mismatch::ForeignCluster)), Some(identity)) => {
+                let code = match resolver.has_fallback() {
+                    true => Code::Unavailable,
+                    false => Code::Unauthenticated,
+                };
+                Status::new(
+                    code,
+                    format!(
+                        "cannot trust the coordinator at {}: {mismatch}. To leave the worker's \
                      previous cluster, remove {}",
-                    resolver.current(),
-                    identity.display()
-                ))
+                        resolver.current(),
+                        identity.display()
+                    ),
+                )
             }
             _ => Status::unavailable(error_chain(&error)),
         }
@@ -195,6 +216,7 @@ async fn client(
 async fn run_streams(
     mut clients: Clients,
     events: &EventSender,
+    on_welcome: &OnWelcome<'_>,
     control: mpsc::UnboundedReceiver<v1::from_worker::Message>,
     records: mpsc::UnboundedReceiver<v1::StepRecord>,
     is_closed_by_worker: impl Fn() -> bool,
@@ -216,7 +238,10 @@ async fn run_streams(
     // Wait until the stream is accepted: lines sent to a coordinator that rejects it would be lost.
     let accepts_logs = TaskEvent::AcceptsLogs(LogSender(lines));
     events.send(accepts_logs).map_err(|_| shutting_down())?;
-    let (control, bulk) = (read_directives(directives, events), read_acks(acks, events));
+    let (control, bulk) = (
+        read_directives(directives, events, on_welcome),
+        read_acks(acks, events),
+    );
     Ok(wait_for_close(control, bulk, is_closed_by_worker).await)
 }
 
@@ -262,12 +287,21 @@ async fn wait_for_accept<T>(
     }
 }
 
-async fn read_directives(mut directives: Streaming<v1::ToWorker>, events: &EventSender) -> Status {
+async fn read_directives(
+    mut directives: Streaming<v1::ToWorker>,
+    events: &EventSender,
+    on_welcome: &OnWelcome<'_>,
+) -> Status {
     loop {
         match directives.message().await {
             Ok(Some(v1::ToWorker {
                 message: Some(message),
             })) => {
+                if let v1::to_worker::Message::Welcome(welcome) = &message
+                    && let Err(reason) = on_welcome(welcome)
+                {
+                    return Status::unavailable(reason);
+                }
                 if events.send(TaskEvent::FromCoordinator(message)).is_err() {
                     return shutting_down();
                 }

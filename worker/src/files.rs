@@ -26,6 +26,7 @@ use tokio::sync::mpsc;
 
 use crate::child::LaunchOptions;
 use crate::host::HostOptions;
+use crate::members::Members;
 use crate::options::Options;
 use holder::Status;
 use transfers::Transfers;
@@ -43,6 +44,7 @@ pub(crate) struct Files {
     worker: String,
     store: FileStore,
     resolver: LeaderResolver,
+    members: Arc<Members>,
     launch: LaunchOptions,
     status: Arc<Status>,
 }
@@ -51,12 +53,14 @@ impl Files {
     pub(crate) fn new(
         options: &Options,
         resolver: LeaderResolver,
+        members: Arc<Members>,
         launch: LaunchOptions,
     ) -> Arc<Self> {
         Arc::new(Self {
             worker: options.name.clone(),
             store: FileStore::open(launch.state_folder.join("files")),
             resolver,
+            members,
             launch,
             status: Arc::new(Status::new(options.trusts_checkpoint_folders)),
         })
@@ -69,7 +73,8 @@ impl Files {
         host: HostOptions,
         mut requests: mpsc::UnboundedReceiver<(v1::RankHello, TcpStream)>,
     ) {
-        let leader = leader::Leader::new(self.resolver.clone(), connector);
+        let leader =
+            leader::Leader::new(self.resolver.clone(), Arc::clone(&self.members), connector);
         let transfers = Arc::new(Transfers::new(&self.worker, self.store.clone(), leader));
         let serving_ranks = async {
             while let Some((hello, stream)) = requests.recv().await {

@@ -6,9 +6,9 @@
 //! 1. [`Options`]: the worker's configuration; [`run()`]: its entry point.
 //! 2. Internals: `event_loop` owns the agent and receives events (`task_event`) from the other
 //!    tasks; `coordinator_link` connects to the coordinator, with the certificate
-//!    from `identity`; `rank_listener` accepts connections
+//!    from `identity` and the addresses from `members`; `rank_listener` accepts connections
 //!    from ranks; `child` supervises a rank's process, `tail` reads its log, `log_forwarder`
-//!    sends the lines, and `stacks` dumps its stacks.
+//!    sends the lines, `stacks` dumps its stacks, and `leftovers` kills what outlives it.
 //! 3. [`devices`]: the machine's GPUs, and which of them the worker offers.
 //! 4. [`memory`]: memory limits; `machine`: resource utilization; `host`: the address at which
 //!    other machines reach the ranks.
@@ -16,7 +16,8 @@
 //!    process, `process_handle` checks whether a process is still running, and `takeover` decides
 //!    whether to adopt it.
 //! 6. Secure clusters: `isolation` chooses a job's Unix `account`; `secrets` reach only its
-//!    environment, and `masking` removes them from its output.
+//!    environment, and `masking` removes them from its output. `shared_work` prepares the folder
+//!    for their working directories.
 //! 7. `files`: the inputs of jobs, and copies of checkpoints whose folder is not shared.
 //!
 //! Guarantees:
@@ -41,10 +42,12 @@ mod files;
 mod host;
 mod identity;
 mod isolation;
+mod leftovers;
 mod log_forwarder;
 mod log_retention;
 mod machine;
 mod masking;
+mod members;
 pub mod memory;
 mod options;
 mod probe;
@@ -53,6 +56,7 @@ mod rank_listener;
 mod registry;
 mod run;
 mod secrets;
+mod shared_work;
 mod shutdown;
 mod stacks;
 mod state_folder;

@@ -34,11 +34,19 @@ impl ProcessIdentity {
 
     /// Finds the process that was started with this variable in its environment.
     pub(crate) fn find_by_env_var(name: &str, value: &str) -> Option<Self> {
-        let entries = fs::read_dir("/proc").ok()?;
-        entries.flatten().find_map(|entry| {
-            let process = Self::from_pid(entry.file_name().to_str()?.parse().ok()?)?;
-            process.has_env_var(name, value).then_some(process)
-        })
+        Self::all().find(|process| process.has_env_var(name, value))
+    }
+
+    /// Returns all running processes.
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        entries.filter_map(|entry| Self::from_pid(entry.file_name().to_str()?.parse().ok()?))
+    }
+
+    /// Returns the pid of the process's parent, unless the process has exited.
+    pub(crate) fn parent(self) -> Option<u32> {
+        let stat = fs::read(format!("/proc/{}/stat", self.pid)).ok()?;
+        fields_after_name(&stat)?.nth(1)?.parse().ok()
     }
 
     /// Whether the process was started with this variable in its environment.
@@ -123,13 +131,18 @@ impl ProcessHandle {
     }
 }
 
-/// Parses a process's start time from `/proc/PID/stat`. Returns `None` for a zombie. The second
-/// field is the process name in parentheses. It may contain any bytes, even a partial UTF-8
-/// character, because the kernel truncates it to 15 bytes; see proc(5).
-fn parse_start_time(stat: &[u8]) -> Option<u64> {
+/// Splits `/proc/PID/stat`, from the third field on. The second field is the process name in
+/// parentheses. It may contain any bytes, even a partial UTF-8 character, because the kernel
+/// truncates it to 15 bytes; see proc(5).
+fn fields_after_name(stat: &[u8]) -> Option<std::str::SplitAsciiWhitespace<'_>> {
     let name_end = stat.iter().rposition(|byte| *byte == b')')?;
     let fields = std::str::from_utf8(&stat[name_end + 1..]).ok()?;
-    let mut fields = fields.split_ascii_whitespace();
+    Some(fields.split_ascii_whitespace())
+}
+
+/// Parses a process's start time from `/proc/PID/stat`. Returns `None` for a zombie.
+fn parse_start_time(stat: &[u8]) -> Option<u64> {
+    let mut fields = fields_after_name(stat)?;
     let state = fields.next()?;
     let has_exited = matches!(state, "Z" | "X" | "x");
     // The state, which follows the name, is field 3, and the start time is field 22.

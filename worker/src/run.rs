@@ -20,7 +20,9 @@ use crate::files::Files;
 use crate::host::HostOptions;
 use crate::identity::IdentitySource;
 use crate::isolation::Isolation;
+use crate::leftovers::Leftovers;
 use crate::machine::UsageReporter;
+use crate::members::Members;
 use crate::options::Options;
 use crate::probe::{ProbeResult, probe};
 use crate::process_handle::ProcessHandle;
@@ -29,7 +31,7 @@ use crate::shutdown::Shutdown;
 use crate::state_folder::{Incarnation, StateFolder};
 use crate::takeover::{Takeover, TakeoverInputs};
 use crate::task_event::TaskEvent;
-use crate::{coordinator_link, host, rank_listener};
+use crate::{coordinator_link, host, rank_listener, shared_work};
 
 /// Runs a worker until `shutdown` or until the coordinator rejects it. All of its ranks have exited
 /// when this returns; in a graceful shutdown, each rank exits only once it can do so without losing
@@ -65,6 +67,8 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
                 source: error,
             },
         })?;
+    shared_work::prepare(&isolation);
+    let members = Members::load(options.join.clone(), folder.path());
     let ProbeResult { class, libraries } = probe(&options.program).await?;
     let offer = claim_gpus(&options)?;
     let io_error = |context: &str| {
@@ -84,7 +88,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     let host_options = HostOptions {
         configured: options.host.clone(),
         interface: options.interface.clone(),
-        join: options.join.clone(),
+        join: members.candidates(),
     };
     let host = tokio::select! {
         // If an earlier daemon recorded an address, do not exit yet: its ranks may need a graceful
@@ -159,7 +163,12 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     devices::watch_health(gpus, report_faults).map_err(io_error("cannot monitor the GPUs"))?;
     let cancel = CancellationToken::new();
     let _cancel_on_drop = cancel.clone().drop_guard();
-    let files = Files::new(&options, resolver.clone(), launch.clone());
+    let files = Files::new(
+        &options,
+        resolver.clone(),
+        Arc::clone(&members),
+        launch.clone(),
+    );
     let (file_requests, file_request_receiver) = mpsc::unbounded_channel();
     let mut event_loop = EventLoop::new(worker, launch, machine, events.clone());
     for (entry, handle) in inherited.adopted {
@@ -184,8 +193,15 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         let serving = served_files.run(connector.clone(), file_host, file_request_receiver);
         tokio::spawn(cancel.clone().run_until_cancelled_owned(serving));
         ready_to_register.cancelled().await;
-        coordinator_link::maintain_connection(resolver, connector, host_options, events, cancel)
-            .await;
+        coordinator_link::maintain_connection(
+            resolver,
+            members,
+            connector,
+            host_options,
+            events,
+            cancel,
+        )
+        .await;
     }));
     let immediate = shutdown.immediate.clone();
     event_loop.run(receiver, shutdown).await?;
@@ -302,6 +318,10 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
             let message = format!("process {} did not exit after it was killed", handle.pid());
             return Err(io::Error::other(message));
         }
+    }
+    for Entry { key, token, .. } in registry.entries() {
+        let leftovers = Leftovers::new(&key, token, &folder.logs());
+        tokio::task::spawn_blocking(move || leftovers.kill()).await?;
     }
     registry.retain(|_| false);
     Ok(Inherited {

@@ -2,14 +2,15 @@
 //! connect to, and the current incarnation (numbered run of the worker). The worker's processes are
 //! recorded by [`crate::registry`].
 
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_proto::v1;
+use muster_storage::durable;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use serde_json::{Value, json};
@@ -55,7 +56,7 @@ impl Incarnation {
             "cpu": self.class.cpu,
             "host": self.host.map(|host| host.to_string()),
         });
-        replace_file(
+        durable::write(
             &folder.join(INCARNATION_FILE),
             format!("{line}\n").as_bytes(),
         )
@@ -147,8 +148,8 @@ impl StateFolder {
     /// # Errors
     /// Returns an error if the directory cannot be created.
     pub(crate) fn create(folder: &Path) -> io::Result<()> {
-        fs::create_dir_all(folder.parent().unwrap_or(folder))?;
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)
+        durable::create_folder(folder.parent().unwrap_or(folder), 0o777)?;
+        durable::create_folder(folder, 0o700)
     }
 
     /// Creates and locks the directory, waiting briefly for an exiting daemon to release the lock.

@@ -14,7 +14,7 @@ use muster_cluster::job::JobSpec;
 use muster_cluster::partition::format_bytes;
 use muster_cluster::text::format_count;
 use muster_program::snapshot::{
-    ARCHIVE_INPUT, FileKind, INDEX_INPUT, Index, ORIGIN_INPUT, Origin, name_some,
+    ARCHIVE_INPUT, FRESH_INPUT, FileKind, INDEX_INPUT, Index, ORIGIN_INPUT, Origin, name_some,
 };
 use muster_proto::convert;
 use muster_storage::archive::{self, Selection};
@@ -107,6 +107,12 @@ async fn take(
         false => format!("sent nothing: the cluster has snapshot {id} of {folder} ({count})"),
     });
     inputs.insert(ARCHIVE_INPUT.to_owned(), upload.digest);
+    if request.is_fresh {
+        let id: [u8; 16] = muster_security::random()?;
+        std::fs::write(file.path(), id).map_err(failed)?;
+        let upload = client.upload(file.path()).await?;
+        inputs.insert(FRESH_INPUT.to_owned(), upload.digest);
+    }
     Ok(inputs)
 }
 

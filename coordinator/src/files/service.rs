@@ -228,6 +228,13 @@ impl Files for FilesService {
             folder_suffix: suffix.to_owned(),
             job: request.job.clone(),
             owner: allowed.job.spec.owner.clone(),
+            program_folder: (allowed
+                .job
+                .spec
+                .table()
+                .get("program.folder")
+                .unwrap_or_default())
+            .to_owned(),
             ..v1::SendFile::default()
         };
         let content = self.directory.request(worker, order).await?;

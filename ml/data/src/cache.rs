@@ -137,12 +137,8 @@ impl Cache {
             FlockOperation::NonBlockingLockExclusive,
         );
         write_contents(temp_file.as_file())?;
-        // Sync before renaming, or a power loss could leave a partial file under the entry's name.
-        temp_file.as_file().sync_data().map_err(to_error)?;
         let path = self.folder.join(name);
-        let file = temp_file
-            .persist(&path)
-            .map_err(|error| to_error(error.error))?;
+        let file = muster_storage::durable::persist(temp_file, &path).map_err(to_error)?;
         let _ = flock(&file, FlockOperation::NonBlockingLockShared);
         let entry = Entry::from_file(file).map_err(to_error)?;
         self.evict(&path);

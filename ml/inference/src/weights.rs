@@ -157,9 +157,7 @@ impl ProgramWeights {
                     SafeTensorError::IoError(error) => error,
                     other => io::Error::other(other),
                 })?;
-            temporary.as_file().sync_all()?;
-            temporary.persist(path)?;
-            Ok(())
+            muster_storage::durable::persist(temporary, path).map(drop)
         };
         write().map_err(|source| {
             let (action, path) = ("write", path.to_owned());

@@ -1,14 +1,14 @@
 //! The files on one machine's disk, as `ROOT/FOLDER/NAME`. All operations block.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek as _, Write};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use muster_proto::v1::{FileKey, FolderListing};
+use muster_storage::durable;
 use tempfile::NamedTempFile;
 use tokio::sync::Notify;
 
@@ -68,8 +68,7 @@ impl FileStore {
     /// Returns an error if the key is invalid or no file can be created.
     pub fn begin(&self, key: &FileKey) -> io::Result<Incoming> {
         let (path, incoming) = (self.path(key)?, self.0.root.join(INCOMING));
-        create_folder(&self.0.root)?;
-        create_folder(&incoming)?;
+        durable::create_folder(&incoming, 0o700)?;
         Ok(Incoming {
             store: self.clone(),
             key: key.clone(),
@@ -218,11 +217,9 @@ impl Incoming {
             let message = format!("{} does not match its hash", self.key.name);
             return Err(io::Error::new(ErrorKind::InvalidData, message));
         }
-        self.file.as_file().sync_all()?;
         let folder = self.store.0.root.join(&self.key.folder);
-        create_folder(&folder)?;
-        self.file.persist(&self.path)?;
-        sync_folder(&folder)?;
+        durable::create_folder(&folder, 0o700)?;
+        durable::persist(self.file, &self.path)?;
         self.store.mark_changed(&self.key.folder);
         Ok(())
     }
@@ -247,23 +244,6 @@ fn list(folder: &Path) -> Vec<String> {
     let mut entries: Vec<String> = entries.filter(|name| names::is_valid(name)).collect();
     entries.sort();
     entries
-}
-
-/// Creates a private folder that survives a power loss, unless it exists.
-fn create_folder(folder: &Path) -> io::Result<()> {
-    match DirBuilder::new().mode(0o700).create(folder) {
-        Ok(()) => folder.parent().map_or(Ok(()), sync_folder),
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-        Err(error) => Err(error),
-    }
-}
-
-fn sync_folder(folder: &Path) -> io::Result<()> {
-    match File::open(folder)?.sync_all() {
-        // Some file systems cannot sync a directory.
-        Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(()),
-        synced => synced,
-    }
 }
 
 #[cfg(test)]

@@ -15,8 +15,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// An entry with more files than this is synced with one call for the whole file system.
-const MAX_FILES_TO_SYNC: usize = 256;
+use crate::durable;
 
 /// The place of an entry, which may be absent, partial or complete.
 #[derive(Debug)]
@@ -97,13 +96,18 @@ impl Slot {
         if self.bytes().is_some() {
             return Ok(());
         }
-        size_file.set_len(0)?;
+        if size_file.metadata()?.len() > 0 {
+            // The user has deleted the directory. The old size must not return after a power loss.
+            size_file.set_len(0)?;
+            durable::sync_tree(&self.size_path())?;
+        }
         let path = self.path();
         remove_tree(&path)?;
         fs::create_dir(&path)?;
         fill(&path)?;
         // Sync first, or a power loss could leave an entry that is marked complete but is not.
-        let bytes = sync_tree(&path)?;
+        durable::sync_tree(&path)?;
+        let bytes = used_bytes(&path)?;
         size_file.write_all_at(format!("{bytes}\n").as_bytes(), 0)
     }
 
@@ -116,6 +120,7 @@ impl Slot {
             }
             // In this order, an interrupted removal leaves a partial entry that is found again.
             ignore_missing(fs::remove_file(self.size_path()))?;
+            durable::sync_folder(&self.kind_folder)?;
             remove_tree(&self.path())?;
             fs::remove_file(self.lock_path())?;
             Ok(true)
@@ -148,24 +153,13 @@ pub(super) fn open_or_create(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// Makes a directory tree durable, and returns the disk space that it uses.
-fn sync_tree(root: &Path) -> io::Result<u64> {
+/// Returns the disk space that a directory tree uses.
+fn used_bytes(root: &Path) -> io::Result<u64> {
     let mut bytes = 0;
-    let mut to_sync = Vec::new();
-    walk(root, |path, metadata| {
+    walk(root, |_, metadata| {
         bytes += metadata.blocks() * 512;
-        if (metadata.is_file() || metadata.is_dir()) && to_sync.len() <= MAX_FILES_TO_SYNC {
-            to_sync.push(path.to_owned());
-        }
         Ok(())
     })?;
-    if to_sync.len() > MAX_FILES_TO_SYNC {
-        rustix::fs::syncfs(File::open(root)?)?;
-    } else {
-        for path in to_sync {
-            File::open(path)?.sync_all()?;
-        }
-    }
     Ok(bytes)
 }
 

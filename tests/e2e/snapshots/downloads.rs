@@ -71,6 +71,56 @@ fn outputs_of_all_workers_are_merged_without_overwriting_local_files() {
 }
 
 #[test]
+fn outputs_that_are_gone_are_an_error() {
+    let mut cluster = cluster();
+    write(&cluster, &[("job.toml", JOB), ("run.sh", "echo 1 > model")]);
+    submit(&cluster, &[]);
+    hide_project(&cluster);
+    start_worker(&mut cluster, "w");
+    let _ = cluster.run_ok(&["wait", "p"]);
+    let _ = cluster.run_ok(&["download", "p"]);
+    fs::remove_dir_all(cluster.sandbox.path().join("disk-w")).unwrap();
+    let output = cluster.run(&["download", "p"]);
+    assert_eq!((output.status.code(), &*output.stdout), (Some(1), &[][..]));
+    let expected = [
+        "on worker w are gone",
+        "disk-w/work-",
+        "submit the job again",
+    ];
+    assert_contains(&String::from_utf8(output.stderr).unwrap(), &expected);
+}
+
+#[test]
+fn two_accounts_share_a_work_folder_that_did_not_exist() {
+    let Some(mut cluster) = isolation::cluster_with_accounts() else {
+        return;
+    };
+    let work = cluster.sandbox.path().join("scratch/muster");
+    cluster.environment = vec![("MUSTER_WORK".to_owned(), work.display().to_string())];
+    write(&cluster, &[("job.toml", JOB), ("run.sh", "pwd > result")]);
+    for user in ["ann", "ben"] {
+        let name = format!("name={user}");
+        run_ok_as(
+            &cluster,
+            user,
+            &["submit", "project/job.toml", "--set", &name],
+        );
+    }
+    hide_project(&cluster);
+    isolation::start_worker(&mut cluster, "w", 0, "state/w");
+    for user in ["ann", "ben"] {
+        run_ok_as(&cluster, user, &["wait", user]);
+        run_ok_as(
+            &cluster,
+            user,
+            &["download", user, "-o", "saved", "--force"],
+        );
+        let saved = contents(&cluster.sandbox.path().join("saved"));
+        assert_contains(&saved[0], &["scratch/muster/work-", user]);
+    }
+}
+
+#[test]
 fn outputs_belong_to_the_jobs_account_and_other_users_cannot_download_them() {
     let Some(mut cluster) = isolation::cluster_with_accounts() else {
         return;

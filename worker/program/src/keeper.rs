@@ -1,6 +1,7 @@
 //! The keeper: a supervisor process between a rank and the user's program. The keeper kills every
 //! process that the program leaves behind, even if the rank itself was killed. Only the rank holds
-//! the keeper's standard input open, so end of input means that the rank has exited.
+//! the keeper's standard input open, so end of input means that the rank has exited. If the
+//! keeper is killed instead, the rank inherits the processes and kills them (see `handle`).
 //!
 //! ```text
 //! rank ══ requests, exits ══ keeper ── program ── its data loaders
@@ -26,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use muster_trainer::vector::CpuFeatures;
 use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process, kill_process_group,
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process_group,
     set_child_subreaper, waitid, waitpid,
 };
 use serde::{Deserialize, Serialize};
@@ -34,7 +35,7 @@ use serde::{Deserialize, Serialize};
 use fork_server::Interpreter;
 pub use handle::Program;
 pub use processes::is_python;
-use processes::{children, group_handles};
+use processes::{children, group_handles, kill_children_except};
 
 use crate::signals::{catch_stop_signals, is_stop_signal};
 use crate::snapshot::SharedSnapshot;
@@ -162,6 +163,8 @@ struct Keeper(Mutex<State>);
 struct State {
     /// The running program, which leads a process group.
     program: Option<Pid>,
+    /// The working directory of the last program.
+    folder: PathBuf,
     interpreter: Option<Interpreter>,
     /// The launch and modules that the interpreter was prepared for.
     prepared: Option<(Launch, Vec<String>)>,
@@ -249,7 +252,25 @@ impl State {
         self.program = None;
         let interpreter = self.interpreter.as_ref().map(Interpreter::pid);
         kill_children_except(interpreter.as_slice());
-        report(&Report::Exited(exit_reason.clone()));
+        report(&Report::Exited(match exit_reason {
+            ExitReason::Code(0) => self.sync_outputs(),
+            other => other.clone(),
+        }));
+    }
+
+    /// Syncs the files of a program that has succeeded, because its job is about to be recorded as
+    /// completed. Returns the exit status to report.
+    fn sync_outputs(&self) -> ExitReason {
+        use io::ErrorKind::{NotFound, PermissionDenied};
+        match muster_storage::durable::sync_tree(&self.folder) {
+            Err(error) if !matches!(error.kind(), NotFound | PermissionDenied) => {
+                let folder = self.folder.display();
+                let message = format!("cannot write the files in {folder} to disk: {error}");
+                let _ = writeln!(io::stderr(), "error: {message}");
+                ExitReason::Code(1)
+            }
+            _ => ExitReason::Code(0),
+        }
     }
 }
 
@@ -317,6 +338,7 @@ impl Keeper {
             }
         }
         let mut state = self.lock();
+        state.folder.clone_from(&launch.folder);
         if let Some(interpreter) = &mut state.interpreter {
             // If the interpreter has just exited, `on_event` starts the program.
             let _ = interpreter.run(&launch);
@@ -408,24 +430,5 @@ fn report(report: &Report) {
     if let Ok(line) = serde_json::to_string(report) {
         // If the rank has stopped reading, standard input is about to close too.
         let _ = writeln!(io::stdout(), "{line}");
-    }
-}
-
-/// Kills all children of this process except `spared`. The children of a killed process are
-/// reparented to this one, so the loop repeats until none are left.
-fn kill_children_except(spared: &[Pid]) {
-    loop {
-        let children = children(getpid());
-        let mut targets = children
-            .iter()
-            .filter(|child| !spared.contains(child))
-            .peekable();
-        if targets.peek().is_none() {
-            return;
-        }
-        for child in targets {
-            let _ = kill_process(*child, Signal::KILL);
-            let _ = waitpid(Some(*child), WaitOptions::empty());
-        }
     }
 }

@@ -27,6 +27,8 @@ pub const ARCHIVE_INPUT: &str = "program.folder";
 pub const INDEX_INPUT: &str = "program.sources";
 /// The input that holds the folder's [`Origin`], as JSON.
 pub const ORIGIN_INPUT: &str = "program.origin";
+/// The input that a submission with `--fresh` has. It holds random bytes, so its hash is an id.
+pub const FRESH_INPUT: &str = "program.fresh";
 
 /// The subdirectory of an unpacked snapshot that has the submitted files, if they were sent.
 pub const FILES_DIR: &str = "files";

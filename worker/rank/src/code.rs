@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use muster_cluster::job::JobSpec;
 use muster_program::jobs::ProgramSpec;
 use muster_program::snapshot::{
-    self, ARCHIVE_INPUT, FILES_DIR, FileKind, INDEX_INPUT, Index, ORIGIN_INPUT, Origin,
-    PYTHON_HOOK, SharedSnapshot, name_some,
+    self, ARCHIVE_INPUT, FILES_DIR, FRESH_INPUT, FileKind, INDEX_INPUT, Index, ORIGIN_INPUT,
+    Origin, PYTHON_HOOK, SharedSnapshot, name_some,
 };
 use muster_proto::v1;
 use muster_rank_engine::RankError;
@@ -23,7 +23,7 @@ use muster_storage::cache::{Cache, Entry};
 use muster_storage::{archive, is_network_file_system};
 
 use crate::shared::Shared;
-pub use outputs::{OutputsSummary, write_outputs};
+pub use outputs::{OutputsSummary, ProgramFolder, write_outputs};
 use work_folder::WorkFolder;
 
 /// The submitted files of a program.
@@ -76,7 +76,10 @@ pub(crate) fn prepare(
         // The name of the checkpoint folder ends with the cluster's id.
         let cluster = assignment.checkpoint_folder.rsplit('-').next();
         let work = WorkFolder::locate(&assignment.job, cluster.unwrap_or_default());
-        let work = work.and_then(|work| work.fill(&source_dir, &index).map(|()| work.files()));
+        let work = work.and_then(|work| {
+            work.fill(&source_dir, &index, spec.input(FRESH_INPUT))?;
+            Ok(work.files())
+        });
         let work = work.map_err(|error| {
             RankError::HostUnusable(format!(
                 "cannot create the job's working directory: {error}; set MUSTER_WORK to a \

@@ -66,7 +66,7 @@ pub mod nccl {
 
 pub use checkpoint_server::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer};
 pub use class::{check_cpu_features, class, probe};
-pub use code::{OutputsSummary, write_outputs};
+pub use code::{OutputsSummary, ProgramFolder, write_outputs};
 pub use leave::leave;
 pub use parent_watch::exit_with_tree_root;
 pub use prepare::Build;

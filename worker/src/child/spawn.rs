@@ -22,6 +22,7 @@ use crate::probe::{Libraries, invoked_name};
 use crate::process_handle::ProcessIdentity;
 use crate::registry::{ProcessRegistry, TOKEN_ENV_VAR};
 use crate::secrets::Secrets;
+use crate::shared_work;
 use crate::tail::{LogTail, log_path, open_log};
 
 /// The variable that names the log of a rank whose standard error is a pipe.
@@ -92,6 +93,8 @@ pub(super) fn spawn(request: &Request<'_>, launch: &LaunchOptions) -> Result<Spa
     let job = convert::job_name(&key.job).map_err(io::Error::other)?;
     // Record the process before starting it, so that the next daemon knows about every process.
     launch.registry.add(key, token)?;
+    // Scratch space is often purged while the worker runs.
+    shared_work::prepare(&launch.isolation);
     let process_key = process_key(key);
     let logs = launch.logs.join(job.to_string());
     if account.is_some() {

@@ -3,7 +3,6 @@
 
 use std::net::Ipv4Addr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use muster_proto::v1::workers_server::{Workers, WorkersServer};
@@ -110,12 +109,14 @@ impl Group {
     }
 
     fn join(&mut self, addresses: &[&str]) {
-        let addresses = addresses.iter().map(ToString::to_string).collect();
+        let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        let members = Members::load(addresses.clone(), tempfile::tempdir().unwrap().path());
         let (events, receiver) = mpsc::unbounded_channel();
         self.events = Some(receiver);
         let resolver = LeaderResolver::new(addresses).unwrap();
         tokio::spawn(maintain_connection(
             resolver,
+            members,
             Connector::default(),
             HostOptions::default(),
             events,

@@ -1,7 +1,7 @@
 //! Calls to the leader's `Files` service. Each has a connection of its own, so that a large file
 //! delays nothing else.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use muster_proto::address;
@@ -10,6 +10,8 @@ use muster_proto::v1::files_client::FilesClient;
 use muster_security::{Channel, Connector, status};
 use tonic::{Code, Status};
 
+use crate::members::Members;
+
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) type Client = FilesClient<Channel>;
@@ -17,14 +19,20 @@ pub(super) type Client = FilesClient<Channel>;
 #[derive(Debug)]
 pub(super) struct Leader {
     resolver: Mutex<LeaderResolver>,
+    members: Arc<Members>,
     connector: Connector,
 }
 
 impl Leader {
-    pub(super) fn new(resolver: LeaderResolver, connector: Connector) -> Self {
+    pub(super) fn new(
+        resolver: LeaderResolver,
+        members: Arc<Members>,
+        connector: Connector,
+    ) -> Self {
         let resolver = Mutex::new(resolver);
         Self {
             resolver,
+            members,
             connector,
         }
     }
@@ -59,6 +67,7 @@ impl Leader {
     ) -> Result<T, Status> {
         let (start, mut resolver) = (Instant::now(), self.resolver().clone());
         loop {
+            resolver.set_addresses(self.members.verified());
             let endpoint = match is_transfer {
                 true => address::endpoint(resolver.current()),
                 false => resolver.endpoint(),

@@ -42,6 +42,7 @@ pub(super) async fn open(
     if let Some(account) = &account {
         account.configure(&mut command, None);
     }
+    command.env("MUSTER_OUTPUTS_PROGRAM_FOLDER", &order.program_folder);
     // The process exits once its output is complete or closed, and the runtime reaps it.
     let output = command.spawn()?.stdout.take();
     output.ok_or_else(|| io::ErrorKind::BrokenPipe.into())

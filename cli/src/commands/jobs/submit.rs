@@ -93,6 +93,9 @@ impl Submit {
                 first_queued.get_or_insert(reply.job);
             }
         }
+        if let Some(first) = requests.first() {
+            explain_fresh_start(first);
+        }
         if let Some(job) = first_queued.filter(|_| !self.json) {
             let _ = tokio::time::timeout(REASON_TIMEOUT, print_wait_reason(&client, &job)).await;
         }
@@ -208,6 +211,19 @@ async fn print_wait_reason(client: &Client, job: &str) {
             return eprint_line(&format!("job {job} has not started: {}", view.reason));
         }
         tokio::time::sleep(REASON_POLL_INTERVAL).await;
+    }
+}
+
+/// Prints what `--fresh` does with the files that a program has written itself.
+fn explain_fresh_start(request: &JobRequest) {
+    let table = request.job.spec.table();
+    if let Some(folder) = table.get("program.folder").filter(|_| request.is_fresh) {
+        eprint_line(&format!(
+            "note: --fresh deletes none of the program's earlier files. A worker without {0} \
+             starts in a new working directory, but a program that finds its own checkpoint in {0} \
+             or elsewhere still resumes from it",
+            escape_control_chars(folder)
+        ));
     }
 }
 

@@ -108,6 +108,7 @@ impl Coordinator {
         let welcome = v1::Welcome {
             cluster_id: self.options.cluster_id.to_vec(),
             heartbeat_ms: self.timeouts.heartbeat_ms(),
+            coordinators: (self.members.iter().map(|(_, it)| it.address.clone())).collect(),
         };
         outputs.push(Output::ToWorker {
             session,

@@ -4,22 +4,24 @@
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Signal, getpid, set_child_subreaper};
 
-use super::processes::group_handles;
+use super::processes::{group_handles, kill_children_except};
 use super::{ExitReason, Launch, Report, Request};
 use crate::signals::with_stop_signals_blocked;
 
 /// A rank's program. Dropping it kills the program and all of its descendants.
 #[derive(Debug)]
 pub struct Program {
-    keeper: Child,
+    keeper: Pid,
+    /// The thread that reads the reports, and ends once it has reaped the keeper.
+    reader: JoinHandle<()>,
     requests: ChildStdin,
     /// The process group of the running program, or 0.
     group: Arc<AtomicI32>,
@@ -32,12 +34,17 @@ impl Program {
     /// [`keep`](super::keep). `on_exit` is called with each program's exit status, or with an error
     /// if the keeper itself exits.
     ///
+    /// If the keeper dies, this process inherits its descendants, and kills all of its own children
+    /// before it calls `on_exit`. It must therefore have only one keeper at a time.
+    ///
     /// # Errors
     /// Returns an error if the process or its reader thread cannot be spawned.
     pub fn new(
         binary: &Path,
         on_exit: impl Fn(io::Result<ExitReason>) + Send + 'static,
     ) -> io::Result<Self> {
+        // The keeper reports it if the system does not allow this.
+        let _ = set_child_subreaper(Some(getpid()));
         let mut command = Command::new(binary);
         command
             .arg0("muster")
@@ -52,7 +59,8 @@ impl Program {
         let thread_group = Arc::clone(&group);
         let started_at = Arc::new(Mutex::new(None));
         let thread_started_at = Arc::clone(&started_at);
-        thread::Builder::new()
+        let keeper_pid = Pid::from_child(&keeper);
+        let reader = thread::Builder::new()
             .name("keeper".to_owned())
             .spawn(move || {
                 for line in BufReader::new(events).lines() {
@@ -70,10 +78,14 @@ impl Program {
                         Err(error) => return on_exit(Err(error)),
                     }
                 }
+                if !keeper.wait().is_ok_and(|status| status.success()) {
+                    kill_children_except(&[]);
+                }
                 on_exit(Err(io::ErrorKind::UnexpectedEof.into()));
             })?;
         Ok(Self {
-            keeper,
+            keeper: keeper_pid,
+            reader,
             requests,
             group,
             started_at,
@@ -122,8 +134,7 @@ impl Program {
     #[must_use]
     pub fn handles(&self, signal: Signal) -> bool {
         let group = Pid::from_raw(self.group.load(Ordering::SeqCst));
-        let keeper = Pid::from_child(&self.keeper);
-        group.is_some_and(|group| group_handles(keeper, group, signal.as_raw()))
+        group.is_some_and(|group| group_handles(self.keeper, group, signal.as_raw()))
     }
 
     /// Sends a signal to the program's process group. Does nothing if the program has exited.
@@ -138,14 +149,6 @@ impl Program {
     pub fn finish(mut self) {
         // An error means that the keeper has exited already.
         let _ = self.send(&Request::Exit);
-        let _ = self.keeper.wait();
-    }
-}
-
-impl Drop for Program {
-    fn drop(&mut self) {
-        // Dropping the handle closes the keeper's input, so the keeper kills its children and
-        // exits. Reap the keeper only if it has already exited, without blocking.
-        let _ = self.keeper.try_wait();
+        let _ = self.reader.join();
     }
 }

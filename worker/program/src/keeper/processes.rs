@@ -1,10 +1,10 @@
-//! Reads from `/proc` which processes a program has, and which signals they handle.
+//! Reads from `/proc` which processes a program has, and which signals they handle, and kills them.
 
 use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
 
-use rustix::process::{Pid, getpgid};
+use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpid, kill_process, waitpid};
 
 /// Bounds the search for a handler in a program that creates orphans all the time.
 const MAX_SEARCH_ROUNDS: usize = 16;
@@ -21,6 +21,25 @@ pub(super) fn children(parent: Pid) -> Vec<Pid> {
         numbers.filter_map(Pid::from_raw).collect::<Vec<_>>()
     });
     children.collect()
+}
+
+/// Kills all children of this process except `spared`. The children of a killed process are
+/// reparented to this one, so the loop repeats until none are left.
+pub(super) fn kill_children_except(spared: &[Pid]) {
+    loop {
+        let children = children(getpid());
+        let mut targets = children
+            .iter()
+            .filter(|child| !spared.contains(child))
+            .peekable();
+        if targets.peek().is_none() {
+            return;
+        }
+        for child in targets {
+            let _ = kill_process(*child, Signal::KILL);
+            let _ = waitpid(Some(*child), WaitOptions::empty());
+        }
+    }
 }
 
 /// Whether a descendant of `keeper` in the process group `group` has a handler for a signal.
@@ -82,7 +101,7 @@ mod tests {
     use std::os::unix::process::CommandExt as _;
     use std::process::{Command, Stdio};
 
-    use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, waitpgid};
+    use rustix::process::{set_child_subreaper, waitpgid};
 
     use super::*;
 

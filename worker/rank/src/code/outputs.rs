@@ -8,9 +8,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Read as _, Seek as _, SeekFrom, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use muster_program::snapshot::{hash_file, name_some};
+use muster_program::snapshot::{Origin, hash_file, name_some};
 use muster_storage::archive;
 use serde::{Deserialize, Serialize};
 
@@ -22,11 +22,24 @@ const MAX_SUMMARY_BYTES: u64 = 256 << 10;
 /// The number of unreadable files above which the whole download fails, so that the summary fits.
 const MAX_UNREAD_FILES: usize = 50;
 
+/// The number of entries of the submitter's folder that are read to identify it.
+const MAX_ENTRIES: usize = 1000;
+
+/// The variable in which the worker passes the path of the submitter's folder.
+const FOLDER_ENV_VAR: &str = "MUSTER_OUTPUTS_PROGRAM_FOLDER";
+
 /// The result of packing a job's outputs on one machine.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct OutputsSummary {
-    /// The job's working directory, or `None` if the job ran in the submitter's folder.
+    /// The job's working directory, or `None` if this machine has none.
     pub folder: Option<String>,
+    /// The path at which a working directory was looked for in vain.
+    pub missing_folder: Option<String>,
+    /// The submitter's folder on a machine without a working directory.
+    #[serde(default)]
+    pub program_folder: ProgramFolder,
+    /// The [`archive::digest`] of the files that were read. Older releases send none.
+    pub digest: Option<String>,
     /// The links and special files that were left out, if any.
     pub skipped: Option<String>,
     /// The files and directories that could not be read, with the reasons. The archive may have a
@@ -35,6 +48,34 @@ pub struct OutputsSummary {
     pub unread: BTreeMap<String, String>,
     /// The reason why the archive is incomplete, if it is.
     pub error: Option<String>,
+}
+
+/// The finding at the path of the submitter's folder.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub enum ProgramFolder {
+    /// The path was not examined, because the worker or the coordinator runs an older release.
+    #[default]
+    Unknown,
+    /// The job's account cannot read a folder there.
+    Missing,
+    /// The folder has this identity.
+    Found(Origin),
+}
+
+impl ProgramFolder {
+    fn examine() -> Self {
+        let Some(folder) = std::env::var_os(FOLDER_ENV_VAR).filter(|path| !path.is_empty()) else {
+            return Self::Unknown;
+        };
+        let origin = fs::read_dir(&folder).and_then(|entries| {
+            let names = entries
+                .flatten()
+                .map(|entry| entry.file_name().into_string());
+            let names: Vec<PathBuf> = names.flatten().take(MAX_ENTRIES).map(Into::into).collect();
+            Origin::of(folder.as_ref(), names.iter().map(PathBuf::as_path))
+        });
+        origin.map_or(Self::Missing, Self::Found)
+    }
 }
 
 impl OutputsSummary {
@@ -76,6 +117,8 @@ pub fn write_outputs(job: &str, cluster: &str, out: impl Write) -> io::Result<()
 fn pack(work: &WorkFolder, summary: &mut OutputsSummary, out: impl Write) -> io::Result<()> {
     let root = work.files();
     if !root.exists() {
+        summary.missing_folder = Some(root.display().to_string());
+        summary.program_folder = ProgramFolder::examine();
         return Ok(());
     }
     summary.folder = Some(root.display().to_string());
@@ -105,7 +148,9 @@ fn pack(work: &WorkFolder, summary: &mut OutputsSummary, out: impl Write) -> io:
     }
     summary.skipped = (!skipped.is_empty()).then(|| name_some(&skipped));
     let mut unread = unread.into_inner();
-    unread.extend(archive::pack_readable(&root, &outputs, out)?);
+    let packed = archive::pack_readable(&root, &outputs, out)?;
+    summary.digest = Some(packed.digest);
+    unread.extend(packed.failures);
     if let Some((name, error)) = unread.get(MAX_UNREAD_FILES) {
         let (count, name) = (unread.len(), name.display());
         let message = format!("cannot read {count} files, such as {name}: {error}");

@@ -1,16 +1,25 @@
 //! A job's working directory on a machine that lacks the submitter's folder. It holds the submitted
 //! files and the job's outputs. Unlike a cache, it is never deleted.
 
+#[cfg(test)]
+mod tests;
+
 use std::env;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use muster_cluster::ids::JobName;
 use muster_program::node::Node;
 use muster_program::snapshot::{FileKind, Index, hash_file};
-use muster_storage::archive;
+use muster_storage::{archive, durable};
+
+/// The file that lists the submitted files which have been copied and synced.
+const SUBMITTED_FILE: &str = "submitted.json";
+
+/// The file that is missing if an older release, which did not sync its copies, wrote that list.
+const SYNCED_FILE: &str = "synced";
 
 /// The directory that contains a working directory and its bookkeeping.
 pub(super) struct WorkFolder(PathBuf);
@@ -50,7 +59,7 @@ impl WorkFolder {
 
     /// Returns the files that came from the last snapshot.
     pub(super) fn submitted(&self) -> io::Result<Index> {
-        match fs::read(self.0.join("submitted.json")) {
+        match fs::read(self.0.join(SUBMITTED_FILE)) {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Index::default()),
             Err(error) => Err(error),
@@ -60,27 +69,70 @@ impl WorkFolder {
     /// Installs the snapshot that is unpacked in `source`. Code always gets its submitted version.
     /// Another file is replaced only if it differs from the last snapshot's, since the job may have
     /// updated it. If both have changed, the job's version is kept under another name.
-    pub(super) fn fill(&self, source: &Path, index: &Index) -> io::Result<()> {
-        self.try_fill(source, index)
-            .map_err(|error| with_path(&self.0, &error))
+    ///
+    /// `fresh_id` identifies a submission with `--fresh`, which starts with a new directory.
+    pub(super) fn fill(
+        &self,
+        source: &Path,
+        index: &Index,
+        fresh_id: Option<&str>,
+    ) -> io::Result<()> {
+        let fill = || {
+            let _lock = self.create_and_lock()?;
+            fresh_id.map_or(Ok(()), |id| self.set_aside(id))?;
+            self.install(source, index)
+        };
+        fill().map_err(|error| with_path(&self.0, &error))
     }
 
-    fn try_fill(&self, source: &Path, index: &Index) -> io::Result<()> {
-        let (files, own) = (self.files(), self.0.parent().unwrap_or(&self.0));
-        fs::create_dir_all(own.parent().unwrap_or(own))?;
-        DirBuilder::new().recursive(true).mode(0o700).create(own)?;
+    fn create_and_lock(&self) -> io::Result<File> {
+        let own = self.0.parent().unwrap_or(&self.0);
+        durable::create_folder(own.parent().unwrap_or(own), 0o777)?;
+        durable::create_folder(own, 0o700)?;
         check_owner(own)?;
-        fs::create_dir_all(&files)?;
+        durable::create_folder(&self.0, 0o777)?;
         let lock = File::create(self.0.join("lock"))?;
         lock.lock()?;
+        Ok(lock)
+    }
 
+    /// Moves the working directory away, once for each id. The new name is also the record that
+    /// keeps another rank or a restart from doing so again.
+    fn set_aside(&self, fresh_id: &str) -> io::Result<()> {
+        let id = blake3::hash(fresh_id.as_bytes()).to_hex();
+        let (files, earlier) = (self.files(), self.0.join(format!("earlier-{}", &id[..12])));
+        if earlier.try_exists()? {
+            return Ok(());
+        }
+        if !files.try_exists()? {
+            return durable::create_folder(&earlier, 0o777);
+        }
+        durable::rename(&files, &earlier)?;
+        tracing::warn!(
+            "starting over in a new working directory; the earlier files are kept in {}",
+            earlier.display()
+        );
+        Ok(())
+    }
+
+    fn install(&self, source: &Path, index: &Index) -> io::Result<()> {
+        let files = self.files();
+        if !files.try_exists()? {
+            self.record(&Index::default())?;
+            durable::create_folder(&files, 0o777)?;
+        }
         let previous = self.submitted()?;
-        let mut kept = previous.clone();
-        let is_new = kept != *index;
+        let is_synced = self.0.join(SYNCED_FILE).exists();
         let is_intact =
             |name: &str, hash: &str| hash_file(&files.join(name)).is_ok_and(|found| found == hash);
+        let mut kept = previous.clone();
+        if !is_synced {
+            kept.files
+                .retain(|name, _| !is_torn_copy(&files.join(name), &source.join(name)));
+        }
+        let is_new = kept != *index;
         if is_new {
-            for (name, hash) in &kept.files {
+            for (name, hash) in &previous.files {
                 if !index.files.contains_key(name) && is_intact(name, hash) {
                     remove_with_empty_parents(&files, Path::new(name))?;
                 }
@@ -97,48 +149,86 @@ impl WorkFolder {
                 }
             }
         }
-        for (name, hash) in &index.files {
-            if !kept.files.contains_key(name)
+        let outdated = index.files.iter().filter(|(name, hash)| {
+            !kept.files.contains_key(*name)
                 || FileKind::of(name).is_code() && !is_intact(name, hash)
-            {
-                let path = files.join(name);
-                if !FileKind::of(name).is_code()
-                    && let Ok(found) = hash_file(&path)
-                    && found != *hash
-                    && previous.files.get(name) != Some(&found)
-                {
-                    let backup = format!("{name}.replaced-{}", &found[..8]);
-                    let renamed = fs::rename(&path, files.join(&backup));
-                    renamed.map_err(|error| with_path(name.as_ref(), &error))?;
-                    tracing::warn!(
-                        "the new snapshot replaces {name}, which the job has written; the job's \
-                         version is kept as {backup}"
-                    );
-                }
-                let copied = self.copy(&source.join(name), &path);
-                copied.map_err(|error| with_path(name.as_ref(), &error))?;
-            }
+        });
+        let outdated: Vec<&String> = outdated.map(|(name, _)| name).collect();
+        for name in outdated.iter().filter(|name| !FileKind::of(name).is_code()) {
+            let known = [index, &previous].map(|index| index.files.get(*name));
+            keep_if_written(&files, name, &known)?;
         }
-        match is_new {
-            true => self.record(index),
-            false => Ok(()),
+        self.copy(source, &outdated)?;
+        if is_new || !is_synced {
+            durable::sync_tree(&files)?;
+            self.record(index)?;
+            durable::write(&self.0.join(SYNCED_FILE), b"")?;
         }
+        Ok(())
     }
 
-    fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let (partial, parent) = (self.0.join("partial"), to.parent().unwrap_or(to));
-        fs::create_dir_all(parent)?;
-        fs::copy(from, &partial)?;
-        // Python would take the old bytecode for a file of the same size and second.
-        let _ = fs::remove_dir_all(parent.join("__pycache__"));
-        fs::rename(partial, to)
+    /// Copies files into the working directory. Each is synced before it gets its name, because a
+    /// partial copy could not be told from a file that the job has written.
+    fn copy(&self, source: &Path, names: &[&String]) -> io::Result<()> {
+        if names.is_empty() {
+            return Ok(());
+        }
+        let staging = self.0.join("staging");
+        fs::create_dir_all(&staging)?;
+        let staged = |number: usize| staging.join(number.to_string());
+        for (number, name) in names.iter().enumerate() {
+            let copied = fs::copy(source.join(name), staged(number));
+            copied.map_err(|error| with_path(name.as_ref(), &error))?;
+        }
+        durable::sync_tree(&staging)?;
+        for (number, name) in names.iter().enumerate() {
+            let path = self.files().join(name);
+            let parent = path.parent().unwrap_or(&path);
+            // Python would take the old bytecode for a file of the same size and second.
+            let _ = fs::remove_dir_all(parent.join("__pycache__"));
+            let moved = fs::create_dir_all(parent).and_then(|()| fs::rename(staged(number), &path));
+            moved.map_err(|error| with_path(name.as_ref(), &error))?;
+        }
+        fs::remove_dir_all(staging)
     }
 
     fn record(&self, index: &Index) -> io::Result<()> {
-        let partial = self.0.join("partial.json");
-        fs::write(&partial, serde_json::to_vec(index)?)?;
-        File::open(&partial)?.sync_all()?;
-        fs::rename(partial, self.0.join("submitted.json"))
+        durable::write(&self.0.join(SUBMITTED_FILE), &serde_json::to_vec(index)?)
+    }
+}
+
+/// Renames a file that is about to be replaced, unless it is empty or has one of the `known` hashes.
+fn keep_if_written(files: &Path, name: &str, known: &[Option<&String>]) -> io::Result<()> {
+    let path = files.join(name);
+    let has_contents = path.metadata().is_ok_and(|metadata| metadata.len() > 0);
+    let found = hash_file(&path).ok();
+    let Some(found) = found.filter(|found| has_contents && !known.contains(&Some(found))) else {
+        return Ok(());
+    };
+    let backup = format!("{name}.replaced-{}", &found[..8]);
+    fs::rename(&path, files.join(&backup)).map_err(|error| with_path(name.as_ref(), &error))?;
+    tracing::warn!(
+        "the new snapshot replaces {name}, which the job has written; the job's version is kept \
+         as {backup}"
+    );
+    Ok(())
+}
+
+/// Whether `copy` is what a power loss can leave of an unsynced copy of `original`: nothing, a
+/// prefix, or the same bytes with holes.
+fn is_torn_copy(copy: &Path, original: &Path) -> bool {
+    let Ok(original) = fs::read(original) else {
+        return false;
+    };
+    match copy.symlink_metadata() {
+        Ok(metadata) if metadata.is_file() && metadata.len() <= original.len() as u64 => {
+            fs::read(copy).is_ok_and(|copy| {
+                let mut pairs = copy.iter().zip(&original);
+                copy != original && pairs.all(|(found, byte)| found == byte || *found == 0)
+            })
+        }
+        Ok(_) => false,
+        Err(error) => error.kind() == ErrorKind::NotFound,
     }
 }
 
