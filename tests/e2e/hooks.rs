@@ -5,7 +5,6 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
-use std::process::Command;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
@@ -86,14 +85,49 @@ fn start_webhook() -> (String, Receiver<Value>) {
     (url, messages)
 }
 
+/// Starts a coordinator with a webhook, on a machine without other programs or CA certificates.
+fn minimal_machine(url: &str, proxy: &str) -> Cluster {
+    let mut cluster = Cluster::without_processes(BINARY);
+    let variables = [
+        ("PATH", "/nonexistent"),
+        ("SSL_CERT_FILE", "/nonexistent"),
+        ("SSL_CERT_DIR", "/nonexistent"),
+        ("CURL_CA_BUNDLE", ""),
+        ("HTTP_PROXY", proxy),
+        ("NO_PROXY", if proxy.is_empty() { "*" } else { "" }),
+    ];
+    let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    cluster.sandbox.environment.extend(variables);
+    cluster.start_coordinator_with(&["--hook", &format!("job-ended={url}")]);
+    cluster
+}
+
+#[test]
+fn webhook_uses_the_proxy_and_its_errors_hide_the_url() {
+    let (url, messages) = start_webhook();
+    // This server accepts connections, but never answers.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let target = format!("http://{}/secret", silent.local_addr().unwrap());
+    let test_hooks = |cluster: &Cluster, expected: &str| {
+        let output = format!("{:?}", cluster.run(&["coordinator", "test-hooks"]));
+        assert!(output.contains(expected), "{output}");
+        assert!(!output.contains("secret"), "{output}");
+    };
+    let cluster = minimal_machine(&target, url.split("/api").next().unwrap());
+    for expected in ["HTTP status 429", "HTTP status 503", "ok "] {
+        test_hooks(&cluster, expected);
+    }
+    assert_eq!(messages.recv_timeout(TIMEOUT).unwrap()["event"], "test");
+
+    test_hooks(&minimal_machine("http://127.0.0.1:0/secret", ""), "connect");
+    let encrypted = target.replace("http:", "https:");
+    test_hooks(&minimal_machine(&encrypted, ""), "SSL_CERT_FILE");
+}
+
 #[test]
 fn rejected_webhook_message_is_reported_and_does_not_block_the_next() {
-    if Command::new("curl").arg("--version").output().is_err() {
-        eprintln!("SKIPPED: curl is not installed");
-        return;
-    }
     let (url, messages) = start_webhook();
-    let cluster = Cluster::with(BINARY, &["--hook", &format!("job-ended={url}")]);
+    let cluster = minimal_machine(&url, "");
     for job in ["a", "b"] {
         cluster.submit("small.toml", &[&format!("name={job}")]);
         let _ = cluster.run_ok(&["cancel", job]);

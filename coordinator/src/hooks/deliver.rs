@@ -1,7 +1,9 @@
 //! Delivers messages to one hook in order, retrying each until it succeeds or is rejected.
 
+mod webhook;
+
 use std::collections::VecDeque;
-use std::process::{Output, Stdio};
+use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use tokio::task::AbortHandle;
 
 use super::hook::{Hook, Message};
 
-/// Timeout for one delivery attempt.
+/// Timeout for one run of a command.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time to wait for the remaining stderr of a failed hook, and the maximum number of stderr bytes
@@ -146,43 +148,34 @@ impl Drop for ProcessGroupGuard {
 
 /// Makes one delivery attempt.
 pub(super) async fn deliver_once(target: &str, message: &Value) -> Result<(), DeliveryError> {
-    let is_url = target.starts_with("http://") || target.starts_with("https://");
-    let mut command = if is_url {
-        // curl picks up the machine's certificate and proxy settings.
-        let mut curl = Command::new("curl");
-        curl.args(["--fail", "--silent", "--show-error", "--max-time", "30"]);
-        // Treat a redirect as a failure, because the message was not delivered.
-        curl.args(["--location", "--max-redirs", "0"]);
-        curl.args(["--output", "/dev/null", "--write-out", "%{http_code}"]);
-        curl.args([
-            "--header",
-            "Content-Type: application/json",
-            "--data-binary",
-            "@-",
-            "--",
-            target,
-        ]);
-        curl
-    } else {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", target]);
-        shell
-    };
-    command
+    let line = format!("{message}\n");
+    if !target.starts_with("http://") && !target.starts_with("https://") {
+        return run_command(target, &line).await;
+    }
+    let status = webhook::post(target, line).await;
+    match status.map_err(DeliveryError::Temporary)?.as_u16() {
+        200..300 => Ok(()),
+        code @ 300..400 => Err(DeliveryError::Temporary(format!(
+            "the server redirects with HTTP status {code}; use the final URL"
+        ))),
+        // 408 (request timeout) and 429 (rate limit) ask the client to try again.
+        code @ 400..500 if !matches!(code, 408 | 429) => Err(DeliveryError::Rejected(code)),
+        code => Err(DeliveryError::Temporary(format!(
+            "the server answered with HTTP status {code}"
+        ))),
+    }
+}
+
+/// Runs a shell command with `input` on its stdin.
+async fn run_command(script: &str, input: &str) -> Result<(), DeliveryError> {
+    let mut child = Command::new("sh")
+        .args(["-c", script])
         .stdin(Stdio::piped())
-        .stdout(if is_url {
-            Stdio::piped()
-        } else {
-            Stdio::null()
-        })
+        .stdout(Stdio::null())
         .stderr(Stdio::piped())
-        .process_group(0);
-    let mut child = command.spawn().map_err(|error| {
-        DeliveryError::Temporary(match is_url {
-            true => format!("cannot start curl: {error}"),
-            false => error.to_string(),
-        })
-    })?;
+        .process_group(0)
+        .spawn()
+        .map_err(|error| DeliveryError::Temporary(error.to_string()))?;
     let leader = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
     let mut group = ProcessGroupGuard(leader);
     let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
@@ -201,9 +194,9 @@ pub(super) async fn deliver_once(target: &str, message: &Value) -> Result<(), De
     let run = async {
         if let Some(mut stdin) = stdin {
             // The command is not required to read its stdin.
-            let _ = stdin.write_all(format!("{message}\n").as_bytes()).await;
+            let _ = stdin.write_all(input.as_bytes()).await;
         }
-        child.wait_with_output().await
+        child.wait().await
     };
     let result = tokio::time::timeout(DELIVERY_TIMEOUT, run).await;
     let result = result.map_err(|_| {
@@ -211,17 +204,10 @@ pub(super) async fn deliver_once(target: &str, message: &Value) -> Result<(), De
     })?;
     // Let any background processes started by the hook keep running.
     group.0 = None;
-    let Output { status, stdout, .. } =
-        result.map_err(|error| DeliveryError::Temporary(error.to_string()))?;
+    let status = result.map_err(|error| DeliveryError::Temporary(error.to_string()))?;
     if status.success() {
         stderr_reader.abort();
         return Ok(());
-    }
-    // 408 (request timeout) and 429 (rate limit) ask the client to try again.
-    if let Ok(code @ 400..500) = String::from_utf8_lossy(&stdout).parse::<u16>()
-        && !matches!(code, 408 | 429)
-    {
-        return Err(DeliveryError::Rejected(code));
     }
     let _ = tokio::time::timeout(STDERR_TIMEOUT, stderr_reader).await;
     let stderr_bytes = stderr_bytes.lock().unwrap_or_else(PoisonError::into_inner);
