@@ -64,7 +64,7 @@ pub(crate) enum Command {
     #[command(hide = true)]
     Outputs {
         job: String,
-        /// The start of the cluster's id, in hex
+        /// The id that ends the names of the job's folders, in hex
         cluster: String,
     },
     Token(token::TokenCommand),

@@ -135,7 +135,11 @@ fn member_reply(
     if id == first_reply.id {
         return Some(first_reply.clone());
     }
-    reply.filter(|reply| reply.id == id && reply.cluster_id == first_reply.cluster_id)
+    // A member that has not applied the first entries yet knows only the id of its group.
+    reply.filter(|reply| {
+        let is_same_group = !reply.group_id.is_empty() && reply.group_id == first_reply.group_id;
+        reply.id == id && (is_same_group || reply.cluster_id == first_reply.cluster_id)
+    })
 }
 
 #[cfg(test)]

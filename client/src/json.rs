@@ -75,6 +75,7 @@ pub fn node(node: &v1::NodeView) -> Value {
         "draining": node.draining,
         "drain_reason": (!node.drain_reason.is_empty()).then_some(&node.drain_reason),
         "jobs": node.jobs,
+        "unknown_files": node.unknown_files,
         "drains": (!node.drains.is_empty()).then_some(&node.drains),
         "class": { "build": class.build, "canary": class.canary, "libc": class.libc, "cpu": class.cpu },
         "gpus": node.gpus.iter().map(gpu).collect::<Vec<_>>(),

@@ -11,13 +11,14 @@ mod actors;
 mod admission;
 mod drain;
 mod queue;
+mod recovery;
 mod stored_text;
 mod submit;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::stored_text::{STOPPED_WHILE_QUEUED, joined, with_changes};
+use self::stored_text::{RESTORED, STOPPED_WHILE_QUEUED, joined, with_changes};
 use crate::access::{AccessCommand, Actor};
 use crate::command::{Command, StampedCommand};
 use crate::device::{Device, NumericsClass};
@@ -132,6 +133,7 @@ impl ClusterState {
         match command {
             Command::Submit { submission, spec } => self.submit(actor, submission, spec),
             Command::Queue(command) => self.apply_queue_command(actor, command),
+            Command::Recovery(command) => self.apply_recovery_command(command),
             Command::Stop { job, reason } => self.stop(&job, reason),
             Command::RegisterWorker { worker, node } => {
                 // The incarnation number increases each time the worker daemon restarts.
@@ -332,6 +334,10 @@ impl ClusterState {
             Some(previous) => with_changes(reason, &previous.changed(job.spec.table())),
             None => reason,
         };
+        let reason = match world.recovery.is_none() && std::mem::take(&mut job.is_restored) {
+            true => joined(&reason, RESTORED),
+            false => reason,
+        };
         let mut entry = LedgerEntry {
             history: world.history,
             generation: world.generation,
@@ -420,13 +426,7 @@ impl ClusterState {
         }
         let step = manifest.step;
         job.manifests.push(manifest);
-        // After a fresh start, the first new checkpoint replaces those that were set aside.
-        job.previous_checkpoints = None;
-        let excess = job
-            .manifests
-            .len()
-            .saturating_sub(job.spec.checkpoint.keep as usize);
-        job.manifests.drain(..excess);
+        job.retire_checkpoints();
         Ok(Effect::ManifestCommitted {
             job: name.clone(),
             step,

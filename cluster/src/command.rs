@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::access::{AccessCommand, Actor, JobSecrets};
-use crate::ids::{Generation, History, JobName, ProcessId, Step, WorkerName};
+use crate::ids::{Generation, History, JobId, JobName, ProcessId, Step, WorkerName};
 use crate::job::{Error, JobSpec};
 use crate::policy::Policy;
 use crate::state::{
@@ -179,6 +179,30 @@ pub enum Command {
     Access(AccessCommand),
     /// Changes the queue.
     Queue(QueueCommand),
+    /// Establishes the cluster's identity, or repairs a state that is older than the stored work.
+    Recovery(RecoveryCommand),
+}
+
+/// A change that disaster recovery depends on; see ADR 42.
+#[derive(Clone, Debug, PartialEq)]
+pub enum RecoveryCommand {
+    /// Gives the cluster its random id, unless it has one.
+    IdentifyCluster([u8; 16]),
+    /// Makes a job continue from its own checkpoints, whose commits this log has lost.
+    AdoptCheckpoints {
+        /// The job. The command is refused unless [`Job::is_behind`](crate::state::Job::is_behind).
+        job: JobName,
+        /// The checkpoints.
+        found: Box<FoundCheckpoints>,
+    },
+    /// Restarts a job from its last checkpoint, because its ranks have had orders that this log has
+    /// lost.
+    Restart {
+        /// A job that has a world.
+        job: JobName,
+        /// That world's generation. The command is refused for another one.
+        generation: Generation,
+    },
 }
 
 /// A change to the queue.
@@ -252,6 +276,10 @@ impl Command {
             | Command::RejectManifest { job, .. }
             | Command::RecordHolders { job, .. }
             | Command::Finish { job, .. }
+            | Command::Recovery(
+                RecoveryCommand::AdoptCheckpoints { job, .. }
+                | RecoveryCommand::Restart { job, .. },
+            )
             | Command::Queue(
                 QueueCommand::Update { job, .. }
                 | QueueCommand::Evict { job, .. }
@@ -262,6 +290,7 @@ impl Command {
             | Command::AutoDrain { .. }
             | Command::SetClock(_)
             | Command::Access(_)
+            | Command::Recovery(RecoveryCommand::IdentifyCluster(_))
             | Command::Queue(QueueCommand::SetPolicy(_) | QueueCommand::Forget { .. }) => None,
         }
     }
@@ -284,7 +313,7 @@ impl Command {
 /// The current version of the rules by which a submission is accepted or refused. Each log entry
 /// records the version that it was proposed with, so that the log replays to the same state in
 /// every later build.
-pub const SUBMISSION_RULES_VERSION: u32 = 2;
+pub const SUBMISSION_RULES_VERSION: u32 = 3;
 
 /// A job as a client submits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -311,6 +340,9 @@ pub struct Submission {
     pub rules_version: u32,
     /// The job's key and encrypted secrets, which the coordinator adds.
     pub secrets: JobSecrets,
+    /// A random id for a job that is new or starts over, which the coordinator adds. `None` in the
+    /// entries of earlier builds.
+    pub new_id: Option<JobId>,
 }
 
 /// A function that parses a submission into a spec. It is injected because the control plane knows

@@ -1,10 +1,14 @@
 //! Decides where the files of a checkpoint are kept if its folder is not shared: on two machines,
-//! for as long as the job lists the checkpoint.
+//! for as long as the job lists the checkpoint. `cleanup` decides about all other files.
+
+mod cleanup;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::ids::Step;
+use crate::ids::FolderId;
 use crate::state::{FileRef, Job, Manifest};
+
+pub use cleanup::{Cleanup, RecordName, StoreFolder, step_of};
 
 /// The number of machines that keep each file.
 pub const NUM_COPIES: usize = 2;
@@ -38,11 +42,11 @@ impl Holder {
 pub struct Plan {
     /// The files to copy, each with its destination.
     pub copies: Vec<(String, String)>,
-    /// The files to remove, each with its holder.
+    /// The surplus copies to remove, each with its holder.
     pub removals: Vec<(String, String)>,
     /// The holders to record, for each file whose manifest names other ones.
     pub holders: BTreeMap<String, Vec<String>>,
-    /// Whether a file has too few copies, even if no machine can take one.
+    /// Whether a file has too few copies on workers, even if no machine can take one.
     pub is_incomplete: bool,
 }
 
@@ -58,14 +62,10 @@ pub fn checkpoint_files(job: &Job) -> impl Iterator<Item = &FileRef> {
     checkpoints(job).flat_map(|manifest| &manifest.files)
 }
 
-/// Whether a job will never need a file again. A file of a later step than the newest checkpoint
-/// may still be committed, unless the job has ended.
+/// Whether the coordinators must keep a checkpoint file that they have, or that one of them has.
 #[must_use]
-pub fn is_retired(job: &Job, file: &str) -> bool {
-    let step = file.split('-').nth(1).and_then(|step| step.parse().ok());
-    let newest = job.latest_manifest().map(|manifest| manifest.step);
-    let is_superseded = step.is_some_and(|step| Some(Step(step)) <= newest);
-    (is_superseded || job.has_ended()) && checkpoint_files(job).all(|other| other.name != file)
+pub fn needs_coordinators(file: &FileRef) -> bool {
+    file.holders.len() < NUM_COPIES || file.holders.iter().any(|name| name == COORDINATORS)
 }
 
 /// Iterates over the holders that can take another copy of a file that `existing` have, best first.
@@ -88,16 +88,14 @@ pub fn destinations<'a>(
     })
 }
 
-/// Returns the copies, removals and records that a job's files need. `holders` are sorted by name.
+/// Returns the copies, removals and records that a job's files in one folder need. `holders` are
+/// sorted by name.
 #[must_use]
-pub fn plan(job: &Job, holders: &[Holder]) -> Plan {
+pub fn plan(job: &Job, folder: FolderId, holders: &[Holder]) -> Plan {
     let mut plan = Plan::default();
-    for holder in holders {
-        let retired = holder.files.iter().filter(|file| is_retired(job, file));
-        plan.removals
-            .extend(retired.map(|file| (file.clone(), holder.name.clone())));
-    }
-    for file in checkpoint_files(job).filter(|file| !file.holders.is_empty()) {
+    let manifests = checkpoints(job).filter(|it| FolderId::of_folder(&it.folder) == Some(folder));
+    let files = manifests.flat_map(|manifest| &manifest.files);
+    for file in files.filter(|file| !file.holders.is_empty()) {
         let has_file = |holder: &&Holder| holder.files.contains(&file.name);
         let mut sources: Vec<&Holder> = holders.iter().filter(has_file).collect();
         if sources.is_empty() {
@@ -109,6 +107,10 @@ pub fn plan(job: &Job, holders: &[Holder]) -> Plan {
             if counted.len() < NUM_COPIES && counted.iter().all(|it| it.machine != holder.machine) {
                 counted.push(holder);
             }
+        }
+        // A running job soon retires its files, so only those of other jobs are moved.
+        if !job.has_world() {
+            relieve_coordinators(&file.name, &mut counted, holders, &mut plan);
         }
         let mut names: Vec<String> = counted.iter().map(|holder| holder.name.clone()).collect();
         if counted.len() < NUM_COPIES {
@@ -135,6 +137,31 @@ pub fn plan(job: &Job, holders: &[Holder]) -> Plan {
         }
     }
     plan
+}
+
+/// Moves the coordinators' copy of a file to a worker, if one is a better place for it. `counted`
+/// are the holders whose copies count.
+fn relieve_coordinators<'a>(
+    file: &str,
+    counted: &mut [&'a Holder],
+    holders: &'a [Holder],
+    plan: &mut Plan,
+) {
+    let position = counted.iter().position(|it| it.name == COORDINATORS);
+    let Some(position) = position.filter(|_| counted.len() == NUM_COPIES) else {
+        return;
+    };
+    let mut others = counted.to_vec();
+    others.remove(position);
+    let better = destinations(&others, holders).take_while(|it| it.name != COORDINATORS);
+    let better: Vec<&Holder> = better.collect();
+    if let Some(worker) = better.iter().find(|it| it.files.contains(file)) {
+        counted[position] = worker;
+    } else {
+        plan.is_incomplete = true;
+        let copy = better.first().map(|it| (file.to_owned(), it.name.clone()));
+        plan.copies.extend(copy);
+    }
 }
 
 /// A job's checkpoint folder, as one of its workers sees it.

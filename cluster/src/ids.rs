@@ -61,6 +61,67 @@ number!(
 /// response.
 pub type RequestId = [u8; 16];
 
+/// The random id of a job, which tells it apart from other jobs with its name on any cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct JobId(pub [u8; 16]);
+
+impl JobId {
+    /// Parses the displayed form.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let number = u128::from_str_radix(text, 16).ok()?;
+        Some(Self(number.to_be_bytes()))
+    }
+}
+
+impl fmt::Display for JobId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", u128::from_be_bytes(self.0))
+    }
+}
+
+/// The random number that ends the names of a job's checkpoint folder and working directory. A job
+/// that starts over gets a new one, so a folder never mixes two runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FolderId(pub u32);
+
+impl FolderId {
+    /// Returns the id that ends a folder's name, path or URL.
+    #[must_use]
+    pub fn of_folder(folder: &str) -> Option<Self> {
+        let (_, digits) = folder.rsplit_once('-')?;
+        u32::from_str_radix(digits, 16).ok().map(Self)
+    }
+}
+
+impl From<JobId> for FolderId {
+    fn from(JobId([a, b, c, d, ..]): JobId) -> Self {
+        Self(u32::from_be_bytes([a, b, c, d]))
+    }
+}
+
+impl fmt::Display for FolderId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:08x}", self.0)
+    }
+}
+
+/// The ids under which a job's work is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StorageIds {
+    /// The job's id, which never changes.
+    pub job: JobId,
+    /// The id of its current folders.
+    pub folder: FolderId,
+}
+
+impl From<JobId> for StorageIds {
+    fn from(job: JobId) -> Self {
+        let folder = job.into();
+        Self { job, folder }
+    }
+}
+
 /// The error for an invalid name. Its message states the rule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(

@@ -15,7 +15,8 @@
 //! 6. [`state`]: the state that Raft replicates; [`command`]: the commands that change it;
 //!    [`apply`]: their implementation.
 //! 7. [`plan`]: the leader's decisions, computed from the state, its observations and the time;
-//!    [`copies`]: its decisions about checkpoints on private disks.
+//!    [`retirement`]: the rule for deleting checkpoint files; [`copies`]: the leader's decisions
+//!    about checkpoints on private disks.
 //! 8. [`partition`]: the assignment of a partitioned model's work to ranks.
 //!
 //! Guarantees:
@@ -38,6 +39,7 @@ pub mod policy;
 pub mod quantity;
 pub mod response;
 pub mod response_cache;
+pub mod retirement;
 pub mod segments;
 pub mod state;
 pub mod text;

@@ -17,7 +17,9 @@ use std::sync::Arc;
 
 use crate::access::{Access, AuditLog, JobSecrets};
 use crate::device::{Device, Gpu, NumericsClass};
-use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, RankId, Step, WorkerName};
+use crate::ids::{
+    Generation, History, Incarnation, JobName, ProcessId, RankId, Step, StorageIds, WorkerName,
+};
 use crate::job::queue::Labels;
 use crate::job::{JobSpec, Table};
 use crate::policy::Policy;
@@ -25,7 +27,7 @@ use crate::response_cache::ResponseCache;
 use crate::segments::NUM_SEGMENTS;
 
 pub use ledger::LedgerEntry;
-pub use manifest::{FileRef, FoundCheckpoints, Manifest};
+pub use manifest::{FileRef, FoundCheckpoints, Manifest, Provenance};
 pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
 pub use queue::{Eviction, QueueState};
 pub(crate) use usage::Charge;
@@ -38,6 +40,8 @@ pub use world::{
 /// The cluster state that survives the loss of a coordinator.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterState {
+    /// The cluster's id, unless it is that of the coordinators' Raft group.
+    pub cluster_id: Option<[u8; 16]>,
     /// The jobs by name. Clones of the state share unchanged jobs. The caller may remove ended
     /// jobs, but must restore a job before applying a command that refers to it.
     pub jobs: BTreeMap<JobName, Arc<Job>>,
@@ -130,6 +134,8 @@ impl Node {
 pub struct Job {
     /// The spec from the latest submission, with any later changes to `workers`.
     pub spec: JobSpec,
+    /// The job's ids. `None` for a job of an earlier build, whose ids follow from the cluster's.
+    pub ids: Option<StorageIds>,
     /// The job's lifecycle phase.
     pub phase: Phase,
     /// An id that increases at each rollback to a checkpoint and at each resubmission.
@@ -153,6 +159,13 @@ pub struct Job {
     pub manifests: Vec<Manifest>,
     /// The checkpoints from before a fresh start, kept until the job commits a new checkpoint.
     pub previous_checkpoints: Option<FoundCheckpoints>,
+    /// The job's own checkpoints from before a fresh start, once a commit has retired them.
+    pub replaced_checkpoints: Vec<Manifest>,
+    /// The latest [`Provenance::stamp_ms`] among the checkpoints that the job has imported.
+    pub imported_stamp_ms: u64,
+    /// Whether the job was open in a backup that has been restored, and has not committed a
+    /// checkpoint or restarted since.
+    pub is_restored: bool,
     /// The settings that the job last ran with (see [`Table::settings`]). `None` unless they have
     /// changed since.
     pub previous_settings: Option<Table>,

@@ -216,8 +216,17 @@ pub async fn receive(
     Ok(info.index)
 }
 
-/// Creates the data directory for one member of a new group from a backup, and returns the number
-/// of jobs. Every member must be restored from the same backup. `resolve_job` parses the jobs in a
+/// The jobs in a restored backup.
+#[derive(Debug)]
+pub struct Restored {
+    /// The number of jobs.
+    pub num_jobs: usize,
+    /// The jobs that were queued or running. They may have finished since.
+    pub open_jobs: Vec<String>,
+}
+
+/// Creates the data directory for one member of a new group from a backup.
+/// Every member must be restored from the same backup. `resolve_job` parses the jobs in a
 /// backup written by an older build.
 ///
 /// # Errors
@@ -228,7 +237,7 @@ pub fn restore(
     group: &Group,
     listen_address: std::net::SocketAddr,
     resolve_job: &ResolveJob,
-) -> Result<usize, BackupError> {
+) -> Result<Restored, BackupError> {
     require_empty(data)?;
     // Validate the options before writing anything. The log does not exist yet, so use a
     // placeholder for its id.
@@ -263,9 +272,9 @@ pub fn restore(
         "the data directory was checked to be empty"
     );
     let mut identity = initial_identity(group, listen_address, meta.cluster_id)?;
-    // The new cluster gets a different id than the original, even if the addresses are the same.
-    // Otherwise, a returning member of the old cluster could be mistaken for a member of the new
-    // cluster, despite having different votes and log entries.
+    // The cluster keeps its id, but the Raft group gets a new one, even if the addresses are the
+    // same. Otherwise, a returning member of the old group could be mistaken for a member of the
+    // new one, despite having different votes and log entries.
     identity.cluster_id = restored_cluster_id(identity.cluster_id, hash);
     let initial_members: Vec<ReplicaId> = identity.initial_members.keys().copied().collect();
     let snapshot = snapshot.for_new_group(identity.cluster_id, &identity.initial_members);
@@ -287,10 +296,13 @@ pub fn restore(
     // Written last: a directory without an identity is rejected, so a partial restore is never
     // used.
     identity.write(data)?;
-    Ok(lengths.len())
+    Ok(Restored {
+        num_jobs: lengths.len(),
+        open_jobs: snapshot.open_jobs().map(ToString::to_string).collect(),
+    })
 }
 
-/// Derives a cluster id that is shared only by members restored from the same backup.
+/// Derives a group id that is shared only by members restored from the same backup.
 fn restored_cluster_id(cluster_id: [u8; 16], snapshot: blake3::Hash) -> [u8; 16] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&cluster_id).update(snapshot.as_bytes());

@@ -192,6 +192,7 @@ pub(crate) async fn member_options(
         address: advertised.unwrap_or_else(|| listen_address.to_string()),
         store_id,
         cluster_id: identity.cluster_id,
+        is_id_derived: identity.cluster_id == derive_cluster_id(&identity.initial_members),
         initial_members: identity.initial_members,
         moved,
         checkpoints: String::new(),
@@ -295,7 +296,8 @@ pub(crate) fn initial_identity(
     })
 }
 
-/// Derives the cluster id from the founding members. A different member list gives a different id.
+/// Derives the id with which the founding members find each other. A different member list gives a
+/// different id. The first leader logs a random id for the cluster itself.
 fn derive_cluster_id(initial_members: &BTreeMap<ReplicaId, String>) -> [u8; 16] {
     let hash = blake3::hash(format!("muster cluster {}", format_peers(initial_members)).as_bytes());
     let (first, _) = hash.as_bytes().split_at(16);
@@ -324,7 +326,8 @@ async fn join(
     for address in group.join.iter().cycle() {
         match query_group(connector, address).await {
             Ok(reply) => {
-                let cluster_id = reply.cluster_id.clone().try_into();
+                let cluster_id = <[u8; 16]>::try_from(&reply.group_id[..]);
+                let cluster_id = cluster_id.or_else(|_| reply.cluster_id[..].try_into());
                 let member = reply.members.iter().find(|member| member.id == id);
                 if let (Some(member), Ok(cluster_id)) = (member, cluster_id) {
                     return Ok(Identity {

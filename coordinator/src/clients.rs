@@ -13,6 +13,7 @@ use std::pin::Pin;
 
 use muster_cluster::apply::{Effect, Refusal};
 use muster_cluster::command::{Command, ResolveJob, SUBMISSION_RULES_VERSION, Submission};
+use muster_cluster::ids::JobId;
 use muster_proto::v1::clients_server::Clients;
 use muster_proto::{convert, leader, v1};
 use tokio::sync::mpsc;
@@ -23,6 +24,7 @@ use tonic::{Request, Response, Status};
 use crate::access::{Gate, Principal, secrets};
 use crate::driver_handle::{Call, Handle};
 use crate::event_files::EventFiles;
+use crate::files::Records;
 use crate::hooks::DeliveredUntil;
 use crate::lazy_metrics_store::LazyMetricsStore;
 use crate::logs::Logs;
@@ -35,37 +37,18 @@ type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// The implementation of the `Clients` service.
 pub(crate) struct ClientsService {
-    driver: Handle,
-    event_files: EventFiles,
-    logs: Logs,
-    resolve_job: ResolveJob,
-    metrics_store: LazyMetricsStore,
-    delivered: DeliveredUntil,
+    pub(crate) driver: Handle,
+    pub(crate) event_files: EventFiles,
+    pub(crate) logs: Logs,
+    pub(crate) records: Records,
+    pub(crate) resolve_job: ResolveJob,
+    pub(crate) metrics_store: LazyMetricsStore,
+    pub(crate) delivered: DeliveredUntil,
     /// `None` on an open cluster.
-    gate: Option<Gate>,
+    pub(crate) gate: Option<Gate>,
 }
 
 impl ClientsService {
-    pub(crate) fn new(
-        driver: Handle,
-        event_files: EventFiles,
-        logs: Logs,
-        resolve_job: ResolveJob,
-        metrics_store: LazyMetricsStore,
-        delivered: DeliveredUntil,
-        gate: Option<Gate>,
-    ) -> Self {
-        Self {
-            driver,
-            event_files,
-            logs,
-            resolve_job,
-            metrics_store,
-            delivered,
-            gate,
-        }
-    }
-
     /// Applies a command on behalf of `caller`. See [`Handle::apply`].
     async fn apply(
         &self,
@@ -123,8 +106,10 @@ impl Clients for ClientsService {
         let Some(submit) = request.submit else {
             return Err(Status::invalid_argument("the request contains no job"));
         };
+        let new_id = muster_security::random().map_err(|it| Status::internal(it.to_string()))?;
         let mut submission = Submission {
             rules_version: SUBMISSION_RULES_VERSION,
+            new_id: Some(JobId(new_id)),
             ..Submission::from(submit)
         };
         if let Some(actor) = caller.identity() {
@@ -134,6 +119,9 @@ impl Clients for ClientsService {
         let spec = (self.resolve_job)(&submission, None).map_err(|error| {
             Status::failed_precondition(Refusal::BadJob(error.to_string()).to_string())
         })?;
+        if !submission.fresh {
+            self.records.add_to(&mut submission, &spec).await?;
+        }
         if let Some(found) = &mut submission.found {
             found.settings.restore_variables(spec.table());
         }
@@ -324,7 +312,8 @@ impl Clients for ClientsService {
         request: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesReply>, Status> {
         let caller = Principal::of(&request)?;
-        let (nodes, bucket) = self
+        let sees_all_jobs = caller.can_access_job_of("");
+        let (mut nodes, bucket) = self
             .driver
             .read(allows_stale(&request), move |coordinator, now| {
                 let mut nodes = coordinator.node_views(now);
@@ -335,12 +324,15 @@ impl Clients for ClientsService {
                     let views: Vec<v1::JobView> = views.collect();
                     node.drains = replies::drain_reply(&node.worker, true, &views);
                 }
-                if !caller.can_access_job_of("") {
+                if !sees_all_jobs {
                     lists::hide_other_jobs(&mut nodes, coordinator, &caller);
                 }
                 (nodes, coordinator.checkpoint_bucket().map(str::to_owned))
             })
             .await?;
+        if sees_all_jobs {
+            self.records.add_unknown_files(&mut nodes);
+        }
         Ok(Response::new(v1::ListNodesReply {
             nodes,
             coordinator_pid: std::process::id(),

@@ -6,10 +6,12 @@
 //! 3. `directory`: the leader's view of the files on the workers.
 //! 4. `repair`: the leader's task that keeps each checkpoint file on two machines; `plans`: its
 //!    answer to whether a job's checkpoint folder is shared.
+//! 5. `records`: the manifests that workers keep beside the files, for a log that has lost them.
 
 mod directory;
 mod mirror;
 mod plans;
+mod records;
 mod repair;
 mod service;
 
@@ -21,6 +23,7 @@ use crate::driver_handle::Handle;
 use crate::logs::Logs;
 use directory::Directory;
 use mirror::Mirror;
+pub(crate) use records::Records;
 pub(crate) use service::FilesService;
 
 /// Returns the service, and the work that must run beside it.

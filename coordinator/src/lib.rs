@@ -56,7 +56,7 @@ mod traces;
 mod workers;
 
 pub use access::{PresharedTokens, Security, admin_marker, last_listen_address, local_address};
-pub use backup::{BackupError, receive as receive_backup, restore};
+pub use backup::{BackupError, Restored, receive as receive_backup, restore};
 pub use bootstrap::{BootstrapError, stored_listen_address};
 pub use driver::DriverError;
 pub use event_files::EventFilesError;

@@ -145,9 +145,10 @@ async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupRepl
         let options = coordinator.options();
         let (status, members) = (coordinator.status(), coordinator.members().clone());
         let stranded = coordinator.stranded_workers();
-        (options.cluster_id, options.id, status, members, stranded)
+        let ids = (coordinator.cluster_id(), options.cluster_id);
+        (ids, options.id, status, members, stranded)
     });
-    let (cluster_id, id, status, members, stranded_workers) = state.await?;
+    let ((cluster_id, group_id), id, status, members, stranded_workers) = state.await?;
     let last_change = driver.request(Call::LastLeaderChange).await?;
     let storage_copy = storage.clone();
     let index = status.snapshot;
@@ -158,6 +159,7 @@ async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupRepl
         .map(|(id, member)| member_view(id, member, &status));
     Ok(v1::GroupReply {
         cluster_id: cluster_id.to_vec(),
+        group_id: group_id.to_vec(),
         id: id.0,
         role: status.role.as_str().to_owned(),
         term: status.term,

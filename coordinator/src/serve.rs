@@ -247,16 +247,16 @@ pub async fn serve_with(
         logs.clone(),
     );
     let _file_tasks = AbortOnDrop(tokio::spawn(file_tasks));
-    let resolve_job = Arc::clone(&options.resolve_job);
-    let clients = ClientsService::new(
-        handle.clone(),
-        event_files.clone(),
+    let clients = ClientsService {
+        driver: handle.clone(),
+        event_files: event_files.clone(),
         logs,
-        resolve_job,
-        metrics_store.clone(),
-        delivered.clone(),
-        gate.clone(),
-    );
+        records: files.records(),
+        resolve_job: Arc::clone(&options.resolve_job),
+        metrics_store: metrics_store.clone(),
+        delivered: delivered.clone(),
+        gate: gate.clone(),
+    };
     let sampler = machines::sample(metrics_store, other_members, delivered);
     let _sampler = AbortOnDrop(tokio::spawn(sampler));
     let operators =

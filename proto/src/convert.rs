@@ -15,6 +15,7 @@ mod layout;
 mod legacy;
 mod peers;
 mod queue;
+mod recovery;
 mod spec;
 mod state;
 mod values;
@@ -27,7 +28,7 @@ use muster_cluster::Device;
 use muster_cluster::access::JobSecrets;
 use muster_cluster::command::{Command, StampedCommand, Submission};
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, Step};
-use muster_cluster::state::{DeviceLocation, FileRef, FoundCheckpoints, Manifest};
+use muster_cluster::state::{DeviceLocation, FileRef, FoundCheckpoints, Manifest, Provenance};
 use prost::Message;
 
 use crate::v1;
@@ -38,6 +39,7 @@ pub use error::BadMessage;
 pub use layout::{decode_layout, encode_layout};
 pub use peers::{addresses, peers};
 pub use queue::{job_update, usage_from_proto, usage_to_proto};
+pub use recovery::{commits, job_id};
 pub use spec::{job_from_proto, job_to_proto, table_from_proto, table_to_proto};
 pub use state::{
     decode_job_state, decode_member, decode_snapshot, encode_job_state, encode_member,
@@ -93,12 +95,13 @@ impl LogEntry {
 
 fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
     use v1::stamped_command::Command as Wire;
-    let (mut job_spec, mut secrets) = (None, None);
+    let (mut job_spec, mut secrets, mut new_job_id) = (None, None, Vec::new());
     let mut auto_drain = None;
     let command = match &stamped.command {
         Command::Submit { submission, spec } => {
             job_spec = spec.as_deref().map(job_to_proto);
             secrets = access::secrets_to_proto(&submission.secrets);
+            new_job_id = recovery::job_id_to_proto(submission.new_id);
             match &job_spec {
                 Some(job) if job.queue.is_some() => Wire::SubmitWithQueue(without_text(submission)),
                 Some(_) => Wire::Submit(without_text(submission)),
@@ -217,6 +220,7 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
         } => Wire::Finish(finish(job, *generation, outcome)),
         Command::Access(command) => Wire::Access(command.into()),
         Command::Queue(command) => Wire::Queue(queue::command_to_proto(command)),
+        Command::Recovery(command) => Wire::Recovery(command.into()),
     };
     let request_id = stamped
         .request
@@ -231,6 +235,7 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
         actor: stamped.actor.as_ref().map(Into::into),
         secrets,
         auto_drain,
+        new_job_id,
     }
 }
 
@@ -242,6 +247,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
         Wire::Submit(submit) | Wire::SubmitWithQueue(submit) => {
             let submission = Submission {
                 secrets: access::secrets_from_proto(message.secrets),
+                new_id: job_id(&message.new_job_id),
                 ..Submission::from(submit)
             };
             // Entries from older builds have no `job_spec`, only the text of the job file.
@@ -333,6 +339,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
         },
         Wire::Access(command) => Command::Access(command.try_into()?),
         Wire::Queue(command) => Command::Queue(queue::command_from_proto(command)?),
+        Wire::Recovery(command) => Command::Recovery(command.try_into()?),
     };
     Ok(StampedCommand {
         stamp_ms: message.stamp_ms,
@@ -380,6 +387,7 @@ impl From<v1::Submit> for Submission {
             found: message.found.map(|found| Box::new(found.into())),
             rules_version: message.rules,
             secrets: JobSecrets::default(),
+            new_id: None,
         }
     }
 }
@@ -389,6 +397,9 @@ impl From<&FoundCheckpoints> for v1::Found {
         Self {
             settings: Some(table_to_proto(&found.settings)),
             manifests: found.manifests.iter().map(Into::into).collect(),
+            job_id: recovery::job_id_to_proto(found.provenance.job_id),
+            owner: found.provenance.owner.clone(),
+            stamp_ms: found.provenance.stamp_ms,
         }
     }
 }
@@ -398,6 +409,11 @@ impl From<v1::Found> for FoundCheckpoints {
         Self {
             settings: table_from_proto(message.settings.unwrap_or_default()),
             manifests: message.manifests.into_iter().map(Into::into).collect(),
+            provenance: Provenance {
+                job_id: job_id(&message.job_id),
+                owner: message.owner,
+                stamp_ms: message.stamp_ms,
+            },
         }
     }
 }

@@ -238,10 +238,10 @@ fn fresh_submission_starts_in_a_new_directory_and_keeps_the_earlier_one() {
         restore_project(&cluster);
         notices + &wait_for_log(&cluster, expected)
     };
-    run(1, &[], "run 1 found end");
+    let first = run(1, &[], "run 1 found end");
     let output = run(2, &["--fresh"], "run 2 found end");
     assert_contains(&output, &["--fresh deletes none"]);
-    let (_, rest) = output.split_once("earlier files are kept in ").unwrap();
+    let (_, rest) = first.split_once("; running in ").unwrap();
     let earlier = Path::new(rest.split_whitespace().next().unwrap());
     run(3, &[], "run 3 found 2 end");
     assert_eq!(fs::read_to_string(earlier.join("ckpt")).unwrap(), "1\n");

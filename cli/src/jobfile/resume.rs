@@ -3,15 +3,20 @@
 use std::path::{Path, PathBuf};
 
 use muster_client::Client;
+use muster_cluster::state::FoundCheckpoints;
 use muster_proto::v1;
 
 use super::JobRequest;
 use crate::failure::Failure;
+use crate::render::output::eprint_line;
 
 impl JobRequest {
     /// Returns the submission, with the checkpoints in the job's `checkpoint.folder`.
     pub(crate) fn to_proto(&self) -> Result<v1::Submit, Failure> {
-        self.with_checkpoints_in(self.job.spec.checkpoint.folder.as_deref())
+        let folder = self.job.spec.checkpoint.folder.as_deref();
+        let owner = muster_client::user_name();
+        let found = self.find_checkpoints(&owner, folder)?;
+        Ok(self.with_checkpoints(found))
     }
 
     /// Like [`Self::to_proto`], but a job without a folder uses the cluster's bucket, if any.
@@ -21,30 +26,67 @@ impl JobRequest {
             let bucket = client.nodes().await?.checkpoint_bucket;
             folder = (!bucket.is_empty()).then(|| PathBuf::from(bucket));
         }
-        let failure = match self.with_checkpoints_in(folder.as_deref()) {
-            Ok(submit) => return Ok(submit),
+        if folder.is_none() || self.is_fresh {
+            return Ok(self.with_checkpoints(None));
+        }
+        // A coordinator of release 2 does not know this call, and has no logins.
+        let login = client.who_am_i().await.ok().and_then(|reply| reply.actor);
+        let owner = login.map_or_else(muster_client::user_name, |actor| actor.name);
+        let failure = match self.find_checkpoints(&owner, folder.as_deref()) {
+            Ok(found) => return Ok(self.with_checkpoints(found)),
             Err(failure) => failure,
         };
         // A cluster that knows a checkpoint of the job does not need the listing.
         match client.job(self.job.spec.name.as_str()).await {
-            Ok(view) if !view.manifests.is_empty() => self.with_checkpoints_in(None),
+            Ok(view) if !view.manifests.is_empty() => Ok(self.with_checkpoints(None)),
             _ => Err(failure),
         }
     }
 
-    fn with_checkpoints_in(&self, folder: Option<&Path>) -> Result<v1::Submit, Failure> {
-        let folder = folder.filter(|_| !self.is_fresh);
-        let found = folder.map_or(Ok(None), |folder| self.job.find_checkpoints(folder));
-        let found = found.map_err(|error| {
+    /// Searches a folder for the job's checkpoints, and says so if they are another user's.
+    fn find_checkpoints(
+        &self,
+        owner: &str,
+        folder: Option<&Path>,
+    ) -> Result<Option<v1::Found>, Failure> {
+        let Some(folder) = folder.filter(|_| !self.is_fresh) else {
+            return Ok(None);
+        };
+        let found = self.job.find_checkpoints_of(owner, folder).map_err(|error| {
             Failure::failed(format!(
                 "{error}\nthe job may have a checkpoint there; fix this to resume from it, or pass \
                  --fresh to start from step 0"
             ))
         })?;
-        Ok(v1::Submit {
+        if let Some(FoundCheckpoints {
+            provenance,
+            manifests,
+            ..
+        }) = found.clone().map(Into::into)
+            && let Some(newest) = manifests.last()
+            && provenance.is_foreign_to(owner)
+        {
+            let (other, path) = (&provenance.owner, &newest.folder);
+            eprint_line(&match provenance.is_available_to(&self.job.spec, owner) {
+                true => format!(
+                    "warning: the checkpoints in {path} belong to user {other:?}; a job that has \
+                     none of its own resumes from them, unless you pass --fresh"
+                ),
+                false => format!(
+                    "ignoring the checkpoints in {path}, which belong to user {other:?}; to resume \
+                     from them, set checkpoint.folder to {}",
+                    folder.display()
+                ),
+            });
+        }
+        Ok(found)
+    }
+
+    fn with_checkpoints(&self, found: Option<v1::Found>) -> v1::Submit {
+        v1::Submit {
             fresh: self.is_fresh,
             found,
             ..self.job.submission(muster_client::user_name(), true)
-        })
+        }
     }
 }

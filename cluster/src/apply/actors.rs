@@ -103,6 +103,7 @@ fn describe(command: &Command) -> (String, String) {
         | Command::RejectManifest { .. }
         | Command::RecordHolders { .. }
         | Command::Queue(_)
+        | Command::Recovery(_)
         | Command::Finish { .. } => ("internal", job),
     };
     (action.to_owned(), target)

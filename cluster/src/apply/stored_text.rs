@@ -13,6 +13,21 @@ use crate::job::table::Entry;
 /// The outcome's reason for a job that was stopped while it was queued.
 pub(super) const STOPPED_WHILE_QUEUED: &str = "it had no world";
 
+/// The addition to the reason of a job's first world after a backup was restored.
+pub(super) const RESTORED: &str = "the cluster was restored from a backup, so the job may repeat work that it did after the backup";
+
+/// The reason for restarting a job whose ranks are ahead of the log.
+pub(super) const LOST_RECORDS: &str = "the coordinators have lost their latest records of this job, so it restarts from its last checkpoint, if any";
+
+/// Returns the reason for stopping a job that has adopted the checkpoint of `step`.
+pub(super) fn adopted(step: u64) -> String {
+    format!("adopted the checkpoint of step {step}, whose record the coordinators had lost")
+}
+
+/// The addition to that reason if the job was submitted with other settings in the meantime.
+pub(super) const OTHER_SETTINGS: &str =
+    "it was written with other settings, so submit the job again with the ones that you want";
+
 /// Appends the reason that the ranks reported, if any, to the queue's reason for stopping a job.
 pub(super) fn joined(eviction: &str, reported: &str) -> String {
     match reported {

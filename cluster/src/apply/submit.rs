@@ -4,6 +4,7 @@
 //! Jobs are compared by their tables of resolved settings, without interpreting the keys. A job's
 //! identity is a fingerprint of the settings that affect its results.
 
+mod checkpoints;
 mod legacy_rules;
 
 use std::collections::BTreeMap;
@@ -17,11 +18,6 @@ use crate::job::JobSpec;
 use crate::job::spec::{ENCRYPT_PATH, StopSpec, WorkersSpec};
 use crate::job::table::{Change, Table};
 use crate::state::{ClusterState, FoundCheckpoints, Job, OutcomeKind, Phase, QueueState};
-
-/// The history id for imported checkpoints, such as those that another cluster committed. A job's
-/// own history id starts at 1 and increases at each rollback or resubmission, so it never collides
-/// with this one.
-const FOREIGN_HISTORY: History = History(0);
 
 impl ClusterState {
     pub(super) fn submit(
@@ -92,36 +88,33 @@ impl ClusterState {
             return self.submit_by_legacy_rules(is_fresh, spec);
         }
         let name = spec.name.clone();
-        let found = submission.found.filter(|_| !is_fresh);
+        let is_available = |found: &FoundCheckpoints| {
+            !is_fresh && found.provenance.is_available_to(&spec, &spec.owner)
+        };
+        let found = submission.found.map(|found| *found).filter(is_available);
         let has_no_processes = submission.has_no_processes;
         let Some(job) = self.jobs.get_mut(&name).map(Arc::make_mut) else {
             let mut job = new_job(spec, self.stamp_ms);
+            job.ids = submission.new_id.map(Into::into);
             if let Some(found) = found
                 && found.is_resumable_by(&job.spec)
             {
-                job.import_checkpoints(*found);
+                job.import_checkpoints(found);
             }
             let from = job.committed_step();
             self.insert_job(name.clone(), job);
             return Ok(Effect::Queued { job: name, from });
         };
         let changes = job.spec.table().changed(spec.table());
-        // A job without a checkpoint can import checkpoints that match the submitted settings. The
-        // candidates are those set aside by a fresh start and those found in the job's folder.
-        let starts_over = job.manifests.is_empty() && (job.has_ended() || has_no_processes);
-        let checkpoints = match starts_over && !is_fresh {
-            true => {
-                let set_aside = job.previous_checkpoints.clone().into_iter();
-                let mut candidates = set_aside.chain(found.map(|found| *found));
-                candidates.find(|checkpoints| checkpoints.matches_identity(&spec))
-            }
+        let checkpoints = match !is_fresh && (job.has_ended() || has_no_processes) {
+            true => job.checkpoints_to_import(&spec, found),
             false => None,
         };
         if is_fresh {
             if !job.has_ended() && !has_no_processes {
                 return Err(Refusal::StillRunning(name));
             }
-            job.set_checkpoints_aside();
+            job.start_over(&spec.owner, submission.new_id);
         } else if checkpoints.is_none() {
             if changes.iter().any(|change| !change.is_resumable()) {
                 let incompatible = changes.into_iter();
@@ -183,8 +176,7 @@ impl ClusterState {
         }
         job.queue(spec, self.stamp_ms);
         if let Some(checkpoints) = checkpoints {
-            job.import_checkpoints(checkpoints);
-            job.previous_checkpoints = None;
+            job.import(checkpoints);
         }
         let from = job.committed_step();
         self.open.insert(name.clone());
@@ -205,6 +197,7 @@ fn encryption_change(new: &Table) -> Change {
 fn new_job(spec: JobSpec, submitted_ms: u64) -> Job {
     Job {
         spec,
+        ids: None,
         phase: Phase::Queued,
         history: History(1),
         generation: Generation(0),
@@ -216,6 +209,9 @@ fn new_job(spec: JobSpec, submitted_ms: u64) -> Job {
         abandoned: None,
         manifests: Vec::new(),
         previous_checkpoints: None,
+        replaced_checkpoints: Vec::new(),
+        imported_stamp_ms: 0,
+        is_restored: false,
         previous_settings: None,
         ledger: Vec::new(),
         num_worlds_without_progress: 0,
@@ -269,6 +265,8 @@ impl Job {
         self.num_worlds_without_progress = 0;
         self.suspect_shards = None;
         self.excluded_workers.clear();
+        self.replaced_checkpoints.clear();
+        self.is_restored = false;
         self.num_submissions += 1;
         self.submitted_ms = submitted_ms;
     }
@@ -288,52 +286,5 @@ impl Job {
         for manifest in unlabelled.filter(|manifest| manifest.identity.is_empty()) {
             manifest.identity.clone_from(&self.spec.work.identity);
         }
-    }
-
-    /// Restarts the job from scratch. The old checkpoints are kept until a new one is committed.
-    fn set_checkpoints_aside(&mut self) {
-        self.previous_settings = None;
-        if self.manifests.is_empty() {
-            return;
-        }
-        self.record_identity_in_checkpoints();
-        self.previous_checkpoints = Some(FoundCheckpoints {
-            settings: self.spec.table().settings(),
-            manifests: std::mem::take(&mut self.manifests),
-        });
-    }
-
-    /// Makes the job resume from checkpoints that are not recorded in its replicated state.
-    fn import_checkpoints(&mut self, found: FoundCheckpoints) {
-        let FoundCheckpoints {
-            settings,
-            mut manifests,
-        } = found;
-        manifests.sort_by_key(|manifest| manifest.step);
-        manifests.dedup_by_key(|manifest| manifest.step);
-        let excess = manifests
-            .len()
-            .saturating_sub(self.spec.checkpoint.keep as usize);
-        manifests.drain(..excess);
-        for manifest in &mut manifests {
-            (manifest.history, manifest.generation) = (FOREIGN_HISTORY, Generation(0));
-        }
-        self.manifests = manifests;
-        if !settings.changed(self.spec.table()).is_empty() {
-            self.previous_settings = Some(settings);
-        }
-    }
-}
-
-impl FoundCheckpoints {
-    /// Returns whether a job can resume from these checkpoints, possibly with different settings.
-    fn is_resumable_by(&self, spec: &JobSpec) -> bool {
-        self.settings.can_resume_with(spec.table())
-    }
-
-    /// Returns whether running `spec` from the start would reproduce these checkpoints bit for bit.
-    fn matches_identity(&self, spec: &JobSpec) -> bool {
-        let newest = self.manifests.last();
-        newest.is_some_and(|newest| newest.identity == spec.work.identity)
     }
 }

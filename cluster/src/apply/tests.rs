@@ -7,6 +7,7 @@
 
 mod properties;
 mod queue;
+mod recovery;
 mod submit;
 
 use std::sync::Arc;

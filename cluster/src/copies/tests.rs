@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use super::*;
 use crate::command::{OutcomeKind, StampedCommand};
-use crate::ids::{Generation, History};
+use crate::ids::{Generation, History, Step};
+use crate::retirement::Commits;
 use crate::state::ClusterState;
 use crate::testing;
 
 const FILE: &str = "step-00000100-params";
+const FOLDER: FolderId = FolderId(0x0a);
 
 /// Returns a job whose checkpoint of step 100 has one file, with these recorded holders.
 fn job(holders: &[&str]) -> Job {
@@ -22,6 +24,7 @@ fn job(holders: &[&str]) -> Job {
     submitted.unwrap();
     let mut job = Arc::unwrap_or_clone(state.jobs.pop_first().unwrap().1);
     let mut manifest = testing::manifest(History(1), Generation(1), 100);
+    manifest.folder = format!("/checkpoints/j-{FOLDER}");
     manifest.files.push(FileRef {
         name: FILE.to_owned(),
         holders: holders.iter().map(ToString::to_string).collect(),
@@ -45,7 +48,7 @@ fn holder(name: &str, machine: &str, files: &[&str]) -> Holder {
 fn summary(job: &Job, holders: &[Holder]) -> (String, String) {
     let mut holders = holders.to_vec();
     holders.sort_by(|a, b| a.name.cmp(&b.name));
-    let mut plan = plan(job, &holders);
+    let mut plan = plan(job, FOLDER, &holders);
     let destination = plan.copies.pop().unwrap_or_default().1;
     let recorded = plan.holders.remove(FILE).unwrap_or_default();
     (destination, recorded.join(" "))
@@ -56,7 +59,10 @@ fn lost_copy_is_replaced_before_its_holder_is_forgotten() {
     let job = job(&["a", "b"]);
     let (a, b) = (holder("a", "a/", &[FILE]), holder("b", "b/", &[FILE]));
     let (empty, full) = (holder("c", "c/", &[]), holder("c", "c/", &[FILE]));
-    assert_eq!(plan(&job, &[a.clone(), b, full.clone()]), Plan::default());
+    assert_eq!(
+        plan(&job, FOLDER, &[a.clone(), b, full.clone()]),
+        Plan::default()
+    );
     assert_eq!(summary(&job, &[a.clone(), empty]), ("c".into(), "".into()));
     assert_eq!(summary(&job, &[a.clone(), full]), ("".into(), "a c".into()));
     let replaced = holder("b", "b/", &[]);
@@ -95,17 +101,99 @@ fn third_copy_is_removed_once_the_job_has_ended() {
     let mut job = job(&["b", "c"]);
     job.end(testing::outcome(OutcomeKind::Completed, 100));
     let holders = ["a", "b", "c"].map(|name| holder(name, name, &[FILE]));
-    assert_eq!(plan(&job, &holders).removals, [(FILE.into(), "a".into())]);
-    assert_eq!(plan(&job, &holders[..2]).removals, []);
+    assert_eq!(
+        plan(&job, FOLDER, &holders).removals,
+        [(FILE.into(), "a".into())]
+    );
+    assert_eq!(plan(&job, FOLDER, &holders[..2]).removals, []);
 }
 
 #[test]
-fn only_files_that_cannot_be_committed_anymore_are_retired() {
+fn copy_on_the_coordinators_returns_to_a_worker() {
+    let mut job = job(&[COORDINATORS, "a"]);
+    job.end(testing::outcome(OutcomeKind::Completed, 100));
+    let with = |b: Holder| {
+        let coordinators = holder(COORDINATORS, "c/", &[FILE]);
+        summary(&job, &[coordinators, holder("a", "a/1", &[FILE]), b])
+    };
+    assert_eq!(with(holder("b", "b/", &[])), ("b".into(), "".into()));
+    assert_eq!(with(holder("b", "b/", &[FILE])), ("".into(), "a b".into()));
+    // A container on the same host is no better than the coordinators.
+    assert_eq!(with(holder("b", "a/2", &[FILE])), ("".into(), "".into()));
+    assert!(needs_coordinators(&job.manifests[0].files[0]));
+    assert!(!needs_coordinators(
+        &self::job(&["a", "b"]).manifests[0].files[0]
+    ));
+}
+
+/// Returns the name of the record of one checkpoint.
+fn record(history: u64, step: u64) -> String {
+    let manifest = testing::manifest(History(history), Generation(1), step);
+    format!("{}-content", RecordName::of(&[manifest]).unwrap())
+}
+
+/// Cleans up a folder of a job that has committed the steps 50 and 100.
+fn clean_up(job: &Job, id: FolderId, files: &[&str]) -> Cleanup {
+    let commit = |step| {
+        let manifest = testing::manifest(History(1), Generation(1), step);
+        (History(1), Step(step), manifest.hash())
+    };
+    let commits: Commits = [50, 100].map(commit).into_iter().collect();
+    let folder = StoreFolder {
+        job,
+        id,
+        is_current: id == FOLDER,
+        commits: &commits,
+    };
+    folder.clean_up(&files.iter().map(ToString::to_string).collect())
+}
+
+#[test]
+fn holder_gets_the_new_record_and_loses_only_retired_files() {
+    let (old, failed, stray) = (
+        "step-00000050-params",
+        "step-00000070-params",
+        "step-00000020-x",
+    );
+    let files = [
+        FILE,
+        old,
+        failed,
+        stray,
+        "step-00000150-params",
+        &record(1, 50),
+    ];
+    let expected = Cleanup {
+        needs_record: true,
+        has_earlier_record: true,
+        removals: vec![old.into(), failed.into(), record(1, 50)],
+        unknown: vec![stray.into()],
+    };
+    assert_eq!(clean_up(&job(&["a"]), FOLDER, &files), expected);
+    let settled = clean_up(&job(&["a"]), FOLDER, &[FILE, &record(1, 100)]);
+    assert_eq!(settled, Cleanup::default());
+}
+
+#[test]
+fn files_of_lost_commits_and_of_other_jobs_stay() {
     let mut job = job(&["a"]);
-    let files = ["step-00000050-params", FILE, "step-00000150-params"];
-    assert_eq!(files.map(|it| is_retired(&job, it)), [true, false, false]);
     job.end(testing::outcome(OutcomeKind::Cancelled, 100));
-    assert_eq!(files.map(|it| is_retired(&job, it)), [true, false, true]);
+    let (earlier, later) = ("step-00000080-params", "step-00000900-params");
+    for id in [FOLDER, FolderId(0x0b)] {
+        let cleanup = clean_up(&job, id, &[earlier, later, &record(2, 80)]);
+        assert_eq!(cleanup.removals, [""; 0]);
+        assert_eq!(cleanup.unknown, [earlier, later]);
+    }
+}
+
+#[test]
+fn fresh_start_retires_the_files_that_the_replaced_checkpoints_list() {
+    let (mut job, old) = (job(&["a"]), FolderId(0x0b));
+    job.replaced_checkpoints = std::mem::take(&mut job.manifests);
+    job.replaced_checkpoints[0].folder = format!("/checkpoints/j-{old}");
+    let cleanup = clean_up(&job, old, &[FILE, "step-00000900-params", &record(1, 100)]);
+    assert_eq!(cleanup.removals, [FILE, &record(1, 100)]);
+    assert_eq!(cleanup.unknown, ["step-00000900-params"]);
 }
 
 #[test]

@@ -2,8 +2,8 @@
 //! crate.
 
 use super::hash::FieldHasher;
-use crate::ids::{Generation, History, Step};
-use crate::job::Table;
+use crate::ids::{Generation, History, JobId, Step};
+use crate::job::{JobSpec, Table};
 
 /// The files of a checkpoint: the state after `step` steps.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +30,15 @@ pub struct Manifest {
 }
 
 impl Manifest {
+    /// The history id of imported checkpoints. A job's own history ids start at 1.
+    pub const IMPORTED: History = History(0);
+
+    /// Whether the checkpoint was found in storage, instead of being committed through this log.
+    #[must_use]
+    pub fn is_imported(&self) -> bool {
+        self.history == Self::IMPORTED
+    }
+
     /// Returns BLAKE3 over the manifest, in hex, which identifies the checkpoint and its contents.
     #[must_use]
     pub fn hash(&self) -> String {
@@ -74,4 +83,33 @@ pub struct FoundCheckpoints {
     pub settings: Table,
     /// The checkpoints, oldest first.
     pub manifests: Vec<Manifest>,
+    /// The origin of the newest checkpoint.
+    pub provenance: Provenance,
+}
+
+/// The origin of a checkpoint. Earlier builds recorded only the time.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Provenance {
+    /// The job that wrote it.
+    pub job_id: Option<JobId>,
+    /// The owner of that job; empty if unknown.
+    pub owner: String,
+    /// The start time of the world that wrote it, in milliseconds since the Unix epoch. Despite a
+    /// wrong clock, it is later than that of any checkpoint that the job had before that world.
+    pub stamp_ms: u64,
+}
+
+impl Provenance {
+    /// Whether the checkpoint is known to belong to a user other than `owner`.
+    #[must_use]
+    pub fn is_foreign_to(&self, owner: &str) -> bool {
+        !self.owner.is_empty() && self.owner != owner
+    }
+
+    /// Whether a job of `owner` may resume from the checkpoint: it is that user's, or the job names
+    /// the folder that it is in.
+    #[must_use]
+    pub fn is_available_to(&self, spec: &JobSpec, owner: &str) -> bool {
+        !self.is_foreign_to(owner) || spec.checkpoint.folder.is_some()
+    }
 }

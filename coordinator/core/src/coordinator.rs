@@ -31,6 +31,7 @@ use crate::steady_clock::SteadyClock;
 use crate::stranded::StrandedWorkers;
 
 mod admission;
+mod checkpoints;
 mod clock;
 mod compaction;
 mod decisions;
@@ -44,6 +45,7 @@ mod pending;
 mod process_role;
 mod reconciler;
 mod records;
+mod recovery;
 mod removals;
 mod reports;
 mod send_budget;

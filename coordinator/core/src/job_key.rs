@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use muster_cluster::ids::JobName;
+use muster_cluster::ids::{JobId, JobName};
 
 /// The name of a job's events, logs and curves: `NAME` in round 0, and otherwise `NAME+ROUND`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,12 +59,11 @@ impl RemovedJobs {
     }
 }
 
-/// Returns the id whose first four bytes end the names of a job's folders. In round 0 it is the
-/// cluster's id. A job deletes old checkpoints from its folder, so it must not inherit the folder
-/// of a removed job.
-pub(crate) fn folder_id(cluster_id: &[u8; 16], removal_round: u64) -> [u8; 16] {
+/// Returns the id of a job of an earlier build, which stored none. In round 0 it is the cluster's
+/// id.
+pub(crate) fn derived_job_id(cluster_id: &[u8; 16], removal_round: u64) -> JobId {
     let offset = u128::from(removal_round) << 96;
-    (u128::from_be_bytes(*cluster_id).wrapping_add(offset)).to_be_bytes()
+    JobId((u128::from_be_bytes(*cluster_id).wrapping_add(offset)).to_be_bytes())
 }
 
 #[cfg(test)]

@@ -92,6 +92,12 @@ impl JobProgress {
         self.lost.contains(&rank)
     }
 
+    /// Whether a rank has been published in this history, but never with this process ID.
+    pub(crate) fn has_other_process(&self, rank: u32, pid: u32) -> bool {
+        let mut published = self.ranks.range((rank, 0)..=(rank, u32::MAX));
+        published.next().is_some() && !self.ranks.contains(&(rank, pid))
+    }
+
     /// Updates the progress with an event from the job's stream.
     pub(crate) fn record(&mut self, event: &Event) {
         self.num_events += 1;

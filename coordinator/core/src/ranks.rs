@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use muster_cluster::ids::{Generation, History, ProcessId, RankId, Step, WorkerName};
 use muster_cluster::plan::{CloseReport, ObservedWorld, Standby};
 use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
-use muster_cluster::state::{FileRef, Job, Manifest, ProgramFailure, World};
+use muster_cluster::state::{FileRef, FoundCheckpoints, Job, Manifest, ProgramFailure, World};
 use muster_cluster::tree::IndexRange;
 use muster_proto::convert::{self, BadMessage};
 use muster_proto::v1;
@@ -44,6 +44,10 @@ pub struct WorldTracker {
     pub program_failure: Option<ProgramFailure>,
     /// The damaged checkpoint that the world tried to load, and a description of the damage.
     pub damaged_checkpoint: Option<(History, Step, String)>,
+    /// Newer checkpoints that a rank has found, whose commits the log has lost.
+    pub lost_checkpoints: Option<Box<FoundCheckpoints>>,
+    /// Whether the job got further than this world in log entries that are lost.
+    pub is_outdated: bool,
     /// The recent step timings of the ranks.
     pub timings: TimingTracker,
     /// The long-running activities that the ranks reported.

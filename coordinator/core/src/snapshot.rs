@@ -100,6 +100,7 @@ impl Snapshot {
         v1::Snapshot {
             cluster_id,
             cluster_id_with_queue,
+            logged_cluster_id: self.state.cluster_id.map(Vec::from).unwrap_or_default(),
             stamp_ms: self.state.stamp_ms,
             clock_steps: convert::clock_steps_to_proto(&self.state.wall_clock.steps),
             has_regular_stamps: self.state.wall_clock.has_regular_stamps,
@@ -154,6 +155,7 @@ impl Snapshot {
         state.wall_clock.steps = convert::clock_steps_from_proto(&message.clock_steps);
         state.wall_clock.has_regular_stamps = message.has_regular_stamps;
         archive.removal_round = message.removal_round;
+        state.cluster_id = message.logged_cluster_id.try_into().ok();
         for node in message.nodes {
             let worker = convert::worker_name(&node.worker)?;
             state.nodes.insert(worker, convert::node(node)?);
@@ -208,11 +210,17 @@ impl Snapshot {
         addresses: &BTreeMap<ReplicaId, String>,
     ) -> Self {
         self.state.access = Arc::new(self.state.access.for_new_group());
+        self.state.mark_restored(self.cluster_id);
         Self {
             cluster_id,
             members: Members::from_addresses(addresses),
             ..self
         }
+    }
+
+    /// Returns the names of the jobs that have not ended.
+    pub fn open_jobs(&self) -> impl Iterator<Item = &JobName> {
+        self.state.open_jobs().map(|(name, _)| name)
     }
 
     /// Whether this is the state of a secure cluster.

@@ -122,7 +122,7 @@ impl Coordinator {
         });
         Some(v1::LedgerReply {
             worlds,
-            manifests: self.current_manifests(&name, &job),
+            manifests: self.current_manifests(&job),
             job_spec: Some(convert::job_to_proto(&spec)),
             identity: job.spec.work.identity.clone(),
             history: job.history.0,
@@ -211,6 +211,7 @@ impl Coordinator {
                     .map(|link| link.last_seen_ms)
                     .or_else(|| self.silent_since_ms(worker));
                 v1::NodeView {
+                    unknown_files: BTreeMap::new(),
                     worker: worker.to_string(),
                     connected: link.is_some() && self.silent_since_ms(worker).is_none(),
                     num_devices: node.num_devices,

@@ -47,6 +47,8 @@ pub(super) struct Worker {
     pub(super) machine: String,
     /// The names of its files, by folder.
     pub(super) files: BTreeMap<String, BTreeSet<String>>,
+    /// The number of its checkpoint files that no job lists or has retired, by folder.
+    pub(super) num_unknown_files: BTreeMap<String, u64>,
     /// The checkpoint folders of its ranks, by job.
     pub(super) probes: BTreeMap<String, v1::FolderProbe>,
     /// The plan that it was last sent, by job.
@@ -149,6 +151,7 @@ impl Directory {
         let worker = Worker {
             machine: hello.machine,
             files: files.collect(),
+            num_unknown_files: BTreeMap::new(),
             probes: BTreeMap::new(),
             plans: BTreeMap::new(),
             fetching: BTreeSet::new(),
@@ -237,6 +240,9 @@ impl Registration {
                     |(it, name): &(String, String)| *it == folder && names.contains(name);
                 worker.fetching.retain(|file| !is_fetched(file));
                 state.unsettled.insert(folder.clone());
+                if names.is_empty() {
+                    worker.num_unknown_files.remove(&folder);
+                }
                 match names.is_empty() {
                     true => worker.files.remove(&folder),
                     false => worker.files.insert(folder, names),

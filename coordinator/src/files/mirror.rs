@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use muster_cluster::copies;
-use muster_cluster::ids::JobName;
+use muster_cluster::copies::{self, StoreFolder};
+use muster_cluster::ids::{FolderId, JobName};
 use muster_cluster::state::Job;
 use muster_coordinator_core::Coordinator;
 use muster_filestore::{FileStore, StoredFile, chunks, names, on_thread};
@@ -208,7 +208,8 @@ impl Mirror {
         let needed = self.driver.read(true, |coordinator, _| {
             let (inputs, mut jobs) = (open_inputs(coordinator), Jobs::default());
             missing.retain(|key| match jobs.of(coordinator, &key.folder) {
-                Some(job) => copies::checkpoint_files(job).any(|file| file.name == key.name),
+                Some(job) => copies::checkpoint_files(job)
+                    .any(|file| file.name == key.name && copies::needs_coordinators(file)),
                 None => inputs.contains(&key.name),
             });
             missing
@@ -269,19 +270,11 @@ fn unused(coordinator: &Coordinator, files: Vec<StoredFile>) -> Vec<v1::FileKey>
     let is_input = |file: &StoredFile| names::is_inputs_folder(&file.key.folder);
     let inputs = files.iter().filter(|file| is_input(file));
     let mut input_bytes: u64 = inputs.map(|file| file.bytes).sum();
-    let (used, mut jobs) = (open_inputs(coordinator), Jobs::default());
+    let used = open_inputs(coordinator);
+    let (inputs, mut checkpoints): (Vec<_>, Vec<_>) = files.into_iter().partition(is_input);
+    // The commit that lists a new file may not have been applied here yet.
+    checkpoints.retain(|file| file.unused_for > MAINTENANCE_INTERVAL);
     let is_unused = |file: &StoredFile| {
-        if !is_input(file) {
-            let is_retired = |job: &Arc<Job>| {
-                let id = coordinator.folder_id(&job.spec.name);
-                file.key.folder == names::job_folder(job.spec.name.as_str(), &id)
-                    && copies::is_retired(job, &file.key.name)
-            };
-            return file.unused_for > MAINTENANCE_INTERVAL
-                && jobs
-                    .of(coordinator, &file.key.folder)
-                    .is_some_and(is_retired);
-        }
         let retention = match input_bytes > MAX_INPUT_BYTES {
             true => MIN_INPUT_RETENTION,
             false => INPUT_RETENTION,
@@ -290,6 +283,44 @@ fn unused(coordinator: &Coordinator, files: Vec<StoredFile>) -> Vec<v1::FileKey>
         input_bytes -= if is_expired { file.bytes } else { 0 };
         is_expired
     };
-    let unused = files.into_iter().filter(is_unused);
-    unused.map(|file| file.key).collect()
+    let unused = inputs.into_iter().filter(is_unused).map(|file| file.key);
+    let mut unused: Vec<v1::FileKey> = unused.collect();
+    let mut folders: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for StoredFile { key, .. } in checkpoints {
+        folders.entry(key.folder).or_default().insert(key.name);
+    }
+    for (folder, files) in folders {
+        let removals = unneeded_checkpoint_files(coordinator, &folder, &files);
+        unused.extend(
+            removals
+                .iter()
+                .flatten()
+                .map(|name| names::key(&folder, name)),
+        );
+    }
+    unused
+}
+
+/// Returns the files in a job's folder that are retired, or that have moved to two workers.
+fn unneeded_checkpoint_files(
+    coordinator: &Coordinator,
+    folder: &str,
+    files: &BTreeSet<String>,
+) -> Option<Vec<String>> {
+    let job = coordinator.job(&JobName::new(names::job_of(folder)?).ok()?)?;
+    let steps = files.iter().filter_map(|name| copies::step_of(name));
+    let id = FolderId::of_folder(folder)?;
+    let store_folder = StoreFolder {
+        job: &job,
+        id,
+        is_current: id == coordinator.storage_ids(&job).folder,
+        commits: &coordinator.commits(&job.spec.name, &steps.collect()),
+    };
+    let mut removals = store_folder.clean_up(files).removals;
+    let manifests =
+        copies::checkpoints(&job).filter(|it| names::manifest_folder(&it.folder) == folder);
+    let moved = manifests.flat_map(|manifest| &manifest.files);
+    let moved = moved.filter(|it| files.contains(&it.name) && !copies::needs_coordinators(it));
+    removals.extend(moved.map(|file| file.name.clone()));
+    Some(removals)
 }

@@ -1,13 +1,14 @@
-//! The leader's task that carries out [`muster_cluster::copies`]: it replaces lost copies, and
-//! removes retired files.
+//! The leader's task that carries out [`muster_cluster::copies`]: it replaces lost copies, keeps
+//! the workers' records up to date, and removes retired files.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::command::Command;
-use muster_cluster::copies::{self, COORDINATORS, Holder, Plan, Sharing};
-use muster_cluster::ids::JobName;
+use muster_cluster::command::{Command, FoundCheckpoints};
+use muster_cluster::copies::{self, COORDINATORS, Holder, Plan, RecordName, Sharing, StoreFolder};
+use muster_cluster::ids::{FolderId, JobName, Step};
+use muster_cluster::retirement::Commits;
 use muster_cluster::state::Job;
 use muster_coordinator_core::Coordinator;
 use muster_filestore::{names, peer};
@@ -19,6 +20,7 @@ use v1::holder_order::Order;
 use super::directory::{Directory, Worker};
 use super::mirror::Mirror;
 use super::plans::{self, Plans};
+use super::records::{self, Records};
 use crate::driver_handle::Handle;
 use crate::logs::Logs;
 
@@ -40,19 +42,34 @@ type Files = BTreeMap<String, BTreeSet<String>>;
 
 /// The part of the replicated state that one pass needs.
 struct Cluster {
-    /// The jobs by name, each with the folder of its new files.
-    jobs: BTreeMap<String, (Arc<Job>, String)>,
+    jobs: BTreeMap<String, KnownJob>,
     /// The workers that are not draining, each with the only user whose jobs it accepts, if any.
     available: BTreeMap<String, Option<String>>,
 }
 
+/// A job whose name a folder has.
+struct KnownJob {
+    job: Arc<Job>,
+    /// The folder of its new files.
+    folder: String,
+    /// Its commits of the steps that the listed files name.
+    commits: Commits,
+    record: FoundCheckpoints,
+}
+
 impl Cluster {
-    fn read(coordinator: &Coordinator, jobs: BTreeSet<String>) -> Self {
+    /// Reads these jobs, each with its commits of the given steps.
+    fn read(coordinator: &Coordinator, jobs: BTreeMap<String, BTreeSet<Step>>) -> Self {
         let state = coordinator.state();
-        let find = |name: String| {
+        let find = |(name, steps): (String, BTreeSet<Step>)| {
             let job = coordinator.job(&JobName::new(&name).ok()?)?;
-            let folder = names::job_folder(&name, &coordinator.folder_id(&job.spec.name));
-            Some((name, (job, folder)))
+            let known = KnownJob {
+                folder: names::job_folder(&name, coordinator.storage_ids(&job).folder),
+                commits: coordinator.commits(&job.spec.name, &steps),
+                record: coordinator.checkpoint_record(&job),
+                job,
+            };
+            Some((name, known))
         };
         let available = state
             .nodes
@@ -85,6 +102,8 @@ struct Repair {
     copying: BTreeSet<String>,
     /// The folders with too few copies, which are checked again when a worker arrives.
     incomplete: BTreeSet<String>,
+    /// The records whose adoption has been decided, by folder and name.
+    examined: BTreeSet<(String, String)>,
     /// The transfer of one file from a worker to the coordinators.
     upload: Option<JoinHandle<()>>,
 }
@@ -101,6 +120,7 @@ pub(super) async fn run(driver: Handle, directory: Directory, mirror: Mirror, lo
         watched: VecDeque::new(),
         copying: BTreeSet::new(),
         incomplete: BTreeSet::new(),
+        examined: BTreeSet::new(),
         upload: None,
     };
     loop {
@@ -128,16 +148,24 @@ impl Repair {
             self.list_next_folders(),
             self.directory.lock().probed_jobs(),
         );
-        let listed = listings.keys().filter_map(|folder| names::job_of(folder));
-        let jobs: BTreeSet<String> = listed
-            .map(str::to_owned)
-            .chain(probed.keys().cloned())
+        let mut jobs: BTreeMap<String, BTreeSet<Step>> = probed
+            .keys()
+            .map(|job| (job.clone(), BTreeSet::new()))
             .collect();
+        for (folder, files) in &listings {
+            if let Some(job) = names::job_of(folder) {
+                let steps = files
+                    .values()
+                    .flatten()
+                    .filter_map(|it| copies::step_of(it));
+                jobs.entry(job.to_owned()).or_default().extend(steps);
+            }
+        }
         if !jobs.is_empty() {
             let read = |coordinator: &Coordinator, _| Cluster::read(coordinator, jobs);
             let cluster = self.driver.read(listings.is_empty(), read).await?;
             for (name, workers) in &probed {
-                let Some((job, folder)) = cluster.jobs.get(name) else {
+                let Some(KnownJob { job, folder, .. }) = cluster.jobs.get(name) else {
                     continue;
                 };
                 let Some(sharing) = self.plans.assess(&self.directory, job, workers).await else {
@@ -184,9 +212,6 @@ impl Repair {
     /// Returns the files of the folders whose turn it is.
     fn list_next_folders(&mut self) -> BTreeMap<String, Files> {
         let state = &mut *self.directory.lock();
-        if state.since.is_some_and(|it| it.elapsed() < RECONNECT_TIME) {
-            return BTreeMap::new();
-        }
         let unsettled = std::iter::from_fn(|| state.unsettled.pop_first());
         let mut folders: Vec<String> = unsettled.take(MAX_FOLDERS / 2).collect();
         if !state.unsettled.is_empty() {
@@ -237,15 +262,27 @@ impl Repair {
         folder: String,
         files: Files,
     ) -> Result<(), Status> {
-        let job = names::job_of(&folder).and_then(|name| cluster.jobs.get(name));
-        let Some((job, own_folder)) = job else {
+        let known = names::job_of(&folder).and_then(|name| cluster.jobs.get(name));
+        let (Some(known), Some(id)) = (known, FolderId::of_folder(&folder)) else {
+            for (worker, names) in files.iter().filter(|_| !names::is_inputs_folder(&folder)) {
+                let data = names.iter().filter(|it| RecordName::parse(it).is_none());
+                self.report_unknown(worker, &folder, data.count());
+            }
             return Ok(());
         };
-        let mut plan = copies::plan(job, &self.holders(cluster, job, files));
-        if folder != *own_folder {
-            // A removed job wrote these files, or a cluster whose backup this one restored.
-            plan.removals.clear();
+        let job = &*known.job;
+        if folder == known.folder && self.adopt(known, &files).await? {
+            return Ok(());
         }
+        self.clean_up(known, &folder, id, &files);
+        if (self.directory.lock().since).is_some_and(|it| it.elapsed() < RECONNECT_TIME) {
+            self.copying.insert(folder.clone());
+            if !self.watched.contains(&folder) {
+                self.watched.push_back(folder);
+            }
+            return Ok(());
+        }
+        let plan = copies::plan(job, id, &self.holders(cluster, job, files));
         let may_recover = self
             .directory
             .lock()
@@ -267,6 +304,88 @@ impl Repair {
             };
         }
         self.carry_out(job, &folder, plan).await
+    }
+
+    /// Lets a job adopt the newest record in its folder that the log lacks. Returns whether there
+    /// was one to examine, in which case the folder's turn comes again.
+    async fn adopt(&mut self, known: &KnownJob, files: &Files) -> Result<bool, Status> {
+        let mut records = files
+            .values()
+            .flatten()
+            .filter_map(|it| RecordName::parse(it));
+        if records.all(|record| record.is_seen(&known.commits)) {
+            return Ok(false);
+        }
+        let records = Records {
+            driver: self.driver.clone(),
+            directory: self.directory.clone(),
+        };
+        let mut candidates = records.unknown(&known.job.spec.name).await?.into_iter();
+        let Some(candidate) = candidates.find(|it| it.key.folder == known.folder) else {
+            return Ok(false);
+        };
+        let key = (known.folder.clone(), candidate.key.name.clone());
+        if self.examined.contains(&key) {
+            return Ok(false);
+        }
+        match records.adopt(&known.job.spec, &candidate).await {
+            Ok(()) => drop(self.examined.insert(key)),
+            Err(status) => tracing::debug!("cannot adopt {}: {}", key.1, status.message()),
+        }
+        self.directory.lock().unsettled.insert(known.folder.clone());
+        Ok(true)
+    }
+
+    /// Sends the workers the job's record, and the orders to remove the files that it retires. The
+    /// coordinators remove their own files.
+    fn clean_up(&self, known: &KnownJob, folder: &str, id: FolderId, files: &Files) {
+        let store_folder = StoreFolder {
+            job: &known.job,
+            id,
+            is_current: folder == known.folder,
+            commits: &known.commits,
+        };
+        for (holder, names) in files.iter().filter(|(holder, _)| *holder != COORDINATORS) {
+            let cleanup = store_folder.clean_up(names);
+            self.report_unknown(holder, folder, cleanup.unknown.len());
+            let removals = cleanup.removals.iter();
+            let mut orders: Vec<Order> = removals
+                .map(|it| Order::Remove(names::key(folder, it)))
+                .collect();
+            if cleanup.needs_record
+                && let Some(record) = records::order(folder, &known.record)
+            {
+                // An earlier record must not outlive its files. Without one, the new record would
+                // make the files that are still to be removed look unknown.
+                let position = if cleanup.has_earlier_record {
+                    0
+                } else {
+                    orders.len()
+                };
+                orders.insert(position, Order::StoreRecord(record));
+            }
+            if let Some(worker) = self.directory.lock().workers.get(holder) {
+                orders.into_iter().for_each(|order| worker.send(order));
+            }
+        }
+    }
+
+    /// Records the number of a worker's files in a folder that no job accounts for.
+    fn report_unknown(&self, worker: &str, folder: &str, num_files: usize) {
+        let mut state = self.directory.lock();
+        let Some(known) = state.workers.get_mut(worker) else {
+            return;
+        };
+        let counts = &mut known.num_unknown_files;
+        if num_files == 0 {
+            counts.remove(folder);
+        } else if counts.insert(folder.to_owned(), num_files as u64).is_none() {
+            tracing::warn!(
+                worker,
+                folder,
+                "keeping {num_files} checkpoint files that no job lists"
+            );
+        }
     }
 
     async fn carry_out(&mut self, job: &Job, folder: &str, plan: Plan) -> Result<(), Status> {

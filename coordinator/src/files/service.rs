@@ -20,6 +20,7 @@ use v1::holder_report::Report;
 
 use super::directory::Directory;
 use super::mirror::Mirror;
+use super::records::Records;
 use crate::access::Principal;
 use crate::driver_handle::Handle;
 
@@ -56,6 +57,14 @@ impl AllowedJob {
 }
 
 impl FilesService {
+    /// Returns a handle to the records on the workers.
+    pub(crate) fn records(&self) -> Records {
+        Records {
+            driver: self.driver.clone(),
+            directory: self.directory.clone(),
+        }
+    }
+
     async fn allowed_job(
         &self,
         caller: &Principal,
@@ -65,7 +74,7 @@ impl FilesService {
         let found = self.driver.read(false, move |coordinator, _| {
             let job = coordinator.job(&JobName::new(&name).ok()?)?;
             let allowed = AllowedJob {
-                folder: names::job_folder(&name, &coordinator.folder_id(&job.spec.name)),
+                folder: names::job_folder(&name, coordinator.storage_ids(&job).folder),
                 job,
                 online: coordinator.online_workers(),
             };

@@ -10,6 +10,7 @@ use muster_proto::v1;
 use muster_trainer::checkpoint::{self, CheckpointError, Description};
 
 /// Returns the newest complete checkpoint of a job in `folder`, together with its predecessors.
+/// Those of `owner` come first, and another user's are returned only if there are none.
 /// Checkpoints with the same job name but incompatible settings are skipped, because runs with
 /// several seeds may share one directory.
 ///
@@ -20,12 +21,17 @@ pub(crate) fn resumable_checkpoints(
     spec: &JobSpec,
     folder: &Path,
     project: &Path,
+    owner: &str,
 ) -> Result<Option<v1::Found>, CheckpointError> {
     let settings = spec.table().settings();
     let is_compatible = |description: &Description| {
         description.job == spec.name && description.settings.can_resume_with(&settings)
     };
     let mut found = checkpoint::newest(folder, Some(&spec.name), is_compatible)?;
+    if (found.as_ref()).is_some_and(|found| found.provenance.is_foreign_to(owner)) {
+        let is_own = |it: &Description| is_compatible(it) && !it.provenance.is_foreign_to(owner);
+        found = checkpoint::newest(folder, Some(&spec.name), is_own)?.or(found);
+    }
     let is_named_after_project =
         project.file_name().and_then(|name| name.to_str()) == Some(spec.name.as_str());
     if found.is_none() && is_named_after_project && folder.starts_with(project) {
@@ -59,7 +65,7 @@ mod tests {
     use muster_cluster::Step;
     use muster_cluster::ids::{Generation, History};
     use muster_cluster::job::{JobDraft, Override};
-    use muster_cluster::state::Manifest;
+    use muster_cluster::state::{Manifest, Provenance};
     use muster_trainer::checkpoint::FileKind;
 
     use super::*;
@@ -97,7 +103,11 @@ mod tests {
                 trace: String::new(),
                 identity: spec.work.identity.clone(),
             },
-            stamp_ms,
+            provenance: Provenance {
+                job_id: None,
+                owner: spec.owner.clone(),
+                stamp_ms,
+            },
         };
         checkpoint::describe(&folder, &description).unwrap();
     }
@@ -109,9 +119,13 @@ mod tests {
         write(&spec_with("train.seed=1"), "0a", 300, 1_000);
         write(&spec_with("train.seed=9"), "0b", 500, 2_000);
         let step = |setting: &str| {
-            let found =
-                resumable_checkpoints(&spec_with(setting), folder.path(), Path::new("/project"))
-                    .unwrap()?;
+            let found = resumable_checkpoints(
+                &spec_with(setting),
+                folder.path(),
+                Path::new("/project"),
+                "",
+            )
+            .unwrap()?;
             found.manifests.last().map(|newest| newest.step)
         };
         assert_eq!(step("train.seed=1"), Some(300));
@@ -120,5 +134,24 @@ mod tests {
         // A different learning rate does not prevent resuming.
         write(&spec_with("optimizer.learning_rate=0.1"), "0c", 700, 3_000);
         assert_eq!(step("optimizer.learning_rate=0.2"), Some(700));
+    }
+
+    #[test]
+    fn checkpoints_of_the_owner_come_before_newer_ones_of_another_user() {
+        let folder = tempfile::tempdir().unwrap();
+        let of = |owner: &str| JobSpec {
+            owner: owner.to_owned(),
+            ..spec(folder.path(), "train.seed=1")
+        };
+        write(&of("alice"), "0a", 300, 1_000);
+        write(&of("bob"), "0b", 500, 2_000);
+        let owner_of_found = |owner: &str| {
+            let found = resumable_checkpoints(&of(owner), folder.path(), Path::new("/"), owner);
+            found.unwrap().unwrap().owner
+        };
+        assert_eq!(
+            ["alice", "bob", "carol"].map(owner_of_found),
+            ["alice", "bob", "bob"]
+        );
     }
 }

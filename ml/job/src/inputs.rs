@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use muster_cluster::ids::JobName;
 use muster_cluster::job::Table;
-use muster_cluster::state::Manifest;
+use muster_cluster::state::{Manifest, Provenance};
 use muster_data::formats::images;
 use muster_storage::archive;
 use muster_trainer::checkpoint::Description;
@@ -41,7 +41,7 @@ pub fn cache_checkpoint(
         job,
         settings: Table::default(),
         manifest,
-        stamp_ms: 0,
+        provenance: Provenance::default(),
     };
     let cached = inputs::cache_model(&description, |file, into| download(&file.name, into));
     cached.map_err(Error::with_causes)

@@ -90,6 +90,7 @@ impl PreparedJob {
     pub fn submission(&self, owner: String, fresh: bool) -> v1::Submit {
         let folder = self.spec.checkpoint.folder.as_deref();
         let folder = folder.filter(|folder| !fresh && !is_bucket(folder));
+        let found = folder.and_then(|folder| self.find_checkpoints_of(&owner, folder).ok()?);
         let file = &self.file;
         v1::Submit {
             draft: file.draft.to_toml(file.kind.schema()),
@@ -97,7 +98,7 @@ impl PreparedJob {
             data_digest: self.digest.clone(),
             owner,
             fresh,
-            found: folder.and_then(|folder| self.find_checkpoints(folder).ok()?),
+            found,
             ..v1::Submit::default()
         }
     }
@@ -107,7 +108,21 @@ impl PreparedJob {
     /// # Errors
     /// Returns an error if the store fails. The job must then not start over unnoticed.
     pub fn find_checkpoints(&self, folder: &Path) -> Result<Option<v1::Found>, Error> {
-        resumable_checkpoints(&self.spec, folder, &self.file.base_dir).map_err(Error::with_causes)
+        self.find_checkpoints_of("", folder)
+    }
+
+    /// Like [`Self::find_checkpoints`], but prefers the checkpoints of `owner`. A coordinator
+    /// ignores those of another user, unless the job sets `checkpoint.folder`.
+    ///
+    /// # Errors
+    /// Returns an error if the store fails.
+    pub fn find_checkpoints_of(
+        &self,
+        owner: &str,
+        folder: &Path,
+    ) -> Result<Option<v1::Found>, Error> {
+        let found = resumable_checkpoints(&self.spec, folder, &self.file.base_dir, owner);
+        found.map_err(Error::with_causes)
     }
 }
 

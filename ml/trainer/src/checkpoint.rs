@@ -1,5 +1,5 @@
 //! Checkpoint files: their format ([`format`], `reader`, `load`) and their durable storage in a folder
-//! or bucket (`files`, `streamed`).
+//! or bucket (`files`, `streamed`, `removal`).
 //!
 //! Files are named after their content, not after the rank that wrote them:
 //!
@@ -11,7 +11,7 @@
 //!   segments.
 //!
 //! All are safetensors files that PyTorch can read. A JSON manifest next to them (`description`)
-//! lets another machine discover the checkpoint. The coordinator and the ranks decide which files
+//! lets another machine discover the checkpoint (`search`). The coordinator and the ranks decide which files
 //! belong to a committed checkpoint and which rank writes each file.
 //!
 //! A checkpoint includes a model card (`card`), which describes the model's architecture and
@@ -26,18 +26,19 @@ mod format;
 mod load;
 mod parallel;
 mod reader;
+mod removal;
 mod saved;
+mod search;
 mod streamed;
 mod tensors;
 
 pub use bytes::Bytes;
 pub use card::ModelCard;
 pub use content::FileKind;
-pub use description::{Description, describe, descriptions, newest};
+pub use description::{Description, describe, descriptions};
 pub use error::CheckpointError;
 pub use files::{
     File, check_writable, file_ref, is_bucket, map_download, map_verified, publish, read_verified,
-    remove_retired,
 };
 pub use format::{Meta, encode};
 pub(crate) use load::load;
@@ -45,7 +46,9 @@ pub use load::{Content, Files};
 pub use muster_cluster::state::FileRef;
 pub(crate) use reader::Reader;
 pub use reader::{tensor, tensor_len};
+pub use removal::{Commit, remove_replaced, remove_retired};
 pub use saved::{ParameterChoice, SavedError, SavedModel, StoredTensor, export};
+pub use search::{newer_than, newest};
 pub use streamed::StreamedFile;
 pub use tensors::NamedTensor;
 

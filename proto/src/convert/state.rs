@@ -12,7 +12,9 @@ use std::collections::BTreeMap;
 
 use muster_cluster::Device;
 use muster_cluster::command::Submission;
-use muster_cluster::ids::{Generation, History, Incarnation, JobName, ProcessId, RequestId, Step};
+use muster_cluster::ids::{
+    FolderId, Generation, History, Incarnation, JobName, ProcessId, RequestId, Step, StorageIds,
+};
 use muster_cluster::job::{Error, JobSpec};
 use muster_cluster::response::Effect;
 use muster_cluster::response_cache::CachedResponse;
@@ -25,6 +27,7 @@ use super::access::{secrets_from_proto, secrets_to_proto};
 use super::error::{BadMessage, invalid};
 use super::legacy;
 use super::queue::{state_from_proto, state_to_proto};
+use super::recovery::{job_id, job_id_to_proto};
 use super::spec::{job_from_proto, job_to_proto, table_from_proto, table_to_proto};
 use super::values::{finish, job_name, outcome, request_id, worker_name};
 use super::world::placements;
@@ -158,6 +161,11 @@ pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
         job_spec: Some(job_to_proto(&job.spec)),
         secrets: secrets_to_proto(&job.secrets),
         queue: Some(state_to_proto(&job.queue)),
+        id: job_id_to_proto(job.ids.map(|ids| ids.job)),
+        folder_id: job.ids.map_or(0, |ids| ids.folder.0),
+        replaced_checkpoints: job.replaced_checkpoints.iter().map(Into::into).collect(),
+        imported_stamp_ms: job.imported_stamp_ms,
+        is_restored: job.is_restored,
     }
 }
 
@@ -211,8 +219,14 @@ pub fn job_from_snapshot(
         let mut starts_ms = ledger.iter().map(|world| world.stamp_ms);
         queue.running_since_ms = starts_ms.find(|start_ms| *start_ms >= message.submitted_ms);
     }
+    let folder = FolderId(message.folder_id);
+    let replaced_checkpoints = message.replaced_checkpoints.into_iter();
     let job = Job {
         spec,
+        ids: job_id(&message.id).map(|job| StorageIds { job, folder }),
+        replaced_checkpoints: replaced_checkpoints.map(Into::into).collect(),
+        imported_stamp_ms: message.imported_stamp_ms,
+        is_restored: message.is_restored,
         phase,
         history: History(message.history),
         generation: Generation(message.generation),

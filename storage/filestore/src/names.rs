@@ -1,9 +1,12 @@
 //! The names of the folders and files in a file store.
 
+use std::fmt::Display;
+
 use muster_proto::v1::FileKey;
 
 const JOB_PREFIX: &str = "job-";
 const INPUTS_PREFIX: &str = "inputs-";
+const RECORD_EXTENSION: &str = "pb";
 
 /// The number of hex digits of its hash that a checkpoint file's name contains.
 const SHORT_HASH_LEN: usize = 16;
@@ -17,16 +20,15 @@ pub fn key(folder: &str, name: &str) -> FileKey {
     }
 }
 
-/// Returns the folder to which a cluster adds a job's checkpoint files. Like the job's checkpoint
-/// folder, it includes the cluster id, so that no cluster removes another's files.
+/// Returns the folder with a job's checkpoint files. Like the name of the job's checkpoint folder,
+/// it ends with `folder_id`.
 #[must_use]
-pub fn job_folder(job: &str, cluster_id: &[u8; 16]) -> String {
-    let [a, b, c, d, ..] = *cluster_id;
-    format!("{JOB_PREFIX}{job}-{:08x}", u32::from_be_bytes([a, b, c, d]))
+pub fn job_folder(job: &str, folder_id: impl Display) -> String {
+    format!("{JOB_PREFIX}{job}-{folder_id}")
 }
 
 /// Returns the folder with the files of a manifest whose checkpoint folder is `path`. It is not the
-/// job's current folder if the cluster has been restored from a backup since.
+/// job's current folder if the checkpoint was imported, or the job has started over.
 #[must_use]
 pub fn manifest_folder(path: &str) -> String {
     format!(
@@ -35,10 +37,17 @@ pub fn manifest_folder(path: &str) -> String {
     )
 }
 
+/// Returns the name of the record with this content, given the start of that name.
+#[must_use]
+pub fn record(start: impl Display, content: &[u8]) -> String {
+    let hex = blake3::hash(content).to_hex();
+    format!("{start}-{}.{RECORD_EXTENSION}", &hex[..SHORT_HASH_LEN])
+}
+
 /// Returns the name of the job whose checkpoint files a folder has, on any cluster.
 #[must_use]
 pub fn job_of(folder: &str) -> Option<&str> {
-    let (job, _cluster) = folder.strip_prefix(JOB_PREFIX)?.rsplit_once('-')?;
+    let (job, _folder_id) = folder.strip_prefix(JOB_PREFIX)?.rsplit_once('-')?;
     Some(job)
 }
 
@@ -61,7 +70,8 @@ pub(crate) fn matches(key: &FileKey, hash: &blake3::Hash) -> bool {
         return key.name == hex.as_str();
     }
     let short_hash = &hex[..SHORT_HASH_LEN];
-    key.name.ends_with(&format!("-{short_hash}.safetensors"))
+    let mut extensions = ["safetensors", RECORD_EXTENSION].into_iter();
+    extensions.any(|extension| key.name.ends_with(&format!("-{short_hash}.{extension}")))
 }
 
 /// Whether `name` is one plain component of a path.

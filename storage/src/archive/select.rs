@@ -177,7 +177,7 @@ impl Walk {
     }
 }
 
-/// Whether a path has the form of Muster's checkpoint files, `JOB-CLUSTER/step-NUMBER-...`.
+/// Whether a path has the form of Muster's checkpoint files, `JOB-ID/step-NUMBER-...`.
 fn is_checkpoint(path: &Path) -> bool {
     let mut names = path
         .iter()

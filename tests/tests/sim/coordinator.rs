@@ -127,6 +127,7 @@ impl CoordinatorProcess {
             address: slot_address(slot),
             store_id: disk.store_id,
             cluster_id: [7; 16],
+            is_id_derived: false,
             initial_members: initial_members.collect(),
             moved: relocated_slots.collect(),
             checkpoints: "/checkpoints".to_owned(),

@@ -1,5 +1,5 @@
 //! Stores the reports that must be resent for a process after a daemon or coordinator restart.
-//! Three reports are kept: the process's progress as a standby (`Following`), its arrangement
+//! Four reports are kept: the newer checkpoints that it has found, the process's progress as a standby (`Following`), its arrangement
 //! (parallel layout), and the outcome of its work in the current world (the job's process group). A
 //! `Closed` outcome describes the state that a rank holds after it stops training in its world.
 //!
@@ -10,15 +10,17 @@ use muster_proto::v1::rank_report::Report;
 /// The reports from one process that are still relevant.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReportOutbox {
+    newer_checkpoints: Option<Report>,
     progress: Option<Report>,
     arrangement: Option<Report>,
     outcome: Option<Report>,
 }
 
 impl ReportOutbox {
-    /// Stores a progress, arrangement or outcome report.
+    /// Stores a report in place of the previous one of its kind.
     pub fn insert(&mut self, report: Report) {
         match (&self.outcome, &report) {
+            (_, Report::NewerCheckpoints(_)) => self.newer_checkpoints = Some(report),
             (_, Report::Following(_)) => self.progress = Some(report),
             (_, Report::Arrangement(_)) => self.arrangement = Some(report),
             // A failure is final, whatever the process reports afterwards.
@@ -31,6 +33,7 @@ impl ReportOutbox {
     pub fn enter_world(&mut self) {
         self.progress = None;
         self.arrangement = None;
+        self.newer_checkpoints = None;
         self.outcome
             .take_if(|outcome| !matches!(outcome, Report::Failed(_)));
     }
@@ -42,10 +45,11 @@ impl ReportOutbox {
             .take_if(|outcome| matches!(outcome, Report::Closed(_)));
     }
 
-    /// Returns the stored reports: progress first, outcome last.
+    /// Returns the stored reports, with the outcome last.
     pub fn reports(&self) -> impl Iterator<Item = &Report> {
-        self.progress
+        self.newer_checkpoints
             .iter()
+            .chain(&self.progress)
             .chain(&self.arrangement)
             .chain(&self.outcome)
     }

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use muster_cluster::job::JobSpec;
 use muster_program::jobs::ProgramSpec;
+use muster_program::node::Node;
 use muster_program::snapshot::{
     self, ARCHIVE_INPUT, FILES_DIR, FRESH_INPUT, FileKind, INDEX_INPUT, Index, ORIGIN_INPUT,
     Origin, PYTHON_HOOK, SharedSnapshot, name_some,
@@ -73,11 +74,13 @@ pub(crate) fn prepare(
              sent: {reason}"
         )));
     } else {
-        // The name of the checkpoint folder ends with the cluster's id.
-        let cluster = assignment.checkpoint_folder.rsplit('-').next();
-        let work = WorkFolder::locate(&assignment.job, cluster.unwrap_or_default());
+        // The name of the checkpoint folder ends with the job's folder id.
+        let folder_id = assignment.checkpoint_folder.rsplit('-').next();
+        let work = WorkFolder::locate(&assignment.job, folder_id.unwrap_or_default());
         let work = work.and_then(|work| {
-            work.fill(&source_dir, &index, spec.input(FRESH_INPUT))?;
+            let is_launched = Node::from_env().is_ok_and(|node| node.is_some());
+            let fresh_id = spec.input(FRESH_INPUT).filter(|_| is_launched);
+            work.fill(&source_dir, &index, fresh_id)?;
             Ok(work.files())
         });
         let work = work.map_err(|error| {

@@ -18,6 +18,7 @@ use muster_trainer::inputs::{ARCHIVED_MODEL, local_model};
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{DataError, Dataset};
 
+use crate::outage::{is_outage, wait_out};
 use crate::shared::Shared;
 
 /// Points `recipe` to local files with the job's digests. Its table keeps the job's own paths,
@@ -28,19 +29,24 @@ pub(crate) fn locate(
     spec: &JobSpec,
     recipe: &mut Recipe,
 ) -> Result<Dataset, RankError> {
-    let dataset = locate_data(shared, spec, recipe)?;
+    let dataset = locate_data(shared, assignment, spec, recipe)?;
     // The warm-up steps on a GPU also start from the initial values.
     if starts_from_initial_values(assignment) {
-        locate_model(shared, spec, recipe)?;
+        locate_model(shared, assignment, spec, recipe)?;
     } else if assignment.cuda.is_some()
-        && let Err(error) = locate_model(shared, spec, recipe)
+        && let Err(error) = locate_model(shared, assignment, spec, recipe)
     {
         tracing::warn!(?error, "the model in model.from is unavailable");
     }
     Ok(dataset)
 }
 
-fn locate_data(shared: &Shared, spec: &JobSpec, recipe: &mut Recipe) -> Result<Dataset, RankError> {
+fn locate_data(
+    shared: &Shared,
+    assignment: &v1::Assignment,
+    spec: &JobSpec,
+    recipe: &mut Recipe,
+) -> Result<Dataset, RankError> {
     let unusable = |error: DataError| host_unusable(&error_chain(&error));
     // If the samples are in the cache, this needs no file at all.
     let problem = match Dataset::load(&recipe.data) {
@@ -50,7 +56,7 @@ fn locate_data(shared: &Shared, spec: &JobSpec, recipe: &mut Recipe) -> Result<D
     };
     let source = recipe.data.source.to_string_lossy().into_owned();
     let copy = match spec.input("data.source") {
-        _ if is_url(&source) => local_copy::of_url(&source),
+        _ if is_url(&source) => download(shared, assignment, || local_copy::of_url(&source)),
         Some(digest) if recipe.data.format.is_images() => fetch_archive(shared, &source, digest),
         Some(digest) => local_copy::get_or_create(&source, digest, |path| {
             shared.files.fetch_input(digest, &mut File::create(path)?)
@@ -61,7 +67,12 @@ fn locate_data(shared: &Shared, spec: &JobSpec, recipe: &mut Recipe) -> Result<D
     Dataset::load(&recipe.data).map_err(unusable)
 }
 
-fn locate_model(shared: &Shared, spec: &JobSpec, recipe: &mut Recipe) -> Result<(), RankError> {
+fn locate_model(
+    shared: &Shared,
+    assignment: &v1::Assignment,
+    spec: &JobSpec,
+    recipe: &mut Recipe,
+) -> Result<(), RankError> {
     let Some(from) = spec.table().get("model.from") else {
         return Ok(());
     };
@@ -72,7 +83,7 @@ fn locate_model(shared: &Shared, spec: &JobSpec, recipe: &mut Recipe) -> Result<
         checked.map_err(|error| host_unusable(&format!("model.from: {error}")))
     };
     let copy = if is_url(from) {
-        local_model(Path::new(from))
+        download(shared, assignment, || local_model(Path::new(from)))
     } else {
         match (check(Path::new(from)), spec.input("model.from")) {
             (Err(_), Some(digest)) => fetch_archive(shared, from, digest).map(|folder| {
@@ -86,6 +97,19 @@ fn locate_model(shared: &Shared, spec: &JobSpec, recipe: &mut Recipe) -> Result<
     check(&copy)?;
     recipe.pretrained = Some(copy);
     Ok(())
+}
+
+/// Downloads a URL. A new world waits out an outage. A process that joins a running one does not,
+/// because the other ranks may be waiting for it.
+fn download(
+    shared: &Shared,
+    assignment: &v1::Assignment,
+    attempt: impl FnMut() -> io::Result<PathBuf>,
+) -> io::Result<PathBuf> {
+    let may_wait = assignment.generation > 0 && assignment.recovery.is_none();
+    let outage =
+        |error: &io::Error| (may_wait && is_outage(error.kind())).then(|| error_chain(error));
+    wait_out(shared, assignment.first_step, attempt, outage)
 }
 
 /// Returns a folder in the cache with the contents of an uploaded archive.

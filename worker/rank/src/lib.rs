@@ -19,12 +19,10 @@
 //! - Reports distinguish a lost peer, a corrupt file and a job that cannot continue.
 //! - A file that is merely inaccessible ends the process but does not invalidate the checkpoint.
 
-mod bucket;
-mod checkpoint_server;
+mod checkpoints;
 mod class;
 mod cluster_files;
 mod code;
-mod committed;
 mod connect;
 mod daemon_connection;
 #[cfg(any(feature = "cuda", feature = "cube-cpu"))]
@@ -41,9 +39,9 @@ mod inputs;
 mod leave;
 mod lifecycle;
 mod memory;
+mod outage;
 mod parent_watch;
 mod prepare;
-mod private_folder;
 mod process;
 mod program;
 mod program_fingerprint;
@@ -64,7 +62,7 @@ pub mod nccl {
     pub use muster_collective::nccl::check::{RankExit, check, check_rank};
 }
 
-pub use checkpoint_server::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer};
+pub use checkpoints::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer};
 pub use class::{check_cpu_features, class, probe};
 pub use code::{OutputsSummary, ProgramFolder, write_outputs};
 pub use leave::leave;

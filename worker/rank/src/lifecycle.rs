@@ -9,7 +9,7 @@ use muster_collective::tcp::{Credentials, Token};
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 
-use crate::bucket;
+use crate::checkpoints::{self, CheckpointStore};
 use crate::code;
 use crate::devices::PreparedDevice;
 use crate::environment;
@@ -17,7 +17,6 @@ use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
 use crate::inputs;
 use crate::prepare::{Build, Job, build_trainer, parse_job};
-use crate::private_folder;
 use crate::program;
 use crate::rank_process::{ProcessResources, RankProcess, block_on};
 use crate::resources::Heap;
@@ -29,6 +28,7 @@ use crate::transport::{cannot_listen, listen};
 pub(crate) fn run_lifecycle(
     shared: &Arc<Shared>,
     assignment: &v1::Assignment,
+    store: Arc<dyn CheckpointStore>,
     (build, heap): (Build, Heap),
     class: &NumericsClass,
     host: IpAddr,
@@ -50,11 +50,8 @@ pub(crate) fn run_lifecycle(
         }
         job => job,
     };
-    private_folder::claim(&assignment.checkpoint_folder).map_err(RankError::HostUnusable)?;
-    bucket::check_access(assignment).map_err(RankError::HostUnusable)?;
-    shared
-        .files
-        .check_folder(&assignment.checkpoint_folder, host);
+    store.prepare(assignment).map_err(RankError::HostUnusable)?;
+    checkpoints::report_newer(shared, &*store, assignment);
     let _samples = match &mut job {
         Job::Model(recipe) => Some(inputs::locate(shared, assignment, &spec, recipe)?),
         Job::Program(_) => None,
@@ -76,6 +73,8 @@ pub(crate) fn run_lifecycle(
     let process = RankProcess::new(ProcessResources {
         shared: Arc::clone(shared),
         listener: Arc::new(listener),
+        source: (assignment.source.as_ref()).map(|it| checkpoints::open_source(shared, it)),
+        store,
         device,
         heap,
         is_on_gpu: assignment.cuda.is_some(),

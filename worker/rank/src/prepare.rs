@@ -1,9 +1,8 @@
 //! Builds a trainer from an assignment. The coordinator has already resolved the job, so the rank
-//! only checks that its executable, data and checkpoint are the expected ones.
+//! only checks that its executable and data are the expected ones.
 //!
 //! A learner is a model that computes gradients and metrics for the trainer.
 
-use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -16,7 +15,6 @@ use muster_program::jobs::ProgramSpec;
 use muster_program::node::Node;
 use muster_proto::{convert, v1};
 use muster_rank_engine::{RankError, rank_error, starts_from_initial_values};
-use muster_trainer::checkpoint::{self, Bytes, CheckpointError, FileRef};
 use muster_trainer::recipe::{NotFinitePolicy, Precision, Recipe, Recompute, Reduction, TrainSpec};
 use muster_trainer::{Dataset, Learner, LearnerError, Trainer, Training};
 
@@ -24,9 +22,6 @@ use crate::class::CURRENT_EXE;
 
 /// Builds a job's learner on the rank's device.
 pub type Build = fn(&Recipe, Device) -> Result<Box<dyn Learner>, LearnerError>;
-
-/// The error number for a symbolic link loop, which has no stable `ErrorKind`.
-const ELOOP: i32 = 40;
 
 fn fatal(text: String) -> RankError {
     RankError::Failed(text)
@@ -195,67 +190,6 @@ fn check_class(assignment: &v1::Assignment, class: &NumericsClass) -> Result<(),
         None => Ok(()),
     }
 }
-
-/// Returns the directory that a checkpoint was written to. If that directory has been renamed,
-/// returns the job's current checkpoint directory.
-pub(crate) fn checkpoint_folder(manifest: &v1::Manifest) -> &Path {
-    let candidates = [&manifest.folder, &manifest.folder_now].map(Path::new);
-    let has_files = |folder: &&Path| {
-        let mut files = manifest.files.iter();
-        folder.is_absolute() && files.any(|file| folder.join(&file.name).is_file())
-    };
-    candidates
-        .into_iter()
-        .find(has_files)
-        .unwrap_or(candidates[0])
-}
-
-/// Reads a checkpoint file.
-pub(crate) fn read(source: &v1::Manifest, file: &FileRef) -> Result<Bytes, RankError> {
-    let files: Vec<FileRef> = source.files.iter().cloned().map(Into::into).collect();
-    let read = checkpoint::map_verified(checkpoint_folder(source), file, &files);
-    read.map_err(|error| classify_read_error(source, &error))
-}
-
-/// Classifies an error in reading a checkpoint. A corrupt file invalidates the checkpoint. Any
-/// other error is attributed to this machine and leaves the checkpoint valid.
-fn classify_read_error(source: &v1::Manifest, error: &CheckpointError) -> RankError {
-    let reason = error_chain(error);
-    if error.is_corruption() {
-        return RankError::Damaged {
-            history: source.history,
-            step: source.step,
-            reason,
-        };
-    }
-    let folder = checkpoint_folder(source);
-    let hint = match folder.try_exists() {
-        Ok(false) if !checkpoint::is_bucket(folder) => {
-            "its folder does not exist, possibly because a file system is not mounted; "
-        }
-        _ => "",
-    };
-    let step = source.step;
-    let message = format!(
-        "{reason}; {hint}the checkpoint of step {step} is still valid: make its files \
-         readable by this worker, or start over with --fresh"
-    );
-    match error {
-        CheckpointError::Io { source, .. } if is_persistent(source) => {
-            RankError::HostUnusable(message)
-        }
-        _ => RankError::Fault(message),
-    }
-}
-
-/// Whether this file system error persists until the user intervenes.
-fn is_persistent(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied | io::ErrorKind::NotADirectory
-    ) || error.raw_os_error() == Some(ELOOP)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

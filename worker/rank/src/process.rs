@@ -4,7 +4,6 @@
 
 use std::io::{self, Write as _};
 use std::net::{IpAddr, TcpStream};
-use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
@@ -17,11 +16,9 @@ use muster_proto::{frame, v1};
 use muster_rank_engine::ProcessExit;
 use v1::rank_report::Report;
 
-use crate::bucket;
-use crate::checkpoint_server::Client;
+use crate::checkpoints::{self, Commits};
 use crate::class::class;
 use crate::cluster_files::ClusterFiles;
-use crate::committed;
 use crate::daemon_connection::{Channel, DaemonEndpoint};
 use crate::failpoints;
 use crate::leave;
@@ -140,16 +137,14 @@ fn run_rank(
     ));
     leave::register(&shared);
     report_delays(Arc::clone(&shared))?;
-    let folder = assignment.checkpoint_folder.clone();
-    let bucket = bucket::Commits::start(&shared, folder.as_ref())?;
+    let store = checkpoints::open(&shared, &assignment.checkpoint_folder, host);
+    let commits = Commits::start(&shared, &store, &assignment)?;
     let (reader_shared, endpoint) = (Arc::clone(&shared), daemon.clone());
     thread::Builder::new()
         .name("orders".to_owned())
-        .spawn(move || {
-            receive_directives(&reader_shared, control, &endpoint, folder.as_ref(), &bucket);
-        })?;
+        .spawn(move || receive_directives(&reader_shared, control, &endpoint, commits))?;
     records::start(&shared, records, bulk, daemon.clone())?;
-    let result = run_lifecycle(&shared, &assignment, (build, heap), class, host);
+    let result = run_lifecycle(&shared, &assignment, store, (build, heap), class, host);
     match shared.update(|control| control.resolve_exit(result)) {
         ProcessExit::Reported => {
             shared.wait(|control| control.is_exit_ordered().then_some(()));
@@ -188,12 +183,11 @@ fn receive_directives(
     shared: &Shared,
     mut control: TcpStream,
     daemon: &DaemonEndpoint,
-    folder: &Path,
-    bucket: &bucket::Commits,
+    mut commits: Commits,
 ) {
     let mut connections = daemon.connections(Channel::Control { is_new: false });
     loop {
-        read_directives(shared, &mut control, folder, bucket);
+        read_directives(&mut control, &mut commits);
         let next = connections.next(&shared.key());
         let next = next.and_then(|stream| Some((stream.try_clone().ok()?, stream)));
         let Some((writer, reader)) = next else {
@@ -206,46 +200,16 @@ fn receive_directives(
 }
 
 /// Handles a daemon's messages until the connection ends.
-fn read_directives(
-    shared: &Shared,
-    control: &mut TcpStream,
-    folder: &Path,
-    bucket: &bucket::Commits,
-) {
-    let server = Client::for_folder(folder);
+fn read_directives(control: &mut TcpStream, commits: &mut Commits) {
     loop {
-        let message = match frame::read::<v1::ToRank>(control) {
+        match frame::read::<v1::ToRank>(control) {
             Ok(Some(v1::ToRank {
                 message: Some(message),
-            })) => message,
-            Ok(Some(_)) => continue,
+            })) => commits.handle(message),
+            Ok(Some(_)) => {}
             Ok(None) => return,
             Err(error) => {
-                tracing::warn!(%error, "the control connection to the worker failed");
-                return;
-            }
-        };
-        let Some(message) = bucket.intercept(message) else {
-            continue;
-        };
-        let (failpoint, committed) = (
-            failpoints::after_directive(&message),
-            committed::from_message(&message),
-        );
-        if let Some(committed) = &committed {
-            match &server {
-                Some(server) => server.describe(committed, folder),
-                None => _ = committed::describe(committed, folder),
-            }
-        }
-        shared.update(|control| control.handle_message(message));
-        if let Some(failpoint) = failpoint {
-            failpoints::hit(shared, failpoint);
-        }
-        if let Some(committed) = committed.filter(|_| shared.key().rank == 0) {
-            match &server {
-                Some(server) => server.remove_retired(&committed, folder),
-                None => committed::remove_retired(&committed, folder),
+                return tracing::warn!(%error, "the control connection to the worker failed");
             }
         }
     }

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -25,7 +24,7 @@ use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task, fatal}
 use muster_trainer::Training;
 use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind, StreamedFile};
 
-use crate::checkpoint_server::Client;
+use crate::checkpoints::CheckpointStore;
 use crate::connect::{WorldConnector, membership, token};
 use crate::devices::PreparedDevice;
 use crate::failpoints;
@@ -33,7 +32,6 @@ use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
 use crate::feed_client::FeedClient;
 use crate::memory;
-use crate::prepare::{checkpoint_folder, read};
 use crate::resources::{self, Heap};
 use crate::shared::Shared;
 use crate::telemetry;
@@ -48,6 +46,10 @@ pub(crate) struct RankProcess(Arc<ProcessResources>);
 pub(crate) struct ProcessResources {
     pub(crate) shared: Arc<Shared>,
     pub(crate) listener: Arc<tcp::Listener>,
+    /// The store that has the checkpoint from which the process starts, if there is one.
+    pub(crate) source: Option<Arc<dyn CheckpointStore>>,
+    /// The store to which it writes checkpoints.
+    pub(crate) store: Arc<dyn CheckpointStore>,
     pub(crate) device: PreparedDevice,
     pub(crate) heap: Heap,
     pub(crate) is_on_gpu: bool,
@@ -73,6 +75,10 @@ pub(crate) fn block_on<T>(task: impl Future<Output = T>) -> T {
 impl RankProcess {
     pub(crate) fn new(inner: ProcessResources) -> Self {
         Self(Arc::new(inner))
+    }
+
+    fn source(&self) -> &dyn CheckpointStore {
+        &**self.0.source.as_ref().unwrap_or(&self.0.store)
     }
 
     fn feed_clients(&self) -> MutexGuard<'_, BTreeMap<ProcessId, Arc<FeedClient>>> {
@@ -189,36 +195,26 @@ impl Process for RankProcess {
 
     async fn read(&self, checkpoint: &v1::Manifest, file: &FileRef) -> Result<Bytes, RankError> {
         failpoints::hit(&self.0.shared, "read");
-        match Client::for_folder(Path::new(&checkpoint.folder_now)) {
-            Some(server) => server.read(checkpoint, file),
-            None if file.holders.is_empty() => read(checkpoint, file),
-            None => read(checkpoint, file).or_else(|_| self.0.shared.files.read(checkpoint, file)),
-        }
+        self.source().read(checkpoint, file)
     }
 
-    fn stream(&self, checkpoint: &v1::Manifest, file: &FileRef) -> Option<StreamedFile> {
-        let folder = checkpoint_folder(checkpoint);
-        if !StreamedFile::is_worthwhile(folder, file)
-            || Client::for_folder(Path::new(&checkpoint.folder_now)).is_some()
-        {
-            return None;
-        }
+    fn stream(&self, _: &v1::Manifest, file: &FileRef) -> Option<StreamedFile> {
+        let stream = self.source().stream(file)?;
         failpoints::hit(&self.0.shared, "read");
-        StreamedFile::open(folder, file)
+        Some(stream)
+    }
+
+    fn uploads_checkpoints(&self) -> bool {
+        self.0.store.is_slow()
     }
 
     async fn publish(
         &self,
-        folder: &str,
         step: Step,
         content: FileKind,
         file: &File<'_>,
     ) -> Result<FileRef, CheckpointError> {
-        let folder = Path::new(folder);
-        match Client::for_folder(folder) {
-            Some(server) => server.write(folder, step, content, file),
-            None => self.0.shared.files.publish(folder, step, content, file),
-        }
+        self.0.store.publish(step, content, file)
     }
 
     fn stage(&self, file: &File<'_>) -> Option<Bytes> {

@@ -20,7 +20,8 @@ use muster_trainer::checkpoint::{self, FileKind};
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{Dataset, Replay, Trainer};
 
-use crate::prepare::{Build, checkpoint_folder};
+use crate::checkpoints::folder_of;
+use crate::prepare::Build;
 
 /// The results of verifying a ledger against the job's data and checkpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -227,7 +228,7 @@ fn replay_traces(
 /// Reads the files of a checkpoint and verifies their hashes.
 fn read_files(recorded: &v1::Manifest) -> Result<checkpoint::Files, String> {
     let manifest = Manifest::from(recorded.clone());
-    let (step, folder) = (manifest.step, checkpoint_folder(recorded));
+    let (step, folder) = (manifest.step, folder_of(recorded));
     let mut files = BTreeMap::new();
     for file in &manifest.files {
         let bytes = checkpoint::read_verified(folder, file)
@@ -244,7 +245,7 @@ fn read_files(recorded: &v1::Manifest) -> Result<checkpoint::Files, String> {
 fn read_back(trainer: &mut Trainer, recorded: &v1::Manifest) -> Result<(), String> {
     let manifest = &Manifest::from(recorded.clone());
     let step = manifest.step;
-    let folder = checkpoint_folder(recorded);
+    let folder = folder_of(recorded);
     let files = read_files(recorded)?;
     let identity = checkpoint_identity(recorded, trainer).to_owned();
     trainer

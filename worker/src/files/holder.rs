@@ -237,6 +237,14 @@ async fn hold(
                     tracing::warn!("cannot remove a retired checkpoint file: {error}");
                 }
             }
+            // The files that the next orders remove must not go before this record is durable.
+            Some(Order::StoreRecord(v1::StoreRecord { key, content })) => {
+                let (key, bytes) = (key.unwrap_or_default(), content.len() as u64);
+                let stored = on_thread(move || transfers.store.receive(&key, &content[..], bytes));
+                if let Err(error) = stored.await {
+                    tracing::warn!("cannot store the record of a checkpoint: {error}");
+                }
+            }
             Some(Order::Plan(plan)) => status.0.send_modify(|state| {
                 state.plans.insert(plan.job.clone(), plan);
             }),

@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use muster_client::group::{GroupStatus, ask_member_with};
 use muster_client::json;
 use muster_cluster::error_chain;
+use muster_program::snapshot::name_some;
 use muster_proto::v1;
 use v1::change_group_request::Change;
 
@@ -17,7 +18,7 @@ use crate::arguments::{DEFAULT_PORT, parse_member, peer_map};
 use crate::commands::access::ca::{RotateCa, ShowCa};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
-use crate::render::output::print_lines;
+use crate::render::output::{eprint_line, print_lines};
 
 /// The exit code of `status` if a member is unreachable, or there is no leader for some worker.
 const UNHEALTHY_EXIT_CODE: u8 = 3;
@@ -203,8 +204,16 @@ impl Restore {
             listen_address,
             &muster_job::resolver(),
         );
-        let num_jobs = result.map_err(|error| backup_failure(&error))?;
-        let data = self.data.display();
+        let restored = result.map_err(|error| backup_failure(&error))?;
+        let (num_jobs, data) = (restored.num_jobs, self.data.display());
+        if !restored.open_jobs.is_empty() {
+            eprint_line(&format!(
+                "warning: these jobs were queued or running in the backup: {}\nA job continues from \
+                 the newest checkpoint that it finds, but a script runs again even if it has \
+                 finished since. To prevent that, cancel it before you start the workers.",
+                name_some(&restored.open_jobs)
+            ));
+        }
         print_message(format!(
             "restored {num_jobs} jobs to {data}; start the coordinator with: muster \
              coordinator --data {data}"

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_client::json;
+use muster_program::snapshot::name_some;
 use muster_proto::v1;
 
 use crate::connect::ReadArguments;
@@ -30,6 +31,7 @@ impl Nodes {
         } else {
             print_lines([show::nodes(&nodes)]);
             print_lines(nodes.iter().filter_map(drain_note));
+            print_lines(nodes.iter().filter_map(unknown_files));
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -42,6 +44,19 @@ fn drain_note(node: &v1::NodeView) -> Option<String> {
         format!(
             "{worker} was drained automatically: {reason}; after a repair, run `muster drain \
              {worker} --undo`"
+        )
+    })
+}
+
+/// Describes the checkpoint files that a worker keeps although no job lists them.
+fn unknown_files(node: &v1::NodeView) -> Option<String> {
+    let num_files: u64 = node.unknown_files.values().sum();
+    let folders: Vec<&String> = node.unknown_files.keys().collect();
+    (num_files > 0).then(|| {
+        format!(
+            "{} keeps {num_files} checkpoint files that no job lists, in {}",
+            node.worker,
+            name_some(&folders).escape_debug()
         )
     })
 }

@@ -52,6 +52,7 @@ fn found_checkpoints(overrides: &[&str], steps: &[u64]) -> Option<Box<FoundCheck
     Some(Box::new(FoundCheckpoints {
         settings: work.table.settings(),
         manifests: manifests.collect(),
+        provenance: crate::state::Provenance::default(),
     }))
 }
 

@@ -16,6 +16,7 @@ use muster_cluster::plan;
 use muster_cluster::state::{Job, Manifest, Phase, World};
 use muster_proto::v1;
 
+use super::recovery::recovery_command;
 use super::{Coordinator, Now, Output, ProposalKind};
 use crate::links::{Link, Session};
 use crate::ranks::WorldTracker;
@@ -25,17 +26,19 @@ impl Coordinator {
     /// previous commands have been applied, because two plans could otherwise claim the same
     /// devices.
     pub(super) fn decide(&mut self, now: Now, outputs: &mut Vec<Output>) {
+        self.identify_cluster(outputs);
         self.maintain_group(outputs);
         self.observe(now);
         self.yield_to_reachable_member(outputs);
         self.avoid_failing_workers(outputs);
         self.register_workers(outputs);
         self.propose_from_reports(outputs);
-        if self
-            .in_flight
-            .keys()
-            .any(|kind| matches!(kind, ProposalKind::Plan(_) | ProposalKind::Finish(_)))
-        {
+        if self.in_flight.keys().any(|kind| {
+            matches!(
+                kind,
+                ProposalKind::Plan(_) | ProposalKind::Finish(_) | ProposalKind::Recover(_)
+            )
+        }) {
             return;
         }
         let plan = plan::plan(&self.state, &self.observed, self.timeouts, now.monotonic_ms);
@@ -113,6 +116,11 @@ impl Coordinator {
             Command::Submit { submission, spec } => {
                 return match self.resolve_submission(submission, spec.take()) {
                     Ok(resolved) => {
+                        // A job must not adopt a checkpoint that it has rejected.
+                        let job = self.job(&resolved.name);
+                        if job.is_some_and(|job| !job.manifests.is_empty()) {
+                            (submission.found).take_if(|it| self.has_committed(&resolved.name, it));
+                        }
                         (self.state.check_job_limit(actor, spec.insert(resolved))).err()
                     }
                     Err(error) => Some(Refusal::BadJob(error.to_string())),
@@ -151,6 +159,11 @@ impl Coordinator {
             ProposalKind::Commit(job) => {
                 if let Some(world) = self.worlds.get_mut(&job) {
                     world.checkpoint_parts.clear();
+                }
+            }
+            ProposalKind::Recover(job) => {
+                if let Some(world) = self.worlds.get_mut(&job) {
+                    world.lost_checkpoints = None;
                 }
             }
             _ => {}
@@ -258,6 +271,10 @@ impl Coordinator {
             else {
                 continue;
             };
+            if let Some(command) = recovery_command(job, tracker) {
+                proposals.push((ProposalKind::Recover(name.clone()), command));
+                continue;
+            }
             let committed = job.latest_manifest().map(|manifest| manifest.step);
             if let Some(manifest) = tracker.manifest(job.history, committed) {
                 let command = Command::CommitManifest {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use muster_cluster::apply::{CommandResult, Effect};
-use muster_cluster::command::{Command, QueueCommand, StampedCommand};
+use muster_cluster::command::{Command, QueueCommand, RecoveryCommand, StampedCommand};
 use muster_cluster::ids::{JobName, WorkerName};
 use muster_proto::convert::{BadMessage, LogEntry};
 use muster_proto::v1;
@@ -75,6 +75,13 @@ impl Coordinator {
                 return;
             }
         }
+        let compares_ids = match &stamped.command {
+            Command::Submit { submission, .. } => submission.new_id.is_some(),
+            command => matches!(command, Command::Recovery(_)),
+        };
+        if let Some(name) = stamped.command.job().filter(|_| compares_ids) {
+            self.pin_ids(&name);
+        }
         self.change_state(stamped, request, outputs);
         for name in names {
             self.archive_if_ended(name);
@@ -129,6 +136,9 @@ impl Coordinator {
         match (&command, &response) {
             (_, Ok(Effect::Queued { job, .. })) => self.assign_removal_round(job),
             (Some(Command::Queue(QueueCommand::Forget { jobs })), Ok(_)) => self.remove_jobs(jobs),
+            (Some(Command::Recovery(RecoveryCommand::AdoptCheckpoints { job, .. })), Ok(_)) => {
+                self.publish_adopted_checkpoints(job, outputs);
+            }
             _ => {}
         }
         if self.is_leader && response.is_ok() {

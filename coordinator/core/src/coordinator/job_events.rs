@@ -39,7 +39,8 @@ impl Coordinator {
         let payload = match (effect, command) {
             (Effect::Queued { from, .. }, _) => {
                 self.worlds.remove(name);
-                imported = self.imported_checkpoint_events(name, job);
+                imported =
+                    self.unpublished_checkpoints(name, job, |it| it.generation == Generation(0));
                 EventKind::Submitted {
                     from_step: from.0,
                     workers: Some(job.spec.workers.max),
@@ -132,9 +133,32 @@ impl Coordinator {
         outputs.push(Output::Event { key, event, line });
     }
 
-    /// Returns events for the checkpoints that a job imported at submission. Such checkpoints were
-    /// not committed through this log, so they have no event yet.
-    fn imported_checkpoint_events(&self, name: &JobName, job: &Job) -> Vec<(History, EventKind)> {
+    /// Publishes the checkpoints that a job has just adopted.
+    pub(super) fn publish_adopted_checkpoints(
+        &mut self,
+        name: &JobName,
+        outputs: &mut Vec<Output>,
+    ) {
+        for (history, what) in self.unpublished_checkpoints(name, &self.state.jobs[name], |_| true)
+        {
+            let event = Event {
+                time: self.time_s(),
+                job: name.to_string(),
+                history: history.0,
+                what,
+            };
+            self.publish(event, outputs);
+        }
+    }
+
+    /// Returns events for the checkpoints that `is_imported` selects. They were not committed
+    /// through this log, so they may have no event yet.
+    fn unpublished_checkpoints(
+        &self,
+        name: &JobName,
+        job: &Job,
+        is_imported: impl Fn(&Manifest) -> bool,
+    ) -> Vec<(History, EventKind)> {
         let published = self
             .job_progress(name)
             .map(|progress| &progress.manifest_hashes);
@@ -143,7 +167,7 @@ impl Coordinator {
             published.is_some_and(|published| published.get(&key) == Some(&manifest.hash()))
         };
         let imported = job.manifests.iter();
-        let imported = imported.filter(|manifest| manifest.generation == Generation(0));
+        let imported = imported.filter(|manifest| is_imported(manifest));
         let imported = imported.filter(|manifest| !is_published(manifest));
         imported
             .map(|manifest| (manifest.history, checkpoint_event(manifest)))

@@ -29,8 +29,11 @@ pub struct Options {
     pub address: String,
     /// The disk ID, generated randomly when the disk was first used.
     pub store_id: [u8; 16],
-    /// The cluster ID.
+    /// The ID in the handshakes of the Raft group. It is also the cluster's ID, unless the log has
+    /// one.
     pub cluster_id: [u8; 16],
+    /// Whether that ID is a hash of the founders' addresses. A new cluster then logs a random one.
+    pub is_id_derived: bool,
     /// The founding members and their original addresses. Empty for a member that joined later.
     pub initial_members: BTreeMap<ReplicaId, String>,
     /// Operator-supplied addresses of members that have moved since the log recorded them.
@@ -50,6 +53,7 @@ impl fmt::Debug for Options {
             address,
             store_id,
             cluster_id,
+            is_id_derived,
             initial_members,
             moved,
             checkpoints,
@@ -60,6 +64,7 @@ impl fmt::Debug for Options {
             .field("address", address)
             .field("store_id", store_id)
             .field("cluster_id", cluster_id)
+            .field("is_id_derived", is_id_derived)
             .field("initial_members", initial_members)
             .field("moved", moved)
             .field("checkpoints", checkpoints)

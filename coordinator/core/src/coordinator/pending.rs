@@ -27,6 +27,10 @@ pub(super) enum ProposalKind {
     Commit(JobName),
     /// Reject a damaged checkpoint of this job.
     Reject(JobName),
+    /// Bring this job's record up to date with its stored work.
+    Recover(JobName),
+    /// Give the cluster its ID.
+    Identify,
     /// End this job.
     Finish(JobName),
     /// Register the worker on this stream, or update its registration.

@@ -8,17 +8,19 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use muster_cluster::ids::{Generation, JobName, ProcessId, RankId, Step};
-use muster_cluster::job::is_url;
+use muster_cluster::ids::{Generation, JobName, ProcessId, RankId, Step, StorageIds};
 use muster_cluster::plan::CloseDirective;
-use muster_cluster::state::{Job, Manifest, Phase, Placement, World};
+use muster_cluster::state::{Job, Phase, Placement, World};
 use muster_proto::{convert, v1};
 use v1::rank_directive::Directive;
 use v1::to_worker::Message;
 
+use super::checkpoints::{checkpoint_folder, committed_directive, with_metadata};
+use super::recovery::storage_ids;
 use super::{Coordinator, Output, ProposalKind, SendBudget, Session};
-use crate::job_key::folder_id;
+use crate::job_progress::JobProgress;
 use crate::links::SentDirectives;
 use crate::ranks::WorldTracker;
 
@@ -26,6 +28,7 @@ impl Coordinator {
     /// Sends every required directive that has not been sent yet. Messages that grow with the world
     /// size are limited by the send budget, so a large world receives them over several ticks.
     pub(super) fn send_missing_directives(&mut self, outputs: &mut Vec<Output>) {
+        let cluster_id = self.cluster_id();
         let send_budget = &mut self.send_budget;
         send_budget.has_backlog = false;
         for (name, job) in self.state.open_jobs() {
@@ -37,6 +40,8 @@ impl Coordinator {
             let is_ending = (self.in_flight).contains_key(&ProposalKind::Finish(name.clone()));
             // If the proposal is dropped, the next tick sends the addresses that were withheld.
             send_budget.has_backlog |= is_ending;
+            let progress = self.progress.get(name).map(Arc::as_ref);
+            let removal_round = progress.map_or(0, |it| it.removal_round);
             let reconciler = Reconciler {
                 name,
                 job,
@@ -54,8 +59,9 @@ impl Coordinator {
                 exited_ranks: tracker
                     .map(|tracker| tracker.observed.exits.keys().copied().collect())
                     .unwrap_or_default(),
-                cluster_id: &self.options.cluster_id,
-                removal_round: self.progress.get(name).map_or(0, |it| it.removal_round),
+                cluster_id: &cluster_id,
+                ids: storage_ids(job, &cluster_id, removal_round),
+                progress,
                 checkpoints: &self.options.checkpoints,
                 collective_timeout_ms: self.timeouts.collective_timeout_ms(
                     tracker.map_or(0, |tracker| tracker.observed.speed.step_us),
@@ -142,20 +148,6 @@ impl Coordinator {
         self.prune_world_trackers();
     }
 
-    /// Returns the manifests of a job's checkpoints. Each includes the job's current checkpoint
-    /// folder, which may differ from the folder that the checkpoint was written to.
-    pub(crate) fn current_manifests(&self, name: &JobName, job: &Job) -> Vec<v1::Manifest> {
-        let options = &self.options;
-        let folder = checkpoint_folder(name, job, &self.folder_id(name), &options.checkpoints);
-        let manifests = job.manifests.iter();
-        manifests
-            .map(|manifest| v1::Manifest {
-                folder_now: folder.clone(),
-                ..manifest.into()
-            })
-            .collect()
-    }
-
     /// Drops the observations of an ended job once no worker needs further directives for that job.
     fn prune_world_trackers(&mut self) {
         if self.worlds.len() > self.state.num_open_jobs() {
@@ -220,7 +212,8 @@ struct Reconciler<'a> {
     /// The ranks whose processes have exited.
     exited_ranks: Vec<RankId>,
     cluster_id: &'a [u8; 16],
-    removal_round: u64,
+    ids: StorageIds,
+    progress: Option<&'a JobProgress>,
     checkpoints: &'a str,
     collective_timeout_ms: u64,
     detect_ms: u64,
@@ -303,17 +296,25 @@ impl Reconciler<'_> {
             messages.push(terminate_directive(self.name, placement.process, true));
         }
         let committed = self.job.latest_manifest();
-        let committed = committed.filter(|manifest| manifest.history == self.world.history);
+        // The ranks may be waiting for the commit of a checkpoint that the job has adopted.
+        let committed = committed.filter(|manifest| {
+            manifest.history == self.world.history || manifest.step > self.world.first_step
+        });
         // The lowest-numbered surviving rank writes the checkpoint's metadata file.
         let writes_metadata =
             (0..rank).all(|lower_rank| self.exited_ranks.contains(&RankId(lower_rank)));
         if let Some(manifest) = committed
             && sent.committed < Some((manifest.step, writes_metadata))
         {
-            sent.committed = Some((manifest.step, writes_metadata));
+            let previous = sent.committed.replace((manifest.step, writes_metadata));
             let mut committed = committed_directive(self.job, manifest);
-            committed.metadata =
-                writes_metadata.then(|| checkpoint_metadata(self.name, self.job, manifest));
+            if writes_metadata && !manifest.is_imported() {
+                committed = with_metadata(committed, self.job, self.ids, self.progress);
+                if previous.is_none_or(|(_, wrote_metadata)| !wrote_metadata) {
+                    let replaced = self.job.replaced_checkpoints.iter();
+                    committed.replaced = replaced.map(Into::into).collect();
+                }
+            }
             messages.push(directive_message(&key, Directive::Committed(committed)));
         }
     }
@@ -366,8 +367,7 @@ impl Reconciler<'_> {
                 && world.first_step != Step(0)
                 && manifest.step == world.first_step
         });
-        let id = folder_id(cluster_id, self.removal_round);
-        let folder = checkpoint_folder(self.name, job, &id, checkpoints);
+        let folder = checkpoint_folder(job, self.ids, checkpoints);
         let source = source.map(|manifest| v1::Manifest {
             folder_now: folder.clone(),
             ..manifest.into()
@@ -446,67 +446,19 @@ pub(super) fn terminate_directive(job: &JobName, process: ProcessId, is_awaited:
     })
 }
 
-/// Builds the directive that notifies a rank of a committed checkpoint and lists the files to keep.
-fn committed_directive(job: &Job, manifest: &Manifest) -> v1::CheckpointCommitted {
-    let files = job.manifests.iter().flat_map(|manifest| &manifest.files);
-    v1::CheckpointCommitted {
-        step: manifest.step.0,
-        keep: files.map(|file| file.name.clone()).collect(),
-        metadata: None,
-    }
-}
-
-/// Builds the metadata that is stored next to a checkpoint's files. The result does not depend on
-/// when this function is called.
-fn checkpoint_metadata(name: &JobName, job: &Job, manifest: &Manifest) -> v1::CheckpointMetadata {
-    let mut worlds = job.ledger.iter().rev();
-    let world = worlds.find(|world| world.generation == manifest.generation);
-    let settings = job.spec.table().settings().with_digested_variables();
-    v1::CheckpointMetadata {
-        job: name.to_string(),
-        settings: Some(convert::table_to_proto(&settings)),
-        manifest: Some(v1::Manifest {
-            identity: job.spec.work.identity.clone(),
-            ..manifest.into()
-        }),
-        stamp_ms: world.map_or(0, |world| world.stamp_ms),
-    }
-}
-
-/// Returns a job's checkpoint folder. The name includes the cluster ID, because two clusters may
-/// share a parent folder. Without the ID, each cluster would delete the other's files as unused.
-fn checkpoint_folder(name: &JobName, job: &Job, folder_id: &[u8; 16], checkpoints: &str) -> String {
-    let [a, b, c, d, ..] = *folder_id;
-    let cluster = u32::from_be_bytes([a, b, c, d]);
-    let folder = job.spec.checkpoint.folder.as_ref();
-    let folder = folder.map(|folder| folder.display().to_string());
-    let folder = folder.as_deref().unwrap_or(checkpoints);
-    let folder = match is_url(folder) {
-        true => folder.trim_end_matches('/'),
-        false => folder,
-    };
-    format!("{folder}/{name}-{cluster:08x}")
-}
-
 /// Returns the OpenTelemetry trace ID of one submission of a job.
 fn trace_id(cluster_id: &[u8; 16], job: &str, submitted_ms: u64) -> Vec<u8> {
     derive_token(cluster_id, &submitted_ms.to_le_bytes(), job)
 }
 
 impl Coordinator {
-    /// Returns the checkpoint folder of jobs that specify none, if it is a URL.
-    #[must_use]
-    pub fn checkpoint_bucket(&self) -> Option<&str> {
-        Some(self.options.checkpoints.as_str()).filter(|folder| is_url(folder))
-    }
-
     /// Returns the trace ID of a job's latest submission, which is also sent to its ranks.
     #[must_use]
     pub fn job_trace_id(&self, job: &v1::JobView) -> Vec<u8> {
         // The view has the wall-clock time of the submission, not its timestamp.
         let stored = JobName::new(&job.job).ok().and_then(|name| self.job(&name));
         let submitted_ms = stored.map_or(job.submitted_ms, |job| job.submitted_ms);
-        trace_id(&self.options.cluster_id, &job.job, submitted_ms)
+        trace_id(&self.cluster_id(), &job.job, submitted_ms)
     }
 }
 

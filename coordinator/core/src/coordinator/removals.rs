@@ -10,7 +10,7 @@ use muster_cluster::state::ClusterState;
 use muster_proto::v1;
 
 use super::{Coordinator, Output};
-use crate::job_key::{JobKey, folder_id};
+use crate::job_key::JobKey;
 use crate::job_progress::JobProgress;
 use crate::links::Session;
 use crate::retention::FinishedJob;
@@ -39,13 +39,6 @@ impl Coordinator {
             removal_round: open.or_else(|| self.archive.removal_round_of(name))?,
             name: name.clone(),
         })
-    }
-
-    /// Returns the id whose first four bytes end the names of a job's folders.
-    #[must_use]
-    pub fn folder_id(&self, name: &JobName) -> [u8; 16] {
-        let removal_round = self.job_key(name).map_or(0, |key| key.removal_round);
-        folder_id(&self.options.cluster_id, removal_round)
     }
 
     /// Removes finished jobs, unless retention has been turned off since the leader chose them.

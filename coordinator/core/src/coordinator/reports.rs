@@ -106,7 +106,7 @@ impl Coordinator {
         let link = Link::new(worker, node, hello.reads_job_spec, now.monotonic_ms);
         self.links.insert(session, link);
         let welcome = v1::Welcome {
-            cluster_id: self.options.cluster_id.to_vec(),
+            cluster_id: self.cluster_id().to_vec(),
             heartbeat_ms: self.timeouts.heartbeat_ms(),
             coordinators: (self.members.iter().map(|(_, it)| it.address.clone())).collect(),
         };
@@ -196,6 +196,7 @@ impl Coordinator {
             tracker.record_ready(process, ready, role == ProcessRole::Standby);
         }
         if let ProcessRole::Rank(rank) = role {
+            self.check_for_lost_orders(&job, rank, &key, running.pid);
             let key = v1::RankKey {
                 rank: rank.0,
                 ..key
@@ -301,6 +302,7 @@ impl Coordinator {
                     self.observe_arrangement(key, arrangement);
                 }
             }
+            Report::NewerCheckpoints(found) => self.on_newer_checkpoints(&job, found.into()),
             Report::Busy(busy) => self.on_busy(session, &job, key, busy, outputs),
             // The process sent this before it learned that it had become a rank.
             Report::Following(_) | Report::CheckpointWriteFailed(_) | Report::HostUnusable(_) => {

@@ -15,6 +15,7 @@ mod harness;
 mod host_failures;
 mod joining;
 mod late_reports;
+mod recovery;
 mod retention;
 mod silence;
 mod snapshots;

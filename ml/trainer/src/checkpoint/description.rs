@@ -3,8 +3,8 @@
 //! in the coordinator's log, for example on a new machine.
 //!
 //! ```text
-//! FOLDER/JOB-<cluster>/step-00000900-manifest-<hash>.json
-//! FOLDER/JOB-<cluster>/step-00000900-params-<hash>.safetensors
+//! FOLDER/JOB-<id>/step-00000900-manifest-<hash>.json
+//! FOLDER/JOB-<id>/step-00000900-params-<hash>.safetensors
 //! ```
 //! The description lists the hashes of the data files, and its own hash is part of its name. It
 //! contains no folder path, so the folder can be moved.
@@ -16,11 +16,10 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use muster_cluster::Step;
-use muster_cluster::command::FoundCheckpoints;
-use muster_cluster::ids::{Generation, History, JobName};
+use muster_cluster::ids::{Generation, History, JobId, JobName};
 use muster_cluster::job::table::Entry;
 use muster_cluster::job::{Affects, Table};
-use muster_cluster::state::{FileRef, Manifest};
+use muster_cluster::state::{FileRef, Manifest, Provenance};
 use muster_storage::{Object, Store};
 use serde::{Deserialize, Serialize};
 
@@ -43,9 +42,8 @@ pub struct Description {
     pub settings: Table,
     /// The checkpoint's files and hashes. The manifest's folder is not written to the file.
     pub manifest: Manifest,
-    /// The start time of the process group that wrote the checkpoint, in milliseconds since the
-    /// Unix epoch.
-    pub stamp_ms: u64,
+    /// The id and the owner of the job, and the time.
+    pub provenance: Provenance,
 }
 
 /// The on-disk format. Fields are written in this order.
@@ -53,6 +51,11 @@ pub struct Description {
 struct DescriptionJson {
     version: u32,
     job: String,
+    /// This field and the next are missing from the descriptions of earlier builds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    job_id: Option<String>,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    owner: String,
     step: u64,
     /// An id that increases at each rollback or resubmission.
     history: u64,
@@ -126,10 +129,12 @@ impl Description {
         let record = DescriptionJson {
             version: VERSION,
             job: self.job.to_string(),
+            job_id: self.provenance.job_id.map(|id| id.to_string()),
+            owner: self.provenance.owner.clone(),
             step: manifest.step.0,
             history: manifest.history.0,
             generation: manifest.generation.0,
-            stamp_ms: self.stamp_ms,
+            stamp_ms: self.provenance.stamp_ms,
             identity: manifest.identity.clone(),
             settings: SettingsJson::from_table(&self.settings),
             files: manifest.files.iter().map(file).collect(),
@@ -168,12 +173,16 @@ impl Description {
             job: JobName::new(&parsed.job).ok()?,
             settings: parsed.settings.into_table(),
             manifest,
-            stamp_ms: parsed.stamp_ms,
+            provenance: Provenance {
+                job_id: parsed.job_id.as_deref().and_then(JobId::parse),
+                owner: parsed.owner,
+                stamp_ms: parsed.stamp_ms,
+            },
         })
     }
 
     /// Whether all files exist and have their recorded size. Hashes are verified later, on read.
-    fn is_complete(&self, objects: &[Object]) -> bool {
+    pub(super) fn is_complete(&self, objects: &[Object]) -> bool {
         let mut files = self.manifest.files.iter();
         !self.manifest.files.is_empty()
             && files.all(|file| {
@@ -245,7 +254,7 @@ pub(super) fn read_all(
 
 /// Whether an error means that an entry of `folder` was just removed, or that a local one belongs
 /// to another user. Any other error may hide a checkpoint.
-fn is_absent(folder: &Path, error: &CheckpointError) -> bool {
+pub(super) fn is_absent(folder: &Path, error: &CheckpointError) -> bool {
     let CheckpointError::Io { source, .. } = error else {
         return false;
     };
@@ -253,236 +262,5 @@ fn is_absent(folder: &Path, error: &CheckpointError) -> bool {
         ErrorKind::NotFound => true,
         ErrorKind::PermissionDenied | ErrorKind::NotADirectory => !files::is_bucket(folder),
         _ => false,
-    }
-}
-
-/// The checkpoints in one job's folder.
-struct Contents {
-    complete: Vec<Description>,
-    /// The checkpoints with a missing or truncated file.
-    incomplete: Vec<Description>,
-    has_corrupt_description: bool,
-}
-
-impl Contents {
-    fn read(folder: &Path) -> Result<Self, CheckpointError> {
-        let store = files::open(folder)?;
-        let objects = store.children()?.objects;
-        let intact = read_all(&*store, folder, &objects)?;
-        let steps = objects.iter().filter_map(|object| parse_step(&object.name));
-        let has_corrupt_description = steps.count() > intact.len();
-        let (complete, incomplete) = intact
-            .into_iter()
-            .map(|(_, description)| description)
-            .partition(|description| description.is_complete(&objects));
-        Ok(Self {
-            complete,
-            incomplete,
-            has_corrupt_description,
-        })
-    }
-}
-
-/// Finds the newest complete checkpoint under `folder` that `accept` matches, from any cluster.
-/// Also returns the earlier checkpoints of the same run, as fallbacks in case the newest is
-/// corrupt. If `job` is given, only that job's folders are searched.
-///
-/// # Errors
-/// Returns an error if a checkpoint may have been missed because the store failed, or if a bucket
-/// has only damaged checkpoints of the job.
-pub fn newest(
-    folder: &Path,
-    job: Option<&JobName>,
-    accept: impl Fn(&Description) -> bool,
-) -> Result<Option<FoundCheckpoints>, CheckpointError> {
-    let prefix = job.map(|job| format!("{job}-")).unwrap_or_default();
-    let names = match files::open(folder)?
-        .children()
-        .map_err(CheckpointError::from)
-    {
-        // A missing bucket is an error, unlike a missing folder.
-        Err(error) if !files::is_bucket(folder) && is_absent(folder, &error) => return Ok(None),
-        children => children?.folders,
-    };
-    let (mut candidates, mut damaged) = (Vec::new(), None);
-    for name in names.iter().filter(|name| name.starts_with(&prefix)) {
-        let contents = match Contents::read(&folder.join(name)) {
-            Err(error) if is_absent(folder, &error) => continue,
-            contents => contents?,
-        };
-        // Another job's name may start with this one's. A cluster id has no hyphen.
-        let is_own = !name[prefix.len()..].contains('-');
-        if contents.incomplete.iter().any(&accept) || is_own && contents.has_corrupt_description {
-            damaged = Some(folder.join(name));
-        }
-        candidates.extend(contents.complete.into_iter().filter(&accept));
-    }
-    // A local folder may lack files because other machines hold them.
-    match damaged.filter(|_| candidates.is_empty() && files::is_bucket(folder)) {
-        Some(path) => Err(CheckpointError::Io {
-            action: "resume from",
-            path,
-            source: std::io::Error::new(
-                ErrorKind::InvalidData,
-                "every checkpoint has a missing, truncated or corrupt file",
-            ),
-        }),
-        None => Ok(newest_run(&candidates)),
-    }
-}
-
-fn newest_run(candidates: &[Description]) -> Option<FoundCheckpoints> {
-    let newest = candidates
-        .iter()
-        .max_by_key(|description| (description.stamp_ms, description.manifest.step))?;
-    let is_before = |description: &&Description| {
-        let (candidate, last) = (&description.manifest, &newest.manifest);
-        candidate.folder == last.folder
-            && candidate.history <= last.history
-            && candidate.step < last.step
-    };
-    let mut manifests: Vec<Manifest> = candidates
-        .iter()
-        .filter(is_before)
-        .map(|description| description.manifest.clone())
-        .collect();
-    manifests.sort_by_key(|manifest| manifest.step);
-    manifests.push(newest.manifest.clone());
-    Some(FoundCheckpoints {
-        settings: newest.settings.clone(),
-        manifests,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::super::{FileKind, publish, remove_retired};
-    use super::*;
-
-    fn job() -> JobName {
-        JobName::new("digits").expect("valid job name")
-    }
-
-    /// Writes a checkpoint and its description. `history` is the id that increases at each rollback
-    /// or resubmission.
-    fn write(folder: &Path, history: u64, step: u64, stamp_ms: u64) -> Description {
-        let file = |content| {
-            let bytes = format!("{content} of {history} at {step}");
-            publish(folder, Step(step), content, &bytes.as_bytes().into()).expect("written")
-        };
-        let mut settings = Table::default();
-        settings.set("train.seed", history, Affects::State);
-        settings.set("train.epochs", 3, Affects::StopOrReports);
-        let description = Description {
-            job: job(),
-            settings,
-            manifest: Manifest {
-                history: History(history),
-                generation: Generation(1),
-                step: Step(step),
-                folder: folder.display().to_string(),
-                files: vec![file(FileKind::Optimizer), file(FileKind::Params)],
-                arena_hash: "a".to_owned(),
-                optimizer_hash: "o".to_owned(),
-                trace: "t".to_owned(),
-                identity: "i".to_owned(),
-            },
-            stamp_ms,
-        };
-        describe(folder, &description).expect("described");
-        describe(folder, &description).expect("writing a description is idempotent");
-        description
-    }
-
-    fn newest(folder: &Path, job: &JobName) -> Option<FoundCheckpoints> {
-        super::newest(folder, Some(job), |description| description.job == *job).expect("readable")
-    }
-
-    fn read_all(folder: &Path) -> Vec<(String, Description)> {
-        let store = files::open(folder).expect("a folder");
-        let objects = store.children().expect("listed").objects;
-        super::read_all(&*store, folder, &objects).expect("readable")
-    }
-
-    fn steps(found: &FoundCheckpoints) -> Vec<u64> {
-        found
-            .manifests
-            .iter()
-            .map(|manifest| manifest.step.0)
-            .collect()
-    }
-
-    #[test]
-    fn newest_complete_checkpoint_is_found_after_its_folder_is_moved() {
-        let root = tempfile::tempdir().expect("a temporary folder");
-        let before = root.path().join("before");
-        let (old, new) = (before.join("digits-01"), before.join("digits-02"));
-        write(&old, 1, 900, 1_000);
-        let first = write(&new, 1, 25, 2_000);
-        let second = write(&new, 1, 50, 2_000);
-        let third = write(&new, 1, 75, 2_000);
-        write(&before.join("other-02"), 1, 80, 3_000);
-        let after = root.path().join("now");
-        fs::rename(&before, &after).expect("moved");
-
-        let found = newest(&after, &job()).expect("a checkpoint");
-        assert_eq!(
-            steps(&found),
-            [25, 50, 75],
-            "the most recent run wins, not the longest"
-        );
-        assert_eq!(found.settings, third.settings);
-        let folder = after.join("digits-02").display().to_string();
-        assert!(
-            found
-                .manifests
-                .iter()
-                .all(|manifest| manifest.folder == folder)
-        );
-        assert_eq!(found.manifests[0].files, first.manifest.files);
-
-        // If a data file or description is corrupt, an earlier checkpoint is used.
-        let file = |description: &Description| {
-            let name = &description.manifest.files[1].name;
-            after.join("digits-02").join(name)
-        };
-        fs::write(file(&third), "cut").expect("cut");
-        assert_eq!(
-            steps(&newest(&after, &job()).expect("an earlier checkpoint")),
-            [25, 50]
-        );
-        fs::remove_file(file(&second)).expect("removed");
-        assert_eq!(
-            steps(&newest(&after, &job()).expect("an earlier checkpoint")),
-            [25]
-        );
-        for (name, _) in read_all(&after.join("digits-02")) {
-            fs::write(after.join("digits-02").join(name), "{}").expect("changed");
-        }
-        assert_eq!(
-            steps(&newest(&after, &job()).expect("the older run")),
-            [900]
-        );
-        assert_eq!(newest(&root.path().join("nowhere"), &job()), None);
-    }
-
-    #[test]
-    fn files_of_a_superseded_history_are_removed_with_their_description() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let folder = folder.path();
-        let replaced = write(folder, 1, 900, 1_000);
-        let current = write(folder, 2, 25, 2_000);
-        let names = |description: &Description| {
-            let files = description.manifest.files.iter();
-            files.map(|file| file.name.clone()).collect::<Vec<_>>()
-        };
-        let removed = remove_retired(folder, &names(&current)).expect("removed");
-        assert_eq!(removed.len(), 3, "{removed:?}");
-        assert!(names(&replaced).iter().all(|name| removed.contains(name)));
-        let remaining = read_all(folder).into_iter();
-        let remaining = remaining.map(|(_, description)| description.manifest.step);
-        assert_eq!(remaining.collect::<Vec<_>>(), [Step(25)]);
     }
 }

@@ -1,4 +1,4 @@
-//! Writes checkpoint files durably, verifies them on read, and removes obsolete ones. A folder is a
+//! Writes checkpoint files durably, and verifies them on read. A folder is a
 //! local path or the URL of a prefix in a bucket.
 //!
 //! A file's name is `step-<step>-<logical>-<first 16 hex digits of BLAKE3>.safetensors`. Files are
@@ -6,7 +6,6 @@
 //! different content.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -15,9 +14,8 @@ use std::sync::Arc;
 use muster_cluster::Step;
 use muster_cluster::job::is_url;
 use muster_storage::cache::Cache;
-use muster_storage::{Folder, PROBE_PREFIX, Store};
+use muster_storage::{Folder, Store};
 
-use super::description::{self, Description};
 use super::{Bytes, CheckpointError, FileKind, FileRef, parallel};
 
 const SUFFIX: &str = ".safetensors";
@@ -294,77 +292,6 @@ pub fn check_writable(folder: &Path) -> Result<(), CheckpointError> {
     checked.map_err(|error| io_error("write checkpoints into", folder)(error.cause))
 }
 
-/// Removes obsolete checkpoint files. A file is obsolete if it is not in `referenced` and its step
-/// is at most the newest step in `referenced`.
-///
-/// Files of later steps may belong to a checkpoint in progress. They are kept unless they were
-/// written in an earlier history, that is, before a rollback or resubmission. Temporary files and
-/// multipart uploads of interrupted writes are removed once their step is below the newest.
-///
-/// Returns the removed names in order, with each description before its data files.
-///
-/// # Errors
-/// Returns an error if the folder cannot be read or a file cannot be removed.
-pub fn remove_retired(
-    folder: &Path,
-    referenced: &[String],
-) -> Result<Vec<String>, CheckpointError> {
-    let Some(newest) = referenced.iter().filter_map(|name| parse_step(name)).max() else {
-        return Ok(Vec::new());
-    };
-    let is_referenced = |name: &str| referenced.iter().any(|other| other == name);
-    let store = open(folder)?;
-    let objects = store.children()?.objects;
-    let descriptions = description::read_all(&*store, folder, &objects)?;
-    let mut stale = stale_descriptions(&descriptions, newest, is_referenced);
-    let names = objects.into_iter().map(|object| object.name);
-    stale.extend(names.filter(|name| {
-        name.starts_with(PROBE_PREFIX)
-            || parse_step(name).is_some_and(|step| step <= newest) && !is_referenced(name)
-    }));
-    for name in &stale {
-        let failed = io_error("remove retired checkpoint file", &folder.join(name));
-        store.delete(name).map_err(|error| failed(error.cause))?;
-    }
-    stale.extend(store.remove_unfinished(&|name: &str| {
-        let step = parse_step(name).or_else(|| description::parse_step(name));
-        step.is_some_and(|step| step < newest)
-    })?);
-    Ok(stale.into_iter().collect())
-}
-
-/// Returns the names of obsolete description files, and of the data files that were written in an
-/// earlier history.
-fn stale_descriptions(
-    descriptions: &[(String, Description)],
-    newest: u64,
-    is_referenced: impl Fn(&str) -> bool,
-) -> BTreeSet<String> {
-    let is_current = |description: &Description| {
-        let mut files = description.manifest.files.iter();
-        files.all(|file| is_referenced(&file.name))
-    };
-    let all = || descriptions.iter();
-    let current = all().filter(|(_, description)| is_current(description));
-    let histories = current.map(|(_, description)| description.manifest.history);
-    let current_history = histories.max();
-    let mut stale = BTreeSet::new();
-    for (name, description) in all().filter(|(_, description)| !is_current(description)) {
-        let manifest = &description.manifest;
-        let is_superseded =
-            current_history.is_some_and(|current_history| manifest.history < current_history);
-        if is_superseded || manifest.step.0 <= newest {
-            stale.insert(name.clone());
-        }
-        if is_superseded {
-            let files = manifest.files.iter().map(|file| &file.name);
-            let files = files.filter(|name| parse_step(name).is_some() && !is_referenced(name));
-            stale.extend(files.cloned());
-        }
-    }
-    stale
-}
-
 impl FileKind {
     /// Parses the kind of a published file from its name.
     #[must_use]
@@ -373,7 +300,7 @@ impl FileKind {
     }
 }
 
-fn parse_step(name: &str) -> Option<u64> {
+pub(super) fn parse_step(name: &str) -> Option<u64> {
     parse(name).map(|(step, _)| step)
 }
 
@@ -404,7 +331,10 @@ pub(super) fn short_hash(hash: &str) -> &str {
     &hash[..HEX_DIGITS]
 }
 
-fn io_error(action: &'static str, path: &Path) -> impl Fn(io::Error) -> CheckpointError + use<> {
+pub(super) fn io_error(
+    action: &'static str,
+    path: &Path,
+) -> impl Fn(io::Error) -> CheckpointError + use<> {
     let path: PathBuf = path.to_owned();
     move |source| CheckpointError::Io {
         action,

@@ -33,12 +33,6 @@ pub struct StreamedFile {
 }
 
 impl StreamedFile {
-    /// Whether a file is in a bucket, and large enough to gain from streaming.
-    #[must_use]
-    pub fn is_worthwhile(folder: &Path, file: &FileRef) -> bool {
-        files::is_bucket(folder) && file.bytes > PART_BYTES as u64
-    }
-
     /// Reads the header of a file that has more than one part. Returns `None` if that fails or the
     /// header is unusual. [`map_verified`](super::map_verified) then reads the file or explains the
     /// problem.

@@ -207,9 +207,12 @@ impl Process for RankProcess {
         }
     }
 
+    fn uploads_checkpoints(&self) -> bool {
+        false
+    }
+
     async fn publish(
         &self,
-        folder: &str,
         step: Step,
         content: FileKind,
         file: &File<'_>,
@@ -219,7 +222,7 @@ impl Process for RankProcess {
         if files.should_fail_write(shared.pid, step.0) {
             return Err(CheckpointError::Io {
                 action: "write",
-                path: folder.into(),
+                path: "/checkpoints".into(),
                 source: std::io::ErrorKind::StorageFull.into(),
             });
         }

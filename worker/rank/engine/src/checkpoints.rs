@@ -273,7 +273,7 @@ async fn write_file<P: Process>(
 ) -> Result<(), CheckpointError> {
     let step = Step(part.step);
     process.reach(LifecyclePoint::Write(step, content)).await;
-    let written = process.publish(&part.folder, step, content, file).await?;
+    let written = process.publish(step, content, file).await?;
     process.reach(LifecyclePoint::Written(step, content)).await;
     let part = v1::CheckpointPart {
         file: Some((&written).into()),

@@ -119,13 +119,15 @@ pub trait Process: Clone {
         None
     }
 
-    /// Writes a checkpoint file.
+    /// Whether checkpoint files are uploaded to a store for which training must not wait.
+    fn uploads_checkpoints(&self) -> bool;
+
+    /// Writes a checkpoint file to the job's folder.
     ///
     /// # Errors
     /// Returns an error if the file cannot be written.
     fn publish(
         &self,
-        folder: &str,
         step: Step,
         content: FileKind,
         file: &File<'_>,

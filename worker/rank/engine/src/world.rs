@@ -169,7 +169,7 @@ impl<P: Process> TrainingLoop<P> {
         world.parallel_plan = self.arrange(links, world).await?;
         self.agree_on_requests(links, world).await?;
         // Only the first step shows whether a rank is still uploading for an earlier world.
-        self.machine(|machine| machine.set_uploading(self.checkpoints.is_bucket()));
+        self.machine(|machine| machine.set_uploading(self.process.uploads_checkpoints()));
         loop {
             let next = self.process.update(|control| {
                 control.check()?;
@@ -265,7 +265,7 @@ impl<P: Process> TrainingLoop<P> {
                 stop: control.is_stopped(),
                 pause: control.pause_reason(),
                 num_leaving: u32::from(control.leave_requested_at().is_some()),
-                is_uploading: control.is_writing() && self.checkpoints.is_bucket(),
+                is_uploading: control.is_writing() && self.process.uploads_checkpoints(),
                 acked: control.machine().last_acked(),
                 rank_timings: vec![timings],
                 audit: hashes,

@@ -25,9 +25,9 @@ const SYNCED_FILE: &str = "synced";
 pub(super) struct WorkFolder(PathBuf);
 
 impl WorkFolder {
-    /// Returns this account's directory for a job, which may not exist yet. `cluster` is the start
-    /// of the cluster's id, in hex.
-    pub(super) fn locate(job: &str, cluster: &str) -> io::Result<Self> {
+    /// Returns this account's directory for a job, which may not exist yet. `folder_id` ends the
+    /// names of the job's folders.
+    pub(super) fn locate(job: &str, folder_id: &str) -> io::Result<Self> {
         let job = JobName::new(job).map_err(io::Error::other)?;
         let scope = match Node::from_env().map_err(io::Error::other)? {
             // Each `muster run` may start a new cluster, and must find the files of the last one.
@@ -35,7 +35,7 @@ impl WorkFolder {
                 let folder = node.folder.as_os_str().as_encoded_bytes();
                 blake3::hash(folder).to_hex()[..8].to_owned()
             }
-            None => cluster.replace(|c: char| !c.is_ascii_hexdigit(), ""),
+            None => folder_id.replace(|c: char| !c.is_ascii_hexdigit(), ""),
         };
         let variable = |name| env::var_os(name).filter(|path| !path.is_empty());
         let variable = |name| variable(name).map(PathBuf::from);
@@ -70,7 +70,8 @@ impl WorkFolder {
     /// Another file is replaced only if it differs from the last snapshot's, since the job may have
     /// updated it. If both have changed, the job's version is kept under another name.
     ///
-    /// `fresh_id` identifies a submission with `--fresh`, which starts with a new directory.
+    /// `fresh_id` identifies a run of `muster run --fresh`, whose directory has no new folder id and
+    /// is therefore moved aside.
     pub(super) fn fill(
         &self,
         source: &Path,

@@ -26,6 +26,7 @@ pub(super) fn options() -> Options {
         address: address.clone(),
         store_id: [1; 16],
         cluster_id: [7; 16],
+        is_id_derived: false,
         initial_members: BTreeMap::from([(ReplicaId(1), address)]),
         moved: BTreeMap::new(),
         checkpoints: "/checkpoints".to_owned(),

@@ -178,6 +178,7 @@ fn cleanup_removes_retired_files_but_not_kept_newer_or_unrelated_ones() {
     let unrelated = [
         "notes.txt",
         "step-00000001-weights-0123456789abcdef.safetensors",
+        "step-00000015-params-0123456789abcdef.safetensors",
         "step-5.safetensors",
     ];
     let newer = [
@@ -192,16 +193,18 @@ fn cleanup_removes_retired_files_but_not_kept_newer_or_unrelated_ones() {
     all.for_each(|name| write(name));
     unrelated.iter().for_each(|name| write(name));
 
-    assert!(
-        remove_retired(folder.path(), &[])
-            .expect("an empty keep list is valid")
-            .is_empty()
-    );
-    let mut expected: Vec<_> = stale.iter().cloned().chain([left_over]).collect();
-    expected.sort();
+    let commit = Commit {
+        step: Step(30),
+        previous_step: Step(20),
+        kept: &referenced,
+        commits: [10, 20, 30]
+            .map(|step| (muster_cluster::History(1), Step(step), String::new()))
+            .into_iter()
+            .collect(),
+    };
     assert_eq!(
-        remove_retired(folder.path(), &referenced).expect("removed"),
-        expected
+        remove_retired(folder.path(), &commit).expect("removed"),
+        unrelated
     );
     let mut remaining: Vec<_> = referenced
         .iter()

@@ -96,12 +96,6 @@ pub(crate) struct Destination {
     pub(crate) num_files: u32,
 }
 
-impl Destination {
-    pub(crate) fn is_bucket(&self) -> bool {
-        muster_cluster::job::is_url(&self.folder)
-    }
-}
-
 /// The purpose of a checkpoint, which determines how a write failure is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {

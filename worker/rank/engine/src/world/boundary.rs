@@ -31,7 +31,7 @@ impl<P: Process> TrainingLoop<P> {
             || (world.parallel_plan.as_ref()).is_some_and(|plan| plan.waits_for_checkpoints);
         let purpose = match is_last {
             true => Purpose::Final,
-            false if waits_for_snapshot && self.checkpoints.is_bucket() => Purpose::Staged,
+            false if waits_for_snapshot && self.process.uploads_checkpoints() => Purpose::Staged,
             false => Purpose::Periodic,
         };
         self.free_memory(world.parallel_plan.as_ref()).await?;

@@ -6,10 +6,6 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
 
-use muster_trainer::checkpoint::is_bucket;
-
-use crate::checkpoint_server::Client;
-
 /// The variable that a worker sets if its cluster has several users.
 const PRIVATE_ENV_VAR: &str = "MUSTER_RANK_PRIVATE";
 
@@ -17,10 +13,8 @@ const PRIVATE_ENV_VAR: &str = "MUSTER_RANK_PRIVATE";
 ///
 /// # Errors
 /// Returns the problem and its remedy if another user has created or removed the folder.
-pub(crate) fn claim(folder: &str) -> Result<(), String> {
-    let folder = Path::new(folder);
-    let is_remote = is_bucket(folder) || Client::for_folder(folder).is_some();
-    if std::env::var_os(PRIVATE_ENV_VAR).is_none() || is_remote {
+pub(super) fn claim(folder: &Path) -> Result<(), String> {
+    if std::env::var_os(PRIVATE_ENV_VAR).is_none() {
         return Ok(());
     }
     let missing = folder.ancestors().take_while(|path| !path.exists());

@@ -6,10 +6,8 @@
 //! ```text
 //! request:   operation (u8), a manifest that names the directory, the operation's message,
 //!            and for a write the file's bytes
-//! response:  status (u8), length (u64), then the file's bytes or an error message
+//! response:  status (u8), length (u64), then the operation's result or an error message
 //! ```
-
-mod client;
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, TcpStream};
@@ -25,37 +23,37 @@ use muster_program::port::Port;
 use muster_proto::{frame, v1};
 use muster_trainer::checkpoint::{self, Bytes, CheckpointError, File, FileKind, FileRef};
 
-use crate::committed;
-
-pub(crate) use client::Client;
+use super::CheckpointStore as _;
+use super::folder::Folder;
 
 /// The environment variable that tells a rank to use a server. Its value is the server's address,
 /// token and directory, separated by spaces.
 pub const CHECKPOINT_SERVER_ENV_VAR: &str = "MUSTER_RANK_CHECKPOINT_SERVER";
 
-const PROTOCOL: Protocol = Protocol {
+pub(super) const PROTOCOL: Protocol = Protocol {
     magic: *b"MSTRCKPT",
-    version: 1,
+    version: 2,
     context: "muster checkpoint server handshake v1",
 };
 
 /// The operation codes of a request.
-const WRITE: u8 = 0;
-const READ: u8 = 1;
-const DESCRIBE: u8 = 2;
-const REMOVE_RETIRED: u8 = 3;
+pub(super) const WRITE: u8 = 0;
+pub(super) const READ: u8 = 1;
+pub(super) const DESCRIBE: u8 = 2;
+pub(super) const REMOVE_RETIRED: u8 = 3;
+pub(super) const FIND_NEWER: u8 = 4;
 
 /// The status codes of a response.
-const OK: u8 = 0;
-const FAILED: u8 = 1;
-const CORRUPT: u8 = 2;
-const DISK_FULL: u8 = 3;
+pub(super) const OK: u8 = 0;
+pub(super) const FAILED: u8 = 1;
+pub(super) const CORRUPT: u8 = 2;
+pub(super) const DISK_FULL: u8 = 3;
 
 /// The time limit for connecting and for the handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time limit for an idle connection. The server sends nothing while it writes a file.
-const IO_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A running server. Dropping it closes all connections.
 #[derive(Debug)]
@@ -108,7 +106,7 @@ impl CheckpointServer {
     }
 }
 
-fn credentials(token: &str) -> Credentials {
+pub(super) fn credentials(token: &str) -> Credentials {
     let key = blake3::derive_key("muster checkpoint server token v1", token.as_bytes());
     Credentials {
         token: Token(std::array::from_fn(|index| key[index])),
@@ -146,26 +144,37 @@ fn perform(operation: u8, stream: &mut Reader, root: &Path) -> Result<Bytes, Req
         })
     });
     let folder = folder.ok_or_else(|| refuse("the directory does not belong to this run"))?;
+    let (folder, step) = (Folder::new(&folder), Step(manifest.step));
     match operation {
         WRITE => {
             let file: v1::FileRef = frame::read(stream)?.ok_or_else(incomplete)?;
             let (file, mut bytes) = (FileRef::from(file), Vec::new());
             stream.take(file.bytes).read_to_end(&mut bytes)?;
-            let (step, received) = (Step(manifest.step), File::from(&bytes[..]));
+            let received = File::from(&bytes[..]);
             let content = FileKind::from_file_name(&file.name);
             let content =
                 content.filter(|content| checkpoint::file_ref(step, *content, &received) == file);
             let content = content.ok_or_else(|| refuse("the file was damaged in transit"))?;
-            checkpoint::publish(&folder, step, content, &received)?;
+            folder.publish(step, content, &received)?;
         }
         READ => {
             let file: v1::FileRef = frame::read(stream)?.ok_or_else(incomplete)?;
-            let files: Vec<FileRef> = manifest.files.into_iter().map(Into::into).collect();
-            return Ok(checkpoint::map_verified(&folder, &file.into(), &files)?);
+            return Ok(folder.map(&manifest, &file.into())?);
         }
-        DESCRIBE => _ = committed::describe(&frame::read(stream)?.ok_or_else(incomplete)?, &folder),
+        DESCRIBE => folder.describe(&frame::read(stream)?.ok_or_else(incomplete)?)?,
         REMOVE_RETIRED => {
-            committed::remove_retired(&frame::read(stream)?.ok_or_else(incomplete)?, &folder);
+            let mut commit: v1::CheckpointCommitted =
+                frame::read(stream)?.ok_or_else(incomplete)?;
+            // A run that starts over has a new coordinator, and its launcher removes the old folder.
+            commit.replaced.clear();
+            return Ok(folder.remove_retired(&commit, step)?.join("\n").into());
+        }
+        FIND_NEWER => {
+            let found = folder.newer_than_step(step)?;
+            return Ok(found
+                .map(|it| frame::encode(&it))
+                .unwrap_or_default()
+                .into());
         }
         _ => return Err(refuse("unknown operation")),
     }
@@ -176,27 +185,23 @@ fn perform(operation: u8, stream: &mut Reader, root: &Path) -> Result<Bytes, Req
 mod tests {
     use muster_rank_engine::RankError;
 
+    use super::super::launcher::Launcher;
     use super::*;
 
     fn start(root: &Path) -> CheckpointServer {
         CheckpointServer::start([127, 0, 0, 1].into(), root, "token").unwrap()
     }
 
-    fn write(client: &Client, folder: &Path) -> Result<FileRef, CheckpointError> {
-        client.write(
-            folder,
-            Step(7),
-            FileKind::Params,
-            &File::from(&b"weights"[..]),
-        )
+    fn write(client: &Launcher) -> Result<FileRef, CheckpointError> {
+        client.publish(Step(7), FileKind::Params, &File::from(&b"weights"[..]))
     }
 
     #[test]
     fn files_are_written_read_and_verified() {
         let root = tempfile::tempdir().unwrap();
         let (server, folder) = (start(root.path()), root.path().join("job 1"));
-        let client = Client::parse(server.access(), &folder).unwrap();
-        let file = write(&client, &folder).unwrap();
+        let client = Launcher::parse(server.access(), &folder).unwrap();
+        let file = write(&client).unwrap();
         assert_eq!(
             checkpoint::read_verified(&folder, &file).unwrap(),
             b"weights"
@@ -217,11 +222,11 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let root = parent.path().join("root");
         let server = start(&root);
-        let unauthorized = Client::parse(&server.access().replacen(" token", " other", 1), &root);
-        assert!(write(&unauthorized.unwrap(), &root).is_err());
-        let client = Client::parse(server.access(), &root).unwrap();
-        assert!(write(&client, &root.join("../outside")).is_err());
+        let unauthorized = Launcher::parse(&server.access().replacen(" token", " other", 1), &root);
+        assert!(write(&unauthorized.unwrap()).is_err());
+        let client = Launcher::parse(server.access(), &root.join("../outside")).unwrap();
+        assert!(write(&client).is_err());
         assert_eq!(std::fs::read_dir(parent.path()).unwrap().count(), 0);
-        assert!(Client::parse(server.access(), parent.path()).is_none());
+        assert!(Launcher::parse(server.access(), parent.path()).is_none());
     }
 }

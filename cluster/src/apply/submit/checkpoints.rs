@@ -1,0 +1,138 @@
+//! Decides which checkpoints a submitted job starts from, and when it gives them up.
+
+use crate::ids::{Generation, JobId, StorageIds};
+use crate::job::JobSpec;
+use crate::state::{FoundCheckpoints, Job, Manifest, Provenance};
+
+/// Checkpoints that replace those in an existing job's record.
+pub(super) enum Import {
+    /// The job's own newer checkpoints, whose commits the log has lost.
+    Lost(FoundCheckpoints),
+    /// The checkpoints that a fresh start has set aside.
+    SetAside(FoundCheckpoints),
+    /// The checkpoints of another job, for a job that has none.
+    Found(FoundCheckpoints),
+}
+
+impl Job {
+    /// Returns the checkpoints to import when this job, which has no processes, is submitted with
+    /// `spec`. `found` are those in its checkpoint location.
+    pub(super) fn checkpoints_to_import(
+        &self,
+        spec: &JobSpec,
+        mut found: Option<FoundCheckpoints>,
+    ) -> Option<Import> {
+        // The entries of earlier builds have no provenance, and never had this effect.
+        let is_lost = |found: &mut FoundCheckpoints| {
+            found.provenance.stamp_ms > 0 && self.is_behind(found) && found.is_resumable_by(spec)
+        };
+        if let Some(lost) = found.take_if(is_lost) {
+            return Some(Import::Lost(lost));
+        }
+        let matches =
+            |found: &FoundCheckpoints| self.manifests.is_empty() && found.matches_identity(spec);
+        let set_aside = self.previous_checkpoints.clone().filter(matches);
+        (set_aside.map(Import::SetAside)).or_else(|| found.filter(matches).map(Import::Found))
+    }
+
+    /// Replaces the checkpoints of a job that has just been queued.
+    pub(super) fn import(&mut self, import: Import) {
+        match import {
+            Import::Lost(found) => {
+                self.adopt_checkpoints(found);
+                self.history = self.history.next();
+            }
+            Import::SetAside(found) => {
+                if let Some(own) = found.manifests.last().filter(|it| !it.is_imported()) {
+                    self.return_to_folder(&own.folder);
+                }
+                self.import_checkpoints(found);
+            }
+            Import::Found(found) => self.import_checkpoints(found),
+        }
+        self.previous_checkpoints = None;
+    }
+
+    /// Restarts the job from scratch for `owner`, in new folders if the submission has an id.
+    pub(super) fn start_over(&mut self, owner: &str, new_id: Option<JobId>) {
+        self.set_checkpoints_aside();
+        let Some(new) = new_id.map(StorageIds::from) else {
+            return;
+        };
+        match &mut self.ids {
+            Some(ids) if self.spec.owner == owner => ids.folder = new.folder,
+            // Another user's job shares only the name. It neither resumes from the checkpoints of
+            // this one, nor retires them.
+            _ => {
+                self.ids = Some(new);
+                self.previous_checkpoints
+                    .take_if(|_| self.spec.owner != owner);
+            }
+        }
+    }
+
+    /// Drops the checkpoints that the newest one supersedes: those beyond `checkpoint.keep`, and
+    /// those from before a fresh start.
+    pub(in crate::apply) fn retire_checkpoints(&mut self) {
+        self.is_restored = false;
+        if let Some(mut previous) = self.previous_checkpoints.take() {
+            previous
+                .manifests
+                .retain(|manifest| !manifest.is_imported());
+            self.replaced_checkpoints = previous.manifests;
+        }
+        let keep = self.spec.checkpoint.keep as usize;
+        let excess = self.manifests.len().saturating_sub(keep);
+        self.manifests.drain(..excess);
+    }
+
+    /// Sets the job's checkpoints aside until a new one is committed.
+    pub(super) fn set_checkpoints_aside(&mut self) {
+        self.previous_settings = None;
+        if self.manifests.is_empty() {
+            return;
+        }
+        self.record_identity_in_checkpoints();
+        self.previous_checkpoints = Some(FoundCheckpoints {
+            settings: self.spec.table().settings(),
+            manifests: std::mem::take(&mut self.manifests),
+            provenance: Provenance::default(),
+        });
+    }
+
+    /// Makes the job resume from checkpoints that are not recorded in its replicated state.
+    pub(in crate::apply) fn import_checkpoints(&mut self, found: FoundCheckpoints) {
+        let FoundCheckpoints {
+            settings,
+            mut manifests,
+            provenance,
+        } = found;
+        self.imported_stamp_ms = self.imported_stamp_ms.max(provenance.stamp_ms);
+        manifests.sort_by_key(|manifest| manifest.step);
+        manifests.dedup_by_key(|manifest| manifest.step);
+        let excess = manifests
+            .len()
+            .saturating_sub(self.spec.checkpoint.keep as usize);
+        manifests.drain(..excess);
+        for manifest in &mut manifests {
+            (manifest.history, manifest.generation) = (Manifest::IMPORTED, Generation(0));
+        }
+        self.manifests = manifests;
+        if !settings.changed(self.spec.table()).is_empty() {
+            self.previous_settings = Some(settings);
+        }
+    }
+}
+
+impl FoundCheckpoints {
+    /// Returns whether a job can resume from these checkpoints, possibly with different settings.
+    pub(super) fn is_resumable_by(&self, spec: &JobSpec) -> bool {
+        self.settings.can_resume_with(spec.table())
+    }
+
+    /// Returns whether running `spec` from the start would reproduce these checkpoints bit for bit.
+    fn matches_identity(&self, spec: &JobSpec) -> bool {
+        let newest = self.manifests.last();
+        newest.is_some_and(|newest| newest.identity == spec.work.identity)
+    }
+}

@@ -1,0 +1,132 @@
+//! Tells ranks, holders and clients about a job's checkpoints: their folder, the metadata that is
+//! stored beside them, and the commits that decide which files are retired.
+
+use std::collections::BTreeSet;
+
+use muster_cluster::ids::{History, JobName, Step, StorageIds};
+use muster_cluster::job::is_url;
+use muster_cluster::retirement::Commits;
+use muster_cluster::state::{FoundCheckpoints, Job, Manifest, Provenance};
+use muster_proto::{convert, v1};
+
+use super::Coordinator;
+use crate::job_progress::JobProgress;
+
+/// The number of commits in a directive. The files of an older commit stay if no rank could delete
+/// them in time.
+const MAX_COMMITS: usize = 32;
+
+impl Coordinator {
+    /// Returns the checkpoint folder of jobs that specify none, if it is a URL.
+    #[must_use]
+    pub fn checkpoint_bucket(&self) -> Option<&str> {
+        Some(self.options.checkpoints.as_str()).filter(|folder| is_url(folder))
+    }
+
+    /// Returns the manifests of a job's checkpoints. Each includes the job's current checkpoint
+    /// folder, which may differ from the folder that the checkpoint was written to.
+    pub(crate) fn current_manifests(&self, job: &Job) -> Vec<v1::Manifest> {
+        let folder = checkpoint_folder(job, self.storage_ids(job), &self.options.checkpoints);
+        let manifests = job.manifests.iter();
+        manifests
+            .map(|manifest| v1::Manifest {
+                folder_now: folder.clone(),
+                ..manifest.into()
+            })
+            .collect()
+    }
+
+    /// Returns a job's commits of these steps, including the checkpoints that it has rejected.
+    #[must_use]
+    pub fn commits(&self, name: &JobName, steps: &BTreeSet<Step>) -> Commits {
+        let Some((_, progress)) = self.job_and_progress(name) else {
+            return Commits::default();
+        };
+        let hashes = &progress.manifest_hashes;
+        let history_from = |first: u64| Some(hashes.range((first, 0)..).next()?.0.0);
+        let histories = std::iter::successors(history_from(0), |it| history_from(it + 1));
+        let keys = histories.flat_map(|history| steps.iter().map(move |step| (history, step.0)));
+        keys.filter_map(|key| Some((History(key.0), Step(key.1), hashes.get(&key)?.clone())))
+            .collect()
+    }
+
+    /// Returns a job's checkpoints in the form in which another log can adopt them.
+    #[must_use]
+    pub fn checkpoint_record(&self, job: &Job) -> FoundCheckpoints {
+        let mut manifests = job.manifests.clone();
+        for manifest in &mut manifests {
+            if manifest.identity.is_empty() {
+                manifest.identity.clone_from(&job.spec.work.identity);
+            }
+        }
+        let settings = job.previous_settings.clone();
+        let settings = settings.unwrap_or_else(|| job.spec.table().settings());
+        FoundCheckpoints {
+            settings: settings.with_digested_variables(),
+            manifests,
+            provenance: Provenance {
+                job_id: Some(self.storage_ids(job).job),
+                owner: job.spec.owner.clone(),
+                stamp_ms: job.checkpoint_stamp_ms(),
+            },
+        }
+    }
+}
+
+/// Returns a job's checkpoint folder. `default` is the parent folder of jobs that specify none.
+pub(super) fn checkpoint_folder(job: &Job, ids: StorageIds, default: &str) -> String {
+    let folder = job.spec.checkpoint.folder.as_ref();
+    let folder = folder.map(|folder| folder.display().to_string());
+    let folder = folder.as_deref().unwrap_or(default);
+    let folder = match is_url(folder) {
+        true => folder.trim_end_matches('/'),
+        false => folder,
+    };
+    format!("{folder}/{}-{}", job.spec.name, ids.folder)
+}
+
+/// Builds the directive that notifies a rank of a committed checkpoint and lists the files to keep.
+pub(super) fn committed_directive(job: &Job, manifest: &Manifest) -> v1::CheckpointCommitted {
+    let files = job.manifests.iter().flat_map(|manifest| &manifest.files);
+    v1::CheckpointCommitted {
+        step: manifest.step.0,
+        keep: files.map(|file| file.name.clone()).collect(),
+        ..v1::CheckpointCommitted::default()
+    }
+}
+
+/// Adds what one rank needs to describe the newest checkpoint and to delete the retired ones. The
+/// description does not depend on when this function is called.
+pub(super) fn with_metadata(
+    committed: v1::CheckpointCommitted,
+    job: &Job,
+    ids: StorageIds,
+    progress: Option<&JobProgress>,
+) -> v1::CheckpointCommitted {
+    let settings = job.spec.table().settings().with_digested_variables();
+    let metadata = v1::CheckpointMetadata {
+        job: job.spec.name.to_string(),
+        settings: Some(convert::table_to_proto(&settings)),
+        manifest: job.latest_manifest().map(|manifest| v1::Manifest {
+            identity: job.spec.work.identity.clone(),
+            ..manifest.into()
+        }),
+        stamp_ms: job.checkpoint_stamp_ms(),
+        job_id: ids.job.0.to_vec(),
+        owner: job.spec.owner.clone(),
+    };
+    let limit = MAX_COMMITS + job.spec.checkpoint.keep as usize;
+    let commits = progress
+        .into_iter()
+        .flat_map(|it| it.manifest_hashes.iter().rev().take(limit));
+    let commits = commits.map(|(&(history, step), hash)| v1::CommitId {
+        history,
+        step,
+        manifest_hash: hash.clone(),
+    });
+    v1::CheckpointCommitted {
+        metadata: Some(metadata),
+        commits: commits.collect(),
+        ..committed
+    }
+}

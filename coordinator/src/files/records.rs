@@ -1,0 +1,202 @@
+//! The records that workers keep beside a job's checkpoint files. The leader sends one after each
+//! commit, and reads one back if its own log lacks that commit. A record counts only on a worker
+//! that accepts the jobs of its owner.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use muster_cluster::command::{Command, FoundCheckpoints, RecoveryCommand, Submission};
+use muster_cluster::copies::RecordName;
+use muster_cluster::ids::{JobName, WorkerName};
+use muster_cluster::job::JobSpec;
+use muster_filestore::names;
+use muster_proto::v1;
+use prost::Message as _;
+use tokio_stream::StreamExt as _;
+use tonic::Status;
+
+use super::directory::Directory;
+use crate::driver_handle::Handle;
+
+/// The time limit for a worker to send a record.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The size limit of a record, which must fit into a log entry.
+const MAX_BYTES: usize = 1 << 20;
+
+/// The leader's access to the records on the workers.
+#[derive(Clone, Debug)]
+pub(crate) struct Records {
+    pub(super) driver: Handle,
+    pub(super) directory: Directory,
+}
+
+/// The newest record in one folder, and the workers that have it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Candidate {
+    pub(super) key: v1::FileKey,
+    name: RecordName,
+    workers: Vec<String>,
+}
+
+/// Returns the order to store a job's record in `folder`, unless the job has no checkpoint.
+pub(super) fn order(folder: &str, record: &FoundCheckpoints) -> Option<v1::StoreRecord> {
+    let content = v1::Found::from(record).encode_to_vec();
+    let name = names::record(RecordName::of(&record.manifests)?, &content);
+    let key = Some(names::key(folder, &name));
+    Some(v1::StoreRecord { key, content })
+}
+
+impl Records {
+    /// Adds the numbers of the checkpoint files that each worker keeps although no job lists them.
+    pub(crate) fn add_unknown_files(&self, nodes: &mut [v1::NodeView]) {
+        let state = self.directory.lock();
+        for node in nodes {
+            if let Some(worker) = state.workers.get(&node.worker) {
+                node.unknown_files.clone_from(&worker.num_unknown_files);
+            }
+        }
+    }
+
+    /// Returns the newest record that the log lacks, for each of a job name's folders that has one.
+    pub(super) async fn unknown(&self, job: &JobName) -> Result<Vec<Candidate>, Status> {
+        let mut all: BTreeMap<(String, RecordName, String), Vec<String>> = BTreeMap::new();
+        let prefix = names::job_folder(job.as_str(), "");
+        for (name, worker) in &self.directory.lock().workers {
+            let folders = worker.files.range(prefix.clone()..);
+            let folders = folders.take_while(|(folder, _)| folder.starts_with(&prefix));
+            let folders = folders.filter(|(folder, _)| names::job_of(folder) == Some(job.as_str()));
+            for (folder, files) in folders {
+                let records = files
+                    .iter()
+                    .filter_map(|it| Some((RecordName::parse(it)?, it)));
+                for (record, file) in records {
+                    let workers = all.entry((folder.clone(), record, file.clone()));
+                    workers.or_default().push(name.clone());
+                }
+            }
+        }
+        if all.is_empty() {
+            return Ok(Vec::new());
+        }
+        let steps: BTreeSet<_> = all.keys().map(|(_, record, _)| record.step).collect();
+        let job = job.clone();
+        let read = move |it: &muster_coordinator_core::Coordinator, _| it.commits(&job, &steps);
+        let commits = self.driver.read(false, read).await?;
+        let mut newest = BTreeMap::new();
+        for ((folder, name, file), workers) in all {
+            if !name.is_seen(&commits) {
+                let key = names::key(&folder, &file);
+                newest.insert(folder, Candidate { key, name, workers });
+            }
+        }
+        Ok(newest.into_values().collect())
+    }
+
+    /// Reads a record. Returns `None` if it is invalid, or if no worker that has it may hold the
+    /// files of `owner`.
+    async fn read(
+        &self,
+        candidate: &Candidate,
+        owner: &str,
+    ) -> Result<Option<FoundCheckpoints>, Status> {
+        let (mut workers, user) = (candidate.workers.clone(), owner.to_owned());
+        let workers = self.driver.read(true, move |coordinator, _| {
+            let node = |name: &str| coordinator.state().nodes.get(&WorkerName::new(name).ok()?);
+            let is_registered = workers.iter().all(|name| node(name).is_some());
+            workers.retain(|name| node(name).is_some_and(|node| node.accepts_jobs_of(&user)));
+            (workers, is_registered)
+        });
+        let (workers, is_registered) = workers.await?;
+        let mut result = match is_registered {
+            true => Ok(None),
+            false => Err(Status::unavailable("a worker is still registering")),
+        };
+        for worker in workers {
+            let download = self.download(&worker, &candidate.key);
+            let timed_out = |_| Err(Status::unavailable(format!("{worker} does not answer")));
+            let content = tokio::time::timeout(READ_TIMEOUT, download).await;
+            match content.unwrap_or_else(timed_out) {
+                Ok(content) => return Ok(decode(candidate, &content)),
+                Err(status) => result = Err(status),
+            }
+        }
+        result
+    }
+
+    async fn download(&self, worker: &str, key: &v1::FileKey) -> Result<Vec<u8>, Status> {
+        let mut chunks = self.directory.request_file(worker, key).await?;
+        let mut content = Vec::new();
+        while let Some(chunk) = chunks.next().await.transpose()? {
+            content.extend(chunk.data);
+            if chunk.is_last || content.len() > MAX_BYTES {
+                return Ok(content);
+            }
+        }
+        Err(Status::unavailable(format!("{worker} has disconnected")))
+    }
+
+    /// Makes a job adopt a record in its own folder, if it is newer than the job's checkpoints.
+    pub(super) async fn adopt(&self, job: &JobSpec, candidate: &Candidate) -> Result<(), Status> {
+        let Some(found) = self.read(candidate, &job.owner).await? else {
+            return Ok(());
+        };
+        let name = job.name.clone();
+        let command = self.driver.read(false, move |coordinator, _| {
+            let job = coordinator.job(&name);
+            let has_lost = job.is_some_and(|job| coordinator.has_lost(&job, &found));
+            has_lost.then(|| RecoveryCommand::AdoptCheckpoints {
+                job: name,
+                found: Box::new(found),
+            })
+        });
+        if let Some(command) = command.await? {
+            self.driver
+                .apply(None, None, Command::Recovery(command))
+                .await?;
+            let step = candidate.name.step.0;
+            tracing::warn!(
+                job = job.name.as_str(),
+                step,
+                "adopted a checkpoint that the log had lost"
+            );
+        }
+        Ok(())
+    }
+
+    /// Adds the newest checkpoints to a submission that the workers have of a job with the same
+    /// name, settings and owner, unless the submitter has found newer ones.
+    pub(crate) async fn add_to(
+        &self,
+        submission: &mut Submission,
+        spec: &JobSpec,
+    ) -> Result<(), Status> {
+        for candidate in self.unknown(&spec.name).await? {
+            let found = self.read(&candidate, &spec.owner).await.map_err(|status| {
+                Status::unavailable(format!(
+                    "the workers may have a checkpoint of this job, but {}; try again, or pass \
+                     --fresh to start from step 0",
+                    status.message()
+                ))
+            })?;
+            let Some(mut found) = found else { continue };
+            found.settings.restore_variables(spec.table());
+            let stamp_ms = submission.found.as_ref().map(|it| it.provenance.stamp_ms);
+            if found.provenance.owner == spec.owner
+                && found.settings.can_resume_with(spec.table())
+                && Some(found.provenance.stamp_ms) > stamp_ms
+            {
+                submission.found = Some(Box::new(found));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Decodes a record, and checks that it describes the files beside it.
+fn decode(candidate: &Candidate, content: &[u8]) -> Option<FoundCheckpoints> {
+    let mut found = FoundCheckpoints::from(v1::Found::decode(content).ok()?);
+    let is_valid = RecordName::of(&found.manifests).as_ref() == Some(&candidate.name);
+    (found.manifests).retain(|it| names::manifest_folder(&it.folder) == candidate.key.folder);
+    (is_valid && !found.manifests.is_empty()).then_some(found)
+}

@@ -1,0 +1,103 @@
+//! Deletes the checkpoint files that a commit retires from a folder or a bucket. The rule is
+//! [`muster_cluster::retirement`].
+
+use std::path::Path;
+
+use muster_cluster::Step;
+use muster_cluster::retirement::{Commits, Retirement, Verdict};
+use muster_cluster::state::Manifest;
+use muster_storage::{PROBE_PREFIX, Store};
+
+use super::{CheckpointError, description, files};
+
+/// A job's newest commit.
+#[derive(Debug)]
+pub struct Commit<'a> {
+    /// Its step.
+    pub step: Step,
+    /// The step of the previous commit that was applied to the folder.
+    pub previous_step: Step,
+    /// The names of the files that the job's checkpoints list.
+    pub kept: &'a [String],
+    /// The job's recent commits.
+    pub commits: Commits,
+}
+
+/// Removes the files that a commit retires from the job's folder, and the temporary files and
+/// multipart uploads of earlier steps. Returns the names of the files that stay because the job has
+/// no record of them.
+///
+/// # Errors
+/// Returns an error if the folder cannot be read or a file cannot be removed.
+pub fn remove_retired(folder: &Path, commit: &Commit<'_>) -> Result<Vec<String>, CheckpointError> {
+    let store = files::open(folder)?;
+    let objects = store.children()?.objects;
+    let mut known = description::read_all(&*store, folder, &objects)?;
+    known.retain(|(_, it)| {
+        commit
+            .commits
+            .contains(it.manifest.step, &it.manifest.hash())
+    });
+    let names = || objects.iter().map(|object| object.name.as_str());
+    let unknown = names().filter(|name| known.iter().all(|(other, _)| other != name));
+    let unknown = unknown.filter_map(description::parse_step);
+    let retirement = Retirement {
+        step: commit.step,
+        previous_step: commit.previous_step,
+        kept: commit.kept.iter().map(String::as_str).collect(),
+        commits: &commit.commits,
+        unknown: unknown.map(|step| Step(step)..=Step(step)).collect(),
+    };
+
+    let (mut retired, mut unknown) = (Vec::new(), Vec::new());
+    for name in names().filter(|name| description::parse_step(name).is_none()) {
+        match files::parse_step(name).map(|step| retirement.verdict(name, Step(step))) {
+            Some(Verdict::Retired) => retired.push(name),
+            None if name.starts_with(PROBE_PREFIX) => retired.push(name),
+            None if name.starts_with('.') => {}
+            None | Some(Verdict::Unknown) => unknown.push(name.to_owned()),
+            Some(Verdict::Kept | Verdict::Pending) => {}
+        }
+    }
+    // A description goes last, because it identifies the files that a crash leaves behind.
+    let is_retired = |manifest: &Manifest| {
+        let mut files = manifest.files.iter();
+        files.any(|file| retirement.verdict(&file.name, manifest.step) == Verdict::Retired)
+    };
+    let descriptions = known.iter().filter(|(_, it)| is_retired(&it.manifest));
+    retired.extend(descriptions.map(|(name, _)| name.as_str()));
+    delete_all(&*store, folder, retired)?;
+    store.remove_unfinished(&|name: &str| {
+        let step = files::parse_step(name).or_else(|| description::parse_step(name));
+        step.is_some_and(|step| step < commit.step.0)
+    })?;
+    Ok(unknown)
+}
+
+/// Removes a checkpoint that a fresh start has replaced: the files that its manifest lists, and its
+/// description.
+///
+/// # Errors
+/// Returns an error if the folder cannot be read or a file cannot be removed.
+pub fn remove_replaced(manifest: &Manifest) -> Result<(), CheckpointError> {
+    let folder = Path::new(&manifest.folder);
+    let store = files::open(folder)?;
+    let objects = store.children()?.objects;
+    let mut descriptions = description::read_all(&*store, folder, &objects)?;
+    descriptions.retain(|(_, it)| it.manifest.hash() == manifest.hash());
+    let names = objects.iter().map(|object| object.name.as_str());
+    let data = names.filter(|name| manifest.files.iter().any(|file| file.name == *name));
+    let descriptions = descriptions.iter().map(|(name, _)| name.as_str());
+    delete_all(&*store, folder, data.chain(descriptions))
+}
+
+fn delete_all<'a>(
+    store: &dyn Store,
+    folder: &Path,
+    names: impl IntoIterator<Item = &'a str>,
+) -> Result<(), CheckpointError> {
+    names.into_iter().try_for_each(|name| {
+        let failed = files::io_error("remove retired checkpoint file", &folder.join(name));
+        store.delete(name).map_err(|error| failed(error.cause))
+    })
+}
