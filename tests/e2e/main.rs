@@ -43,6 +43,7 @@ mod phases; // rank failures at specific points of a step
 mod poison; // samples that repeatedly crash ranks
 mod programs; // user programs under `muster run`
 mod queue; // priorities, preemption, dependencies, arrays and teams
+mod recovery; // restores, rollbacks, rebuilt clusters and power losses
 mod redundancy; // sharding and replication of optimizer state
 mod released; // backward compatibility
 mod rented; // machines with private disks

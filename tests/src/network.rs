@@ -38,6 +38,27 @@ impl Network {
     /// Panics if the test fails in the child process.
     #[must_use]
     pub fn enter(test: &str) -> Option<Self> {
+        Self::enter_with(test, unshare())
+    }
+
+    /// Like [`Self::enter`], but a root user stays root, and so can mount disk images.
+    ///
+    /// # Panics
+    /// Panics if the test fails in the child process.
+    #[must_use]
+    pub fn enter_privileged(test: &str) -> Option<Self> {
+        let privileged = || {
+            let mut command = Command::new("unshare");
+            command.args(["--net", "--mount"]);
+            command
+        };
+        match privileged().arg("true").output() {
+            Ok(output) if output.status.success() => Self::enter_with(test, privileged()),
+            _ => Self::enter(test),
+        }
+    }
+
+    fn enter_with(test: &str, mut command: Command) -> Option<Self> {
         if std::env::var_os(IN_NAMESPACE_ENV_VAR).is_some() {
             return Some(Self::create_bridge());
         }
@@ -47,7 +68,6 @@ impl Network {
             return None;
         }
         let program = std::env::current_exe().expect("find the test executable");
-        let mut command = unshare();
         command
             .arg(program)
             // Filter by the test's name without its module path. The name must be unique.
@@ -99,6 +119,15 @@ impl Network {
     /// Removes a machine without warning: its link, its processes and its disk.
     pub fn destroy(&mut self, machine: Machine) {
         self.cut(machine);
+        self.kill_processes(machine, None);
+    }
+
+    /// Kills all processes of a machine, which keeps its link and its disk.
+    pub fn halt(&self, machine: Machine) {
+        self.kill_processes(machine, Some(self.machines[machine.0 - 1].id()));
+    }
+
+    fn kill_processes(&self, machine: Machine, except: Option<u32>) {
         let namespace = |pid: u32| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();
         let destroyed = namespace(self.machines[machine.0 - 1].id());
         assert!(destroyed.is_some() && destroyed != namespace(std::process::id()));
@@ -108,6 +137,7 @@ impl Network {
             || {
                 let entries = std::fs::read_dir("/proc").ok()?.flatten();
                 let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+                let pids = pids.filter(|pid| Some(*pid) != except);
                 let pids: Vec<u32> = pids.filter(|pid| namespace(*pid) == destroyed).collect();
                 for pid in &pids {
                     send_signal(*pid, Signal::KILL);

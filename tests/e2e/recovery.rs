@@ -1,0 +1,179 @@
+//! Stored work survives restores, rolled-back disks, rebuilt clusters and reused names. `scenario`
+//! checks the invariants after each action on a `site`; `random` draws the actions, and `guide` runs
+//! the commands of the disaster recovery guide.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod guide;
+mod random;
+mod scenario;
+mod site;
+
+use std::time::Duration;
+
+use muster_tests::{Network, S3Fault, eventually};
+
+use scenario::Action::{
+    BackUp, Rebuild, Restore, Retain, RollBack, Snapshot, Stop, Submit, SubmitScript,
+};
+use scenario::Mode::{Finish, Fresh, Resume};
+use scenario::Workers::{KeepRunning, LosePower};
+use scenario::{Action, SCRIPT, Scenario};
+use site::{Location, Site};
+
+const BINARY: &str = env!("CARGO_BIN_EXE_muster");
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Runs actions on a new site. Returns `None` outside the test's namespaces.
+fn run(test: &str, location: Location, actions: &[Action]) -> Option<Scenario> {
+    let site = Site::new(Network::enter_privileged(test)?, location, 1);
+    let mut scenario = Scenario::new(site, 1);
+    scenario.run(actions);
+    Some(scenario)
+}
+
+#[test]
+fn rebuilt_cluster_and_reused_name_keep_users_apart() {
+    let actions = [
+        Submit("alice", "a", Resume),
+        Stop,
+        Rebuild,
+        Submit("bob", "a", Finish),
+        Retain,
+        Submit("alice", "a", Finish),
+    ];
+    let test = "rebuilt_cluster_and_reused_name_keep_users_apart";
+    if let Some(scenario) = run(test, Location::Bucket, &actions) {
+        assert_eq!(scenario.site.stored_files().len(), 3);
+    }
+}
+
+#[test]
+fn rebuilt_cluster_reports_the_workers_files_and_resumes_from_them() {
+    let actions = [Submit("alice", "a", Resume), Stop, Rebuild];
+    let test = "rebuilt_cluster_reports_the_workers_files_and_resumes_from_them";
+    let Some(mut scenario) = run(test, Location::FileStores, &actions) else {
+        return;
+    };
+    eventually(TIMEOUT, "the report of unknown files", || {
+        let nodes = scenario.site.run("admin", &["nodes"]);
+        nodes
+            .contains("checkpoint files that no job lists, in job-a-")
+            .then_some(())
+    });
+    scenario.run(&[Submit("alice", "a", Finish)]);
+}
+
+#[test]
+fn rolled_back_coordinator_adopts_the_checkpoints_on_the_workers() {
+    let actions = [
+        Submit("alice", "a", Resume),
+        Snapshot,
+        Stop,
+        RollBack(LosePower),
+        Submit("alice", "a", Finish),
+    ];
+    let test = "rolled_back_coordinator_adopts_the_checkpoints_on_the_workers";
+    if let Some(scenario) = run(test, Location::FileStores, &actions) {
+        let events = scenario.site.run("alice", &["logs", "a", "--events"]);
+        assert_eq!(events.matches("\"event\":\"submitted\"").count(), 2);
+        let nodes = scenario.site.run("admin", &["nodes"]);
+        assert!(
+            nodes.contains("no job lists"),
+            "the adopted checkpoint stays"
+        );
+        scenario.site.run("alice", &["ledger", "a", "--verify"]);
+    }
+}
+
+#[test]
+fn running_job_continues_through_a_restore() {
+    let actions = [Submit("alice", "a", Resume), BackUp, Restore(KeepRunning)];
+    let test = "running_job_continues_through_a_restore";
+    if let Some(mut scenario) = run(test, Location::FileStores, &actions) {
+        assert_eq!(scenario.job("a").unwrap()["history"], 1);
+        scenario.run(&[Submit("alice", "a", Finish)]);
+    }
+}
+
+#[test]
+fn restored_job_adopts_the_newest_checkpoint_in_its_bucket() {
+    let actions = [
+        Submit("alice", "a", Resume),
+        BackUp,
+        Stop,
+        Restore(LosePower),
+    ];
+    let test = "restored_job_adopts_the_newest_checkpoint_in_its_bucket";
+    if let Some(mut scenario) = run(test, Location::Bucket, &actions) {
+        let events = scenario.site.run("alice", &["logs", "a", "--events"]);
+        assert!(events.contains("adopted the checkpoint of step"));
+        scenario.run(&[Submit("alice", "a", Finish)]);
+        scenario.site.run("alice", &["ledger", "a", "--verify"]);
+    }
+}
+
+#[test]
+fn resubmission_finds_the_fresh_start_that_a_backup_lacks() {
+    let actions = [
+        Submit("alice", "a", Finish),
+        BackUp,
+        Submit("alice", "a", Fresh),
+        Stop,
+        Restore(KeepRunning),
+        Submit("alice", "a", Finish),
+    ];
+    let test = "resubmission_finds_the_fresh_start_that_a_backup_lacks";
+    if let Some(scenario) = run(test, Location::SharedFolder, &actions) {
+        let stored = scenario.site.stored_files().into_values();
+        let has_checkpoint = |files: &_| format!("{files:?}").contains("step-");
+        assert_eq!(
+            stored.filter(has_checkpoint).count(),
+            1,
+            "the old run is retired"
+        );
+    }
+}
+
+#[test]
+fn restored_script_keeps_its_outputs_and_says_that_it_runs_again() {
+    let test = "restored_script_keeps_its_outputs_and_says_that_it_runs_again";
+    let Some(mut scenario) = run(test, Location::FileStores, &[SubmitScript, BackUp]) else {
+        return;
+    };
+    scenario.site.run("alice", &["cancel", SCRIPT]);
+    scenario.site.try_run("alice", &["wait", SCRIPT]);
+    scenario.run(&[Restore(KeepRunning)]);
+    let site = &scenario.site;
+    eventually(TIMEOUT, "the notice", || {
+        let events = site.run("alice", &["logs", SCRIPT, "--events"]);
+        events.contains("restored from a backup").then_some(())
+    });
+    site.run("alice", &["download", SCRIPT, "--output", "outputs"]);
+    let output = std::fs::read_to_string(site.laptop().join("outputs/output.txt"));
+    assert_eq!(output.unwrap(), "result\n");
+}
+
+#[test]
+fn resuming_job_waits_for_its_bucket_and_says_why() {
+    let test = "resuming_job_waits_for_its_bucket_and_says_why";
+    let Some(mut scenario) = run(test, Location::Bucket, &[Submit("alice", "a", Resume)]) else {
+        return;
+    };
+    let site = &scenario.site;
+    let wait_for = |field: &str, expected: &str| {
+        eventually(TIMEOUT, expected, || {
+            let job = scenario.job("a").unwrap();
+            job[field].as_str()?.contains(expected).then_some(())
+        });
+    };
+    site.run("alice", &["hold", "a"]);
+    wait_for("state", "queued");
+    site.s3.inject(S3Fault::Unavailable, usize::MAX, "GET");
+    site.run("alice", &["release", "a"]);
+    wait_for("reason", "waiting for the bucket");
+    wait_for("reason", "HTTP 503");
+    site.s3.heal();
+    scenario.run(&[BackUp]);
+    assert_eq!(scenario.job("a").unwrap()["state"], "running");
+}
