@@ -75,10 +75,12 @@ impl DeliveredUntil {
     }
 
     /// Advances the time to `until`, capped at the local time because the value may come from a
-    /// leader whose clock is ahead.
+    /// leader whose clock is ahead. The time goes back only after this machine's clock has.
     pub(crate) fn advance(&self, until: u64) {
-        let until = until.min(wall_ms());
-        if self.until.fetch_max(until, Ordering::Relaxed) < until {
+        let (now, previous) = (wall_ms(), self.get());
+        let until = until.min(now);
+        if until > previous || previous > now {
+            self.until.store(until, Ordering::Relaxed);
             self.write();
         }
     }

@@ -173,9 +173,12 @@ impl Hook {
             .iter()
             .filter(|(_, trigger)| self.conditions.contains(trigger));
         let names: Vec<&str> = names.map(|(name, _)| *name).collect();
-        let parts: Vec<&str> = self.target.splitn(4, '/').collect();
-        let redacted = match parts.as_slice() {
-            [scheme @ ("http:" | "https:"), "", host, ..] => format!("{scheme}//{host}/..."),
+        let redacted = match self.target.split_once("://") {
+            Some((scheme @ ("http" | "https"), rest)) => {
+                let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+                let host = authority.rsplit('@').next().unwrap_or_default();
+                format!("{scheme}://{host}/...")
+            }
             _ => self
                 .target
                 .split_whitespace()
@@ -234,10 +237,10 @@ mod tests {
     #[test]
     fn label_hides_possible_secrets() {
         let label = |text: &str| text.parse::<Hook>().unwrap().label();
-        assert_eq!(
-            label("job-failed=https://a.b/T0/key"),
-            "job-failed=https://a.b/..."
-        );
+        for rest in ["a.b/T0/key", "a.b?key=1", "me:key@a.b/x@y", "a.b#key"] {
+            let label = label(&format!("job-failed=https://{rest}"));
+            assert_eq!(label, "job-failed=https://a.b/...");
+        }
         assert_eq!(
             label("disk,job-ended=curl -u me:key x"),
             "job-ended,disk=curl ..."
