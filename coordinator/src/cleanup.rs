@@ -107,8 +107,8 @@ mod tests {
         let logs = Logs::open(&log_folder).unwrap();
         for key in ["a", "a+1", "b", "c", "c.1"] {
             event_files.append(key.to_owned(), "event\n".to_owned());
-            for extension in ["jsonl", "1.jsonl"] {
-                fs::write(log_folder.join(format!("{key}.{extension}")), "").unwrap();
+            for suffix in ["", "~1"] {
+                fs::write(log_folder.join(format!("{key}{suffix}.jsonl")), "").unwrap();
             }
         }
         event_files.wait_written().await;
@@ -130,7 +130,7 @@ mod tests {
         assert_eq!(list(&events), "a+1.jsonl b.jsonl c.1.jsonl");
         assert_eq!(
             list(&log_folder),
-            "a+1.1.jsonl a+1.jsonl b.1.jsonl b.jsonl c.1.1.jsonl c.1.jsonl"
+            "a+1.jsonl a+1~1.jsonl b.jsonl b~1.jsonl c.1.jsonl c.1~1.jsonl"
         );
         assert!(follower.changed().await.is_err(), "the stream has ended");
         assert!(event_files.sync());

@@ -22,6 +22,8 @@ use tokio::sync::{Mutex, broadcast};
 
 use self::replication::Replication;
 pub(crate) use self::replication::member_request_key;
+use self::stored::ROTATED_SUFFIX;
+pub(crate) use self::stored::rename_rotated_files;
 use crate::event_files::{delete_jsonl, list_jsonl};
 
 /// A job's file is rotated once it exceeds this size, replacing the previously rotated file.
@@ -98,9 +100,11 @@ impl Logs {
 
     /// Returns the size of a job's files. Blocks on the disk.
     pub(crate) fn num_bytes(&self, job: &str) -> u64 {
-        let size = |extension| std::fs::metadata(self.path(job, extension)).map(|it| it.len());
+        let size = |suffix| std::fs::metadata(self.path(job, suffix)).map(|it| it.len());
         // Only a job that has a current file can have a rotated one.
-        size("jsonl").map_or(0, |current| current + size("1.jsonl").unwrap_or_default())
+        size("").map_or(0, |current| {
+            current + size(ROTATED_SUFFIX).unwrap_or_default()
+        })
     }
 
     /// Deletes the files of removed jobs.
@@ -108,12 +112,8 @@ impl Logs {
         self.keys().retain(|_, key| !removed.contains(key));
         self.0.replication.forget(&removed);
         (self.0.files.lock().await).retain(|key, _| !removed.contains(key));
-        let is_obsolete = move |stem: &str| {
-            // `a.1.jsonl` is the rotated file of job `a`, or the current file of job `a.1`.
-            let owners = [Some(stem), stem.strip_suffix(".1")].into_iter().flatten();
-            let mut owners = owners.filter(|key| JobKey::parse(key).is_some()).peekable();
-            owners.peek().is_some() && owners.all(|key| removed.contains(key))
-        };
+        let is_obsolete =
+            move |stem: &str| removed.contains(stem.strip_suffix(ROTATED_SUFFIX).unwrap_or(stem));
         let folder = self.0.folder.clone();
         let delete = move || delete_jsonl(&folder, &list_jsonl(&folder, is_obsolete)?);
         tokio::task::spawn_blocking(delete).await?
@@ -207,7 +207,7 @@ impl Logs {
         log_file.next_seq = record.seq.saturating_add(1);
         if log_file.num_bytes > MAX_FILE_BYTES {
             log_file.file.flush().await?;
-            fs::rename(self.path(job, "jsonl"), self.path(job, "1.jsonl")).await?;
+            fs::rename(self.path(job, ""), self.path(job, ROTATED_SUFFIX)).await?;
             *log_file = self.open_file(job, log_file.next_seq).await?;
         }
         let text = stored::encode(record)?;
@@ -237,7 +237,7 @@ impl Logs {
             .create(true)
             .append(true)
             .mode(0o600)
-            .open(self.path(job, "jsonl"))
+            .open(self.path(job, ""))
             .await?;
         let num_bytes = file.metadata().await?.len();
         Ok(OpenFile {
@@ -247,8 +247,8 @@ impl Logs {
         })
     }
 
-    fn path(&self, job: &str, extension: &str) -> PathBuf {
-        self.0.folder.join(format!("{job}.{extension}"))
+    fn path(&self, job: &str, suffix: &str) -> PathBuf {
+        self.0.folder.join(format!("{job}{suffix}.jsonl"))
     }
 
     /// Returns this member's lines of a job from number `from`, oldest first, and a subscription to
@@ -269,7 +269,7 @@ impl Logs {
     }
 
     async fn read_tail(&self, job: &str, from: u64) -> io::Result<Vec<v1::LogRecord>> {
-        let paths = ["jsonl", "1.jsonl"].map(|extension| self.path(job, extension));
+        let paths = ["", ROTATED_SUFFIX].map(|suffix| self.path(job, suffix));
         tokio::task::spawn_blocking(move || stored::read_tail(&paths, from)).await?
     }
 }

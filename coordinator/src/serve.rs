@@ -401,10 +401,11 @@ async fn open(
     let (reports, receiver) = mpsc::unbounded_channel();
     // Send errors are ignored below, because the driver may have stopped.
     let failure_reports = reports.clone();
-    let event_files = EventFiles::open(&data.join("events"), start, lengths, move |error| {
+    let (logs, events) = (data.join("logs"), data.join("events"));
+    crate::logs::rename_rotated_files(&logs, &events).map_err(io_error(&logs))?;
+    let event_files = EventFiles::open(&events, start, lengths, move |error| {
         let _ = failure_reports.send(BackgroundReport::EventFilesFailed(error));
     })?;
-    let logs = data.join("logs");
     let logs = Logs::open(&logs).map_err(io_error(&logs))?;
     let cleanup = Cleanup::default();
     if let Some(snapshot) = &snapshot {

@@ -7,6 +7,11 @@ use std::path::{Path, PathBuf};
 use muster_proto::v1;
 use serde::{Deserialize, Serialize};
 
+use crate::event_files::{file_path, list_jsonl};
+
+/// The end of the stem of a job's rotated file. No job's key has this character.
+pub(super) const ROTATED_SUFFIX: &str = "~1";
+
 /// The number of bytes that are read first from the end of a file.
 const TAIL_BYTES: u64 = 16 << 10;
 
@@ -19,6 +24,24 @@ struct StoredLine {
     text: String,
     /// The line's sequence number within the job, starting at 1.
     seq: u64,
+}
+
+/// Renames the rotated files of earlier builds. They called that of job `a` `a.1.jsonl`, which is
+/// also the current file of job `a.1`. Only a job has a file in `events`.
+pub(crate) fn rename_rotated_files(logs: &Path, events: &Path) -> io::Result<()> {
+    if !logs.exists() {
+        return Ok(());
+    }
+    for stem in list_jsonl(logs, |_| true)? {
+        if let Some(job) = stem.strip_suffix(".1")
+            && file_path(events, job).exists()
+            && !file_path(events, &stem).exists()
+        {
+            let rotated = file_path(logs, &format!("{job}{ROTATED_SUFFIX}"));
+            std::fs::rename(file_path(logs, &stem), rotated)?;
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn encode(record: &v1::LogRecord) -> io::Result<Vec<u8>> {
@@ -89,6 +112,20 @@ fn decode(bytes: &[u8]) -> Option<v1::LogRecord> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rotated_file_of_an_earlier_build_is_renamed_unless_it_is_another_jobs() {
+        let [logs, events] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        for (folder, stems) in [(&logs, ["a", "a.1", "b.1"]), (&events, ["a", "b", "b.1"])] {
+            for stem in stems {
+                File::create(file_path(folder.path(), stem)).unwrap();
+            }
+        }
+        rename_rotated_files(logs.path(), events.path()).unwrap();
+        let mut stems = list_jsonl(logs.path(), |_| true).unwrap();
+        stems.sort();
+        assert_eq!(stems, ["a", "a~1", "b.1"]);
+    }
 
     #[test]
     fn tail_reaches_the_requested_line_in_either_file() {
