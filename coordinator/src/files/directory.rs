@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use muster_filestore::{chunks, peer};
+use muster_cluster::state::Manifest;
+use muster_filestore::{chunks, names, peer};
 use muster_proto::v1;
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -115,6 +116,17 @@ impl State {
             }
         }
         jobs
+    }
+
+    /// Marks the folders in which a worker still has a file of these checkpoints.
+    pub(super) fn unsettle_files_of(&mut self, manifests: &[Manifest]) {
+        for manifest in manifests {
+            let folder = names::manifest_folder(&manifest.folder);
+            let mut listings = self.workers.values().filter_map(|it| it.files.get(&folder));
+            if listings.any(|names| manifest.files.iter().any(|it| names.contains(&it.name))) {
+                self.unsettled.insert(folder);
+            }
+        }
     }
 
     /// Marks a worker's folders, because it has arrived or left.

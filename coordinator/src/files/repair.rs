@@ -275,6 +275,11 @@ impl Repair {
             return Ok(());
         }
         self.clean_up(known, &folder, id, &files);
+        if folder == known.folder {
+            self.directory
+                .lock()
+                .unsettle_files_of(&job.replaced_checkpoints);
+        }
         if (self.directory.lock().since).is_some_and(|it| it.elapsed() < RECONNECT_TIME) {
             self.copying.insert(folder.clone());
             if !self.watched.contains(&folder) {

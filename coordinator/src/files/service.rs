@@ -110,7 +110,10 @@ impl FilesService {
         }
         // The job may have been submitted while the cluster was open.
         let keys = [&spec.owner, ""].map(|user| names::key(&names::inputs_folder(user), name));
+        // After a restore, only workers have it.
+        let is_cached = |key| self.directory.lock().workers.values().any(|it| it.has(key));
         let stored = keys.iter().find(|key| self.mirror.store.contains(key));
+        let stored = stored.or_else(|| keys.iter().find(|key| is_cached(*key)));
         if let Some(key) = stored {
             return key.clone();
         }

@@ -322,6 +322,7 @@ impl Site {
             .flat_map(list)
             .flat_map(list)
             .for_each(|path| add(&path));
+        files.retain(|folder, _| !folder.starts_with("inputs-"));
         files
     }
 }
