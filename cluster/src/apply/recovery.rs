@@ -65,8 +65,8 @@ impl ClusterState {
         job.adopt_checkpoints(found);
         let reason = adopted(job.committed_step().0);
         if job.has_ended() {
-            job.end(job.outcome_at_checkpoint(OutcomeKind::Interrupted, reason));
-            return Ok(Effect::Registered);
+            // The job ends again, because clients wait until its last event is `finished`.
+            return self.end_at_checkpoint(name, OutcomeKind::Interrupted, reason);
         }
         if has_other_settings {
             // Training on with the older settings would retire the newer work.

@@ -210,7 +210,11 @@ impl Scenario {
         for name in self.names().iter().filter(|name| *name != SCRIPT) {
             // The job may have ended already.
             self.site.try_run("admin", &["cancel", name]);
-            self.site.try_run("admin", &["wait", name]);
+            // Unlike `muster wait`, which has the same condition, this has a time limit.
+            eventually(TIMEOUT, &format!("the end of {name}"), || {
+                let events = self.site.json(&["logs", name, "--events"]);
+                (events.last()?["event"] == "finished").then_some(())
+            });
         }
     }
 

@@ -47,7 +47,7 @@ impl Cluster {
     fn start_over(&mut self, settings: &[&str]) {
         self.cancel();
         let command = submit_with("a", settings, |it| {
-            (it.new_id, it.fresh) = (Some(SECOND), true)
+            (it.new_id, it.fresh) = (Some(SECOND), true);
         });
         self.apply(command).unwrap();
     }

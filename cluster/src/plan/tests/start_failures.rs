@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::command::{Command, StampedCommand};
-use crate::ids::Incarnation;
+use crate::ids::{Incarnation, WorkerName};
 use crate::plan::{Observed, StartFailures, Timeouts, plan};
 use crate::state::{ClusterState, OutcomeKind, Phase};
 use crate::testing::{node, outcome, submit, worker};
@@ -92,7 +92,7 @@ impl Cluster {
     }
 
     fn drained(&self) -> Vec<&str> {
-        self.state.draining.iter().map(|it| it.as_str()).collect()
+        self.state.draining.iter().map(WorkerName::as_str).collect()
     }
 
     fn num_failed(&self) -> usize {

@@ -90,7 +90,10 @@ impl Coordinator {
             },
             _ => return,
         };
-        if let EventKind::Finished { rank_time, .. } = &payload {
+        // A recovery may end a job whose rank time has been counted already.
+        if let EventKind::Finished { rank_time, .. } = &payload
+            && !matches!(command, Some(Command::Recovery(_)))
+        {
             let key = self.state.account_of(job);
             if let Some(account) = self.state.usage.accounts.get_mut(&key) {
                 let (useful_s, measured_s) = goodput_s(job, *rank_time);

@@ -1,5 +1,6 @@
 //! Tests of a leader whose log is older than what its workers have done.
 
+use muster_cluster::command::RecoveryCommand;
 use muster_cluster::ids::JobName;
 
 use super::*;
@@ -47,6 +48,24 @@ fn job_restarts_from_a_newer_checkpoint_that_a_rank_finds_but_only_once() {
     assert_eq!(
         replayed.coordinator.job_view(JOB).unwrap().manifests[0].step,
         9
+    );
+}
+
+#[test]
+fn events_of_an_ended_job_that_adopts_a_checkpoint_end_with_finished() {
+    let mut harness = Harness::new();
+    harness.request(1, submit());
+    let (job, reason) = (JobName::new(JOB).unwrap(), StopReason::Cancelled);
+    harness.request(2, Command::Stop { job, reason });
+    let Report::NewerCheckpoints(found) = lost_checkpoint(&harness, 9) else {
+        unreachable!()
+    };
+    let (job, found) = (JobName::new(JOB).unwrap(), Box::new(found.into()));
+    let adopt = RecoveryCommand::AdoptCheckpoints { job, found };
+    harness.request(3, Command::Recovery(adopt));
+    assert_eq!(
+        harness.event_kinds(),
+        ["submitted", "finished", "checkpoint", "finished"]
     );
 }
 
