@@ -96,6 +96,12 @@ impl Cache {
         })
     }
 
+    /// Returns the cache's folder. A file directly in it is never evicted.
+    #[must_use]
+    pub fn folder(&self) -> &Path {
+        &self.folder
+    }
+
     /// Returns the entry `key` of `kind`. If it does not exist, `fill` writes it into an empty
     /// directory at its final path, while other processes that request the entry wait.
     ///

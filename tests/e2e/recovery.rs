@@ -155,6 +155,31 @@ fn restored_script_keeps_its_outputs_and_says_that_it_runs_again() {
 }
 
 #[test]
+fn script_that_a_rolled_back_coordinator_runs_again_says_so() {
+    let test = "script_that_a_rolled_back_coordinator_runs_again_says_so";
+    let Some(mut scenario) = run(test, Location::FileStores, &[]) else {
+        return;
+    };
+    let site = &mut scenario.site;
+    let job = "name = 'once'\nprogram.command = ['true']\nworkers.max = 1\nqueue.hold = true\n";
+    std::fs::create_dir(site.laptop().join("once")).unwrap();
+    std::fs::write(site.laptop().join("once/job.toml"), job).unwrap();
+    site.run("admin", &["drain", "w2"]);
+    site.run("alice", &["submit", "once/job.toml"]);
+    site.take_snapshots();
+    for is_repeat in [false, true] {
+        site.start_all();
+        site.run("alice", &["release", "once"]);
+        site.run("alice", &["wait", "once"]);
+        eventually(TIMEOUT, "the job's log", || {
+            let log = site.run("alice", &["logs", "once"]);
+            (log.contains("has already completed") == is_repeat).then_some(())
+        });
+        site.roll_back();
+    }
+}
+
+#[test]
 fn resuming_job_waits_for_its_bucket_and_says_why() {
     let test = "resuming_job_waits_for_its_bucket_and_says_why";
     let Some(mut scenario) = run(test, Location::Bucket, &[Submit("alice", "a", Resume)]) else {

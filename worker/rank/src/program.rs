@@ -5,6 +5,7 @@
 //! A standby is a process that is waiting to join the job. The keeper is the process that
 //! supervises a user's program.
 
+mod completed;
 mod peers;
 mod shutdown;
 mod world;
@@ -49,6 +50,8 @@ struct ProgramRunner<'a> {
     shared: &'a Arc<Shared>,
     spec: JobSpec,
     program_spec: ProgramSpec,
+    /// The trace id of the submission.
+    trace: Vec<u8>,
     host: IpAddr,
     listener: tcp::Listener,
     program: Program,
@@ -110,6 +113,7 @@ pub(crate) fn run_lifecycle(
             "workers.encrypt does not cover a script's own connections (NCCL, gloo, TCPStore)"
         );
     }
+    completed::warn_if_completed(&assignment.trace);
     let listener = listen(host, spec.is_encrypted())?;
     let address = listener.addr().to_string();
     let exit_slot = Arc::new(ExitSlot::default());
@@ -122,6 +126,7 @@ pub(crate) fn run_lifecycle(
         shared,
         spec,
         program_spec,
+        trace: assignment.trace.clone(),
         host,
         listener,
         program: program.map_err(|error| keeper_lost(&error))?,

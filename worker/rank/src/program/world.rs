@@ -254,6 +254,9 @@ impl ProgramRunner<'_> {
 
     /// Reports that this rank's work is done. There is no checkpoint to wait for.
     fn report_done(&self, stopped: bool) {
+        if !stopped {
+            super::completed::record(&self.trace);
+        }
         let done = v1::Done {
             stopped,
             ..v1::Done::default()
