@@ -255,17 +255,22 @@ fn built_in_job_keeps_private_checkpoints_under_its_owners_account() {
     }
     assert!(cluster.sandbox.path().join("ann/.cache/muster").is_dir());
 
-    // A folder that another user has prepared is not used.
-    let name = folder.file_name().unwrap().to_str().unwrap();
-    let prepared = folder.with_file_name(name.replace("digits", "next"));
+    // A folder that another user has put in the place of the job's is not used.
+    let next = [&job[..], &["--set", "name=next"]].concat();
+    run_ok_as(&cluster, "ben", &next);
+    wait_for_output(&cluster, &["show", "next"], "completed");
+    let prepared = eventually(TIMEOUT, "the checkpoint's description", || {
+        let mut files = files_under(folder.parent().unwrap()).into_iter();
+        let is_description = |it: &PathBuf| it.extension().is_some_and(|it| it == "json");
+        let description = files.find(|it| !it.starts_with(folder) && is_description(it))?;
+        Some(description.parent()?.to_owned())
+    });
+    fs::rename(&prepared, cluster.sandbox.path().join("moved")).unwrap();
     fs::create_dir(&prepared).unwrap();
     fs::set_permissions(&prepared, Permissions::from_mode(0o777)).unwrap();
     chown(&prepared, Some(ANN), None).unwrap();
-    run_ok_as(
-        &cluster,
-        "ben",
-        &[&job[..], &["--set", "name=next"]].concat(),
-    );
+    let longer = [&next[..], &["--set", "train.epochs=2"]].concat();
+    run_ok_as(&cluster, "ben", &longer);
     wait_for_output(
         &cluster,
         &["show", "next"],
