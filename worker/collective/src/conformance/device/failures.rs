@@ -195,9 +195,9 @@ pub(in super::super) fn revocation_interrupts_blocked_device_transfers(driver: D
                     .expect("all ranks take part");
                 if rank == RankId(1) {
                     // Rank 1 starts no transfer, so the others wait until it revokes them.
-                    for _ in 0..2 {
-                        let revokers = revoker_rx.lock().expect("no panic");
-                        let revoker = revokers.recv_timeout(TIMEOUT);
+                    // A revocation reaches all ranks, so both must have started before the first.
+                    let receiver = revoker_rx.lock().expect("no panic");
+                    for revoker in [(); 2].map(|()| receiver.recv_timeout(TIMEOUT)) {
                         revoker.expect("every rank sends its revoker").revoke();
                     }
                     drop(running);
