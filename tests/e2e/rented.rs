@@ -54,7 +54,13 @@ fn checkpoints_on_private_disks_are_usable_from_every_machine() {
     let retained: usize = retained
         .map(|it| it["files"].as_array().unwrap().len())
         .sum();
-    assert_eq!(fleet.stored_files("w1").len(), retained);
+    // Their record follows the last commit.
+    eventually(TIMEOUT, "the retained files and one record", || {
+        let files = fleet.stored_files("w1");
+        let names = files.iter().map(|path| path.to_string_lossy());
+        let num_records = names.filter(|name| name.contains("/record-")).count();
+        (num_records == 1 && files.len() == retained + 1).then_some(())
+    });
 
     // The submitter's machine has never seen a checkpoint.
     let predictions = fleet.run_on(SUBMITTER, &["predict", "digits", "digits.csv.gz"]);
