@@ -449,6 +449,7 @@ impl EventLoop {
                     let _ = control.send(message);
                 }
             }
+            Output::Reconnect => self.reregister(),
             Output::Refused(reason) => self.rejection_reason = Some(reason),
         }
     }

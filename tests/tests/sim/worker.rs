@@ -281,6 +281,10 @@ impl Worker {
                     }
                 }
                 Output::ToCoordinator(message) => self.send_to_coordinator(message, env),
+                Output::Reconnect => {
+                    let violation = format!("a process id was reused on w{}", self.host);
+                    env.oracle.add_violation(violation);
+                }
                 Output::Refused(reason) => {
                     let violation = format!("worker w{} was refused: {reason}", self.host);
                     env.oracle.add_violation(violation);

@@ -17,8 +17,9 @@ use v1::rank_report::Report;
 use v1::to_rank::Message as ToRank;
 use v1::to_worker::Message as FromCoordinator;
 
-use crate::outbox::ReportOutbox;
+use process::Process;
 
+mod process;
 pub mod records;
 
 /// An event that a worker reacts to.
@@ -67,6 +68,8 @@ pub enum Output {
     ToRank(v1::RankKey, ToRank),
     /// Send a message to the coordinator.
     ToCoordinator(ToCoordinator),
+    /// Open a new stream to the coordinator, which then sends its assignments again.
+    Reconnect,
     /// The coordinator rejected this worker for the given reason.
     Refused(String),
 }
@@ -78,115 +81,6 @@ pub type ProcessKey = (String, u64);
 #[must_use]
 pub fn process_key(key: &v1::RankKey) -> ProcessKey {
     (key.job.clone(), key.process)
-}
-
-/// The state of one process. Kept until the coordinator needs no more reports about the process.
-#[derive(Debug)]
-struct Process {
-    /// The current world and rank.
-    key: v1::RankKey,
-    pid: Option<u32>,
-    /// Messages queued until the process connects, starting with its latest assignment. `None` once
-    /// the process has connected.
-    pending: Option<Vec<ToRank>>,
-    /// The addresses on which the process accepts connections from other ranks and from standbys
-    /// (processes that are waiting to join the job).
-    ready: v1::Ready,
-    outbox: ReportOutbox,
-    /// Checkpoint files written in the current history and not yet known to be committed.
-    checkpoint_parts: Vec<v1::CheckpointPart>,
-    exited: Option<v1::RankExited>,
-    /// Whether the coordinator no longer needs an exit report for this process.
-    is_exit_requested: bool,
-    /// Whether the process has no work because a daemon restart lost its first assignment.
-    is_unassigned: bool,
-}
-
-impl Process {
-    fn new(key: v1::RankKey) -> Self {
-        Self {
-            key,
-            pid: None,
-            pending: Some(Vec::new()),
-            ready: v1::Ready::default(),
-            outbox: ReportOutbox::default(),
-            checkpoint_parts: Vec::new(),
-            exited: None,
-            is_exit_requested: false,
-            is_unassigned: false,
-        }
-    }
-
-    /// Removes and returns the queued messages. The flag is true if one of them is an assignment.
-    fn take_pending(&mut self) -> (Vec<ToRank>, bool) {
-        let pending = self.pending.take().unwrap_or_default();
-        let is_assigned = pending
-            .iter()
-            .any(|message| matches!(message, ToRank::Assignment(_)));
-        (pending, is_assigned)
-    }
-
-    /// Sends a message to the process, or queues it until the process connects.
-    fn send(&mut self, message: ToRank, outputs: &mut Vec<Output>) {
-        match &mut self.pending {
-            Some(pending) => pending.push(message),
-            None => outputs.push(Output::ToRank(self.key.clone(), message)),
-        }
-    }
-
-    /// Moves the process to another world and drops the old world's reports and messages. Its
-    /// checkpoint files stay valid unless the job rolls back to a checkpoint.
-    fn enter_world(&mut self, key: v1::RankKey) {
-        if self.key.history == key.history {
-            self.outbox.enter_world();
-        } else {
-            self.checkpoint_parts.clear();
-            self.outbox = ReportOutbox::default();
-        }
-        self.key = key;
-        if let Some(pending) = &mut self.pending {
-            pending.clear();
-        }
-    }
-
-    /// Returns true if the directive targets the current generation, or is of a kind that stays
-    /// valid until the next rollback. A process that has exited accepts only `Exit`.
-    fn accepts(&self, key: &v1::RankKey, directive: &Directive) -> bool {
-        let is_exit = matches!(directive, Directive::Exit(_));
-        let spans_generations =
-            is_exit || matches!(directive, Directive::Committed(_) | Directive::Stop(_));
-        let is_match = key.generation == self.key.generation
-            || spans_generations && key.history == self.key.history;
-        is_match && (is_exit || self.exited.is_none())
-    }
-
-    /// Stores a report if it must be resent on a new stream.
-    fn store_for_resend(&mut self, key: &v1::RankKey, report: &Report) {
-        if let Report::CheckpointPart(part) = report {
-            if key.history == self.key.history && !self.checkpoint_parts.contains(part) {
-                self.checkpoint_parts.push(part.clone());
-            }
-            return;
-        }
-        if let Report::Ready(ready) = report {
-            // A process sends this only once, possibly with the key of an earlier world.
-            self.ready = ready.clone();
-        } else if matches!(
-            report,
-            Report::SuspectSamples(_)
-                | Report::CheckpointWriteFailed(_)
-                | Report::Busy(_)
-                | Report::Exiting(_)
-        ) {
-            // These reports need not be stored. Rank 0 of the next world repeats the report of
-            // samples that are suspected of causing crashes. The exit itself is stored, and the
-            // other two reports are informational.
-        } else if key.generation == self.key.generation
-            || key.history == self.key.history && matches!(report, Report::Failed(_))
-        {
-            self.outbox.insert(report.clone());
-        }
-    }
 }
 
 /// The state machine of one worker.
@@ -410,6 +304,7 @@ impl Agent {
             }
             Entry::Occupied(occupied) => {
                 let process = occupied.into_mut();
+                process.has_successor |= process.is_exit_requested;
                 let is_finished = process.is_exit_requested || process.exited.is_some();
                 let is_stale = key.generation <= process.key.generation;
                 if is_finished || is_stale && !process.is_unassigned {
@@ -503,6 +398,7 @@ impl Agent {
             return;
         };
         if process.is_exit_requested {
+            outputs.extend(process.has_successor.then_some(Output::Reconnect));
             self.processes.remove(&process_key);
             return;
         }

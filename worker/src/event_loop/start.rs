@@ -164,7 +164,7 @@ impl EventLoop {
 
     /// Closes the streams to the coordinator. The worker then opens new ones, which start with its
     /// current registration.
-    fn reregister(&mut self) {
+    pub(super) fn reregister(&mut self) {
         (self.control, self.records) = (None, None);
         self.log_sender.send_replace(None);
     }

@@ -349,6 +349,22 @@ fn standby_that_the_coordinator_ends_is_killed_without_a_report() {
 }
 
 #[test]
+fn process_with_the_id_of_one_that_is_being_killed_starts_after_that_exit() {
+    let mut agent = running_agent(key(2, 0));
+    let too_early = [end_process(7), assignment(key(2, 0))];
+    assert_eq!(last_outputs(&mut agent, too_early), []);
+    assert_eq!(
+        last_outputs(&mut agent, [exited_input(key(2, 0))]),
+        [Output::Reconnect]
+    );
+    assert_eq!(reconnect(&mut agent), (vec![], vec![]));
+    assert_eq!(
+        last_outputs(&mut agent, [assignment(key(2, 0))]),
+        [Output::Start(key(2, 0), None)]
+    );
+}
+
+#[test]
 fn process_ended_before_it_starts_is_never_reported() {
     let mut agent = Agent::new(v1::RegisterWorker::default());
     let inputs = [Input::Connected, assignment(key(1, 0)), end_process(7)];
