@@ -148,8 +148,14 @@ impl Fixture {
             &[&steps_setting()[..], SHARDS_SETTING, "workers.max=2"],
         );
         assert_eq!(parse_hashes(events_of_kind("finished")[0]), expected);
-        self.group.wait_until_applied(&[1, 2, 3]);
-        let jobs = [1, 2, 3].map(|id| self.stale_jobs(id));
+        // The leader may still record copies of the checkpoints, so compare one log position.
+        let jobs = eventually(TIMEOUT, "the members' views at one log position", || {
+            let committed = || Some(self.group.status()?["committed"].clone());
+            let before = committed()?;
+            self.group.wait_until_applied(&[1, 2, 3]);
+            let jobs = [1, 2, 3].map(|id| self.stale_jobs(id));
+            (committed()? == before).then_some(jobs)
+        });
         assert_eq!(jobs[0], jobs[1]);
         assert_eq!(jobs[1], jobs[2]);
     }
