@@ -1,7 +1,7 @@
 //! The one rule for deleting checkpoint files, in folders, buckets and file stores alike.
 //!
 //! A commit retires the files that it supersedes: those of the job's earlier commits beyond
-//! `checkpoint.keep`, and the remains of the writes that failed since the previous commit. Being
+//! `checkpoint.keep`, and the remains of the recent writes that were not committed. Being
 //! absent from the replicated state never retires a file, because that state may be older than the
 //! file. An adopted checkpoint is not retired either: it may be the one at which its owner had
 //! stopped the job. See ADR 42.
@@ -51,13 +51,23 @@ impl FromIterator<(History, Step, String)> for Commits {
     }
 }
 
+/// The files that were written while the log was known to be complete. If it has no commit of such
+/// a file, the write has failed. For any other file, the commit may have been lost.
+#[derive(Clone, Copy, Debug)]
+pub enum RecentFiles<'a> {
+    /// In a folder or bucket: those after the previous commit that was applied there.
+    AfterStep(Step),
+    /// In a file store: those whose arrival the leader has observed.
+    Named(&'a BTreeSet<String>),
+}
+
 /// A job's newest commit, as it applies to the job's own folder in one location.
 #[derive(Clone, Debug)]
 pub struct Retirement<'a> {
     /// The step of the commit.
     pub step: Step,
-    /// The step of the previous commit that was applied to the folder.
-    pub previous_step: Step,
+    /// The files that are failed writes unless they were committed.
+    pub recent: RecentFiles<'a>,
     /// The names of the files that the job's checkpoints list.
     pub kept: BTreeSet<&'a str>,
     /// The job's commits.
@@ -83,6 +93,10 @@ impl Retirement<'_> {
     /// Returns the effect on the checkpoint file `name`, which belongs to `step`.
     #[must_use]
     pub fn verdict(&self, name: &str, step: Step) -> Verdict {
+        let is_recent = match self.recent {
+            RecentFiles::AfterStep(previous_step) => step > previous_step,
+            RecentFiles::Named(names) => names.contains(name),
+        };
         if self.kept.contains(name) {
             Verdict::Kept
         } else if self.unknown.iter().any(|steps| steps.contains(&step)) {
@@ -90,7 +104,7 @@ impl Retirement<'_> {
         } else if step > self.step {
             Verdict::Pending
         } else if self.commits.own(step).next().is_some()
-            || step > self.previous_step && !self.commits.has_imported(step)
+            || is_recent && !self.commits.has_imported(step)
         {
             Verdict::Retired
         } else {
@@ -109,7 +123,7 @@ mod tests {
         let adopted = (Manifest::IMPORTED, Step(220), String::new());
         let retirement = Retirement {
             step: Step(300),
-            previous_step: Step(200),
+            recent: RecentFiles::AfterStep(Step(200)),
             kept: BTreeSet::from(["kept"]),
             commits: &[100, 200, 300]
                 .map(commit)

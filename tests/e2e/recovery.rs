@@ -19,7 +19,7 @@ use scenario::Action::{
 use scenario::Mode::{Finish, Fresh, Resume};
 use scenario::Workers::{KeepRunning, LosePower};
 use scenario::{Action, SCRIPT, Scenario};
-use site::{Location, Site};
+use site::{Location, Site, WORKERS};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -84,6 +84,26 @@ fn rolled_back_coordinator_adopts_the_checkpoints_on_the_workers() {
         );
         scenario.site.run("alice", &["ledger", "a", "--verify"]);
     }
+}
+
+#[test]
+fn checkpoint_at_which_a_job_ended_survives_an_immediate_rollback() {
+    let test = "checkpoint_at_which_a_job_ended_survives_an_immediate_rollback";
+    let actions = [Submit("alice", "a", Resume), Snapshot];
+    let Some(Scenario { mut site, .. }) = run(test, Location::FileStores, &actions) else {
+        return;
+    };
+    site.run("alice", &["cancel", "a"]);
+    site.try_run("alice", &["wait", "a"]);
+    WORKERS.iter().for_each(|name| site.cut_power(name));
+    let step = site.json(&["show", "a", "--json"])[0]["last_checkpoint"]["step"].clone();
+    site.roll_back();
+    site.start_all();
+    eventually(TIMEOUT, &format!("the adoption of step {step}"), || {
+        let events = site.run("alice", &["logs", "a", "--events"]);
+        let adopted = format!("adopted the checkpoint of step {step},");
+        events.contains(&adopted).then_some(())
+    });
 }
 
 #[test]

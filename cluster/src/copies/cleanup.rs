@@ -4,12 +4,13 @@
 //! It protects those files from a coordinator that has lost the commits, and lets that coordinator
 //! adopt them. A record's name says all that is needed to decide.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fmt;
 
 use super::checkpoint_files;
 use crate::ids::{FolderId, History, Step};
-use crate::retirement::{Commits, Retirement, Verdict};
+use crate::retirement::{Commits, RecentFiles, Retirement, Verdict};
 use crate::state::{Job, Manifest};
 
 const RECORD_PREFIX: &str = "record-";
@@ -24,7 +25,8 @@ pub struct RecordName {
     pub history: History,
     /// The step of the newest checkpoint.
     pub step: Step,
-    oldest_step: Step,
+    /// A record that lists more checkpoints is preferred.
+    oldest_step: Reverse<Step>,
     hash: String,
 }
 
@@ -36,7 +38,7 @@ impl RecordName {
         Some(Self {
             history: newest.history,
             step: newest.step,
-            oldest_step: oldest.step,
+            oldest_step: Reverse(oldest.step),
             hash: newest.hash()[..HASH_LEN].to_owned(),
         })
     }
@@ -48,7 +50,7 @@ impl RecordName {
         let mut number = || parts.next()?.parse().ok();
         Some(Self {
             step: Step(number()?),
-            oldest_step: Step(number()?),
+            oldest_step: Reverse(Step(number()?)),
             history: History(number()?),
             hash: parts.next().filter(|it| it.len() == HASH_LEN)?.to_owned(),
         })
@@ -63,7 +65,7 @@ impl RecordName {
 
 impl fmt::Display for RecordName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (step, oldest, history) = (self.step, self.oldest_step, self.history.0);
+        let (step, oldest, history) = (self.step, self.oldest_step.0, self.history.0);
         write!(f, "{RECORD_PREFIX}{step}-{oldest}-{history}-{}", self.hash)
     }
 }
@@ -90,10 +92,8 @@ pub struct StoreFolder<'a> {
 /// The changes that one holder's files need.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Cleanup {
-    /// Whether the holder lacks the record of the job's newest checkpoint.
+    /// Whether the holder lacks the record of the job's current checkpoints.
     pub needs_record: bool,
-    /// Whether it has a record of an earlier one.
-    pub has_earlier_record: bool,
     /// The retired files, with the records last.
     pub removals: Vec<String>,
     /// The files that the job has no record of.
@@ -101,22 +101,22 @@ pub struct Cleanup {
 }
 
 impl StoreFolder<'_> {
-    /// Returns the changes for a holder that has these files in the folder.
+    /// Returns the changes for a holder that has these files in the folder. `arrivals` are those
+    /// whose arrival the leader has observed.
     #[must_use]
-    pub fn clean_up(&self, files: &BTreeSet<String>) -> Cleanup {
+    pub fn clean_up(&self, files: &BTreeSet<String>, arrivals: &BTreeSet<String>) -> Cleanup {
         let (job, step) = (self.job, self.job.committed_step());
         let records = files.iter();
         let records = records.filter_map(|name| Some((name, RecordName::parse(name)?)));
         let (known, unknown): (Vec<_>, Vec<_>) =
             records.partition(|(_, record)| self.commits.contains(record.step, &record.hash));
-        let known_steps = || known.iter().map(|(_, record)| record.step);
         let retirement = Retirement {
             step,
-            previous_step: known_steps().min().unwrap_or_default(),
+            recent: RecentFiles::Named(arrivals),
             kept: checkpoint_files(job).map(|it| it.name.as_str()).collect(),
             commits: self.commits,
             unknown: (unknown.iter())
-                .map(|(_, record)| record.oldest_step..=record.step)
+                .map(|(_, record)| record.oldest_step.0..=record.step)
                 .collect(),
         };
         let replaced = job.replaced_checkpoints.iter().filter(|it| self.has(it));
@@ -142,18 +142,22 @@ impl StoreFolder<'_> {
         }
 
         let is_live = self.is_current && job.latest_manifest().is_some_and(|it| self.has(it));
+        let oldest_step = job.manifests.first().map(|it| it.step);
+        let is_complete = |record: &RecordName| {
+            record.step == step
+                && Some(record.oldest_step.0) <= oldest_step
+                && record.is_seen(self.commits)
+        };
+        let has_complete = known.iter().chain(&unknown).any(|(_, it)| is_complete(it));
         let is_obsolete = |record: &RecordName| match is_live {
-            true => record.step != step,
+            true => record.step != step || has_complete && !is_complete(record),
             false => !replaced.is_empty(),
         };
         let obsolete = known.iter().filter(|(_, record)| is_obsolete(record));
         cleanup
             .removals
             .extend(obsolete.map(|(name, _)| (*name).clone()));
-        let is_current = |(_, it): &(_, RecordName)| it.step == step && it.is_seen(self.commits);
-        cleanup.needs_record =
-            is_live && has_kept_file && !known.iter().chain(&unknown).any(is_current);
-        cleanup.has_earlier_record = known_steps().any(|it| it != step);
+        cleanup.needs_record = is_live && has_kept_file && !has_complete;
         cleanup
     }
 

@@ -132,7 +132,8 @@ fn record(history: u64, step: u64) -> String {
     format!("{}-content", RecordName::of(&[manifest]).unwrap())
 }
 
-/// Cleans up a folder of a job that has committed the steps 50 and 100.
+/// Cleans up a folder of a job that has committed the steps 50 and 100. The leader has observed the
+/// arrival of the files of step 70 and later.
 fn clean_up(job: &Job, id: FolderId, files: &[&str]) -> Cleanup {
     let commit = |step| {
         let manifest = testing::manifest(History(1), Generation(1), step);
@@ -145,7 +146,9 @@ fn clean_up(job: &Job, id: FolderId, files: &[&str]) -> Cleanup {
         is_current: id == FOLDER,
         commits: &commits,
     };
-    folder.clean_up(&files.iter().map(ToString::to_string).collect())
+    let files: BTreeSet<String> = files.iter().map(ToString::to_string).collect();
+    let arrivals = files.iter().filter(|it| step_of(it) >= Some(Step(70)));
+    folder.clean_up(&files, &arrivals.cloned().collect())
 }
 
 #[test]
@@ -165,13 +168,37 @@ fn holder_gets_the_new_record_and_loses_only_retired_files() {
     ];
     let expected = Cleanup {
         needs_record: true,
-        has_earlier_record: true,
         removals: vec![old.into(), failed.into(), record(1, 50)],
         unknown: vec![stray.into()],
     };
     assert_eq!(clean_up(&job(&["a"]), FOLDER, &files), expected);
     let settled = clean_up(&job(&["a"]), FOLDER, &[FILE, &record(1, 100)]);
     assert_eq!(settled, Cleanup::default());
+}
+
+#[test]
+fn file_that_predates_the_leader_may_be_a_lost_commit_without_a_record() {
+    let lost = "step-00000060-params";
+    let cleanup = clean_up(&job(&["a"]), FOLDER, &[FILE, lost, &record(1, 50)]);
+    assert_eq!(cleanup.removals, [record(1, 50)]);
+    assert_eq!(cleanup.unknown, [lost]);
+}
+
+#[test]
+fn record_of_one_checkpoint_stays_until_that_of_all_is_stored() {
+    let mut job = job(&["a"]);
+    let manifests = [50, 100].map(|step| testing::manifest(History(1), Generation(1), step));
+    job.manifests.insert(0, manifests[0].clone());
+    let complete = RecordName::of(&manifests).unwrap();
+    assert!(Some(&complete) > RecordName::parse(&record(1, 100)).as_ref());
+    let before = clean_up(&job, FOLDER, &[FILE, &record(1, 100)]);
+    assert_eq!((before.needs_record, before.removals), (true, vec![]));
+    let complete = format!("{complete}-content");
+    let after = clean_up(&job, FOLDER, &[FILE, &record(1, 100), &complete]);
+    assert_eq!(
+        (after.needs_record, after.removals),
+        (false, vec![record(1, 100)])
+    );
 }
 
 #[test]

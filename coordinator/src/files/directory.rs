@@ -39,6 +39,9 @@ pub(super) struct State {
     pub(super) unsettled: BTreeSet<String>,
     /// The time at which the first of the current workers connected.
     pub(super) since: Option<Instant>,
+    /// The files that have appeared while their worker was connected, by worker and folder. A disk
+    /// is not rolled back under a running process, so the log has every commit of these files.
+    arrivals: BTreeMap<(String, String), BTreeSet<String>>,
     transfers: BTreeMap<Vec<u8>, ChunkSender>,
 }
 
@@ -105,6 +108,12 @@ impl State {
         });
         let sources = sources.into_iter().take(MAX_SOURCES);
         sources.map(|source| source.as_peer(&key.folder)).collect()
+    }
+
+    /// Returns the files in a worker's folder whose arrival this process has observed.
+    pub(super) fn arrivals(&self, worker: &str, folder: &str) -> BTreeSet<String> {
+        let key = (worker.to_owned(), folder.to_owned());
+        self.arrivals.get(&key).cloned().unwrap_or_default()
     }
 
     /// Returns the workers that have reported a checkpoint folder, by job.
@@ -252,13 +261,17 @@ impl Registration {
                     |(it, name): &(String, String)| *it == folder && names.contains(name);
                 worker.fetching.retain(|file| !is_fetched(file));
                 state.unsettled.insert(folder.clone());
+                let earlier = worker.files.remove(&folder).unwrap_or_default();
+                let key = (self.name.clone(), folder.clone());
                 if names.is_empty() {
                     worker.num_unknown_files.remove(&folder);
+                    state.arrivals.remove(&key);
+                } else {
+                    let arrivals = state.arrivals.entry(key).or_default();
+                    arrivals.retain(|name| names.contains(name));
+                    arrivals.extend(names.difference(&earlier).cloned());
+                    worker.files.insert(folder, names);
                 }
-                match names.is_empty() {
-                    true => worker.files.remove(&folder),
-                    false => worker.files.insert(folder, names),
-                };
             }
             Report::Probe(probe) => {
                 worker.plans.remove(&probe.job);

@@ -316,7 +316,8 @@ fn unneeded_checkpoint_files(
         is_current: id == coordinator.storage_ids(&job).folder,
         commits: &coordinator.commits(&job.spec.name, &steps.collect()),
     };
-    let mut removals = store_folder.clean_up(files).removals;
+    // These files share a disk with the log, so they are never newer than it.
+    let mut removals = store_folder.clean_up(files, files).removals;
     let manifests =
         copies::checkpoints(&job).filter(|it| names::manifest_folder(&it.folder) == folder);
     let moved = manifests.flat_map(|manifest| &manifest.files);

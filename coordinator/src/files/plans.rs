@@ -105,6 +105,7 @@ pub(super) fn send(
             folder: folder.to_owned(),
             peers,
             has_remote_coordinators,
+            owner: job.spec.owner.clone(),
         };
         if worker.plans.get(name) != Some(&plan) {
             worker.plans.insert(name.to_owned(), plan.clone());

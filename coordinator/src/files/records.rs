@@ -1,6 +1,6 @@
-//! The records that workers keep beside a job's checkpoint files. The leader sends one after each
-//! commit, and reads one back if its own log lacks that commit. A record counts only on a worker
-//! that accepts the jobs of its owner.
+//! The records that workers keep beside a job's checkpoint files. After a commit, a rank has its own
+//! worker store one, and the leader sends one to every holder. The leader reads one back if its log
+//! lacks that commit. A record counts only on a worker that accepts the jobs of its owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -351,26 +351,16 @@ impl Repair {
             commits: &known.commits,
         };
         for (holder, names) in files.iter().filter(|(holder, _)| *holder != COORDINATORS) {
-            let cleanup = store_folder.clean_up(names);
+            let arrivals = self.directory.lock().arrivals(holder, folder);
+            let cleanup = store_folder.clean_up(names, &arrivals);
             self.report_unknown(holder, folder, cleanup.unknown.len());
+            // The record goes first, because an earlier one must not outlive its files.
+            let record = (cleanup.needs_record).then(|| records::order(folder, &known.record));
             let removals = cleanup.removals.iter();
-            let mut orders: Vec<Order> = removals
-                .map(|it| Order::Remove(names::key(folder, it)))
-                .collect();
-            if cleanup.needs_record
-                && let Some(record) = records::order(folder, &known.record)
-            {
-                // An earlier record must not outlive its files. Without one, the new record would
-                // make the files that are still to be removed look unknown.
-                let position = if cleanup.has_earlier_record {
-                    0
-                } else {
-                    orders.len()
-                };
-                orders.insert(position, Order::StoreRecord(record));
-            }
+            let removals = removals.map(|it| Order::Remove(names::key(folder, it)));
+            let orders = record.flatten().map(Order::StoreRecord).into_iter();
             if let Some(worker) = self.directory.lock().workers.get(holder) {
-                orders.into_iter().for_each(|order| worker.send(order));
+                orders.chain(removals).for_each(|order| worker.send(order));
             }
         }
     }

@@ -6,8 +6,10 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use muster_cluster::copies::RecordName;
 use muster_filestore::{names, on_thread};
 use muster_proto::v1;
+use prost::Message as _;
 use v1::store_request::Operation;
 
 use super::holder::Status;
@@ -46,10 +48,15 @@ pub(super) async fn serve(
         let request: v1::StoreRequest = on_thread(move || wire::read(&mut &*reader)).await?;
         let answered = match request.operation {
             Some(Operation::Get(name)) => get(&transfers, &job, &name).await,
-            Some(Operation::Put(name)) => {
+            // A rank must not choose the owner in a record.
+            Some(Operation::Put(name)) if RecordName::parse(&name).is_none() => {
                 let plan = status.plan(&job);
                 let stored = put(&transfers, plan, &name, request.bytes, Arc::clone(&stream));
                 stored.await.map(|reply| (reply, None))
+            }
+            Some(Operation::Describe(metadata)) => {
+                let stored = describe(&transfers, status.plan(&job), metadata).await;
+                stored.map(|()| (v1::StoreReply::default(), None))
             }
             Some(Operation::Probe(probe))
                 if probe.id.len() + probe.path.len() <= MAX_PROBE_BYTES =>
@@ -117,7 +124,6 @@ async fn put(
     bytes: u64,
     stream: Arc<TcpStream>,
 ) -> io::Result<v1::StoreReply> {
-    let no_plan = || io::Error::other("this worker has no connection to a coordinator");
     let key = plan.as_ref().map(|plan| names::key(&plan.folder, name));
     let store = transfers.store.clone();
     let received = on_thread(move || {
@@ -138,4 +144,30 @@ async fn put(
     }
     reply.holders.sort();
     Ok(reply)
+}
+
+/// Stores the record of one checkpoint. The leader later replaces it with one that also lists the
+/// job's earlier checkpoints.
+async fn describe(
+    transfers: &Transfers,
+    plan: Option<v1::CheckpointPlan>,
+    metadata: v1::CheckpointMetadata,
+) -> io::Result<()> {
+    let plan = plan.ok_or_else(no_plan)?;
+    let manifest = metadata.manifest.ok_or(ErrorKind::InvalidInput)?;
+    let name = RecordName::of(&[manifest.clone().into()]).ok_or(ErrorKind::InvalidInput)?;
+    let record = v1::Found {
+        manifests: vec![manifest],
+        settings: metadata.settings,
+        job_id: metadata.job_id,
+        owner: plan.owner,
+        stamp_ms: metadata.stamp_ms,
+    };
+    let (content, store) = (record.encode_to_vec(), transfers.store.clone());
+    let key = names::key(&plan.folder, &names::record(name, &content));
+    on_thread(move || store.receive(&key, &content[..], content.len() as u64)).await
+}
+
+fn no_plan() -> io::Error {
+    io::Error::other("this worker has no connection to a coordinator")
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use muster_cluster::Step;
-use muster_cluster::retirement::{Commits, Retirement, Verdict};
+use muster_cluster::retirement::{Commits, RecentFiles, Retirement, Verdict};
 use muster_cluster::state::Manifest;
 use muster_storage::{PROBE_PREFIX, Store};
 
@@ -43,7 +43,7 @@ pub fn remove_retired(folder: &Path, commit: &Commit<'_>) -> Result<Vec<String>,
     let unknown = unknown.filter_map(description::parse_step);
     let retirement = Retirement {
         step: commit.step,
-        previous_step: commit.previous_step,
+        recent: RecentFiles::AfterStep(commit.previous_step),
         kept: commit.kept.iter().map(String::as_str).collect(),
         commits: &commit.commits,
         unknown: unknown.map(|step| Step(step)..=Step(step)).collect(),

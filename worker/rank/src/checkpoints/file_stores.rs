@@ -1,6 +1,6 @@
 //! Checkpoints whose folder the job's other machines may not see. The leader compares the ranks'
 //! views of the folder. Unless it is shared, the workers keep each file on two machines, and the
-//! leader describes and removes those copies.
+//! leader removes those copies.
 
 use std::io::{self, ErrorKind};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -159,18 +159,28 @@ impl CheckpointStore for FileStores {
         }
     }
 
+    /// Describes the checkpoint in the folder if it is complete there, and in this worker's file
+    /// store if the cluster keeps copies.
     fn describe(&self, metadata: &v1::CheckpointMetadata) -> Result<(), CheckpointError> {
-        let is_elsewhere = |file: &v1::FileRef| {
-            !file.holders.is_empty() && !self.folder.path.join(&file.name).exists()
-        };
-        let mut files = metadata
-            .manifest
+        let files = metadata.manifest.iter().flat_map(|it| &it.files);
+        let copied: Vec<_> = files.filter(|file| !file.holders.is_empty()).collect();
+        let in_folder = match copied
             .iter()
-            .flat_map(|manifest| &manifest.files);
-        match files.any(is_elsewhere) {
-            true => Ok(()),
-            false => self.folder.describe(metadata),
+            .all(|it| self.folder.path.join(&it.name).exists())
+        {
+            true => self.folder.describe(metadata),
+            false => Ok(()),
+        };
+        if let Some(file) = copied.first() {
+            let describe = request(Operation::Describe(metadata.clone()));
+            let stored = self.files.send(&describe, None);
+            stored.map_err(|source| CheckpointError::Io {
+                action: "store the record of",
+                path: file.name.clone().into(),
+                source,
+            })?;
         }
+        in_folder
     }
 
     fn remove_retired(
