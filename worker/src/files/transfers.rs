@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
 
 use muster_cluster::copies::COORDINATORS;
 use muster_filestore::{FileStore, chunks, names, on_thread};
@@ -17,6 +17,10 @@ use super::{peers, wire};
 
 /// The time for which a transfer waits for a leader.
 const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The time for which files are not fetched from a peer that could not be reached. Each of a
+/// checkpoint's many files would otherwise wait for the connection to time out.
+const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The size above which the longest unused inputs are evicted. The newest one always stays.
 const MAX_INPUT_BYTES: u64 = 4 << 30;
@@ -30,6 +34,8 @@ pub(super) struct Transfers {
     pub(super) leader: Leader,
     /// Lets concurrent requests for one file share one transfer, by file name.
     locks: Mutex<BTreeMap<String, Weak<FileLock>>>,
+    /// The time at which a peer could not be reached, by address.
+    unreachable: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Transfers {
@@ -39,6 +45,7 @@ impl Transfers {
             store,
             leader,
             locks: Mutex::default(),
+            unreachable: Mutex::default(),
         }
     }
 
@@ -95,11 +102,20 @@ impl Transfers {
         key: &v1::FileKey,
         sources: &[v1::FilePeer],
     ) -> io::Result<()> {
-        for source in sources {
+        // The leader relays a file that only a skipped peer has.
+        let is_reachable = |peer: &&v1::FilePeer| !self.unreachable().contains_key(&peer.address);
+        for source in sources.iter().filter(is_reachable) {
             let (peer, store, file) = (source.clone(), self.store.clone(), key.clone());
             match on_thread(move || peers::get(&peer, &store, &file)).await {
                 Err(error) if !wire::is_out_of_space(&error) => {
                     tracing::warn!("cannot fetch {} from {}: {error}", key.name, source.worker);
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::TimedOut | ErrorKind::HostUnreachable
+                    ) {
+                        self.unreachable()
+                            .insert(source.address.clone(), Instant::now());
+                    }
                 }
                 fetched => {
                     tracing::debug!("fetched {} from {}", key.name, source.worker);
@@ -183,6 +199,15 @@ impl Transfers {
             self.worker
         );
         io::Error::new(error.kind(), message)
+    }
+
+    fn unreachable(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
+        let mut peers = self
+            .unreachable
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        peers.retain(|_, since| since.elapsed() < UNREACHABLE_BACKOFF);
+        peers
     }
 
     fn lock_of(&self, name: &str) -> Arc<FileLock> {
