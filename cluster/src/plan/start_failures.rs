@@ -44,7 +44,7 @@ pub struct StartFailures {
 /// The actions against suspect workers.
 #[derive(Debug, Default, PartialEq)]
 pub struct Suspects {
-    /// The workers that get no new processes for now.
+    /// The workers that get no new processes in this decision.
     pub avoided: BTreeSet<WorkerName>,
     /// The next drain to start or lift.
     pub command: Option<Command>,

@@ -79,7 +79,7 @@ mod tests {
         };
         assert_eq!(check(&[], 0, 0), []);
         assert_eq!(check(&[], 0, 5), [(5, 5)]);
-        assert_eq!(check(&[], 6, 5), [], "a follower is told only once");
+        assert_eq!(check(&[], 6, 5), [], "a reader gets the notice once");
         assert_eq!(check(&[1, 2], 0, 1), [(1, 0), (2, 0)], "the count lags");
         let expected = [(2, 2), (3, 0), (4, 1), (5, 0), (9, 4)];
         assert_eq!(check(&[3, 5], 0, 9), expected);

@@ -11,8 +11,8 @@
 //!   segments.
 //!
 //! All are safetensors files that PyTorch can read. A JSON manifest next to them (`description`)
-//! lets another machine discover the checkpoint (`search`). The coordinator and the ranks decide which files
-//! belong to a committed checkpoint and which rank writes each file.
+//! lets another machine discover the checkpoint (`search`). The coordinator and the ranks decide
+//! which files belong to a committed checkpoint and which rank writes each file.
 //!
 //! A checkpoint includes a model card (`card`), which describes the model's architecture and
 //! inputs. The model can therefore be loaded or exported without its job (`saved`).

@@ -71,7 +71,7 @@ pub(super) enum Action {
     ClockJump(i64),
 }
 
-/// What the test has seen of one checkpoint folder.
+/// The last observed state of one checkpoint folder.
 #[derive(Clone, Debug)]
 struct Run {
     job: String,
