@@ -337,13 +337,25 @@ fn standby_that_the_coordinator_ends_is_killed_without_a_report() {
         [Output::Kill(key(0, 0))]
     );
     assert_eq!(reconnect(&mut agent), (vec![], vec![]));
-    for late in [
-        assignment(key(1, 0)),
-        report(key(0, 0), closed_report()),
-        exited_input(key(0, 0)),
-    ] {
+    for late in [report(key(0, 0), closed_report()), exited_input(key(0, 0))] {
         assert_eq!(last_outputs(&mut agent, [late]), []);
     }
+    assert_eq!(agent.running().count(), 0);
+    assert_eq!(reconnect(&mut agent), (vec![], vec![]));
+}
+
+#[test]
+fn late_assignment_neither_revives_nor_reports_a_standby_that_is_being_killed() {
+    let mut agent = running_agent(key(0, 0));
+    let too_late = [end_process(7), assignment(key(1, 0))];
+    assert_eq!(last_outputs(&mut agent, too_late), []);
+    let closed = report(key(0, 0), closed_report());
+    assert_eq!(last_outputs(&mut agent, [closed]), []);
+    // Only the coordinator knows whether the assignment was meant for a new process.
+    assert_eq!(
+        last_outputs(&mut agent, [exited_input(key(0, 0))]),
+        [Output::Reconnect]
+    );
     assert_eq!(agent.running().count(), 0);
     assert_eq!(reconnect(&mut agent), (vec![], vec![]));
 }
