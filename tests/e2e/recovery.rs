@@ -134,6 +134,24 @@ fn restored_job_adopts_the_newest_checkpoint_in_its_bucket() {
 }
 
 #[test]
+fn restored_job_that_had_finished_with_other_settings_ends_at_that_checkpoint() {
+    let actions = [
+        Submit("alice", "a", Resume),
+        BackUp,
+        Submit("alice", "a", Finish),
+        Restore(LosePower),
+    ];
+    let test = "restored_job_that_had_finished_with_other_settings_ends_at_that_checkpoint";
+    if let Some(mut scenario) = run(test, Location::FileStores, &actions) {
+        let job = scenario.job("a").unwrap();
+        assert_eq!(job["state"], "interrupted", "{job}");
+        let reason = job["reason"].as_str().unwrap();
+        assert!(reason.contains("written with other settings"), "{reason}");
+        scenario.run(&[Submit("alice", "a", Finish)]);
+    }
+}
+
+#[test]
 fn resubmission_finds_the_fresh_start_that_a_backup_lacks() {
     let actions = [
         Submit("alice", "a", Finish),

@@ -400,8 +400,15 @@ impl Scenario {
             assert_eq!(run.owner, owner, "two users share the folder {folder}");
             if run.replaced_by.is_none() && !run.is_destroyed {
                 assert_ne!(job["state"], "failed", "{job}");
-                let first_step =
-                    last_world.map_or(run.step, |it| it["first_step"].as_u64().unwrap());
+                // An adoption drops the world that started from the log's older checkpoint. If it
+                // also ends the job, no world follows, and the job will resume from what it adopted.
+                let has_ended_by_adoption = job["state"] == "interrupted"
+                    && text(&job["reason"]).starts_with("adopted the checkpoint");
+                let first_step = match last_world {
+                    _ if has_ended_by_adoption => step,
+                    Some(world) => world["first_step"].as_u64().unwrap(),
+                    None => run.step,
+                };
                 assert!(
                     first_step >= run.step,
                     "{name} repeats the steps from {first_step} to {}",
