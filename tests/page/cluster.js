@@ -55,5 +55,5 @@ export async function cluster() {
     await Promise.all(ended);
     rmSync(state, { recursive: true });
   };
-  return { browser, address, shown: dashboard, muster, end };
+  return { browser, address, shown: dashboard, state, muster, end };
 }

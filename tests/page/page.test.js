@@ -1,7 +1,6 @@
 // A person's way through the page: submit a job, see its curves move, lose a rank and the leader, and cancel the job.
 import assert from "node:assert/strict";
-import { mkdtempSync, renameSync, rmSync, symlinkSync } from "node:fs";
-import { tmpdir } from "node:os";
+import { mkdtempSync, renameSync, symlinkSync } from "node:fs";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { cluster, coordinator } from "./cluster.js";
@@ -97,9 +96,9 @@ test("queued jobs show their team, priority and time limit, and count in the usa
   await page.locator("dd", { hasText: "held" }).waitFor();
 });
 
-test("a job whose checkpoints fail is marked, with the cause as text", { timeout: 2 * MS }, async (t) => {
-  const folder = mkdtempSync(join(tmpdir(), "muster-<i>-"));
-  t.after(() => rmSync(folder, { recursive: true }));
+test("a job whose checkpoints fail is marked, with the cause as text", { timeout: 2 * MS }, async () => {
+  // The job may write here until the cluster stops, which then removes its state folder.
+  const folder = mkdtempSync(join(it.state, "muster-<i>-"));
   const link = join(folder, "disk");
   symlinkSync(folder, link);
   const settings = ["name=risky", "train.epochs=2000", "workers.max=1", "checkpoint.every_steps=10", `checkpoint.folder=${link}`];
@@ -112,6 +111,9 @@ test("a job whose checkpoints fail is marked, with the cause as text", { timeout
   await page.goto(`${it.address.split("#")[0]}#`);
   await page.getByText("Checkpoints failing").waitFor();
   await page.locator("[aria-label=Jobs] .fault", { hasText: "muster-<i>-" }).waitFor();
+  // The job needs its folder for a final checkpoint.
+  symlinkSync(folder, `${link}.next`);
+  renameSync(`${link}.next`, link);
   it.muster("cancel", "risky");
 });
 
