@@ -18,7 +18,7 @@ mod submit;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::stored_text::{RESTORED, STOPPED_WHILE_QUEUED, joined, with_changes};
+use self::stored_text::{STOPPED_WHILE_QUEUED, joined, with_changes};
 use crate::access::{AccessCommand, Actor};
 use crate::command::{Command, StampedCommand};
 use crate::device::{Device, NumericsClass};
@@ -334,9 +334,9 @@ impl ClusterState {
             Some(previous) => with_changes(reason, &previous.changed(job.spec.table())),
             None => reason,
         };
-        let reason = match world.recovery.is_none() && std::mem::take(&mut job.is_restored) {
-            true => joined(&reason, RESTORED),
-            false => reason,
+        let reason = match job.take_recovery_notice(&world) {
+            Some(notice) => joined(&reason, &notice),
+            None => reason,
         };
         let mut entry = LedgerEntry {
             history: world.history,

@@ -1,11 +1,13 @@
 //! Applies the commands that reconcile a restored or rolled-back log with the work that was done
 //! after it; see ADR 42.
 
-use super::stored_text::{LOST_RECORDS, OTHER_SETTINGS, adopted, joined};
+use super::stored_text::{LOST_RECORDS, OTHER_SETTINGS, RESTORED, adopted, joined};
 use super::{CommandResult, Effect, Refusal};
 use crate::command::RecoveryCommand;
 use crate::ids::{FolderId, Generation, JobName};
-use crate::state::{ClusterState, Eviction, FoundCheckpoints, Job, OutcomeKind, Phase};
+use crate::state::{
+    ClusterState, Eviction, FoundCheckpoints, Job, Manifest, OutcomeKind, Phase, World,
+};
 
 /// The number of process ids that a restarted job skips. The lost log entries may have used them,
 /// and those processes may still be exiting.
@@ -146,6 +148,23 @@ impl Job {
         worlds.fold(self.imported_stamp_ms, |previous_ms, world| {
             world.stamp_ms.max(previous_ms.saturating_add(1))
         })
+    }
+
+    /// Returns the addition to the reason of the job's next world if that world may repeat work, or
+    /// continue a job that had ended in the lost part of the log.
+    pub(super) fn take_recovery_notice(&mut self, next: &World) -> Option<String> {
+        if next.recovery.is_some() {
+            return None;
+        }
+        if std::mem::take(&mut self.is_restored) {
+            return Some(RESTORED.to_owned());
+        }
+        // Only an adoption imports a checkpoint while a world is running.
+        let (world, latest) = self.world.as_ref().zip(self.latest_manifest())?;
+        let is_adopted = self.imported_stamp_ms > 0
+            && latest.history == Manifest::IMPORTED
+            && latest.step > world.first_step;
+        is_adopted.then(|| adopted(latest.step.0))
     }
 
     fn is_written_by_current_world(&self, found: &FoundCheckpoints) -> bool {

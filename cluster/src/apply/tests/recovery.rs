@@ -201,3 +201,21 @@ fn restored_cluster_keeps_its_id() {
     cluster.commit(200);
     assert!(!cluster.job().is_restored);
 }
+
+#[test]
+fn world_that_starts_from_a_checkpoint_adopted_during_the_previous_one_says_so() {
+    let mut cluster = Cluster::default();
+    cluster.submit(ALICE, FIRST, None);
+    super::start(&mut cluster.0, "a", false).unwrap();
+    let world = cluster.job().ledger[0].clone();
+    let mut lost = found(ALICE, FIRST, 900);
+    (lost.manifests[0].history, lost.manifests[0].generation) = (world.history, world.generation);
+    lost.provenance.stamp_ms = world.stamp_ms;
+    assert_eq!(cluster.adopt(lost), Ok(Effect::Registered));
+    for is_first_world in [true, false] {
+        super::start(&mut cluster.0, "a", true).unwrap();
+        let reason = &cluster.job().ledger.last().unwrap().reason;
+        let is_reported = reason.contains("adopted the checkpoint of step 900");
+        assert_eq!(is_reported, is_first_world, "{reason}");
+    }
+}
