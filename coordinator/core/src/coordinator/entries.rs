@@ -146,6 +146,9 @@ impl Coordinator {
                 Some(Command::StartWorld { job, world, .. }) => {
                     self.track_next_world(job, last_world.as_ref(), world);
                 }
+                Some(Command::Recovery(RecoveryCommand::IdentifyCluster(_))) => {
+                    outputs.extend(self.links.iter().map(|(session, _)| self.welcome(session)));
+                }
                 Some(Command::EndStandby { job, process, .. }) => {
                     if let Some(world) = self.worlds.get_mut(job) {
                         world.remove_process(*process);

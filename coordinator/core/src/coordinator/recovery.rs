@@ -40,21 +40,24 @@ impl Coordinator {
     /// Gives a new cluster a random ID: that of this member's disk. An existing cluster keeps its
     /// derived ID, which its jobs' folders are named after.
     pub(super) fn identify_cluster(&mut self, outputs: &mut Vec<Output>) {
-        let is_new = || {
-            self.state.nodes.is_empty()
-                && self.archive.removal_round == 0
-                && self
-                    .state
-                    .jobs
-                    .keys()
-                    .chain(self.archive.names())
-                    .next()
-                    .is_none()
-        };
-        if self.options.is_id_derived && self.state.cluster_id.is_none() && is_new() {
+        if self.needs_random_id() {
             let command = RecoveryCommand::IdentifyCluster(self.options.store_id);
             self.propose_once(ProposalKind::Identify, Command::Recovery(command), outputs);
         }
+    }
+
+    /// Whether [`Self::cluster_id`] is about to change.
+    pub(super) fn is_id_pending(&self) -> bool {
+        self.needs_random_id() || self.in_flight.contains_key(&ProposalKind::Identify)
+    }
+
+    fn needs_random_id(&self) -> bool {
+        let mut job_names = self.state.jobs.keys().chain(self.archive.names());
+        self.options.is_id_derived
+            && self.state.cluster_id.is_none()
+            && self.state.nodes.is_empty()
+            && self.archive.removal_round == 0
+            && job_names.next().is_none()
     }
 
     /// Whether `found` has newer checkpoints of this job, whose commits the log has lost.

@@ -105,21 +105,26 @@ impl Coordinator {
         }
         let link = Link::new(worker, node, hello.reads_job_spec, now.monotonic_ms);
         self.links.insert(session, link);
-        let welcome = v1::Welcome {
-            cluster_id: self.cluster_id().to_vec(),
-            heartbeat_ms: self.timeouts.heartbeat_ms(),
-            coordinators: (self.members.iter().map(|(_, it)| it.address.clone())).collect(),
-        };
-        outputs.push(Output::ToWorker {
-            session,
-            message: ToWorker::Welcome(welcome),
-        });
+        // The worker stores the cluster's ID, so its welcome waits until that ID is committed.
+        if !self.is_id_pending() {
+            outputs.push(self.welcome(session));
+        }
         if self.state.policy.retention != Retention::default() {
             outputs.push(self.log_retention_message(session));
         }
         for running in hello.ranks {
             self.on_process_running(session, running);
         }
+    }
+
+    /// Returns the message that tells a worker which cluster it has joined.
+    pub(super) fn welcome(&self, session: Session) -> Output {
+        let message = ToWorker::Welcome(v1::Welcome {
+            cluster_id: self.cluster_id().to_vec(),
+            heartbeat_ms: self.timeouts.heartbeat_ms(),
+            coordinators: (self.members.iter().map(|(_, it)| it.address.clone())).collect(),
+        });
+        Output::ToWorker { session, message }
     }
 
     /// Closes a stream with a reason.

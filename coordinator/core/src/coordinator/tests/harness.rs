@@ -60,6 +60,13 @@ impl Harness {
         Self::start(now, Vec::new(), None)
     }
 
+    /// Starts a coordinator whose new cluster has yet to commit its random id.
+    pub(super) fn without_cluster_id() -> Self {
+        let mut harness = Self::new();
+        harness.coordinator.options.is_id_derived = true;
+        harness
+    }
+
     fn start(now: Now, log: Vec<Entry>, hard_state: Option<HardState>) -> Self {
         let mut outputs = Vec::new();
         let genesis = Recovered::genesis([ReplicaId(1)]);

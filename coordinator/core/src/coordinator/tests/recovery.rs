@@ -91,3 +91,17 @@ fn job_restarts_if_a_rank_is_in_a_later_world_or_starts_twice() {
         );
     }
 }
+
+#[test]
+fn first_worker_is_welcomed_only_with_the_committed_cluster_id() {
+    let mut harness = Harness::without_cluster_id();
+    let first = harness.hello("a", 1, Vec::new());
+    let second = harness.hello("b", 1, Vec::new());
+    for session in [first, second] {
+        let sent = harness.take_sent(session);
+        let [v1::to_worker::Message::Welcome(welcome)] = &sent[..] else {
+            panic!("{sent:?}");
+        };
+        assert_eq!(welcome.cluster_id, super::harness::options().store_id);
+    }
+}
