@@ -13,11 +13,21 @@ sleep 120 & child=$!
 detached=$(setsid sleep 120 > /dev/null 2>&1 & echo $!)
 cleared=$(setsid env -i sleep 120 > /dev/null & echo $!)
 setsid env -i sleep 120 > /dev/null 2>&1 &
+sleep 0.02  # Start times have a resolution of 10 ms, and must precede the rank's exit.
 echo $$ $child $detached $cleared $! > new; mv new pids; wait
 "#;
 
 fn is_running(pid: &str) -> bool {
     fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|command| !command.is_empty())
+}
+
+/// Whether all threads of a process have stopped. They run on for a while after the signal.
+fn is_stopped(pid: u32) -> bool {
+    let mut threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+    threads.all(|thread| {
+        let status = fs::read_to_string(thread.path().join("status"));
+        status.is_ok_and(|status| status.contains("State:\tT"))
+    })
 }
 
 fn assert_nothing_survives(victims: &[&str]) {
@@ -47,10 +57,14 @@ fn assert_nothing_survives(victims: &[&str]) {
     // Stopping them first keeps one from cleaning up after the other. The keeper goes first,
     // because the kernel resumes a stopped process group whose parent dies.
     processes.sort_by_key(|(_, line)| !line.ends_with("keep"));
-    for signal in [Signal::STOP, Signal::KILL] {
-        for (pid, _) in &processes {
-            cluster.sandbox.kill(*pid, signal);
-        }
+    for (pid, _) in &processes {
+        cluster.sandbox.kill(*pid, Signal::STOP);
+        eventually(TIMEOUT, "a supervisor to stop", || {
+            is_stopped(*pid).then_some(())
+        });
+    }
+    for (pid, _) in &processes {
+        cluster.sandbox.kill(*pid, Signal::KILL);
     }
     if victims.len() == 3 {
         start_daemon(&mut cluster, "a", LONG_ORPHAN_MS);
