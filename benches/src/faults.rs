@@ -4,7 +4,7 @@
 //! For reference, the authors of torchft report 30.2 % of steps committed and 13.4 % training
 //! efficiency on 300 L40S GPUs, with a kill every 15 s on average and steps of 11 to 15 s.
 //!
-//! A new world (process group) starts whenever the job's ranks change.
+//! A new world starts whenever the job's ranks change.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -1,7 +1,5 @@
 //! Elastic scale-up: the time from `muster worker --join` to the first step with the new rank, and
 //! how long the other ranks stall during the state transfer and the switch to the new world.
-//!
-//! A world is a process group, numbered by its generation.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,5 @@
 //! A run of `muster train --json` in a temporary state directory. Provides the run's events and the
 //! process ids of its ranks, so that a benchmark can kill them.
-//!
-//! A world is the job's current process group.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};

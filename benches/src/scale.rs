@@ -15,8 +15,7 @@ const NUM_TIMED_STEPS: usize = 60;
 /// The timeout for each event.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Starts a 610-parameter MLP with 64 logical shards (fixed slices of the global batch) on exactly
-/// `num_ranks` ranks.
+/// Starts a 610-parameter MLP with 64 logical shards on exactly `num_ranks` ranks.
 fn start(muster: &Path, num_ranks: usize, num_steps: u64) -> Result<Run, String> {
     let settings = format!(
         "model.hidden=[8] train.logical_shards=64 workers.min={num_ranks} workers.max={num_ranks} \

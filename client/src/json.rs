@@ -1,9 +1,5 @@
 //! JSON representations of events and views, as `muster` prints them for scripts. They contain the
 //! same information as the human-readable output, without truncation. Fields are only ever added.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes. A logical shard
-//! is a fixed slice of the global batch. The ledger is a job's record of which ranks ran which
-//! steps. A job's history is an id that increases at each rollback or resubmission.
 
 mod usage;
 
@@ -158,8 +154,7 @@ fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
 }
 
-/// Converts a job to JSON, with its ranks, standbys (processes waiting to join), checkpoints and
-/// worlds (successive process groups).
+/// Converts a job to JSON, with its ranks, standbys, checkpoints and worlds.
 #[must_use]
 pub fn job(job: &v1::JobView) -> Value {
     let rank = |rank: &v1::RankView| {

@@ -1,9 +1,6 @@
-//! Analysis of a job's ledger, which records the steps that each world (process group) ran.
-//! Computes which steps took effect, were rolled back (void) or were repeated, and checks the
-//! worlds and checkpoints for consistency. A history is one timeline of the job: each rollback or
-//! resubmission starts a new one with a higher id.
-//!
-//! A generation is the number of a world. A logical shard is a fixed slice of the global batch.
+//! Analysis of a job's ledger, which records the steps that each world ran. Computes which steps
+//! took effect, were rolled back (void) or were repeated, and checks the worlds and checkpoints for
+//! consistency.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,7 @@
 //! The commands that change the replicated state. Each is one log entry, timestamped by the leader
 //! that proposed it.
 //!
-//! Many commands refer to a job's world, which is its current process group. A job's worlds are
-//! numbered, and that number is called the generation.
+//! Many commands refer to a job's world, which is its current process group.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -72,8 +71,7 @@ pub enum Command {
         reason: String,
         /// Whether the previous world applied a step or was closed deliberately.
         predecessor_progressed: bool,
-        /// The logical shards (fixed slices of the global batch) suspected of crashing ranks
-        /// repeatedly, if any.
+        /// The logical shards suspected of crashing ranks repeatedly, if any.
         suspect_shards: Option<SuspectShards>,
         /// Whether the ledger lists a change of `program.variables` as digests. Earlier builds
         /// recorded the values, and their entries must replay to the same text.

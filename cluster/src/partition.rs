@@ -1,7 +1,7 @@
 //! Distributes the work of a step over the ranks of a partitioned model (sharded parameters or
-//! pipeline parallelism). A step is a grid of logical shards (fixed slices of the global batch) by
-//! model sections (groups of layers). Each rank computes one rectangle of that grid, called its
-//! [`Workload`]. The workloads of all ranks form an [`Arrangement`], the job's parallel layout.
+//! pipeline parallelism). A step is a grid of logical shards by model sections (groups of layers).
+//! Each rank computes one rectangle of that grid, called its [`Workload`]. The workloads of all
+//! ranks form an [`Arrangement`], the job's parallel layout.
 //!
 //! ```text
 //!                 sections 0..3     3..7     7..9
@@ -101,7 +101,7 @@ pub struct SectionTime {
     pub forward_backward_s: f64,
 }
 
-/// The ranks of a world (the job's current process group) and the network between them.
+/// The ranks of a world and the network between them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WorldResources {
     /// The ranks in order. Never empty.

@@ -1,5 +1,5 @@
-//! The leader's planner: decides which world (process group) each job gets, and why a job waits. It
-//! is a pure function of the replicated state, the leader's observations and the time.
+//! The leader's planner: decides which world each job gets, and why a job waits. It is a pure
+//! function of the replicated state, the leader's observations and the time.
 //!
 //! [`queue`] decides which jobs get devices, and how many. The other modules choose the devices and
 //! recover from failures.

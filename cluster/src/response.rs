@@ -1,7 +1,6 @@
 //! The results of commands: an effect, or a refusal whose message explains what to do.
 //!
-//! Many results refer to a job's world, which is its current process group. A job's worlds are
-//! numbered, and that number is called the generation.
+//! Many results refer to a job's world, which is its current process group.
 
 use crate::ids::{Generation, History, JobName, Step, WorkerName};
 use crate::job::Change;
@@ -175,7 +174,7 @@ pub enum Refusal {
         current: Generation,
     },
     /// The checkpoint manifest is not newer than the last committed step, or belongs to another
-    /// history. The history is an id that increases at each rollback or resubmission.
+    /// history.
     #[error(
         "rejected the manifest for step {step} of history {history}: job {job} is at step \
          {committed} of history {current}"
@@ -215,7 +214,7 @@ pub enum Refusal {
         max: u32,
         /// The lower bound: the job's `workers.min`.
         min: u32,
-        /// The upper bound: the job's number of logical shards (fixed slices of the global batch).
+        /// The upper bound: the job's number of logical shards.
         shards: u32,
     },
     /// The job has no world, so it is not waiting for any rank's state.

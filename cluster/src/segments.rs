@@ -38,9 +38,9 @@ impl Holders {
     }
 }
 
-/// A transfer of a segment and its parameters at the start of a world (a new process group). The
-/// sender keeps its copy until all ranks have run the first step. If the world closes earlier, the
-/// next one is planned from the segments that the ranks report.
+/// A transfer of a segment and its parameters at the start of a world. The sender keeps its copy
+/// until all ranks have run the first step. If the world closes earlier, the next one is planned
+/// from the segments that the ranks report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
     /// The segment's number, below [`NUM_SEGMENTS`].

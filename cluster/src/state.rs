@@ -1,5 +1,4 @@
-//! The state that Raft replicates: jobs, their worlds (process groups), checkpoint manifests and
-//! nodes.
+//! The state that Raft replicates: jobs, their worlds, checkpoint manifests and nodes.
 //!
 //! Heartbeats, rank progress and metrics are not replicated; the leader observes them.
 
@@ -150,8 +149,7 @@ pub struct Job {
     pub newest_process: ProcessId,
     /// The workers that are excluded until the job is submitted again, each with the reason.
     pub excluded_workers: BTreeMap<WorkerName, String>,
-    /// The logical shards (fixed slices of the global batch) suspected of repeatedly crashing ranks
-    /// at one step, if any.
+    /// The logical shards suspected of repeatedly crashing ranks at one step, if any.
     pub suspect_shards: Option<SuspectShards>,
     /// The world whose unreachable ranks an operator has abandoned, together with their state.
     pub abandoned: Option<Generation>,

@@ -12,9 +12,8 @@ use crate::job::{Affects, JobSpec, Table, TrainingSettings};
 use crate::state::{DeviceLocation, Manifest, Node, Outcome, OutcomeKind, Placement};
 use crate::tree::IndexRange;
 
-/// Returns a small job with eight logical shards (slices of the global batch). `overrides` are
-/// settings such as `workers.max=2`. Unknown keys go into the table of training settings, which is
-/// opaque to the control plane.
+/// Returns a small job with eight logical shards. `overrides` are settings such as `workers.max=2`.
+/// Unknown keys go into the table of training settings, which is opaque to the control plane.
 pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
     let mut spec = JobSpec {
         name: job(name),

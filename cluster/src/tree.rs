@@ -1,9 +1,9 @@
 //! The canonical reduction tree, which fixes the order in which the gradients of a step are summed.
 //!
-//! The tree over the logical shards (slices of the batch) `0..L` depends on `L` alone. A node over
-//! `[a, b)` with more than one shard splits at `a` plus the largest power of two below `b - a`, so
-//! that every left child is a full binary tree. Floating-point addition is not associative; summing
-//! along one fixed tree is what makes the result independent of which rank holds which shards.
+//! The tree over the logical shards `0..L` depends on `L` alone. A node over `[a, b)` with more
+//! than one shard splits at `a` plus the largest power of two below `b - a`, so that every left
+//! child is a full binary tree. Floating-point addition is not associative; summing along one fixed
+//! tree is what makes the result independent of which rank holds which shards.
 
 use std::fmt;
 

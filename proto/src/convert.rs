@@ -1,12 +1,7 @@
 //! Conversions between the replicated types of `muster-cluster` and protobuf messages. Invalid
 //! input produces an error that names the field, never a panic.
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number. A standby is a
-//! process that is waiting to join a job's ranks. A job's history is an id that increases at each
-//! rollback or resubmission. `arena_hash` is the hash of all parameters.
-//!
-//! An incarnation is one lifetime of a worker daemon. The trace is a running hash of the samples
-//! that a job has read. A job's identity is a fingerprint of the settings that affect its results.
+//! `arena_hash` is the hash of all parameters.
 
 mod access;
 mod clock;

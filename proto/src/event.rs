@@ -38,7 +38,7 @@ pub enum EventKind {
         #[serde(skip_serializing_if = "Option::is_none", default)]
         workers: Option<u32>,
     },
-    /// A job has a new world (process group), because it started or its ranks changed.
+    /// A job has a new world, because it started or its ranks changed.
     Generation {
         /// The generation number of the world.
         generation: u64,

@@ -21,7 +21,7 @@ pub struct Trace([u8; 16]);
 pub enum SpanKey {
     /// The whole submission.
     Job,
-    /// A world (process group) of the job, identified by its generation number.
+    /// A world of the job, identified by its generation number.
     World(u64),
     /// A process of the job, identified by its number.
     Process(u64),

@@ -1,7 +1,5 @@
 //! Tests of `muster job abandon-state`. An operator runs it to declare that the last ranks that
 //! hold a job's state will not return.
-//!
-//! A world is a job's process group. A job's `history` is a number that increases at each rollback.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

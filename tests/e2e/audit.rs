@@ -1,9 +1,6 @@
 //! Tests of step audits, which recompute gradients on a second rank to detect silent corruption. A
 //! faulty rank is identified and excluded. The results are always bitwise identical to those of a
 //! fault-free run without audits.
-//!
-//! A world is a job's process group, and each new one emits a `generation` event. A job's history
-//! is an id that increases at each rollback or resubmission.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

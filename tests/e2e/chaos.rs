@@ -7,8 +7,6 @@
 //! CHAOS_SEED=7 cargo test --workspace --test e2e chaos::one_seed -- --nocapture
 //! CHAOS_SEEDS=0..200 cargo test --workspace --test e2e chaos::many_seeds -- --ignored --nocapture
 //! ```
-//!
-//! A world is a job's process group. Its generation number increases whenever the ranks change.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -56,8 +56,8 @@ fn assert_failed(outcome: &TrainOutcome, fragments: &[&str]) {
     }
 }
 
-/// Returns the starting step of each world (process group) of the job. A busy machine may add
-/// worlds, because moving shards away from a straggler starts a new one.
+/// Returns the starting step of each world of the job. A busy machine may add worlds, because
+/// moving shards away from a straggler starts a new one.
 fn world_start_steps(outcome: &TrainOutcome) -> Vec<u64> {
     let worlds = outcome.events_of_kind("generation");
     worlds
@@ -423,7 +423,7 @@ fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
 }
 
 /// The test blocks rank 0 while it writes a file, so the rank cannot write its next snapshot. When
-/// another rank fails, rank 0 must still leave the old world (process group) at once.
+/// another rank fails, rank 0 must still leave the old world at once.
 #[test]
 fn rank_blocked_on_disk_leaves_closed_world_immediately() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());

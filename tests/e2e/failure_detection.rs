@@ -1,8 +1,7 @@
 //! Failure detection under SIGSTOP: a machine that freezes and resumes, a hung rank, and a paused
 //! leader.
 //!
-//! A world is a job's process group. Its generation number increases whenever the ranks change. A
-//! job's `history` number increases at each rollback.
+//! A job's `history` number increases at each rollback.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -84,8 +83,8 @@ fn job_events(cluster: &Cluster, kind: &str) -> Vec<Value> {
     cluster.events_of_kind(JOB, kind)
 }
 
-/// Returns the job's worlds (successive process groups). Omits worlds that only move shards away
-/// from a straggler, which can happen on a busy machine.
+/// Returns the job's worlds. Omits worlds that only move shards away from a straggler, which can
+/// happen on a busy machine.
 fn worlds(cluster: &Cluster) -> Vec<Value> {
     let mut worlds = job_events(cluster, "generation");
     worlds.retain(|world| {

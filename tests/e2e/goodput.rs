@@ -23,8 +23,8 @@ fn show_job(cluster: &Cluster) -> Value {
     cluster.json(&["show", JOB, "--json"])
 }
 
-/// Computes a job's rank-seconds. Sums duration times size over its worlds (successive process
-/// groups), and adds the wait for the first world.
+/// Computes a job's rank-seconds. Sums duration times size over its worlds, and adds the wait for
+/// the first world.
 fn rank_seconds(events: &[Value]) -> f64 {
     let time = |event: &Value| event["time"].as_f64().unwrap();
     let size = |event: &Value| event["world_size"].as_f64().unwrap();

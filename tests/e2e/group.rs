@@ -1,7 +1,5 @@
 //! A manually started Raft group of three coordinators: leadership, membership changes, backups,
 //! and the output of long-running commands during a failover.
-//!
-//! The ledger is a job's audit record, and its worlds are its successive process groups.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

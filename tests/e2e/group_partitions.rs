@@ -1,8 +1,5 @@
 //! Network partitions within the coordinators' Raft group, using network namespaces: an isolated
 //! leader, and a worker that can reach only a former leader.
-//!
-//! A world is a job's process group, and its generation is its sequence number. A shard is a fixed
-//! slice of the global batch.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

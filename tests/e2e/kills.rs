@@ -49,7 +49,7 @@ fn assert_matches_baseline(sandbox: &Sandbox, outcome: &TrainOutcome, label: &st
 }
 
 /// Checks that every step was applied and reported once, without a rollback. The predicate
-/// `num_worlds` checks how many worlds (process groups) the job formed.
+/// `num_worlds` checks how many worlds the job formed.
 fn assert_no_step_lost(outcome: &TrainOutcome, num_worlds: impl Fn(usize) -> bool, label: &str) {
     assert_eq!(outcome.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
     assert_eq!(outcome.final_event()["steps_run"], STEPS, "{label}");

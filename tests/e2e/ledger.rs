@@ -1,8 +1,7 @@
 //! Tests of `muster ledger --verify`, which checks a run's audit record. The command accepts a run
 //! that had failures, and identifies tampered files.
 //!
-//! That record, the ledger, lists which ranks ran which steps. A job's generation is a number that
-//! increases whenever its set of ranks changes.
+//! That record, the ledger, lists which ranks ran which steps.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

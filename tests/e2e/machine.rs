@@ -2,8 +2,8 @@
 //! open-file limits, state directories on a shared file system, and workers without a configured
 //! name or address.
 //!
-//! A job's worlds are its successive process groups. A worker's incarnation number increases at
-//! each start of its daemon, and is stored in the file `life`.
+//! A worker's incarnation number increases at each start of its daemon, and is stored in the file
+//! `life`.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

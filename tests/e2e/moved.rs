@@ -1,7 +1,7 @@
 //! Resuming after directories have moved: a renamed project or state directory, and a new machine
 //! that has only the checkpoints.
 //!
-//! A world is a job's process group. Each new one emits a `generation` event with its first step.
+//! Each new world emits a `generation` event with its first step.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

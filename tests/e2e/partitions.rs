@@ -1,9 +1,6 @@
-//! Tests of network partitions, using network namespaces. A world is a job's process group. The
-//! tests cover a world that temporarily loses its coordinator, ranks that cannot reach each other,
-//! and a world that reconnects after it has been replaced.
-//!
-//! A generation is a world's sequence number. A shard is a fixed slice of the global batch. The
-//! ledger is a job's record of which ranks ran which steps.
+//! Tests of network partitions, using network namespaces. The tests cover a world that temporarily
+//! loses its coordinator, ranks that cannot reach each other, and a world that reconnects after it
+//! has been replaced.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

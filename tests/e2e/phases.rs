@@ -1,11 +1,9 @@
 //! Tests that kill a rank with SIGKILL at specific points of a step: during computation, between
 //! two all-reduce frames, during the update, and while writing a checkpoint. Some tests kill a
-//! second rank during recovery. The survivors then form a new world (process group).
+//! second rank during recovery. The survivors then form a new world.
 //!
-//! Every survivor must apply every step exactly once. A shard (a fixed slice of the batch) may be
-//! recomputed only if its gradient was lost. The results must match a fault-free run.
-//!
-//! A generation is a world's sequence number, starting at 1.
+//! Every survivor must apply every step exactly once. A shard may be recomputed only if its
+//! gradient was lost. The results must match a fault-free run.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,8 +1,5 @@
 //! Ranks that crash repeatedly at the same step. The job fails, and reports the step, the shards,
 //! their samples and the last rank's output.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is a
-//! fixed slice of the global batch.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

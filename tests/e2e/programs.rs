@@ -53,7 +53,7 @@ fn finished_event(sandbox: &Sandbox) -> Value {
     events.rfind(|event| event["event"] == "finished").unwrap()
 }
 
-/// Waits until a rank's program runs in the given world (process group), and returns its pid.
+/// Waits until a rank's program runs in the given world, and returns its pid.
 fn wait_for_pid(sandbox: &Sandbox, world: u32, rank: u32) -> u32 {
     let file = sandbox.path().join(format!("pid-{}-{rank}", world - 1));
     eventually(TIMEOUT, "the program's pid file", || {

@@ -3,8 +3,7 @@
 //! results. Sharded state is split into 32 segments. A shadow is a redundant copy of a segment on a
 //! second rank.
 //!
-//! A world is a job's process group. Its generation number increases whenever the ranks change. A
-//! job's history number increases at each rollback.
+//! A job's history number increases at each rollback.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

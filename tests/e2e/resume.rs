@@ -1,7 +1,7 @@
 //! Rerunning a job after it was interrupted, changed or finished, or its checkpoint was corrupted.
 //!
-//! A world is a job's process group. Each new one emits a `generation` event with its first step. A
-//! job's `history` number increases at each rollback.
+//! Each new world emits a `generation` event with its first step. A job's `history` number
+//! increases at each rollback.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

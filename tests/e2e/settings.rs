@@ -9,7 +9,7 @@ use muster_tests::{Cluster, Sandbox, TrainOutcome, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the starting step of a run's first world (process group), and the reason it was formed.
+/// Returns the starting step of a run's first world, and the reason it was formed.
 fn first_world(outcome: &TrainOutcome) -> (u64, String) {
     let world = outcome.events_of_kind("generation").next().unwrap();
     let reason = world["reason"].as_str().unwrap().to_owned();

@@ -150,7 +150,7 @@ fn run_started_with_sighup_ignored_continues() {
     assert_eq!(outcome.steps(), (1..=STEPS).collect::<Vec<_>>());
 }
 
-/// Returns the steps and worlds (successive process groups) of a cluster job, from its events.
+/// Returns the steps and worlds of a cluster job, from its events.
 fn steps_and_worlds(cluster: &Cluster, job: &str) -> (Vec<u64>, Vec<Value>) {
     let events = cluster.events(job);
     let steps = events.iter().filter(|event| event["event"] == "step");

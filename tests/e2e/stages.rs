@@ -99,7 +99,7 @@ fn wait_for(cluster: &Cluster, label: &str, predicate: impl Fn(&Value) -> bool) 
     })
 }
 
-/// Waits until a world (the job's process group) with `size` ranks has run some steps.
+/// Waits until a world with `size` ranks has run some steps.
 fn wait_for_world_steps(cluster: &Cluster, size: usize) -> Value {
     wait_for(cluster, "steps of a world", |job| {
         let first = job["worlds"]

@@ -1,6 +1,6 @@
-//! Tests of standbys: processes that replicate a job's state before they join its world (process
-//! group). A spare standby replaces a failed rank in a single reconfiguration, and a new worker
-//! joins at a step boundary. Neither affects the results.
+//! Tests of standbys: processes that replicate a job's state before they join its world. A spare
+//! standby replaces a failed rank in a single reconfiguration, and a new worker joins at a step
+//! boundary. Neither affects the results.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

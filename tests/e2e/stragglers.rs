@@ -1,7 +1,5 @@
 //! Straggler handling: a slow rank is reported and gets fewer shards, and the results stay bitwise
 //! identical.
-//!
-//! A shard is a fixed slice of the global batch, and the unit of work that ranks are assigned.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -40,7 +38,7 @@ fn find_rank<'a>(job: &'a Value, worker: &str) -> Option<&'a Value> {
 }
 
 /// Returns the number of shards that a worker's rank computes per step, after the first step of the
-/// current world (process group).
+/// current world.
 fn num_shards(job: &Value, worker: &str) -> u64 {
     find_rank(job, worker).map_or(0, |rank| {
         rank["shards"][1].as_u64().unwrap() - rank["shards"][0].as_u64().unwrap()

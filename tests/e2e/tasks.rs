@@ -1,7 +1,7 @@
 //! Multi-node runs, launched by Slurm or over SSH. Under Slurm every task runs the same command,
 //! and environment variables identify the task. Local processes stand in for the machines.
 //!
-//! A world is a job's process group. Each new one emits a `generation` event.
+//! Each new world emits a `generation` event.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,7 +1,5 @@
 //! `muster run` with torchrun-style command lines. The scripts only print their environment;
 //! `python/tests/test_launcher.py` has the tests that use PyTorch.
-//!
-//! A world is a job's process group.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

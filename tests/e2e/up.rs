@@ -1,7 +1,7 @@
 //! Several local coordinators in one process tree: `muster train --coordinators 3` with repeated
 //! leader failures, and the persistent, restartable cluster of `muster up`.
 //!
-//! A world is a job's process group. Each new one emits a `generation` event.
+//! Each new world emits a `generation` event.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

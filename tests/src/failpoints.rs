@@ -17,7 +17,7 @@ use crate::wait::eventually;
 pub struct Point {
     /// The process number, which starts at 1 and never changes.
     pub process: u64,
-    /// The process's rank in its world (the job's current process group).
+    /// The process's rank in its world.
     pub rank: u64,
     /// The world's generation number, or 0 if the process is not in a world.
     pub generation: u64,

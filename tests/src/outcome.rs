@@ -1,6 +1,6 @@
 //! The output of a finished `muster train --json`, with helpers to query its events.
 //!
-//! A world is a job's process group. Each new one emits a `generation` event.
+//! Each new world emits a `generation` event.
 
 use std::process::ExitStatus;
 

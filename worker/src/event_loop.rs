@@ -1,9 +1,6 @@
 //! The worker's event loop, which is its main task. It passes events from the other tasks to the
 //! agent (the worker's state machine) and executes the agent's outputs. It also buffers
 //! unacknowledged step records and updates the process registry (the on-disk list of processes).
-//!
-//! A world is a job's set of ranks at one time, and its generation is its number. A standby is a
-//! process that is waiting to join a world.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -2,9 +2,6 @@
 //! record is written before its process starts, and deleted once the coordinator no longer needs
 //! reports about that process. A restarted daemon uses the records to adopt running processes and
 //! to report exited ones.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes. A job's history
-//! is an id that increases at each rollback or resubmission.
 
 use std::collections::BTreeMap;
 use std::fs;

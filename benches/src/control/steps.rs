@@ -1,7 +1,7 @@
 //! A training job under repeated leader failover. Checks that each step appears exactly once in the
 //! event stream, and measures the longest pause between steps.
 //!
-//! A new world (process group) starts whenever the job's ranks change.
+//! A new world starts whenever the job's ranks change.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::{Path, PathBuf};

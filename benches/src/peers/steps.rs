@@ -2,8 +2,6 @@
 //! one shard per rank. Set `PYTHON` to an interpreter that has torch.
 //!
 //! `peers ROUNDS mlp`, `cnn` or `gpt` measures one model.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use std::path::Path;
 use std::process::Command;

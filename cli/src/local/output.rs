@@ -1,7 +1,5 @@
 //! Streams the output of a program's ranks to stdout, prefixed with the rank number. Tracebacks are
 //! saved and repeated after a failure, because they have usually scrolled out of view by then.
-//!
-//! A world is a job's set of ranks at one time, and its generation is its number.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -9,8 +9,6 @@
 //! ```
 //! `replaced` is therefore always complete, no matter when the command is interrupted. The next
 //! command moves back anything in `replacing` and deletes anything in `removed`.
-//!
-//! A job's history is an id that increases at each rollback or resubmission.
 
 use std::collections::BTreeSet;
 use std::fs;

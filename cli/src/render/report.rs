@@ -1,8 +1,8 @@
 //! Reports a run's events as a progress bar on a terminal, as plain lines in a file, or as JSON.
 //! JSON and the final summary go to stdout, everything else to stderr.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. `arena_hash` is
-//! the hash of all parameters, and `trace` is a running hash of the samples that the job has read.
+//! `arena_hash` is the hash of all parameters, and `trace` is a running hash of the samples that
+//! the job has read.
 
 mod learning_check;
 mod progress;

@@ -1,8 +1,4 @@
 //! Formats job and worker views as aligned text. `muster-client` formats them as JSON.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes. A logical shard
-//! is a fixed slice of the global batch. A job's history is an id that increases at each rollback
-//! or resubmission.
 
 use muster_client::json;
 use muster_cluster::partition::format_bytes;

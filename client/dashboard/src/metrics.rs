@@ -1,7 +1,5 @@
 //! Cluster metrics in the Prometheus text format. Cardinality is bounded: finished jobs have no
 //! per-job series.
-//!
-//! A world is a job's set of ranks at one time, and its generation is its number.
 
 mod gauges;
 mod usage;

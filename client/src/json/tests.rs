@@ -1,5 +1,5 @@
-//! Tests of the JSON for jobs, workers and worlds (a job's successive process groups). Void steps
-//! are those that were rolled back, and a distrusted worker is one that produced incorrect results.
+//! Tests of the JSON for jobs, workers and worlds. Void steps are those that were rolled back, and
+//! a distrusted worker is one that produced incorrect results.
 
 use super::*;
 

@@ -1,11 +1,11 @@
 //! Sentences that `apply` writes into the replicated state.
 //!
 //! Their wording is part of the on-disk format, because a replica generates them again whenever it
-//! replays the log. The reason for each new world (process group) is hashed into the job's ledger
-//! (its hash-chained list of worlds), so a different wording would change the ledger hash of an
-//! existing job. Never change these sentences; a new wording must be selected by the log entry,
-//! like `digests_variables` of `Command::StartWorld`. Nothing here uses a `Display` implementation,
-//! so that error messages can be reworded freely.
+//! replays the log. The reason for each new world is hashed into the job's ledger (its hash-chained
+//! list of worlds), so a different wording would change the ledger hash of an existing job. Never
+//! change these sentences; a new wording must be selected by the log entry, like
+//! `digests_variables` of `Command::StartWorld`. Nothing here uses a `Display` implementation, so
+//! that error messages can be reworded freely.
 
 use crate::job::Change;
 use crate::job::table::Entry;

@@ -1,8 +1,7 @@
 //! Handles a submission: creates a job, resumes it (possibly with different settings), restarts it
 //! from scratch, or does nothing because the job is running or complete.
 //!
-//! Jobs are compared by their tables of resolved settings, without interpreting the keys. A job's
-//! identity is a fingerprint of the settings that affect its results.
+//! Jobs are compared by their tables of resolved settings, without interpreting the keys.
 
 mod checkpoints;
 mod legacy_rules;

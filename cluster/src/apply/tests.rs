@@ -1,9 +1,9 @@
 //! Tests of `apply` that the planner's scenarios do not cover: retries, stale worker registrations,
 //! duplicate commands, and properties of arbitrary command sequences.
 //!
-//! A job runs as a series of worlds (process groups), numbered by generation. A new world either
-//! recovers from the surviving ranks and standbys (processes waiting to join), or rolls back to a
-//! checkpoint, which increases the job's history id.
+//! A job runs as a series of worlds, numbered by generation. A new world either recovers from the
+//! surviving ranks and standbys, or rolls back to a checkpoint, which increases the job's history
+//! id.
 
 mod properties;
 mod queue;

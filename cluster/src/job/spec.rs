@@ -14,8 +14,7 @@ use crate::ids::JobName;
 
 pub use crate::device::DeviceSpec;
 
-/// The maximum number of logical shards (fixed slices of the global batch). It exceeds any
-/// cluster's device count.
+/// The maximum number of logical shards. It exceeds any cluster's device count.
 pub const MAX_SHARDS: u32 = 1 << 16;
 /// The maximum number of pipeline stages.
 pub const MAX_STAGES: u32 = 64;
@@ -322,8 +321,8 @@ impl JobSpec {
         })
     }
 
-    /// Returns whether standbys (processes waiting to join the job) replicate each step while they
-    /// wait. This requires that every rank holds the entire state, and sees the gradients.
+    /// Returns whether standbys replicate each step while they wait. This requires that every rank
+    /// holds the entire state, and sees the gradients.
     #[must_use]
     pub fn standbys_replicate_steps(&self) -> bool {
         !self.workers.redundancy.shards_optimizer_state() && !self.has_resident_state()

@@ -1,5 +1,4 @@
-//! Chooses how to parallelize a model over a world (the job's current process group), and explains
-//! the choice to the user.
+//! Chooses how to parallelize a model over a world, and explains the choice to the user.
 //!
 //! An arrangement is a parallel layout: either pipelines of one or more stages, or data parallelism
 //! with sharded parameters (like FSDP). This module lists the arrangements that the job allows,
@@ -17,8 +16,7 @@ use crate::segments::NUM_SEGMENTS;
 /// An arrangement with its estimated cost.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Candidate {
-    /// The parallel layout: the layers and logical shards (fixed slices of the global batch) that
-    /// each rank computes.
+    /// The parallel layout: the layers and logical shards that each rank computes.
     pub arrangement: Arrangement,
     /// The peak memory of each rank.
     pub memory_estimates: Vec<MemoryEstimate>,

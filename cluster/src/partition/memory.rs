@@ -1,5 +1,5 @@
-//! Estimates the peak memory that a rank needs for its workload: the logical shards (fixed slices
-//! of the global batch) and model sections (groups of layers) that it computes.
+//! Estimates the peak memory that a rank needs for its workload: the logical shards and model
+//! sections (groups of layers) that it computes.
 //!
 //! The rank also holds some of the 32 segments into which the parameters and optimizer state are
 //! split. `docs/partitions.md` explains the formulas.

@@ -1,8 +1,8 @@
 //! Builds an arrangement (parallel layout): groups ranks into pipelines, and splits the model's
 //! sections (groups of layers) into stages.
 //!
-//! Each pipeline computes a range of the logical shards (fixed slices of the global batch). The
-//! split into stages minimizes the time of the slowest stage, within the memory limits.
+//! Each pipeline computes a range of the logical shards. The split into stages minimizes the time
+//! of the slowest stage, within the memory limits.
 
 use std::ops::Range;
 

@@ -2,7 +2,7 @@
 //! how schedules are built.
 //!
 //! It checks that the schedule is complete and free of deadlocks. It also measures the schedule's
-//! duration and the number of logical shards (fixed slices of the global batch) in flight.
+//! duration and the number of logical shards in flight.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

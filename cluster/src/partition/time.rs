@@ -1,8 +1,8 @@
 //! Estimates the step time of an arrangement (parallel layout) from measured compute times and the
 //! link's latency and bandwidth.
 //!
-//! Compute times are given per logical shard (a fixed slice of the global batch) and per section (a
-//! group of layers). The parameters are stored in 32 segments, which are spread over the ranks.
+//! Compute times are given per logical shard and per section (a group of layers). The parameters
+//! are stored in 32 segments, which are spread over the ranks.
 
 use std::ops::Range;
 

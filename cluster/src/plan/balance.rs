@@ -1,5 +1,4 @@
-//! Balances the logical shards (fixed slices of the global batch) across the ranks of a world (the
-//! job's current process group), so that a slower rank gets fewer.
+//! Balances the logical shards across the ranks of a world, so that a slower rank gets fewer.
 //!
 //! The assignment affects the duration of a step but not its results.
 

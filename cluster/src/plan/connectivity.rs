@@ -6,8 +6,8 @@ use super::observed_world::CloseReport;
 use crate::ids::{RankId, WorkerName};
 use crate::state::World;
 
-/// The size of the largest world (process group) in which every pair of ranks is directly
-/// connected. This must match the size limit of the flat topology in `muster_collective::topology`.
+/// The size of the largest world in which every pair of ranks is directly connected. This must
+/// match the size limit of the flat topology in `muster_collective::topology`.
 const MAX_FULLY_LINKED_RANKS: usize = 4;
 
 /// Returns, for each reporting rank, the number of other reporting ranks that it cannot reach. In a

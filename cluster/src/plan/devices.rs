@@ -1,7 +1,7 @@
 //! Tracks the free devices of the connected workers, and chooses between CPUs and GPUs for a job.
 //!
-//! All ranks of a world (a job's process group) must share a numerics class: the same build and
-//! kind of hardware. `placement` and `standby` pick the individual devices.
+//! All ranks of a world must share a numerics class: the same build and kind of hardware.
+//! `placement` and `standby` pick the individual devices.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;

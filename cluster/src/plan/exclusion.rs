@@ -2,7 +2,7 @@
 //! worker and starts no more processes there.
 //!
 //! The ranks themselves identify the faulty rank. They report it when they stop training in their
-//! world (process group).
+//! world.
 
 use super::rank_status::RunningJob;
 use crate::command::Command;

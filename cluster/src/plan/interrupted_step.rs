@@ -1,9 +1,8 @@
-//! Plans how a world (process group) finishes the step that the previous world started: which
-//! gradients each rank contributes, and which state it receives first. `next_world` chooses the
-//! ranks.
+//! Plans how a world finishes the step that the previous world started: which gradients each rank
+//! contributes, and which state it receives first. `next_world` chooses the ranks.
 //!
-//! Work is assigned in logical shards (fixed slices of the global batch). Each surviving rank has
-//! sent a [`CloseReport`] that lists the shards and the state that it has.
+//! Work is assigned in logical shards. Each surviving rank has sent a [`CloseReport`] that lists
+//! the shards and the state that it has.
 
 use super::observed_world::CloseReport;
 use crate::ids::{RankId, Step};

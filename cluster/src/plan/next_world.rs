@@ -1,7 +1,6 @@
-//! Plans the world (process group) that replaces a closed one, whose ranks have stopped training
-//! and reported their state. Chooses the new ranks from the survivors and the standbys (processes
-//! waiting to join), or explains why the job must wait. `interrupted_step` plans which logical
-//! shards (fixed slices of the global batch) each rank computes in the first step.
+//! Plans the world that replaces a closed one, whose ranks have stopped training and reported their
+//! state. Chooses the new ranks from the survivors and the standbys, or explains why the job must
+//! wait. `interrupted_step` plans which logical shards each rank computes in the first step.
 
 mod members;
 

@@ -1,5 +1,4 @@
-//! The leader's observations of one world (a job's process group) and its standbys (processes
-//! waiting to join).
+//! The leader's observations of one world and its standbys.
 //!
 //! They are not replicated, so a new leader rebuilds them. This file only records them; other
 //! modules decide how to act. Before a world is replaced, its ranks close it: they stop training
@@ -50,8 +49,8 @@ pub struct ObservedWorld {
     /// The first program failure in this world. Failures that follow the loss of a rank are its
     /// consequences, and do not count.
     pub program_failure: Option<ProgramFailure>,
-    /// The samples of the logical shards (fixed slices of the global batch) suspected of crashing
-    /// ranks, once a rank has reported them.
+    /// The samples of the logical shards suspected of crashing ranks, once a rank has reported
+    /// them.
     pub suspect_samples: Option<SuspectSamples>,
     /// For a partitioned model, the shards that each rank computes, once the ranks have reported
     /// them.

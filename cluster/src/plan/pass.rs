@@ -1,5 +1,5 @@
 //! One planning pass: carries out the queue's decision for each job in turn, by starting,
-//! recovering or resizing its world (process group).
+//! recovering or resizing its world.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,8 +39,7 @@ pub struct Plan {
     /// Unresponsive processes that block a job. Their workers must kill them, so that replacements
     /// can use their devices.
     pub unresponsive: BTreeMap<JobName, BTreeSet<ProcessId>>,
-    /// The jobs whose logical shards (fixed slices of the global batch) should be rebalanced if the
-    /// imbalance persists.
+    /// The jobs whose logical shards should be rebalanced if the imbalance persists.
     pub imbalanced: BTreeSet<JobName>,
     /// The place in the queue of each job that waits or is limited.
     pub queue: BTreeMap<JobName, QueueStatus>,

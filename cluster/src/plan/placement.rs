@@ -1,5 +1,5 @@
-//! Gang scheduling: finds devices for all ranks of a world (a job's process group) at once, or
-//! explains why the job must wait.
+//! Gang scheduling: finds devices for all ranks of a world at once, or explains why the job must
+//! wait.
 //!
 //! The devices must come from one pool: they share a numerics class (the same build and kind of
 //! hardware), and their workers can reach each other. `queue` and `reservations` decide the order
@@ -34,7 +34,7 @@ pub(super) struct WorldRequest<'a> {
     pub(super) since: Option<u64>,
     /// The observations of the job's last world.
     pub(super) observed_world: Option<&'a ObservedWorld>,
-    /// The logical shards (fixed slices of the global batch) suspected of crashing ranks.
+    /// The logical shards suspected of crashing ranks.
     pub(super) suspect_shards: Option<SuspectShards>,
     /// The kind of device to run on.
     pub(super) kind: Kind<'a>,

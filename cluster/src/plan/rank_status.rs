@@ -1,5 +1,5 @@
-//! Failure detection: the status of each rank of a running world (process group), and of the
-//! standbys that wait to join it, as far as the leader knows.
+//! Failure detection: the status of each rank of a running world, and of the standbys that wait to
+//! join it, as far as the leader knows.
 //!
 //! An observed exit proves a failure, but a missed heartbeat does not. A rank that has closed the
 //! world has stopped training and reported its state. `recovery` decides how to act on the

@@ -1,6 +1,6 @@
-//! Decides whether a running world (process group) continues, closes, is recovered by a new world,
-//! or falls back to the last checkpoint. Closing means that its ranks stop training and report
-//! their state. `next_world` chooses the ranks of the new world.
+//! Decides whether a running world continues, closes, is recovered by a new world, or falls back to
+//! the last checkpoint. Closing means that its ranks stop training and report their state.
+//! `next_world` chooses the ranks of the new world.
 //!
 //! ```text
 //!          a rank failed or closed the world, or the set of ranks must change

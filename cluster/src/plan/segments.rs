@@ -1,7 +1,7 @@
-//! Assigns the segments (fixed slices) of a sharded optimizer state to the ranks of a world (the
-//! job's process group). The goals, in order, are the requested number of copies, few transfers and
-//! an even load. Copies are concentrated on few pairs of ranks (Cidon et al., Copysets, USENIX ATC
-//! 2013), so that two simultaneous failures rarely hit both holders of a segment.
+//! Assigns the segments (fixed slices) of a sharded optimizer state to the ranks of a world. The
+//! goals, in order, are the requested number of copies, few transfers and an even load. Copies are
+//! concentrated on few pairs of ranks (Cidon et al., Copysets, USENIX ATC 2013), so that two
+//! simultaneous failures rarely hit both holders of a segment.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Starts and stops the standbys of a running job.
 //!
-//! A standby is a process that waits to join the job's next world (process group), either as a new
-//! rank or as a hot spare. `recovery` and `next_world` decide when standbys join.
+//! A standby is a process that waits to join the job's next world, either as a new rank or as a hot
+//! spare. `recovery` and `next_world` decide when standbys join.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -20,7 +20,7 @@ pub struct ProcessTimings {
     pub updating_us: u32,
 }
 
-/// The leader's measurements of the speed of a world (the job's current process group).
+/// The leader's measurements of the speed of a world.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorldTimings {
     /// The timings of each process, including those measured in earlier worlds.

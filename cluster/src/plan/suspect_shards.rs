@@ -1,6 +1,6 @@
-//! Detects a logical shard (a fixed slice of the global batch) that crashes every rank that
-//! computes it. Random failures look different: they hit different shards each time, or a surviving
-//! rank later computes the shard without crashing.
+//! Detects a logical shard that crashes every rank that computes it. Random failures look
+//! different: they hit different shards each time, or a surviving rank later computes the shard
+//! without crashing.
 
 use super::observed_world::ObservedWorld;
 use super::rank_status::{RankStatus, RunningJob};
@@ -8,8 +8,8 @@ use crate::ids::Step;
 use crate::state::{Job, Outcome, SuspectShards, World};
 use crate::tree::{self, IndexRange};
 
-/// A job fails after this many consecutive worlds (process groups) have lost a rank on the same
-/// shard of the same step.
+/// A job fails after this many consecutive worlds have lost a rank on the same shard of the same
+/// step.
 pub const MAX_SUSPECT_WORLDS: u32 = 5;
 
 /// Returns the suspected shards after `world` has lost ranks at `step`, if any. `computed` are the

@@ -1,8 +1,7 @@
 //! The planner's decisions about a single job: keep running, close the world, wait, recover or fall
 //! back to a checkpoint.
 //!
-//! The world is the job's current process group. Closing it makes its ranks stop training and
-//! report their state.
+//! Closing a world makes its ranks stop training and report their state.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +24,8 @@ pub(super) enum Verdict {
     },
     /// A command that starts a world at the current step, or that ends the job.
     Recover(Command),
-    /// No rank can continue. Contains the reason and the logical shards (fixed slices of the global
-    /// batch) suspected of crashing ranks.
+    /// No rank can continue. Contains the reason and the logical shards suspected of crashing
+    /// ranks.
     FallBack(String, Option<SuspectShards>),
 }
 

@@ -1,5 +1,5 @@
-//! Composes the message that explains why a new world (process group) replaces the previous one.
-//! Users see the message as an event, so it states each fact once and names the step once.
+//! Composes the message that explains why a new world replaces the previous one. Users see the
+//! message as an event, so it states each fact once and names the step once.
 
 use std::collections::BTreeMap;
 use std::fmt;

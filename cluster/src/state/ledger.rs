@@ -1,5 +1,4 @@
-//! The ledger of a job: a hash chain with one entry for every world (process group) that the job
-//! has had.
+//! The ledger of a job: a hash chain with one entry for every world that the job has had.
 
 use super::hash::FieldHasher;
 use super::world::Placement;

@@ -10,7 +10,7 @@ use crate::job::{JobSpec, Table};
 pub struct Manifest {
     /// The job's history id, which increases at each rollback or resubmission.
     pub history: History,
-    /// The number of the world (process group) that wrote the checkpoint.
+    /// The number of the world that wrote the checkpoint.
     pub generation: Generation,
     /// The number of steps applied to the state.
     pub step: Step,

@@ -34,8 +34,7 @@ impl World {
     }
 }
 
-/// The location of one rank, and the logical shards (fixed slices of the global batch) that it
-/// computes.
+/// The location of one rank, and the logical shards that it computes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
     /// The process that acts as this rank.

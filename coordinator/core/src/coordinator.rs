@@ -4,8 +4,6 @@
 //! Decisions are derived from the current state, not from the last event. After every input, the
 //! leader compares the replicated state with what it observes and sends the workers any missing
 //! directives. A new leader or a reconnected worker therefore needs no special handling.
-//!
-//! A job's *world* is its current process group, and a *generation* is the number of a world.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,11 +1,9 @@
 //! Goodput accounting: how a job's ranks spent their time since its submission. The breakdown is
 //! computed from the job's events alone, so it survives a leader failover.
 //!
-//! A *world* is a job's process group, and is replaced whenever the set of ranks changes. Worlds
-//! are numbered by generation. A rank is counted from the creation of its world until the next
-//! world is created or the job ends. A queued job is counted with the size of its first world.
-//! Until that world exists, the job's minimum size is used. A suspended job counts as queued, with
-//! the size of its last world.
+//! A rank is counted from the creation of its world until the next world is created or the job
+//! ends. A queued job is counted with the size of its first world. Until that world exists, the
+//! job's minimum size is used. A suspended job counts as queued, with the size of its last world.
 //!
 //! ```text
 //! submitted      created            first step       last step   rank lost   created, or ended

@@ -1,8 +1,5 @@
 //! A job's progress as derived from its events, and the state needed to detect duplicate events.
 //! All of it is derived from the Raft log, so it is identical on every replica.
-//!
-//! A *world* is a job's process group, numbered by its generation. A *history* is an ID that
-//! increases at each rollback or resubmission.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -20,7 +20,7 @@ pub(crate) type ProcessKey = (JobName, ProcessId);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SentDirectives {
     /// Set when the assignment is sent or the worker reports that the process is running. A standby
-    /// (a process waiting to join) is assigned to generation 0.
+    /// is assigned to generation 0.
     pub assigned: Option<Generation>,
     pub peers: Option<Generation>,
     pub stop: Option<Generation>,

@@ -1,5 +1,5 @@
-//! The leader's observations of each job's latest world (process group): which ranks are running,
-//! listening or done, and which checkpoint files they wrote.
+//! The leader's observations of each job's latest world: which ranks are running, listening or
+//! done, and which checkpoint files they wrote.
 //!
 //! This state is not replicated. A new leader rebuilds it from the workers' hello messages.
 //!
@@ -57,7 +57,7 @@ pub struct WorldTracker {
     /// The parallel layout, if the model is partitioned. Each of its `fields` is one rank's work.
     pub arrangement: Option<v1::Arrangement>,
     /// Hosts with a failure that may be transient, because the world had already run steps. The
-    /// value is the generation (world number) and step of the failure.
+    /// value is the generation and step of the failure.
     pub suspect_hosts: BTreeMap<String, (Generation, Step)>,
 }
 

@@ -1,5 +1,5 @@
 //! Explains why a job with running ranks is not completing steps. Each rank of the job's world
-//! (process group) reports when it spends a long time on one activity.
+//! reports when it spends a long time on one activity.
 
 use std::collections::BTreeMap;
 

@@ -65,8 +65,7 @@ pub struct TimingTracker {
 }
 
 impl TimingTracker {
-    /// Records a step of `world` (the job's current process group) and updates `speed` with the new
-    /// medians.
+    /// Records a step of `world` and updates `speed` with the new medians.
     pub(crate) fn record(
         &mut self,
         world: &World,

@@ -2,8 +2,7 @@
 //! observations.
 //!
 //! A job's view describes its current world (process group, numbered by its generation) and its
-//! standbys (processes waiting to join). The messages in `muster_proto::v1` document the individual
-//! fields.
+//! standbys. The messages in `muster_proto::v1` document the individual fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 

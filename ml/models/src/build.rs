@@ -1,5 +1,4 @@
-//! Builds a job's learner on the device assigned to its rank. A learner is a model together with
-//! its loss and gradient computation.
+//! Builds a job's learner on the device assigned to its rank.
 
 use muster_tensor::Device as TensorDevice;
 use muster_trainer::job::Table;

@@ -1,6 +1,5 @@
-//! Dropout with masks from Muster's own random number generator. Each mask is keyed by the shard (a
-//! fixed slice of the global batch) and the position in the model, so other random draws cannot
-//! affect it.
+//! Dropout with masks from Muster's own random number generator. Each mask is keyed by the shard
+//! and the position in the model, so other random draws cannot affect it.
 
 use muster_tensor::{Device, Tensor, Var};
 use muster_trainer::job::Key;

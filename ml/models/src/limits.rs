@@ -6,8 +6,7 @@ use crate::family::{ConfigError, SampleShape};
 
 /// Maximum number of parameters: 32 GiB of f32. Each rank needs several times that much memory.
 const MAX_PARAMETERS: u64 = 1 << 33;
-/// Maximum number of activations in the widest layer for one logical shard (a fixed slice of the
-/// global batch): 8 GiB of f32.
+/// Maximum number of activations in the widest layer for one logical shard: 8 GiB of f32.
 const MAX_SHARD_VALUES: u64 = 1 << 31;
 /// Maximum width of a layer.
 pub(crate) const MAX_WIDTH: u32 = 1 << 16;

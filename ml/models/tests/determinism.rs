@@ -1,8 +1,7 @@
 //! Determinism tests. Every operation that the networks use must give bitwise-identical results and
 //! gradients with 1, 2 and 4 threads, at several parameter offsets in the flat parameter buffer,
-//! and after unrelated work. The gradients of whole models are checked too, on several shards
-//! (fixed slices of the global batch), and so is the canary (the hash that fingerprints a machine's
-//! floating-point behaviour).
+//! and after unrelated work. The gradients of whole models are checked too, on several shards, and
+//! so is the canary (the hash that fingerprints a machine's floating-point behaviour).
 //!
 //! The thread count is fixed per process, so the test runs its own binary with different thread
 //! counts and compares the output of the child processes.

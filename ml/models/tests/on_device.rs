@@ -32,9 +32,8 @@ fn trainer(recipe: &Recipe, device: &Device) -> Trainer {
         .expect("the model and data match the job")
 }
 
-/// Runs `num_steps` steps and returns their losses. The gradients of the shards (fixed slices of
-/// the global batch) are summed in the order that `num_ranks` ranks would use, and stay on the
-/// trainer's device.
+/// Runs `num_steps` steps and returns their losses. The gradients of the shards are summed in the
+/// order that `num_ranks` ranks would use, and stay on the trainer's device.
 fn losses(trainer: &mut Trainer, num_shards: u32, num_ranks: u32, num_steps: u64) -> Vec<f64> {
     let mut losses = Vec::new();
     for _ in 0..num_steps {

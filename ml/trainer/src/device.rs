@@ -220,8 +220,7 @@ fn wrap_output(vector: burn::backend::DispatchTensor) -> Tensor<1> {
 /// The inputs of a device update, covering elements of any parameter group.
 #[derive(Debug)]
 pub struct DeviceUpdate<'a> {
-    /// The sum of the gradients of all shards (fixed slices of the global batch). `scale` converts
-    /// it to the clipped mean.
+    /// The sum of the gradients of all shards. `scale` converts it to the clipped mean.
     pub(crate) grad_sums: Tensor<1>,
     pub(crate) scale: Scale,
     pub(crate) parameters: Tensor<1>,

@@ -126,7 +126,7 @@ impl NotFinite {
 /// The reason why a step's update cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NonFiniteCause {
-    /// The gradient of a shard (a fixed slice of the global batch) is not finite.
+    /// The gradient of a shard is not finite.
     Contribution {
         /// The first affected shard.
         shard: ShardId,

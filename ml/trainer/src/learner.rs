@@ -9,8 +9,8 @@ use muster_tensor::{Device, HostCopyError, Tensor};
 use crate::flat_params::{FlatParams, Layout};
 use crate::sequential::SequentialModel;
 
-/// A trainable model, computed one logical shard (a fixed slice of the global batch) at a time.
-/// This is a rank's only interface to the model.
+/// A trainable model, computed one logical shard at a time. This is a rank's only interface to the
+/// model.
 ///
 /// A learner keeps no state between calls. Given the same parameters, samples and random numbers,
 /// its results must be bitwise identical.

@@ -1,6 +1,6 @@
-//! The metadata that ranks exchange with the gradient of each shard (a fixed slice of the global
-//! batch): the shard id, the metrics and a digest of the samples read. The decoder treats it as
-//! untrusted input, because it comes from other ranks.
+//! The metadata that ranks exchange with the gradient of each shard: the shard id, the metrics and
+//! a digest of the samples read. The decoder treats it as untrusted input, because it comes from
+//! other ranks.
 //!
 //! Other crates send and receive the metadata. The wire format is:
 //!

@@ -163,8 +163,7 @@ impl Optimizer {
 
     /// Applies update number `t` (starting at 1) to the `parameters` of one segment. Weights and
     /// biases are updated by the rule. Buffers, such as batch norm running statistics, have no
-    /// gradient: `gradient` holds their new values, averaged over the shards (fixed slices of the
-    /// global batch), and these are copied.
+    /// gradient: `gradient` holds their new values, averaged over the shards, and these are copied.
     ///
     /// Weight decay does not apply to biases and buffers.
     ///

@@ -1,7 +1,5 @@
 //! Computes the BLAKE3 hash of all parameters when they are sharded across ranks.
 //!
-//! A segment is one of the 32 contiguous slices of the flat parameter buffer.
-//!
 //! BLAKE3 is a tree hash over 1 KiB chunks. Its tree has the same shape as the gradient reduction
 //! tree, so this module reuses [`tree`]. Segments start at chunk boundaries, so each rank can hash
 //! the subtrees inside its own segments.

@@ -1,9 +1,6 @@
 //! The [`ResidentState`] trait: a rank's interface to a program that keeps its training state and
 //! its gradients on its own device. The programs of all ranks exchange tensors over a private
 //! process group. The ranks decide what is exchanged, and commit each step.
-//!
-//! A segment is one of 32 fixed slices of the optimizer state. A shard is a fixed slice of the
-//! global batch.
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Counter-based random numbers that depend only on a key and a position: Philox4x32-10 (Salmon et
 //! al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011).
 //!
-//! A stream is identified by its purpose: either a seed, step, shard (a fixed slice of the global
-//! batch) and layer name, or a seed and a parameter name. Element `i` can be computed without the
-//! preceding ones. No state is shared, so drawing from one stream never affects another. Sample
-//! shuffling ([`muster_data::permutation`]) uses the same generator with separate keys.
+//! A stream is identified by its purpose: either a seed, step, shard and layer name, or a seed and
+//! a parameter name. Element `i` can be computed without the preceding ones. No state is shared, so
+//! drawing from one stream never affects another. Sample shuffling ([`muster_data::permutation`])
+//! uses the same generator with separate keys.
 
 pub use muster_data::philox::philox;
 #[cfg(feature = "cube")]

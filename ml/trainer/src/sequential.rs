@@ -8,9 +8,8 @@
 //! An unpartitioned model is the range of all its sections, so both cases use the same code, and
 //! every [`SequentialModel`] is automatically a [`Learner`], the trainer's interface to a model.
 //!
-//! An *entry* is one named tensor of the model. A *contribution* is the gradient that one shard (a
-//! fixed slice of the global batch) produces for an entry, or the new value if the entry is a
-//! buffer.
+//! An *entry* is one named tensor of the model. A *contribution* is the gradient that one shard
+//! produces for an entry, or the new value if the entry is a buffer.
 
 use std::fmt;
 use std::ops::Range;

@@ -1,5 +1,4 @@
-//! The forward and backward passes of one shard (a fixed slice of the global batch) on one rank of
-//! a partitioned model.
+//! The forward and backward passes of one shard on one rank of a partitioned model.
 //!
 //! The rank computes ranges of consecutive sections, which are indivisible groups of layers. The
 //! caller supplies the parameters for each pass. Activations are either kept for the next range or

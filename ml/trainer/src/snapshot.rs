@@ -1,7 +1,5 @@
 //! An immutable view of the training state at a step boundary ([`Snapshot`]), and the progress of
 //! its run ([`Progress`]).
-//!
-//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

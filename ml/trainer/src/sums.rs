@@ -1,5 +1,4 @@
-//! A step's gradient sum on a rank that holds only some segments of the model. A segment is one of
-//! 32 contiguous slices of the parameters.
+//! A step's gradient sum on a rank that holds only some segments of the model.
 //!
 //! The sum arrives in parts, in any order, and the rank stores the parts for its own segments. The
 //! gradient norm is computed in blocks. A rank either computes all blocks, or computes some and
@@ -14,8 +13,7 @@ use crate::finite::{NonFiniteKind, NotFinite, VectorStats};
 use crate::flat_params::Layout;
 use crate::segments::SegmentLayout;
 
-/// Collects the sum of the gradients of all shards (fixed slices of the global batch) as its parts
-/// arrive.
+/// Collects the sum of the gradients of all shards as its parts arrive.
 #[derive(Debug)]
 pub struct IncomingSums {
     layout: Layout,

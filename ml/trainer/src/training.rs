@@ -1,9 +1,5 @@
 //! The [`Training`] trait: a rank's interface to its training state. It is implemented by built-in
 //! models ([`Trainer`]) and by programs that run in a separate process.
-//!
-//! A segment is a fixed, contiguous slice of the flat parameter buffer.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,8 +1,6 @@
 //! Reads jobs from snapshots written before the `Job` message existed. Such a snapshot stores both
 //! the submitted job file and the old build's resolved job. The job file is parsed again. The old
 //! resolved job supplies only the settings that may have changed since submission.
-//!
-//! A logical shard is a fixed slice of the global batch.
 
 use muster_cluster::command::Submission;
 use muster_cluster::job::spec::StopSpec;

@@ -2,9 +2,6 @@
 //! messages are stored in the Raft log and snapshots, and sent to ranks. A job is resolved only
 //! once, and the stored result is used from then on, even by other builds. See [`super::legacy`]
 //! for jobs stored by older builds.
-//!
-//! A logical shard is a fixed slice of the global batch. A job's identity is a fingerprint of the
-//! settings that affect its results.
 
 use std::path::PathBuf;
 

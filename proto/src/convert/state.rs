@@ -1,12 +1,5 @@
 //! Protobuf conversions for the contents of a Raft snapshot: jobs, Raft group members, and the
 //! responses that are cached for retried requests.
-//!
-//! A world is a job's set of ranks at one time, and its generation is its number. A standby is a
-//! process that is waiting to join a job's ranks. The ledger is a job's record of which ranks ran
-//! which steps.
-//!
-//! An incarnation is one lifetime of a worker daemon. A job's history is an id that increases at
-//! each rollback or resubmission.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,7 @@
 //! Conversions of the small values that commands and snapshots share: names, request ids, stop
 //! reasons and job outcomes.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. The trace is a
-//! running hash of the samples that a job has read. `arena_hash` is the hash of all parameters.
+//! `arena_hash` is the hash of all parameters.
 
 use muster_cluster::ids::{Generation, JobName, RankId, Step, WorkerName};
 use muster_cluster::state::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};

@@ -1,8 +1,5 @@
 //! Protobuf conversions of a worker's registration, its GPUs and their numerics classes. A numerics
-//! class identifies the build and hardware kind, which determine floating-point rounding. Its
-//! canary is the hash of a small fixed computation.
-//!
-//! An incarnation is one lifetime of a worker daemon.
+//! class identifies the build and hardware kind, which determine floating-point rounding.
 
 use muster_cluster::device::{Gpu, NumericsClass};
 use muster_cluster::ids::{Incarnation, WorkerName};

@@ -1,9 +1,5 @@
-//! Protobuf conversions of a world (a job's current process group) and its parts: ranks, shards,
-//! segments (slices of the optimizer state), and the plan for completing an interrupted step.
-//!
-//! A generation is the number of a world. A logical shard is a fixed slice of the global batch. An
-//! incarnation is one lifetime of a worker daemon. A job's history is an id that increases at each
-//! rollback or resubmission. Its ledger is the list of its worlds.
+//! Protobuf conversions of a world and its parts: ranks, shards, segments (slices of the optimizer
+//! state), and the plan for completing an interrupted step.
 
 use muster_cluster::Device;
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, RankId, Step};

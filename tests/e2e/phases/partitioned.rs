@@ -16,7 +16,7 @@ const SEGMENTS: &str = "workers.partition=segments";
 const STAGES: &str = "workers.partition=stages";
 
 /// Kills one of four ranks at a failpoint. If `second_victim` is set, also kills that rank of the
-/// next world (process group).
+/// next world.
 fn kill_at(
     partition: &str,
     rank: u64,

@@ -1,8 +1,6 @@
-//! Tests of a second failure during recovery, while the survivors form a new world (process group).
-//! The victim is a surviving rank, the sender or receiver of the state, or the coordinator. Also
-//! covers failures that leave no rank with the state.
-//!
-//! A generation is a world's sequence number, starting at 1.
+//! Tests of a second failure during recovery, while the survivors form a new world. The victim is a
+//! surviving rank, the sender or receiver of the state, or the coordinator. Also covers failures
+//! that leave no rank with the state.
 
 use muster_tests::{
     Failpoints, Point, Sandbox, Signal, TrainOutcome, TrainProcess, eventually, list_processes,

@@ -2,8 +2,6 @@
 //! each segment has a shadow (a redundant copy) on a second rank. Ranks are killed at each point of
 //! a step, between an update and the exchange of new parameters, and while segments are
 //! redistributed.
-//!
-//! A world is a job's process group. Its generation number increases whenever the ranks change.
 
 use muster_tests::Point;
 

@@ -1,8 +1,5 @@
 //! Data stored by the second and third releases: sharded checkpoints, model files, ledgers and a
 //! cluster. `python/tests/test_released.py` resumes their PyTorch programs.
-//!
-//! A world is a job's process group. The ledger is a job's audit record of its worlds and their
-//! steps.
 
 use std::fs;
 

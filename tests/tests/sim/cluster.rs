@@ -1,8 +1,6 @@
 //! The simulated cluster: its processes, the event loop and the final checks, all on one thread.
 //! Fault injection is in `faults`, client requests are in `clients`, and the checks of each state
 //! are in `checks`.
-//!
-//! A world is the job's current process group. An incarnation is one run of a daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,8 +2,6 @@
 //! Member replacement is in `operator`, and coordinator faults are in `faults`.
 //!
 //! A slot is a numbered machine with a fixed address. At most one coordinator runs in each slot.
-//!
-//! An incarnation is one run of a coordinator process, from its start to its exit.
 
 use std::collections::BTreeMap;
 

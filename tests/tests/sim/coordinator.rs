@@ -3,8 +3,6 @@
 //! is in `peers`, and with workers in `workers`.
 //!
 //! A slot is a numbered machine that can run one coordinator.
-//!
-//! An incarnation is one run of a coordinator process, from its start to its exit.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

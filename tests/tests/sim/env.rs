@@ -1,9 +1,5 @@
 //! State shared by all simulated processes: the network, the checkpoint disk, the oracle (invariant
 //! checker) and the log. Also defines deliberate bugs that the oracle must detect.
-//!
-//! A world is a job's current process group. A segment is one of 32 slices of the optimizer state.
-//!
-//! A standby is a process that is waiting to join the job.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

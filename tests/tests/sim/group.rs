@@ -1,8 +1,6 @@
 //! A single-threaded model of `muster_collective::Group` around the real reduction state machine.
 //! It matches frames to operations, buffers early frames, and keeps returning its first error.
 //! A rank that leaves sends a goodbye frame with its reason for leaving.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -2,8 +2,7 @@
 //! reordered sum, an extra shard, a repeated step or a stale parameter therefore changes all later
 //! states.
 //!
-//! A shard is a fixed slice of the global batch. Each forward and backward pass is a chain of
-//! hashes.
+//! Each forward and backward pass is a chain of hashes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

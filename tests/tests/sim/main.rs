@@ -19,8 +19,6 @@
 //! # A range of seeds:
 //! SIM_SEEDS=0..2000 cargo test -p muster-tests --test sim many_seeds -- --ignored --nocapture
 //! ```
-//!
-//! A segment is one of 32 fixed slices of the training state.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,6 +1,5 @@
 //! Wraps the real trainer with checks that compare its state with a fault-free reference run. The
-//! reference is computed in a single process. A segment is one slice of the parameters and their
-//! optimizer state.
+//! reference is computed in a single process.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

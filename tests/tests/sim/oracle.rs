@@ -1,10 +1,7 @@
 //! Checks of the cluster's invariants. Each violation is a message, and the first one ends the run.
 //!
-//! A world is the job's process group at one time, numbered by its generation. A history is a
-//! numbered sequence of steps, and a new one starts when the job rolls back to a checkpoint.
-//!
-//! A segment is one of 32 fixed slices of the training state. The trace is a running hash of the
-//! samples that a job has read, and `arena_hash` is the hash of all parameters.
+//! The trace is a running hash of the samples that a job has read, and `arena_hash` is the hash of
+//! all parameters.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;

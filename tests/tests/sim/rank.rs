@@ -1,9 +1,5 @@
 //! A simulated rank process around the real rank engine. It simulates the streams to the worker and
 //! to other ranks, and the time spent computing. The engine makes all decisions.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes. An incarnation
-//! is one run of a worker daemon. A feed is the stream that replicates a rank's state to a joining
-//! process. The history id increases each time a job is rolled back or resubmitted.
 
 mod feeds;
 mod links;

@@ -2,8 +2,6 @@
 //! processes, their connections, the streams to the coordinator, and unacknowledged records.
 //!
 //! A slot is a numbered machine that can run one coordinator.
-//!
-//! An incarnation is one run of a worker daemon, from its start to its exit.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Sums the gradients that one rank computes, before the all-reduce. Each logical shard (a fixed
-//! slice of the batch) yields one gradient vector, called its *contribution*.
+//! Sums the gradients that one rank computes, before the all-reduce. Each logical shard yields one
+//! gradient vector, called its *contribution*.
 //!
 //! The caller decides which shards a rank computes, and which it recomputes after a peer is lost.
 

@@ -2,9 +2,6 @@
 //!
 //! Tests wait for states, never for fixed times. Every operation that should succeed or fail
 //! immediately gets the long [`TIMEOUT`]. An immediate failure must occur well before it expires.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is a
-//! fixed slice of the global batch.
 
 mod authentication;
 mod borrowing;
@@ -43,8 +40,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The upper bound for "immediately" on a machine that is busy with other tests.
 const IMMEDIATE_LIMIT: Duration = Duration::from_secs(10);
 
-/// A transport under test. Creates one [`Group`] per rank for a world (a process group) with the
-/// given size and generation number.
+/// A transport under test. Creates one [`Group`] per rank for a world with the given size and
+/// generation number.
 type Driver = fn(u32, Generation) -> Vec<Group>;
 
 fn memory_world(size: u32, generation: Generation) -> Vec<Group> {

@@ -15,8 +15,6 @@
 //! `host-devices`) replaces it when CPUs act as devices. In both cases, the thread in
 //! `communicator_thread.rs` owns the communicator. This crate's tests use the fake in `memory.rs`,
 //! whose devices are host buffers.
-//!
-//! A shard is a fixed slice of the global batch.
 
 pub mod check;
 #[cfg(any(test, feature = "nccl", feature = "host-devices"))]

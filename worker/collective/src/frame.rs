@@ -21,8 +21,6 @@
 //! | 60..64 | CRC-32 (IEEE) of bytes 0..60 and the payload; 0 in shared memory |
 //!
 //! [`crate::reduction`] and [`crate::group`] define when a rank may send each kind of frame.
-//!
-//! A shard is a fixed slice of the global batch.
 
 mod parts;
 mod reading;

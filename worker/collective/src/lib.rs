@@ -1,9 +1,9 @@
 //! Deterministic collective communication. Transfers and sums flat `f32` vectors among the ranks of
-//! one world (a process group), with bitwise-identical results.
+//! one world, with bitwise-identical results.
 //!
 //! This crate is independent of jobs, tensors, models and the coordinator. A rank is just a number,
-//! and each logical shard (a fixed slice of the batch) contributes one vector. The caller decides
-//! which rank holds which shards. Suggested reading order:
+//! and each logical shard contributes one vector. The caller decides which rank holds which shards.
+//! Suggested reading order:
 //!
 //! 1. [`membership`]: the ranks of a world, and the generation number that fences off traffic from
 //!    older worlds.
@@ -64,8 +64,6 @@
 //! - On an encrypted link, data that was changed in transit fails the link and is never delivered.
 //! - Once an operation over device memory returns, nothing accesses its vectors, unless the error
 //!   states that the process must exit.
-//!
-//! A rank's holdings are the shard ranges whose partial sums it has.
 
 pub mod accumulator;
 mod chunks;

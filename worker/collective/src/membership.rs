@@ -1,5 +1,4 @@
-//! A rank's membership in a world (the job's current process group): its peers, and the ids that
-//! fence off stale traffic.
+//! A rank's membership in a world: its peers, and the ids that fence off stale traffic.
 
 use muster_cluster::{Generation, History, RankId};
 

@@ -1,7 +1,5 @@
 //! Test helpers: values whose sum depends on the order of additions, reference sums, and mutations
 //! for fuzzing.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The topology of a world (process group): which ranks are linked, and the spanning trees along
-//! which collective operations send their data.
+//! The topology of a world: which ranks are linked, and the spanning trees along which collective
+//! operations send their data.
 //!
 //! Ranks are sorted by host and arranged in nested groups of at most `radix` members: first within
 //! each host, then across hosts. Every rank is the root of one spanning tree. In that tree, each

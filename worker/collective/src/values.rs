@@ -1,7 +1,5 @@
 //! Reference-counted vectors that are shared without copying, and the pool that recycles their
 //! memory.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use std::borrow::Cow;
 use std::fmt;

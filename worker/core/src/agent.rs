@@ -2,10 +2,9 @@
 //! between them and the coordinator. It stores reports so that it can resend them after a
 //! reconnect. The agent makes no decisions about jobs, and performs no IO.
 //!
-//! A *world* is a job's current process group, and its *generation* is its number. A process can
-//! outlive a world: an assignment from the coordinator makes the process a rank of the next world.
-//! A *history* is an id that increases whenever the job rolls back or is resubmitted. A
-//! [`v1::RankKey`] names a process together with its history, generation and rank.
+//! A process can outlive a world: an assignment from the coordinator makes the process a rank of
+//! the next world. A [`v1::RankKey`] names a process together with its history, generation and
+//! rank.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -1,10 +1,8 @@
-//! Stores the reports that must be resent for a process after a daemon or coordinator restart.
-//! Four reports are kept: the newer checkpoints that the process has found, its progress as a
-//! standby (`Following`), its arrangement (parallel layout), and the outcome of its work in the
-//! current world (the job's process group). A `Closed` outcome describes the state that a rank holds
-//! after it stops training in its world.
-//!
-//! A standby is a process that is waiting to join a job's ranks.
+//! Stores the reports that must be resent for a process after a daemon or coordinator restart. Four
+//! reports are kept: the newer checkpoints that the process has found, its progress as a standby
+//! (`Following`), its arrangement (parallel layout), and the outcome of its work in the current
+//! world. A `Closed` outcome describes the state that a rank holds after it stops training in its
+//! world.
 
 use muster_proto::v1::rank_report::Report;
 

@@ -17,8 +17,6 @@
 //! This file handles the calls to the program and its exits.
 //!
 //! A program may instead keep its state and gradients on its device; see `resident`.
-//!
-//! A shard is a fixed slice of the global batch.
 
 mod abort;
 mod allocator;

@@ -1,5 +1,4 @@
-//! The environment variables that give a program its position in a world (the job's current process
-//! group).
+//! The environment variables that give a program its position in a world.
 //!
 //! The variables of `torchrun` are always set. Those of other frameworks are set only if the
 //! program uses that framework, because some libraries would otherwise assume a different launcher.

@@ -35,8 +35,8 @@ pub struct ProgramSpec {
     pub threads: u32,
     /// Python modules to import once for all launches; `None` selects slow imports automatically.
     pub preload: Option<Vec<String>>,
-    /// The number of shards (fixed slices of the global batch) per step, if the program passes its
-    /// gradients to Muster. `None` if the program manages its own state.
+    /// The number of shards per step, if the program passes its gradients to Muster. `None` if the
+    /// program manages its own state.
     pub num_shards: Option<u32>,
     /// The time that a program which manages its own state may take to exit after a signal.
     pub shutdown_timeout: Duration,

@@ -1,5 +1,5 @@
 //! Runs user programs, such as scripts written for `torchrun`. A program is started once for each
-//! rank of a world (the job's current process group).
+//! rank of a world.
 //!
 //! 1. [`jobs`]: the job file schema for programs, and the validation that the coordinator uses.
 //! 2. [`environment`]: the environment variables that give a program its position in the world.

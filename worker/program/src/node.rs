@@ -1,8 +1,6 @@
 //! The settings that `muster run` gives to the ranks on its own node. They are not part of the job,
 //! because nodes may differ in their paths and options. A rank inherits them from its worker, in an
 //! environment variable.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use std::path::PathBuf;
 

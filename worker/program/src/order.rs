@@ -1,8 +1,6 @@
 //! The order in which a `muster.Run` program reads its samples. Reproduces PyTorch's `randperm`, so
 //! that a job's trace (the running hash of the samples read) can be recomputed without running the
 //! program.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use muster_trainer::Progress;
 use rand_mt::Mt;

@@ -23,7 +23,7 @@ const MAX_STORED_BYTES: usize = 256 << 20;
 /// The key that a program reads to find out which ranks share a machine.
 const PROCESS_MAPPING_KEY: &str = "PMI_process_mapping";
 
-/// A PMI server for one world (the job's current process group).
+/// A PMI server for one world.
 #[derive(Debug)]
 pub struct Pmi {
     port: Port,

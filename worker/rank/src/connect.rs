@@ -1,5 +1,5 @@
-//! Connects a rank to the other ranks of its world (the job's current process group). The hosts are
-//! always connected, and the devices are connected if possible.
+//! Connects a rank to the other ranks of its world. The hosts are always connected, and the devices
+//! are connected if possible.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

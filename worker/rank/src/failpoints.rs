@@ -5,9 +5,6 @@
 //! `process rank generation step pid failpoint`, and waits until the listener replies with a byte
 //! or disconnects. The rank's other threads keep running, so its peers do not consider it
 //! unresponsive.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is a
-//! fixed slice of the global batch.
 
 use std::cell::RefCell;
 use std::io::{Read as _, Write as _};

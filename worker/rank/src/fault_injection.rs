@@ -1,6 +1,6 @@
 //! Fault injection that simulates a device computing wrong results. It is used to test audits,
-//! which compute a shard (a fixed slice of the global batch) twice and compare the gradients. It is
-//! inactive unless `MUSTER_TEST_FLAW` is set.
+//! which compute a shard twice and compare the gradients. It is inactive unless `MUSTER_TEST_FLAW`
+//! is set.
 //!
 //! `MUSTER_TEST_FLAW=process:step:once` flips a bit in the first audited gradient that `process`
 //! computes at `step` or later. With `lasting` instead of `once`, all later audited gradients are

@@ -1,8 +1,5 @@
-//! The server for the feed, a replication stream from a rank to its followers. A follower is a
-//! standby process that copies the training state before it joins the job. Each follower is served
-//! on dedicated threads. [`muster_rank_engine::feed`] decides what each follower receives.
-//!
-//! The history id increases each time a job is rolled back or resubmitted.
+//! The server for the feed, a replication stream from a rank to its followers. Each follower is
+//! served on dedicated threads. [`muster_rank_engine::feed`] decides what each follower receives.
 
 pub(crate) mod wire;
 

@@ -1,8 +1,6 @@
 //! The client for a feed, the stream that replicates another process's training state and steps. It
 //! runs in a follower, a standby process that has not joined the job yet. A dedicated thread reads
 //! from the connection and reconnects for as long as it is needed.
-//!
-//! The history id increases each time a job is rolled back or resubmitted.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpStream};

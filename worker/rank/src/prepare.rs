@@ -1,7 +1,5 @@
 //! Builds a trainer from an assignment. The coordinator has already resolved the job, so the rank
 //! only checks that its executable and data are the expected ones.
-//!
-//! A learner is a model that computes gradients and metrics for the trainer.
 
 use std::net::IpAddr;
 use std::path::Path;

@@ -1,9 +1,8 @@
 //! The lifecycle of a rank that runs a user program which manages its own state. The program is
-//! restarted in each new world (process group). Between worlds, the rank holds only a preloaded
-//! interpreter. If the program fails on one rank, it is restarted on all ranks.
+//! restarted in each new world. Between worlds, the rank holds only a preloaded interpreter. If the
+//! program fails on one rank, it is restarted on all ranks.
 //!
-//! A standby is a process that is waiting to join the job. The keeper is the process that
-//! supervises a user's program.
+//! The keeper is the process that supervises a user's program.
 
 mod completed;
 mod peers;

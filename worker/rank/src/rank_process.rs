@@ -1,8 +1,5 @@
 //! The implementation of the engine's [`Process`] trait for a real operating system process. Each
 //! future blocks its thread and completes on the first poll.
-//!
-//! A world is the job's current process group. A standby is a process that is waiting to join the
-//! job.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

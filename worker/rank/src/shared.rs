@@ -1,7 +1,5 @@
 //! The state shared by a rank's threads: the engine's state, and the outgoing channels for reports
 //! and records.
-//!
-//! A world is the job's current process group.
 
 use std::io::Write as _;
 use std::net::TcpStream;

@@ -1,6 +1,6 @@
 //! The implementation of [`process::Links`] for a real process: a rank's connections to the other
-//! ranks of its world (process group). Messages go through the host. Reductions run directly
-//! between devices if the devices are connected.
+//! ranks of its world. Messages go through the host. Reductions run directly between devices if the
+//! devices are connected.
 //!
 //! `holdings` lists the ranges of the global batch whose gradient sums each rank contributes.
 

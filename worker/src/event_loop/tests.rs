@@ -1,5 +1,5 @@
 //! Tests of the event loop. They cover registration changes, and a process that keeps its
-//! connections and log when it moves to a new world (process group).
+//! connections and log when it moves to a new world.
 //!
 //! A generation is the number of a world. A standby, which is waiting to join one, has generation
 //! 0. A job's history is an id that increases at each rollback or resubmission.

@@ -1,9 +1,6 @@
-//! `muster ledger`: prints a job's ledger, which records the steps that each world (process group)
-//! ran. `--verify` checks that the ledger, the checkpoints and the data agree: `muster-client`
-//! validates the list of worlds, and `muster-rank` reads the data and checkpoint files.
-//!
-//! A logical shard is a fixed slice of the global batch. A generation is the number of a world. A
-//! job's history is an id that increases at each rollback or resubmission.
+//! `muster ledger`: prints a job's ledger, which records the steps that each world ran. `--verify`
+//! checks that the ledger, the checkpoints and the data agree: `muster-client` validates the list
+//! of worlds, and `muster-rank` reads the data and checkpoint files.
 
 use std::process::ExitCode;
 

@@ -1,8 +1,8 @@
 //! `muster plan`: estimates how a model would be partitioned across ranks, without training it. The
 //! command-line options specify the number of ranks, their memory and their network bandwidth.
 //!
-//! A logical shard is a fixed slice of the global batch. An arrangement is a parallel layout: the
-//! model sections (groups of layers) and shards that each rank computes.
+//! An arrangement is a parallel layout: the model sections (groups of layers) and shards that each
+//! rank computes.
 
 use std::num::NonZero;
 use std::path::PathBuf;

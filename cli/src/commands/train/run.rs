@@ -4,8 +4,6 @@
 //! 1. `flags` and `torchrun`: torchrun's command line.
 //! 2. `program`, `ranks` and `devices`: the command to run, the number of ranks, and their GPUs.
 //! 3. `launch`: builds and runs the job.
-//!
-//! A logical shard is a fixed slice of the global batch.
 
 mod devices;
 mod flags;

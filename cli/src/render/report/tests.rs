@@ -1,8 +1,6 @@
 //! Tests of the event lines and the final summary.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. A job's history
-//! is an id that increases at each rollback or resubmission. `arena_hash` is the hash of all
-//! parameters, and `trace` is the hash of the samples read.
+//! `arena_hash` is the hash of all parameters, and `trace` is the hash of the samples read.
 
 use super::*;
 

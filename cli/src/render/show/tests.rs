@@ -1,8 +1,4 @@
 //! Tests of the job and worker tables.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes. A job's history
-//! is an id that increases at each rollback or resubmission. Its ledger lists its generations. A
-//! worker's canary is the hash of a small fixed computation.
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! Properties that hold for any sequence of commands.
 //!
 //! The commands start and end a job's worlds (process groups, numbered by generation) and its
-//! standbys (processes waiting to join). The job's ledger has one entry per world, and its history
-//! id increases at each rollback or resubmission.
+//! standbys. The job's ledger has one entry per world, and its history id increases at each
+//! rollback or resubmission.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,4 @@
-//! Chooses the ranks of the next world from the survivors of the closed one and the standbys
-//! (processes waiting to join).
+//! Chooses the ranks of the next world from the survivors of the closed one and the standbys.
 
 use std::collections::BTreeSet;
 

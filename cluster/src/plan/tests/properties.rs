@@ -1,8 +1,7 @@
 //! Properties that hold after any sequence of events: every decision is valid for its state, no
 //! device is assigned twice, recovery neither loses nor repeats computed work, and every waiting
-//! job has a reason. Every world (process group) covers all logical shards (slices of the batch)
-//! and segments (slices of the optimizer state). A standby is a process that waits to join a world.
-//! [`super::ranks`] generates the ranks' reports.
+//! job has a reason. Every world covers all logical shards and segments (slices of the optimizer
+//! state). [`super::ranks`] generates the ranks' reports.
 
 mod devices;
 mod interrupted_step;

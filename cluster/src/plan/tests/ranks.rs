@@ -1,8 +1,7 @@
 //! A small model of a job's ranks: each rank's step and the gradients that it has computed for that
 //! step.
 //!
-//! The ranks of a world (process group) differ by at most one step. Each computes only its assigned
-//! logical shards (fixed slices of the global batch).
+//! The ranks of a world differ by at most one step. Each computes only its assigned logical shards.
 
 use std::collections::BTreeMap;
 

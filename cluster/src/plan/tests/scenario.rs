@@ -3,8 +3,7 @@
 //! A block lists events, one per line. The results follow `----`: the response to each command, and
 //! then the planner's decisions. Decisions are applied immediately, until the planner has no more.
 //! The interpreter stands in for the leader's observations: it tracks which workers are silent, how
-//! long a job has waited for more workers, and how long ranks have taken to report. A world is a
-//! job's process group; a standby waits to join one.
+//! long a job has waited for more workers, and how long ranks have taken to report.
 //!
 //! ```text
 //! at 500                              sets the leader's clock to 500 ms

@@ -1,8 +1,7 @@
 //! Applies committed Raft log entries to the cluster state. The result is identical on every
 //! replica.
 //!
-//! The leader also updates its observations when an entry starts a new world (a job's process
-//! group).
+//! The leader also updates its observations when an entry starts a new world.
 
 use std::sync::Arc;
 

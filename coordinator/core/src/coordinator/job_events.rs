@@ -3,8 +3,8 @@
 //! Replaying the log must reproduce each stream byte for byte. Every string generated here is
 //! therefore part of the on-disk format and must not change.
 //!
-//! A `Generation` event announces a new world (process group). Every event carries the job's
-//! history id, which increases at each rollback or resubmission.
+//! A `Generation` event announces a new world. Every event carries the job's history id, which
+//! increases at each rollback or resubmission.
 
 use std::sync::Arc;
 

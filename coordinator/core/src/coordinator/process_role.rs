@@ -8,7 +8,7 @@ use super::{Coordinator, Session};
 /// The role of a process in its job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProcessRole {
-    /// A rank of the job's latest world (process group).
+    /// A rank of the job's latest world.
     Rank(RankId),
     /// A process waiting to join a world.
     Standby,

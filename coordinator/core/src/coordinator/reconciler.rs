@@ -3,8 +3,8 @@
 //! After every decision, the leader works out which directives the replicated state requires. It
 //! sends those that it has not yet sent on the worker's current stream.
 //!
-//! A directive goes to a rank of a job's world (its current process group), or to a standby (a
-//! process waiting to join). Most are sent once per generation, which is the number of the world.
+//! A directive goes to a rank of a job's world, or to a standby. Most are sent once per generation,
+//! which is the number of the world.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};

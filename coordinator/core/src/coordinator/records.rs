@@ -6,7 +6,7 @@
 //! order even if a batch is dropped and proposed again. Observations that arrive in the meantime
 //! join the next batch.
 //!
-//! Each observation carries the generation number of the world (process group) that it comes from.
+//! Each observation carries the generation number of the world that it comes from.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
 //! The leader's handling of worker messages, including the reports that workers forward from ranks
-//! and standbys (processes waiting to join a job).
+//! and standbys.
 //!
 //! A report is counted as stale and ignored if it comes from the wrong worker. Reports from an
 //! earlier world (process group, numbered by its generation) are also ignored. A few kinds of

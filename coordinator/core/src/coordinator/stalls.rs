@@ -11,8 +11,8 @@ use v1::to_worker::Message as ToWorker;
 use super::{Coordinator, Output, Session, wall_seconds};
 
 /// A stall is published only if it is this many times as long as the last published stall of the
-/// same world (process group). A hang is thus reported at growing intervals, but a recurring slow
-/// evaluation is reported only once.
+/// same world. A hang is thus reported at growing intervals, but a recurring slow evaluation is
+/// reported only once.
 const REPEAT_FACTOR: u64 = 3;
 
 /// The minimum duration before a stall reported by a waiting rank is published. The blocking rank's

@@ -1,9 +1,9 @@
 //! Tests of a leader with two workers: its directives, its events, and the messages that each side
 //! resends after a restart.
 //!
-//! A job runs as a series of worlds (process groups), numbered by generation. A failed rank is
-//! replaced by a standby, a process that waits to join. The job's history id increases only if it
-//! rolls back to a checkpoint or is submitted again.
+//! A job runs as a series of worlds, numbered by generation. A failed rank is replaced by a
+//! standby, a process that waits to join. The job's history id increases only if it rolls back to a
+//! checkpoint or is submitted again.
 
 mod audits;
 mod checkpoint_health;

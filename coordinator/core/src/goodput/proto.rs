@@ -1,6 +1,5 @@
 //! Converts goodput accounting (how a job's ranks spent their time) to and from the protobuf
-//! messages stored in snapshots. The accounting has one timeline for each world (process group) of
-//! the job.
+//! messages stored in snapshots. The accounting has one timeline for each world of the job.
 
 use muster_proto::v1;
 

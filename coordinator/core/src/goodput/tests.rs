@@ -1,7 +1,7 @@
 //! Tests of goodput accounting (how a job's ranks spent their time).
 //!
 //! The events are scripted, and the expected totals are calculated independently. A `Generation`
-//! event starts a new world (process group) with that number.
+//! event starts a new world with that number.
 
 use super::*;
 

@@ -90,10 +90,9 @@ const MOMENTUM: f64 = 0.1;
 
 /// Batch normalization with `weight`, `bias`, and the buffers `running_mean` and `running_var`.
 ///
-/// During training, statistics are computed per logical shard (a fixed slice of the global batch),
-/// so results do not depend on which rank computes which shard. Each shard returns its updated
-/// buffer values along with its gradient. The step averages those values over all shards, and
-/// evaluation uses the averages.
+/// During training, statistics are computed per logical shard, so results do not depend on which
+/// rank computes which shard. Each shard returns its updated buffer values along with its gradient.
+/// The step averages those values over all shards, and evaluation uses the averages.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchNorm {
     parameters: [Parameter<1>; 2],

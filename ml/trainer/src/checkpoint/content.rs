@@ -1,6 +1,4 @@
 //! The kinds of files in a checkpoint, and their logical names, such as `params` or `optimizer.03`.
-//!
-//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::fmt;
 

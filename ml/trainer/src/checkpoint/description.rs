@@ -8,8 +8,6 @@
 //! ```
 //! The description lists the hashes of the data files, and its own hash is part of its name. It
 //! contains no folder path, so the folder can be moved.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

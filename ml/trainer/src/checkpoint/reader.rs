@@ -1,7 +1,5 @@
 //! Locates any part of the training state in checkpoint files, regardless of how it was sharded
 //! when written. The files are treated as untrusted input. `load` then copies the located values.
-//!
-//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -286,8 +284,7 @@ impl<'a> ParsedFile<'a> {
         })
     }
 
-    /// Checks that this file belongs to the same checkpoint as the header `primary`. The history is
-    /// an id that increases at each rollback or resubmission.
+    /// Checks that this file belongs to the same checkpoint as the header `primary`.
     fn check_same_checkpoint(&self, primary: &Header) -> Result<(), CheckpointError> {
         let header = &self.header;
         let pairs = [

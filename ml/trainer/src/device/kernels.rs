@@ -42,8 +42,8 @@ fn unpack_group(groups: &[u32], pos: usize) -> u32 {
     (groups[pos / 16] >> ((pos % 16) as u32 * 2)) & 3
 }
 
-/// Converts an element's sum over all shards (fixed slices of the global batch) to its gradient.
-/// The gradient is the mean times the clipping factor. Buffers are not clipped.
+/// Converts an element's sum over all shards to its gradient. The gradient is the mean times the
+/// clipping factor. Buffers are not clipped.
 #[cube]
 fn scaled_gradient(sum: f32, group: u32, num_shards: f32, factor: f32) -> f32 {
     let mean = sum / num_shards;

@@ -10,8 +10,8 @@ pub enum Group {
     Weight,
     /// A bias or a scale: updated by the optimizer, without weight decay.
     Bias,
-    /// A buffer, such as a running mean. Each logical shard (a fixed slice of the global batch)
-    /// produces a new value instead of a gradient, and the update stores the mean of these values.
+    /// A buffer, such as a running mean. Each logical shard produces a new value instead of a
+    /// gradient, and the update stores the mean of these values.
     Buffer,
 }
 

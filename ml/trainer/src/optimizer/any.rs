@@ -1,6 +1,4 @@
 //! A common interface to the host and device optimizers.
-//!
-//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

@@ -1,7 +1,5 @@
 //! An optimizer whose state is in device memory. An update launches one kernel per span of adjacent
 //! segments, and is bitwise identical to the host [`Optimizer`](super::Optimizer).
-//!
-//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! Checks the generator against published test vectors, and its distributions against their
 //! closed-form moments.
 //!
-//! Each step and each shard (a fixed slice of the global batch) has its own random streams.
+//! Each step and each shard has its own random streams.
 
 use std::collections::BTreeSet;
 

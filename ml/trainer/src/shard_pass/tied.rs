@@ -1,7 +1,6 @@
 //! Sends the first pipeline stage's gradient for a tied weight to the last stage. The last stage
-//! adds the two gradients for each shard (a fixed slice of the global batch) before any shards are
-//! summed. This matches the summation order of an unpartitioned model. For an embedding, only a few
-//! rows are sent.
+//! adds the two gradients for each shard before any shards are summed. This matches the summation
+//! order of an unpartitioned model. For an embedding, only a few rows are sent.
 //!
 //! ```text
 //! message     = a sequence of dense or sparse parts

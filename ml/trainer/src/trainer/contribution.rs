@@ -1,5 +1,4 @@
-//! Computes a contribution: the gradient of one shard (a fixed slice of the global batch) for the
-//! next step.
+//! Computes a contribution: the gradient of one shard for the next step.
 
 use std::time::Instant;
 

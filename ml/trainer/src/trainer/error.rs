@@ -1,7 +1,4 @@
 //! The trainer's error type.
-//!
-//! A shard is a fixed slice of the global batch. The learner is the model implementation, which
-//! computes gradients and metrics.
 
 use muster_cluster::{ShardId, Step};
 

@@ -1,7 +1,5 @@
 //! Access to individual segments of sharded optimizer state and their parameters, for transfer
 //! between ranks.
-//!
-//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

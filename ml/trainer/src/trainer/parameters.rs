@@ -1,6 +1,4 @@
 //! Storage of a trainer's parameters: all of them, on the host or a device, or only some segments.
-//!
-//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::collections::BTreeMap;
 

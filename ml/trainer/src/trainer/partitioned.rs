@@ -1,5 +1,5 @@
 //! Training with a partitioned model. Each trainer holds the parameters and optimizer state of only
-//! some segments, in host memory. A segment is one of 32 contiguous slices of the parameters.
+//! some segments, in host memory.
 //!
 //! The model is computed one section (an indivisible group of layers) at a time, and ranks exchange
 //! the parameters that each section needs. See [`crate::shard_pass`].
@@ -95,7 +95,7 @@ impl Trainer {
         Ok(())
     }
 
-    /// Reads the inputs of one shard (a fixed slice of the global batch) for the next step.
+    /// Reads the inputs of one shard for the next step.
     ///
     /// # Errors
     /// Returns an error if the shard does not exist.

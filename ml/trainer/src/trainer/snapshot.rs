@@ -1,7 +1,5 @@
 //! Takes snapshots of a trainer for asynchronous checkpointing, and restores a trainer from
 //! checkpoint files.
-//!
-//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,5 @@
 //! Peer-to-peer transfer of the full training state. Ranks send ranges of its values, and the
 //! receiving rank reassembles them.
-//!
-//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::collections::VecDeque;
 use std::ops::Range;

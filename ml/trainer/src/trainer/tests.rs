@@ -1,8 +1,7 @@
 //! Tests of the trainer, using a minimal linear regression model.
 //!
 //! Each step's global batch is split into fixed slices, called shards. A shard produces a gradient
-//! and metadata: its metrics and a digest of its samples. The trace is the running hash of those
-//! digests.
+//! and metadata: its metrics and a digest of its samples.
 
 mod invalid_calls;
 mod not_finite;

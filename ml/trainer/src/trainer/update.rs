@@ -1,8 +1,5 @@
 //! Applies a step's parameter update on the host or on a device, and diagnoses non-finite
 //! gradients.
-//!
-//! A segment is a fixed, contiguous slice of the flat parameter buffer. A shard is a fixed slice of
-//! the global batch.
 
 use super::parameters::Storage;
 use super::{Error, ExtremeInput, Trainer};

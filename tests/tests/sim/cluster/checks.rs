@@ -1,6 +1,4 @@
 //! Shows the coordinators' state to the oracle, detects the end of a run, and enforces timeouts.
-//!
-//! A world is a job's current process group.
 
 use std::sync::Arc;
 

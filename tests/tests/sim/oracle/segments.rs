@@ -1,8 +1,5 @@
 //! Checks of the invariants of sharded optimizer state. A segment is lost only if every rank that
-//! held it fails, and no rank retains a segment that is not assigned to it. A segment is a fixed
-//! slice of the optimizer state. A world is the job's process group at one time.
-//!
-//! Worlds are numbered by generation. A shard is a fixed slice of the global batch.
+//! held it fails, and no rank retains a segment that is not assigned to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,4 @@
-//! Simulated feeds. A feed is the stream that replicates a rank's state and steps to a follower (a
-//! standby process that has not joined the job yet). Models
-//! `worker/rank/src/{feed,feed_client}.rs`.
+//! Simulated feeds. Models `worker/rank/src/{feed,feed_client}.rs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

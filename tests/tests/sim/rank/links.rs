@@ -1,5 +1,5 @@
-//! A simulated rank's connections to the other ranks of its world (the job's current process
-//! group). Built on the simulated collective group.
+//! A simulated rank's connections to the other ranks of its world. Built on the simulated
+//! collective group.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

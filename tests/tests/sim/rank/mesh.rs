@@ -1,7 +1,5 @@
-//! Connection setup for a new world (a job's process group). Each rank dials the peers with higher
-//! rank numbers. Models `worker/collective/src/tcp/mesh.rs`.
-//!
-//! The history id increases each time a job is rolled back or resubmitted.
+//! Connection setup for a new world. Each rank dials the peers with higher rank numbers. Models
+//! `worker/collective/src/tcp/mesh.rs`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

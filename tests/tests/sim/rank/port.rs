@@ -1,7 +1,5 @@
 //! The interface between the rank engine and the simulator: the state shared by a rank's tasks,
 //! their requests, and the events delivered to them.
-//!
-//! A feed is the stream that replicates a rank's state to a joining process.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -44,7 +42,7 @@ pub(super) enum Request {
     WatchSilence(Vec<StreamId>),
     /// Abort connection setup.
     AbortMesh(Mesh),
-    /// Leave a world (the job's current process group).
+    /// Leave a world.
     LeaveWorld(Rc<RefCell<Connections>>),
     Follow(ProcessId, String),
     SendToFeed(ProcessId, FeedRequest),

@@ -1,8 +1,5 @@
 //! The rank engine's `Process` trait, implemented for a simulated rank. Every operation that takes
 //! time completes according to the simulated clock.
-//!
-//! A segment is one of 32 fixed slices of the training state. A feed is the stream that replicates
-//! a rank's state to a joining process.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

@@ -1,8 +1,5 @@
 //! Event handling for a simulated rank: timers, messages from its worker and its peers, and streams
 //! that close or time out.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes. A feed is the
-//! stream that replicates a rank's state to a joining process.
 
 use muster_cluster::ids::{ProcessId, RankId};
 use muster_collective::LossReason;

@@ -1,6 +1,4 @@
 //! Tests of authentication and encryption over TCP, and the handshake of a scripted peer.
-//!
-//! A world is a process group, numbered by its generation.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};

@@ -1,6 +1,4 @@
 //! Tests of reductions that read one partial sum from the caller's memory.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use super::*;
 use crate::values::Values;

@@ -1,9 +1,5 @@
 //! Tests of reductions over device memory, using fake devices. Results must be bitwise identical to
 //! the fixed-order reference sum and to the host all-reduce. The inputs must remain unmodified.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is a
-//! fixed slice of the global batch. A rank's holdings are the shard ranges whose partial sums it
-//! has.
 
 mod failures;
 

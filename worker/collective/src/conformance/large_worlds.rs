@@ -1,5 +1,5 @@
-//! Tests of a world (process group) that is too large for all ranks to be linked directly, so that
-//! ranks forward each other's frames.
+//! Tests of a world that is too large for all ranks to be linked directly, so that ranks forward
+//! each other's frames.
 
 use super::*;
 

@@ -1,5 +1,4 @@
-//! Tests of reductions that start before the gradient of a rank's last shard (a fixed slice of the
-//! global batch) is complete.
+//! Tests of reductions that start before the gradient of a rank's last shard is complete.
 
 use super::*;
 

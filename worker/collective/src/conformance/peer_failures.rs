@@ -1,6 +1,4 @@
 //! Tests of how ranks observe a peer that leaves or crashes.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes.
 
 use super::*;
 

@@ -1,5 +1,5 @@
-//! Tests specific to the shared memory transport, and constructors for worlds (process groups) that
-//! use it. A *slot* is a shared buffer that holds one frame.
+//! Tests specific to the shared memory transport, and constructors for worlds that use it. A *slot*
+//! is a shared buffer that holds one frame.
 
 use std::num::NonZero;
 

@@ -1,8 +1,6 @@
 //! Tests that partial sums survive a failed operation. The surviving ranks keep their sums, compute
 //! the missing shards, and reduce again in a new generation of the process group. The result must
 //! be bitwise identical to that of an uninterrupted step.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use super::*;
 use crate::values::Subtree;

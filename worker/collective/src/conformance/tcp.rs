@@ -1,6 +1,4 @@
 //! Tests specific to the TCP transport: idle connections, and malformed data on open connections.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes.
 
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -67,8 +65,7 @@ pub(super) fn tcp_world(size: u32, generation: Generation) -> Vec<Group> {
     )
 }
 
-/// Creates a world (a process group) whose ranks declare a peer lost after `detect_timeout` without
-/// traffic.
+/// Creates a world whose ranks declare a peer lost after `detect_timeout` without traffic.
 pub(super) fn connect_world(
     listeners: Vec<Listener>,
     generation: Generation,

@@ -1,7 +1,5 @@
 //! Tests of heartbeat-based failure detection over TCP. These tests need real time to pass, so they
 //! wait for messages that never arrive.
-//!
-//! A world is a process group, numbered by its generation.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -1,6 +1,4 @@
 //! Tests of point-to-point vector transfers.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes.
 
 use super::*;
 

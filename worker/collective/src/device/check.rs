@@ -8,9 +8,6 @@
 //! 4. The survivors reconnect, take over its shards, and finish the step.
 //!
 //! A [`TestDevice`] implements the device operations and decides how a rank is killed.
-//!
-//! A world is a process group, numbered by its generation. A shard is a fixed slice of the global
-//! batch. A rank's holdings are the shard ranges whose partial sums it has.
 
 mod report;
 

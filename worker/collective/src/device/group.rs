@@ -1,5 +1,4 @@
-//! [`DeviceGroup`], the handle through which a rank with a device communicates with its world (the
-//! job's current process group).
+//! [`DeviceGroup`], the handle through which a rank with a device communicates with its world.
 //!
 //! Per-rank metadata, agreement and failure detection use the TCP [`Group`]. Only vectors use the
 //! [`DeviceTransport`]. The group is watched during transfers: a lost rank or a revocation

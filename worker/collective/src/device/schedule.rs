@@ -18,8 +18,6 @@
 //!
 //! A chunk consists of whole blocks, because the global gradient norm is computed block by block.
 //! The partitioning does not affect the results: every element is summed in tree order.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use std::ops::Range;
 

@@ -1,7 +1,4 @@
 //! Tests of the frame format: the recorded fixture, and every kind of malformed input.
-//!
-//! A world is a process group, numbered by its generation. The history id increases each time a job
-//! is rolled back or resubmitted.
 
 use super::*;
 use crate::values::Pool;

@@ -1,6 +1,4 @@
 //! The collective operations of a [`Group`]: all-reduce, all-gather, broadcast and barrier.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Drives an [`OverlappedReduction`] while the rank computes the gradient of its last shard (a
-//! fixed slice of the global batch).
+//! Drives an [`OverlappedReduction`] while the rank computes the gradient of its last shard.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! The group for a world (a process group) of one rank, which needs no communication.
+//! The group for a world of one rank, which needs no communication.
 
 use std::sync::Arc;
 

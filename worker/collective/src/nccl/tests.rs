@@ -3,9 +3,6 @@
 //!
 //! Tests that need the library run if NCCL is installed or `MUSTER_NCCL_LIB` is set, and otherwise
 //! print that they were skipped. The self-test covers everything that needs a device.
-//!
-//! A world is a process group, numbered by its generation. The history id increases each time a job
-//! is rolled back or resubmitted.
 
 use std::ffi::OsString;
 use std::path::Path;

@@ -1,6 +1,4 @@
 //! A rank's input to an all-reduce, and its validation.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use muster_cluster::tree::{self, IndexRange};
 use muster_cluster::{RankId, Step};

@@ -1,5 +1,5 @@
-//! Starts an all-reduce early, to overlap communication with the computation of a rank's last shard
-//! (a fixed slice of the global batch).
+//! Starts an all-reduce early, to overlap communication with the computation of a rank's last
+//! shard.
 //!
 //! That shard's gradient is processed in *stripes* (fixed-size ranges). As soon as a stripe is
 //! complete, it is added to the rank's other sums and sent. These are the same frames that the

@@ -1,8 +1,5 @@
 //! Tests of the all-reduce state machine without IO. They cover any number of ranks, shard
 //! assignment and arrival order, and every protocol violation.
-//!
-//! A world is the job's current process group. A shard is a fixed slice of the global batch. A
-//! rank's holdings are the shard ranges whose partial sums it has.
 
 mod large_worlds;
 

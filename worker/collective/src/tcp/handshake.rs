@@ -12,9 +12,6 @@
 //! | 3 | 0 |
 //! | 4..12, 12..20 | history, generation |
 //! | 20..24, 24..28, 28..32 | sender, receiver, world size |
-//!
-//! Worlds are numbered by generation. The history id increases each time a job is rolled back or
-//! resubmitted.
 
 use muster_cluster::{Generation, History, RankId};
 
@@ -119,8 +116,7 @@ impl Handshake {
         })
     }
 
-    /// Checks that the sender is in the same world (process group) as `membership` and is
-    /// addressing this rank.
+    /// Checks that the sender is in the same world as `membership` and is addressing this rank.
     pub(crate) fn validate(&self, membership: &Membership) -> Result<(), RejectReason> {
         match (self.history, self.generation).cmp(&(membership.history, membership.generation)) {
             std::cmp::Ordering::Less => return Err(RejectReason::Stale),

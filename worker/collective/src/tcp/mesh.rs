@@ -1,6 +1,5 @@
-//! Connects one rank to its peers in a world (the job's current process group). A single
-//! non-blocking loop accepts connections, reads pending handshakes and dials higher ranks, so none
-//! of these can block the others.
+//! Connects one rank to its peers in a world. A single non-blocking loop accepts connections, reads
+//! pending handshakes and dials higher ranks, so none of these can block the others.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::ErrorKind;

@@ -17,8 +17,7 @@ pub(super) struct Process {
     /// Messages queued until the process connects, starting with its latest assignment. `None` once
     /// the process has connected.
     pub(super) pending: Option<Vec<ToRank>>,
-    /// The addresses on which the process accepts connections from other ranks and from standbys
-    /// (processes that are waiting to join the job).
+    /// The addresses on which the process accepts connections from other ranks and from standbys.
     pub(super) ready: v1::Ready,
     pub(super) outbox: ReportOutbox,
     /// Checkpoint files written in the current history and not yet known to be committed.

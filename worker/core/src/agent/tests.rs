@@ -1,8 +1,6 @@
-//! Tests of how the agent tracks processes as they start, exit and move between worlds (a job's
-//! successive process groups).
+//! Tests of how the agent tracks processes as they start, exit and move between worlds.
 //!
-//! A generation is the number of a world. A standby is a process that is waiting to join a world,
-//! and has generation 0. A job's history is an id that increases at each rollback or resubmission.
+//! A standby is a process that is waiting to join a world, and has generation 0.
 
 mod adoption;
 mod streams;

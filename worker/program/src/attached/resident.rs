@@ -1,7 +1,7 @@
 //! The [`ResidentState`] interface of a program that keeps its state and gradients on its device.
 //!
 //! The shared memory then has the current state only on request, so the state is lost if the
-//! program is killed. A segment is one of 32 fixed slices of the optimizer state.
+//! program is killed.
 
 use std::io;
 use std::net::IpAddr;

@@ -1,6 +1,5 @@
 //! The segments of a program's sharded optimizer state: where they are in the state, and which of
-//! them this rank holds. A segment is one of 32 fixed slices of the optimizer state. It has a range
-//! in each of the optimizer's tensors that it covers.
+//! them this rank holds. A segment has a range in each of the optimizer's tensors that it covers.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,6 +1,4 @@
 //! Reads, updates, replaces and restores the state of an attached program in its shared memory.
-//!
-//! A segment is one of 32 fixed slices of a sharded optimizer state.
 
 use std::ops::Range;
 

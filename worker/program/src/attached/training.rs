@@ -1,9 +1,6 @@
 //! The [`Training`] interface of an attached program (a user's training script in a separate
 //! process): each operation of a rank becomes a call to the program, or an access to the shared
 //! memory.
-//!
-//! A shard is a fixed slice of the global batch. A contribution is the gradient and metrics of one
-//! shard. A job's identity is a fingerprint of the settings that affect its results.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

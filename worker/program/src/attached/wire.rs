@@ -52,8 +52,8 @@ pub(super) struct Hello {
     pub(super) version: u32,
     /// The name and shape of each state tensor, in order; parameters and buffers come first.
     pub(super) tensors: Vec<(String, Vec<usize>)>,
-    /// The number of tensors that are parameters or buffers. Each shard (a fixed slice of the
-    /// global batch) produces a gradient or a new value for these.
+    /// The number of tensors that are parameters or buffers. Each shard produces a gradient or a
+    /// new value for these.
     pub(super) num_of_model: usize,
     /// The upper limit on the number of steps, or at least 2^63 if it is unknown.
     pub(super) total_steps: u64,

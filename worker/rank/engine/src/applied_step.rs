@@ -14,7 +14,7 @@ use crate::partial_sums::ReducedVector;
 pub struct AppliedStep {
     /// The step number.
     pub step: u64,
-    /// The sum of the gradients of all shards (fixed slices of the global batch).
+    /// The sum of the gradients of all shards.
     pub vector: ReducedVector,
     /// The metadata of all shards, in shard order.
     pub metadata: Vec<ShardMetadata>,

@@ -1,7 +1,7 @@
-//! Step audits, which detect faulty hardware by computing the gradient of one shard (a fixed slice
-//! of the global batch) twice. This module chooses the shard and the rank that recomputes it, and
-//! finds the faulty ranks if the two results differ. Every rank reaches the same decision from the
-//! same inputs. The consequences for the job are decided elsewhere.
+//! Step audits, which detect faulty hardware by computing the gradient of one shard twice. This
+//! module chooses the shard and the rank that recomputes it, and finds the faulty ranks if the two
+//! results differ. Every rank reaches the same decision from the same inputs. The consequences for
+//! the job are decided elsewhere.
 
 use std::collections::BTreeMap;
 

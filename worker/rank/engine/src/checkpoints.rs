@@ -1,7 +1,5 @@
 //! Writes checkpoint files concurrently with training, one snapshot at a time. The final checkpoint
 //! of a run is retried until it succeeds, because it is the run's only output.
-//!
-//! A segment is one of 32 fixed slices of the training state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,9 +1,5 @@
 //! The state shared by a rank's tasks: the state machine, the coordinator's directives and the
 //! pending reports. The process owns this state and carries out the [`Effects`] of each change.
-//!
-//! A world is the job's current process group. Each new world has a higher generation number.
-//!
-//! The history id increases each time a job is rolled back or resubmitted.
 
 mod activity;
 mod handoff;

@@ -1,6 +1,5 @@
-//! The feed, a replication stream from a rank to its followers. A follower is a standby process
-//! that copies the training state before it joins the job. The rank sends a part of its state and
-//! then every later step. The follower's side is in [`crate::follower`].
+//! The feed, a replication stream from a rank to its followers. The rank sends a part of its state
+//! and then every later step. The follower's side is in [`crate::follower`].
 //!
 //! A follower fetches the state in parts from different ranks, and all parts must be from the same
 //! step. To arrange this, it sends each of those ranks a [`Ticket`] that requests one part. The

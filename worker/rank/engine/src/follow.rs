@@ -1,7 +1,5 @@
 //! The follower task, which keeps a standby process up to date by replicating the training state
 //! and steps of the running ranks. It carries out the decisions of [`crate::follower`].
-//!
-//! A standby is a process that is waiting to join the job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,8 +28,8 @@ struct FollowerTask<'a, P: Process> {
     parts: BTreeMap<ProcessId, (u64, ReceivedPart)>,
 }
 
-/// Follows the job until this process is assigned to a world (process group). Returns `None` if the
-/// process is ordered to exit.
+/// Follows the job until this process is assigned to a world. Returns `None` if the process is
+/// ordered to exit.
 pub(crate) async fn follow<P: Process>(
     training: &mut TrainingLoop<P>,
     process_id: ProcessId,

@@ -1,7 +1,7 @@
 //! The lifecycle of a rank, without IO, clocks or threads. A rank prepares, connects to the other
-//! ranks of its world (the job's current process group) and runs training steps with them. It also
-//! writes checkpoints, moves segments (slices of the sharded optimizer state) between ranks, and
-//! replicates the job's state while on standby.
+//! ranks of its world and runs training steps with them. It also writes checkpoints, moves segments
+//! (slices of the sharded optimizer state) between ranks, and replicates the job's state while on
+//! standby.
 //!
 //! The logic is sequential async code. A [`Process`] performs everything that it awaits: a real
 //! process uses threads, sockets and files, and a simulated one uses a virtual clock.
@@ -24,8 +24,6 @@
 //!   memory is short, it is released as soon as all ranks have confirmed their copies.
 //! - A rank removes a segment from its reports before it frees the segment.
 //! - A rank that holds a segment also holds that segment's parameters.
-//!
-//! A standby is a process that is waiting to join the job.
 
 pub mod applied_step;
 pub mod audit;

@@ -1,8 +1,5 @@
 //! A rank's lifecycle from its first assignment until it exits. After an optional standby phase,
-//! the rank trains in a sequence of worlds (process groups), keeping the same trainer throughout.
-//!
-//! A segment is one of 32 fixed slices of the training state. A standby is a process that is
-//! waiting to join the job. The history id increases each time a job is rolled back or resubmitted.
+//! the rank trains in a sequence of worlds, keeping the same trainer throughout.
 
 use std::sync::Arc;
 

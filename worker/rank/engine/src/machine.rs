@@ -2,8 +2,8 @@
 //! at each step boundary and which reports may be sent. It computes nothing and has no access to
 //! sockets, files or models.
 //!
-//! A world is the job's current process group, numbered by its generation. A rank's holdings are
-//! the training state and the partial results that it has for the current step.
+//! A rank's holdings are the training state and the partial results that it has for the current
+//! step.
 //!
 //! ```text
 //!            enter              begin_apply
@@ -19,9 +19,6 @@
 //!
 //! After closing a generation, a rank applies nothing from it, even if an operation completes. The
 //! holdings that it reported therefore stay valid until it enters a newer generation.
-//!
-//! A shard is a fixed slice of the global batch. A standby is a process that is waiting to join the
-//! job.
 
 mod closing;
 mod holdings;

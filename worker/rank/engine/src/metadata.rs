@@ -38,7 +38,7 @@ pub(crate) struct StepMetadata {
     pub(crate) audit: [Option<Hash>; 2],
     /// Requests from standby processes for parts of the training state.
     pub(crate) tickets: Vec<Ticket>,
-    /// The metadata of the shards (fixed slices of the global batch) that the rank contributes.
+    /// The metadata of the shards that the rank contributes.
     pub(crate) shards: Vec<ShardMetadata>,
 }
 

@@ -1,9 +1,6 @@
 //! Offers: the descriptions of available resources that ranks exchange before they partition a
 //! model among themselves. The planner's input is derived from the offers, which are encoded as
 //! little-endian 64-bit words.
-//!
-//! A shard is a fixed slice of the global batch. A segment is one of 32 fixed slices of the
-//! training state.
 
 use std::collections::{BTreeMap, BTreeSet};
 

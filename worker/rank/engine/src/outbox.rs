@@ -1,15 +1,13 @@
 //! The reports that a rank has sent and must resend if its worker daemon restarts. A worker keeps a
 //! similar outbox for a new coordinator.
-//!
-//! The history id increases each time a job is rolled back or resubmitted.
 
 use muster_proto::v1;
 use muster_worker_core::outbox::ReportOutbox;
 use v1::rank_report::Report;
 
 /// The reports that are still relevant. A rank's key identifies it in reports, and changes with
-/// each world (process group) that it joins. A checkpoint file is reported under the key that the
-/// rank had when it wrote the file. All other reports use the current key.
+/// each world that it joins. A checkpoint file is reported under the key that the rank had when it
+/// wrote the file. All other reports use the current key.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     ready: Option<Report>,

@@ -1,6 +1,6 @@
 //! The partial sums of a rank's gradients for the next step, stored on the host or on the model's
-//! device. Each shard (a fixed slice of the global batch) yields one gradient, and the gradients
-//! are summed in a fixed binary tree over the shards.
+//! device. Each shard yields one gradient, and the gradients are summed in a fixed binary tree over
+//! the shards.
 
 use std::sync::Arc;
 

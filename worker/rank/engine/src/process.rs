@@ -1,9 +1,6 @@
 //! The interface between a rank's engine and its process: time, threads, connections and files.
 //! Every operation that takes time is a future. In a real process, these futures block the thread
 //! and complete on the first poll. In a simulation, they complete according to the virtual clock.
-//!
-//! A shard is a fixed slice of the global batch. A standby is a process that is waiting to join the
-//! job.
 
 pub(crate) mod task;
 
@@ -35,7 +32,7 @@ pub use task::Task;
 
 /// A handle to a rank's process. Clones refer to the same process.
 pub trait Process: Clone {
-    /// The connections to the other ranks of a world (the job's current process group).
+    /// The connections to the other ranks of a world.
     type Links: Links;
     /// The type that establishes those connections.
     type Connector: Connector<Links = Self::Links>;

@@ -1,6 +1,6 @@
-//! The rendezvous of a new world (process group). The ranks connect, and the up-to-date ranks send
-//! the others the data that they are missing. The rendezvous runs concurrently with computing the
-//! rest of the step.
+//! The rendezvous of a new world. The ranks connect, and the up-to-date ranks send the others the
+//! data that they are missing. The rendezvous runs concurrently with computing the rest of the
+//! step.
 //!
 //! The messages between two ranks:
 //!

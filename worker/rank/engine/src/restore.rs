@@ -1,8 +1,5 @@
 //! Initializes a new trainer from a checkpoint or from initial values, or leaves it empty if
 //! another rank will send the state.
-//!
-//! A segment is one of 32 fixed slices of the training state. A standby is a process that is
-//! waiting to join the job.
 
 use std::sync::Arc;
 

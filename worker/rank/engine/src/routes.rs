@@ -10,8 +10,6 @@
 //! computed. One rank, the reducer, adds up the partial sums of a block and counts the block
 //! towards the norm. The reducer is the owner of the segment in which the block starts. A stage
 //! that computed all shards already has the total and does not receive it.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! Plans a rank's actions on segments, the fixed slices into which sharded optimizer state is
-//! divided. The plan says which segments to copy when a new world (process group) starts, which
-//! parameters to send, and when to release segments. This module moves no data. The caller runs the
-//! actions in order and stops at the first failure, which ends the world.
+//! divided. The plan says which segments to copy when a new world starts, which parameters to send,
+//! and when to release segments. This module moves no data. The caller runs the actions in order
+//! and stops at the first failure, which ends the world.
 //!
 //! ```text
 //! begin      = [release what is neither kept nor copied], the copies in the planned order,

@@ -1,5 +1,5 @@
-//! Reports the samples in shards (fixed slices of the global batch) that have repeatedly crashed
-//! ranks. The report is sent before the shards are computed, since this rank may crash on them too.
+//! Reports the samples in shards that have repeatedly crashed ranks. The report is sent before the
+//! shards are computed, since this rank may crash on them too.
 
 use muster_cluster::ids::{ShardId, Step};
 use muster_proto::{convert, v1};

@@ -1,7 +1,5 @@
-//! The state that a rank's main task keeps from one world (process group) to the next. Its methods
-//! are in `world`, `rendezvous`, `checkpoints` and `state_copy`.
-//!
-//! A shard is a fixed slice of the global batch.
+//! The state that a rank's main task keeps from one world to the next. Its methods are in `world`,
+//! `rendezvous`, `checkpoints` and `state_copy`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,6 @@
 //! The encoding of training state, applied steps and step records. It is used to bring joining
 //! ranks up to date (the rendezvous) and to replicate the state to standby processes. All numbers
 //! are little-endian, and each record is prefixed with its length as a u32.
-//!
-//! A standby is a process that is waiting to join the job.
 
 use muster_proto::v1;
 use muster_trainer::best::Score;

@@ -1,9 +1,5 @@
-//! A rank's main loop in one world (the job's current process group). It runs and times the steps,
-//! evaluations and checkpoints that the state machine requests. A contribution is the gradient of
-//! one shard (a fixed slice of the global batch).
-//!
-//! Worlds are numbered by generation. A segment is one of 32 fixed slices of the training state. A
-//! standby is a process that is waiting to join the job.
+//! A rank's main loop in one world. It runs and times the steps, evaluations and checkpoints that
+//! the state machine requests.
 
 mod agreement;
 pub(crate) mod arrangement;

@@ -1,5 +1,5 @@
-//! The connections between the ranks of a world (the job's current process group). Metadata and
-//! messages go through the hosts. Vectors use a device-to-device transport if one is available.
+//! The connections between the ranks of a world. Metadata and messages go through the hosts.
+//! Vectors use a device-to-device transport if one is available.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! The all-reduce of a step's gradients over direct device-to-device connections. Gradients are
-//! summed in a fixed binary tree over the shards (fixed slices of the global batch).
+//! summed in a fixed binary tree over the shards.
 
 use std::time::Duration;
 

@@ -1,7 +1,5 @@
 //! Tests of the feed server, which replicates a rank's state to followers (standby processes). The
 //! follower connects over the loopback interface.
-//!
-//! The history id increases each time a job is rolled back or resubmitted.
 
 use super::*;
 use std::io::Write as _;

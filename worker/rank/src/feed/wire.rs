@@ -1,5 +1,4 @@
-//! The wire protocol of the feed, a replication stream from a rank to a follower. A follower is a
-//! standby process that copies the training state before it joins the job.
+//! The wire protocol of the feed, a replication stream from a rank to a follower.
 //!
 //! The follower connects, and both sides prove that they know the job's secret token
 //! ([`muster_collective::tcp::channel`]). The handshake has the magic bytes `MSTRFEED`. Its body

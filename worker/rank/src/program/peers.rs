@@ -1,7 +1,5 @@
 //! The information that ranks exchange before they start their programs, and the environment that
 //! each rank derives from it.
-//!
-//! A world is the job's current process group.
 
 use std::fs::Permissions;
 use std::net::{IpAddr, SocketAddr};

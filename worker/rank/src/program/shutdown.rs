@@ -1,8 +1,6 @@
 //! Terminates a user's script. As under torchrun, a script with a signal handler receives the
 //! signal and has the job's shutdown timeout to exit. A script without one does not delay a
 //! restart.
-//!
-//! A world is the job's current process group.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

@@ -1,6 +1,5 @@
-//! Runs a user program in one world (the job's current process group). The ranks connect, and each
-//! starts a copy of the program. Rank 0 serves the key-value store through which the copies find
-//! each other.
+//! Runs a user program in one world. The ranks connect, and each starts a copy of the program. Rank
+//! 0 serves the key-value store through which the copies find each other.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;

@@ -1,8 +1,6 @@
 //! Builds and runs the job of `muster run`. Without `--shards`, the program starts as a torchrun
 //! script. If it then reports that it trains with `muster.Run`, that job is discarded, and the
 //! program starts again with the reported number of shards.
-//!
-//! A logical shard is a fixed slice of the global batch.
 
 use std::num::NonZero;
 use std::path::Path;

@@ -1,7 +1,5 @@
 //! Admission control for a multi-node run: the first node (node 0) decides whether another node may
 //! join, and assigns its node rank.
-//!
-//! A logical shard is a fixed slice of the global batch.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Checks that every device has at most one process, and that the ranks of a job's world (process
-//! group) get the kind of device that the job requests.
+//! Checks that every device has at most one process, and that the ranks of a job's world get the
+//! kind of device that the job requests.
 
 use std::collections::BTreeSet;
 

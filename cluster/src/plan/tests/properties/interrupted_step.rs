@@ -1,5 +1,5 @@
-//! Checks the recovery plan of a new world (process group) against arbitrary reports from the
-//! previous world's ranks.
+//! Checks the recovery plan of a new world against arbitrary reports from the previous world's
+//! ranks.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,8 @@ use crate::segments::Move;
 use crate::state::{CatchUp, RankRecovery, RecoveryPlan, World};
 use crate::tree::{self, IndexRange};
 
-/// Checks that the gradient of each logical shard (a fixed slice of the global batch) is used
-/// exactly once, and that each rank receives its state from a rank that has it.
+/// Checks that the gradient of each logical shard is used exactly once, and that each rank receives
+/// its state from a rank that has it.
 pub(super) fn check_recovery_plan(
     step: Step,
     reports: &[CloseReport],

@@ -1,5 +1,5 @@
-//! Checks which standbys (waiting processes) join a job's next world (process group) during a
-//! recovery, and generates their progress.
+//! Checks which standbys (waiting processes) join a job's next world during a recovery, and
+//! generates their progress.
 
 use std::collections::BTreeSet;
 

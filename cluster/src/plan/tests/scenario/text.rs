@@ -51,8 +51,7 @@ pub(super) fn describe_response(response: CommandResult) -> Option<String> {
     })
 }
 
-/// Formats a world (process group): its number, its first step, and each rank's logical shards
-/// (fixed slices of the global batch).
+/// Formats a world: its number, its first step, and each rank's logical shards.
 pub(super) fn describe(world: &World) -> String {
     let World {
         history,

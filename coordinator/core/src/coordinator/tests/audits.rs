@@ -1,5 +1,5 @@
-//! Tests in which ranks compute different results for the same logical shard (a fixed slice of the
-//! global batch). The faulty worker can be identified in one test, but not in the other.
+//! Tests in which ranks compute different results for the same logical shard. The faulty worker can
+//! be identified in one test, but not in the other.
 
 use super::*;
 

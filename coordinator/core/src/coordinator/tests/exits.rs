@@ -1,7 +1,7 @@
 //! Tests of the exit codes and reasons that are published when a rank fails, exits or pauses.
 //!
-//! After such an event, the ranks close their world (process group): they stop training and report
-//! their holdings, the parts of the training state that they have.
+//! After such an event, the ranks close their world: they stop training and report their holdings,
+//! the parts of the training state that they have.
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! Tests of machines that cannot run a job. Once it is certain that no machine can run the job, the
 //! job fails with a single message.
 //!
-//! The tests count the job's worlds (process groups) and standbys (replacement processes waiting to
-//! join) to see where the leader tries again.
+//! The tests count the job's worlds and standbys (replacement processes waiting to join) to see
+//! where the leader tries again.
 
 use super::*;
 

@@ -1,5 +1,5 @@
-//! Tests of reports that arrive after a job's world (process group) has been replaced, and of ranks
-//! that never become ready or stop responding.
+//! Tests of reports that arrive after a job's world has been replaced, and of ranks that never
+//! become ready or stop responding.
 //!
 //! Worlds are numbered by generation, from 1. A standby (a replacement process waiting to join) is
 //! assigned generation 0.

@@ -1,8 +1,7 @@
 //! Tests that missed heartbeats alone do not fail a job's ranks. The tests cover both a silent
 //! worker and a stalled coordinator.
 //!
-//! A failure replaces the job's world (process group), which increases its generation number. A
-//! standby is a replacement process that waits to join.
+//! A failure replaces the job's world, which increases its generation number.
 
 use super::*;
 

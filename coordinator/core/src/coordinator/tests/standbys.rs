@@ -1,6 +1,5 @@
-//! Tests of standbys. A standby is a process that follows the running ranks, replicating their
-//! state before it joins the job. The tests cover which processes a standby follows, when it joins,
-//! and how its status is shown.
+//! Tests of standbys. The tests cover which processes a standby follows, when it joins, and how its
+//! status is shown.
 
 use super::*;
 

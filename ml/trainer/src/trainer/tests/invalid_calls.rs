@@ -1,6 +1,6 @@
 //! Tests of invalid trainer calls, which must fail and leave the state unchanged.
 //!
-//! A valid step needs metadata for each shard (a fixed slice of the global batch), in shard order.
+//! A valid step needs metadata for each shard, in shard order.
 
 use super::*;
 

@@ -1,8 +1,7 @@
 //! Tests of steps with non-finite gradients. Such a step is rejected or skipped, and skipping keeps
 //! all ranks bitwise identical.
 //!
-//! Each shard (a fixed slice of the global batch) reports its first non-finite value in the
-//! metadata sent with its gradient.
+//! Each shard reports its first non-finite value in the metadata sent with its gradient.
 
 use super::*;
 use crate::clip;

@@ -1,8 +1,5 @@
 //! Tests of failing reductions over device memory: rank loss in every phase, revocation
 //! (cancellation), timeouts and device failures.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is a
-//! fixed slice of the global batch.
 
 use super::*;
 

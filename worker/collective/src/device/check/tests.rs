@@ -1,7 +1,5 @@
 //! Tests of the self-test itself, using fake devices. It must pass on healthy devices and locate an
 //! injected error.
-//!
-//! A world is a process group, numbered by its generation.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Mutex;

@@ -1,9 +1,6 @@
 //! Property tests for all-reduce schedules. Each element must reach exactly one *owner*, the rank
 //! that sums it. Sender and receiver must agree on each transfer, and the additions must follow the
 //! fixed reduction tree.
-//!
-//! A world is the job's current process group. A shard is a fixed slice of the global batch. A
-//! rank's holdings are the shard ranges whose partial sums it has.
 
 use proptest::prelude::*;
 

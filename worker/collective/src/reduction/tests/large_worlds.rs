@@ -1,5 +1,5 @@
-//! Tests of the all-reduce in worlds (process groups) whose topology has several levels, so that
-//! ranks forward frames. A bundle is a frame with the metadata of several ranks.
+//! Tests of the all-reduce in worlds whose topology has several levels, so that ranks forward
+//! frames. A bundle is a frame with the metadata of several ranks.
 
 use super::*;
 

@@ -1,8 +1,6 @@
 //! Tests of the reports that the agent resends after it reconnects to the coordinator.
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number. A rank sends a
-//! `Closed` report when it stops training in its world. A job's history is an id that increases at
-//! each rollback or resubmission.
+//! A rank sends a `Closed` report when it stops training in its world.
 
 use super::*;
 

@@ -17,7 +17,7 @@ pub enum ActivityKind {
     Idle,
     /// Connecting to the other ranks and transferring missing state.
     Connecting,
-    /// Computing the gradient of a shard (a fixed slice of the global batch).
+    /// Computing the gradient of a shard.
     Computing(u32),
     /// Reducing with the other ranks.
     Reducing,

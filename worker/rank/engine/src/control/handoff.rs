@@ -1,8 +1,6 @@
 //! The handoff between a rank's main task and its rendezvous task, which connects to the other
 //! ranks of a new process group. The rendezvous task asks the main task for the parts of the
 //! training state that other ranks need. When it finishes, it hands over the connections.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes.
 
 use std::ops::Range;
 

@@ -1,5 +1,5 @@
 //! The mailbox of a standby process, which follows (replicates) running ranks until it joins their
-//! world (process group). It holds coordinator directives and events from the followed processes.
+//! world. It holds coordinator directives and events from the followed processes.
 
 use std::collections::VecDeque;
 

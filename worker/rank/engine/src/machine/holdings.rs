@@ -9,8 +9,7 @@ use muster_proto::{convert, v1};
 pub(super) struct Holdings {
     /// The number of applied steps, or `None` while there is no state.
     pub(super) step: Option<u64>,
-    /// The shards (fixed slices of the global batch) of the step that this rank has computed or is
-    /// computing.
+    /// The shards of the step that this rank has computed or is computing.
     shards: Vec<IndexRange>,
     /// Whether the rank has the previous step's all-reduced gradient vector.
     pub(super) has_reduced_vector: bool,

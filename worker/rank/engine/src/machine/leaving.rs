@@ -1,6 +1,5 @@
-//! The rules that let a rank leave its world (the job's current process group) without losing a
-//! step. All ranks reach the same decision, because it is based on metadata that they exchange in
-//! each step.
+//! The rules that let a rank leave its world without losing a step. All ranks reach the same
+//! decision, because it is based on metadata that they exchange in each step.
 
 use super::{Phase, RankMachine};
 

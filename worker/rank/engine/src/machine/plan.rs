@@ -1,4 +1,4 @@
-//! The settings that a rank receives for its job and for each world (process group) that it joins.
+//! The settings that a rank receives for its job and for each world that it joins.
 
 /// The settings of a job that are the same in all of its worlds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,5 @@
 //! Tests of a rank's state machine: the order of its actions, the conditions for its reports, and
-//! what it may do after its world (process group) is closed.
-//!
-//! A shard is a fixed slice of the global batch. A rank's holdings are the training state and
-//! partial results that it has.
+//! what it may do after its world is closed.
 
 mod reports;
 mod state_transfer;

@@ -1,7 +1,5 @@
 //! The state transfer that brings joining ranks up to date when a new process group connects. See
 //! [`super`] for the message format.
-//!
-//! The generation is a number that increases whenever a job's set of ranks changes.
 
 use muster_cluster::ids::RankId;
 use muster_cluster::state::CatchUp;

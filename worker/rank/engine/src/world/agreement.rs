@@ -8,8 +8,6 @@
 //! One rank may stop all ranks, but only if its state is the same as theirs. A different state
 //! means that the rank has already reacted to the stop by itself, as a framework's trainer does,
 //! and the job fails.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use muster_trainer::{EarlyEnd, StopVote};
 

@@ -1,9 +1,6 @@
 //! Agreement on an arrangement, the parallel layout of a partitioned model (ADR 25). The ranks of a
-//! world (process group) exchange offers, which describe their resources, and take any missing
-//! measurements. Each rank then runs the planner on the same input.
-//!
-//! A shard is a fixed slice of the global batch. A segment is one of 32 fixed slices of the
-//! training state.
+//! world exchange offers, which describe their resources, and take any missing measurements. Each
+//! rank then runs the planner on the same input.
 
 use std::cmp::Reverse;
 

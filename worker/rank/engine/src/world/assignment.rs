@@ -1,8 +1,7 @@
-//! Validates an assignment from the coordinator and converts it into this rank's plan for a world
-//! (process group).
+//! Validates an assignment from the coordinator and converts it into this rank's plan for a world.
 //!
-//! A shard is a fixed slice of the global batch. If the optimizer state is sharded across ranks
-//! (ZeRO-style), each of its 32 fixed slices is called a segment.
+//! If the optimizer state is sharded across ranks (ZeRO-style), each of its 32 fixed slices is
+//! called a segment.
 
 use std::time::Duration;
 

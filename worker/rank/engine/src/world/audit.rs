@@ -4,8 +4,6 @@
 //!
 //! If a rank is faulty, the process group is closed with a report that names it. That rank's
 //! gradients are discarded, and the next process group recomputes them.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use muster_cluster::ids::ShardId;
 use muster_trainer::Vector;

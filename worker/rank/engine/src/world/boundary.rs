@@ -1,7 +1,4 @@
 //! The actions between steps: evaluation, checkpointing and finishing the job.
-//!
-//! A world is the job's current process group. A segment is one of 32 fixed slices of the training
-//! state.
 
 use std::collections::BTreeMap;
 

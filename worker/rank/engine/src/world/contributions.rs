@@ -1,5 +1,4 @@
-//! Computes a rank's contributions to a step. A contribution is the gradient and metrics of one
-//! shard (a fixed slice of the global batch).
+//! Computes a rank's contributions to a step.
 
 use std::ops::Range;
 

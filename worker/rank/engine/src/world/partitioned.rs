@@ -1,12 +1,10 @@
 //! Runs the steps and evaluations of a partitioned model, up to but excluding the optimizer update.
 //!
-//! Each rank is assigned a workload: a range of layers and a range of shards (fixed slices of the
-//! global batch). It computes its workload either with sharded parameters (`sharded`) or as a
-//! pipeline stage (`staged`). It ends up with the gradient sums for its segments, the slices of the
-//! optimizer state that it holds.
+//! Each rank is assigned a workload: a range of layers and a range of shards. It computes its
+//! workload either with sharded parameters (`sharded`) or as a pipeline stage (`staged`). It ends
+//! up with the gradient sums for its segments, the slices of the optimizer state that it holds.
 //!
-//! A world is the job's current process group. An arrangement is a parallel layout: the layers and
-//! shards that each rank computes.
+//! An arrangement is a parallel layout: the layers and shards that each rank computes.
 
 mod delivery;
 mod sharded;

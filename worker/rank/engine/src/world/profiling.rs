@@ -1,7 +1,5 @@
 //! Profiles the model's sections (groups of layers) and the network links. The ranks of a
 //! partitioned model use the results to choose a parallel layout.
-//!
-//! A world is the job's current process group.
 
 use std::time::Duration;
 

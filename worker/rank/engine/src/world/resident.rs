@@ -3,8 +3,6 @@
 //! The programs all-reduce their gradients among themselves, and the ranks then exchange only the
 //! step's metadata. That exchange commits the step: a rank enters it after its program has the
 //! complete result, so a rank that misses the commit can still apply the step in the next world.
-//!
-//! A world is the job's current set of ranks. A shard is a fixed slice of the global batch.
 
 use std::time::Duration;
 

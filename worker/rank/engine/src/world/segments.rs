@@ -1,6 +1,5 @@
 //! Carries out the actions planned in [`crate::segments`]. Moves segments (slices of the optimizer
-//! state) between ranks when a new world (process group) starts, and exchanges parameters after
-//! each update.
+//! state) between ranks when a new world starts, and exchanges parameters after each update.
 //!
 //! ```text
 //! move    = the segment's values, then its parameters, each as a vector from sender to receiver;

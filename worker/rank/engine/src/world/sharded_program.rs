@@ -3,9 +3,6 @@
 //! The program's code after `optimizer.step()` expects all parameters to be updated, so the program
 //! pauses there until it has gathered them. The step already counts as applied. If a rank fails,
 //! the next world repeats the gather from the remaining holders, and the update continues.
-//!
-//! A world is the job's current set of ranks. A segment is one of 32 fixed slices of the optimizer
-//! state.
 
 use muster_cluster::ids::RankId;
 use muster_trainer::resident::GroupOperation;

@@ -1,7 +1,5 @@
 //! Point-to-point transfers between the ranks of a partitioned model. They carry parameters, or any
 //! other values whose layout is known to both ends.
-//!
-//! A segment is one of 32 fixed slices of the training state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;

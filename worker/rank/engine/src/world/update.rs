@@ -1,6 +1,4 @@
 //! Changes a rank's state: applies a step, or the data that another rank has sent.
-//!
-//! A standby is a process that is waiting to join the job.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,5 @@
 //! Tests of the feed protocol, which replicates a rank's state to standby processes. They use
 //! recorded bytes and invalid input.
-//!
-//! A standby is a process that is waiting to join the job.
 
 use super::*;
 use muster_proto::v1;

@@ -1,6 +1,5 @@
 //! Tests of a process that receives training state and steps from other ranks. They also check its
-//! holdings, the state and partial results that it reports when its world (process group) is
-//! closed.
+//! holdings, the state and partial results that it reports when its world is closed.
 
 use super::*;
 

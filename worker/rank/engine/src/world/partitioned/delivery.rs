@@ -1,7 +1,5 @@
 //! Delivers the gradient sums of pipeline stages to the ranks that hold the matching segments
 //! (slices) of the optimizer state. [`crate::routes`] plans the transfers.
-//!
-//! A shard is a fixed slice of the global batch.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,6 +1,5 @@
 //! Sharded parameters (as in ZeRO-3). The model is divided into sections (groups of layers). Every
-//! rank runs its shards (fixed slices of the global batch) through all sections, and gathers the
-//! parameters of one section at a time.
+//! rank runs its shards through all sections, and gathers the parameters of one section at a time.
 //!
 //! ```text
 //! step = forward through each section (gather, compute), then backward (gather, compute, sum)

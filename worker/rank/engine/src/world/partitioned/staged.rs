@@ -1,6 +1,6 @@
 //! Pipeline parallelism. A stage holds the parameters of its sections (groups of layers) for a
-//! whole step, and runs shards (fixed slices of the global batch) as micro-batches in the order
-//! given by [`partition::order`]. A stage holds only copies and data that can be recomputed.
+//! whole step, and runs shards as micro-batches in the order given by [`partition::order`]. A stage
+//! holds only copies and data that can be recomputed.
 
 use std::collections::BTreeMap;
 
