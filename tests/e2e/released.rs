@@ -57,23 +57,25 @@ fn strings(array: &Value) -> impl Iterator<Item = &str> {
 #[test]
 fn every_command_and_flag_is_still_accepted() {
     let sandbox = Sandbox::new(BINARY);
+    // Most flags are in several releases, and each check starts a process.
+    let mut recorded_flags = BTreeSet::new();
     for recording in recordings() {
         let recorded = json(&recording.join("commands.json"));
         for (command, flags) in recorded["commands"].as_object().unwrap() {
-            for flag in strings(flags) {
-                let mut muster = sandbox.muster();
-                muster.args(command.split_whitespace());
-                // `--help` keeps the command from running.
-                let output = muster.args([flag, "--help"]).output().unwrap();
-                let output_text = [output.stdout, output.stderr].concat();
-                let output_text = String::from_utf8(output_text).unwrap();
-                let error_messages = ["unexpected argument", "unrecognized subcommand"];
-                let is_refused = error_messages
-                    .iter()
-                    .any(|fragments| output_text.contains(fragments));
-                assert!(!is_refused, "muster {command} {flag}: {output_text}");
-            }
+            recorded_flags.extend(strings(flags).map(|flag| (command.clone(), flag.to_owned())));
         }
+    }
+    for (command, flag) in recorded_flags {
+        let mut muster = sandbox.muster();
+        muster.args(command.split_whitespace());
+        // `--help` keeps the command from running.
+        let output = muster.args([&flag, "--help"]).output().unwrap();
+        let output_text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        let error_messages = ["unexpected argument", "unrecognized subcommand"];
+        let is_refused = error_messages
+            .iter()
+            .any(|fragments| output_text.contains(fragments));
+        assert!(!is_refused, "muster {command} {flag}: {output_text}");
     }
 }
 

@@ -101,7 +101,9 @@ fn check_detected(bugs: &[(PlantedBug, &str)]) {
         let size = bug.needs_segments().then_some(1);
         // Few seeds trigger these bugs. The search starts at a known one, to save time.
         let first = match bug {
-            PlantedBug::IgnoreGeneration => 193,
+            PlantedBug::IgnoreGeneration => 45,
+            PlantedBug::IgnoreHistory => 17,
+            PlantedBug::DiscardPartialSums => 77,
             PlantedBug::ReleaseSegmentsEarly => 29,
             _ => 0,
         };

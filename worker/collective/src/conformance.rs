@@ -328,9 +328,8 @@ fn ranks_may_be_one_operation_apart(driver: Driver) {
         let rank = u64::from(group.membership().rank.0);
         for step in 0..120u64 {
             // A different rank is delayed at each step, so that the others run ahead of it.
-            for _ in 0..(step * 7 + rank * 5) % 11 * 20 {
-                thread::yield_now();
-            }
+            let delay_us = (step * 7 + rank * 5) % 11 * 200;
+            thread::sleep(Duration::from_micros(delay_us));
             let expected = &sums[step as usize % sums.len()];
             let operation = operation(&group, step, 5, expected.len());
             let reduced = group
