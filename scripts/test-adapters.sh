@@ -69,7 +69,8 @@ for versions in ${sets:-newest oldest}; do
     folder=$target/adapters/$versions
     if [ "$versions" = newest ]; then packages="$newest $shared"; else packages="$oldest $shared"; fi
     if [ "$mode" = --quick ] && ! is_installed; then
-        echo "SKIPPED: the $versions frameworks are not installed; --install-only installs them with micromamba"
+        echo "SKIPPED: the $versions frameworks are not installed; --install-only installs them with micromamba" |
+            tee -a "${SKIPPED_SUITES:-/dev/null}"
         continue
     fi
     is_installed || install

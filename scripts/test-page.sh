@@ -10,7 +10,7 @@ if [ -z "$CHROMIUM" ] && [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; th
     CHROMIUM=$(command -v chromium || true)
 fi
 if [ -z "$CHROMIUM" ] || ! command -v npm >/dev/null; then
-    echo "SKIPPED: this needs Chromium and Node.js"
+    echo "SKIPPED: the dashboard's tests need Chromium and Node.js" | tee -a "${SKIPPED_SUITES:-/dev/null}"
     exit
 fi
 npm install --silent --no-audit --no-fund --no-package-lock

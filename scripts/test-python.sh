@@ -6,6 +6,11 @@ set -eu
 cd "$(dirname "$0")/.."
 
 tools=${CARGO_TARGET_DIR:-$PWD/target}/python
+install="sh scripts/test-python.sh --install-only installs it"
+
+skip() {
+    echo "SKIPPED: $1" | tee -a "${SKIPPED_SUITES:-/dev/null}"
+}
 
 find_python() {
     for python in "${PYTHON:-python3}" /usr/bin/python3; do
@@ -30,11 +35,11 @@ if [ "${1:-}" = --install-only ]; then
 fi
 if [ -x "$tools/bin/ruff" ]; then
     "$tools/bin/ruff" check --no-cache --config python/pyproject.toml --extend-exclude examples/gpt2 \
-        python benches examples tests/gpu/jobs tests/kubernetes worker/program/src/snapshot
+        python benches examples scripts/test-summary.py tests/gpu/jobs tests/kubernetes worker/program/src/snapshot
     "$tools/bin/ruff" format --no-cache --config python/pyproject.toml --check --extend-exclude examples/gpt2 \
-        python benches examples tests/gpu/jobs tests/kubernetes worker/program/src/snapshot
+        python benches examples scripts/test-summary.py tests/gpu/jobs tests/kubernetes worker/program/src/snapshot
 else
-    echo "SKIPPED: the linter is not there; --install-only fetches it"
+    skip "ruff is not installed; $install"
 fi
 if [ -d "$tools-mypy" ]; then
     # Third-party types are ignored, so that the result does not depend on the installed version of torch.
@@ -42,12 +47,12 @@ if [ -d "$tools-mypy" ]; then
         --cache-dir "$tools-mypy/cache" --explicit-package-bases --exclude examples/gpt2/ \
         --no-site-packages --ignore-missing-imports --allow-subclassing-any --allow-untyped-decorators \
         --no-warn-return-any --no-warn-unused-ignores python/muster benches/kill_curve.py benches/buckets.py \
-        worker/program/src/snapshot/sitecustomize.py examples tests/kubernetes
+        worker/program/src/snapshot/sitecustomize.py scripts/test-summary.py examples tests/kubernetes
 else
-    echo "SKIPPED: mypy is not installed; run this script with --install-only"
+    skip "mypy is not installed; $install"
 fi
 if ! find_python; then
-    echo "SKIPPED: no Python here has torch; PYTHON=... names one"
+    skip "the Python tests need an interpreter with torch; PYTHON=... names one"
     exit
 fi
 if [ -z "${MUSTER:-}" ]; then
@@ -56,6 +61,6 @@ if [ -z "${MUSTER:-}" ]; then
 fi
 export MUSTER
 PATH=$PATH:$tools-uv/bin
-command -v uv >/dev/null || echo "SKIPPED: the tests of program.requirements need uv; run this script with --install-only"
+command -v uv >/dev/null || skip "the tests of program.requirements need uv; $install"
 cd python
 OMP_NUM_THREADS=1 PYTHONPATH=.:$tools "$python" -m unittest discover --start-directory tests

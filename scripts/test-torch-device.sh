@@ -14,7 +14,8 @@ tests=discover
 case ${1:-} in
 --quick)
     if [ ! -f "$target/adapters/newest/packages" ]; then
-        echo "SKIPPED: torch 2 is not installed; sh scripts/test-adapters.sh --install-only newest installs it"
+        echo "SKIPPED: torch 2 is not installed; sh scripts/test-adapters.sh --install-only newest installs it" |
+            tee -a "${SKIPPED_SUITES:-/dev/null}"
         exit
     fi
     tests="

@@ -1,0 +1,46 @@
+//! Checks `tests/e2e/selection.txt`, the end-to-end tests that `scripts/test.sh` runs by default.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+use std::path::Path;
+
+/// Modules that need a Cargo feature, and so cannot be selected.
+const OPTIONAL_MODULES: [&str; 1] = ["devices"];
+
+fn read(file: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("e2e").join(file);
+    std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+fn selection() -> Vec<String> {
+    let list = read("selection.txt");
+    let names = list.lines().filter(|line| !line.starts_with('#'));
+    names.map(str::to_owned).collect()
+}
+
+#[test]
+fn selected_tests_exist() {
+    for name in selection() {
+        let (module, function) = name.rsplit_once("::").unwrap();
+        let source = read(&format!("{}.rs", module.replace("::", "/")));
+        assert!(
+            source.contains(&format!("fn {function}()")),
+            "{name} is not a test; update tests/e2e/selection.txt"
+        );
+    }
+}
+
+#[test]
+fn every_module_has_a_selected_test() {
+    let (main, selection) = (read("main.rs"), selection());
+    let modules = main
+        .lines()
+        .filter_map(|line| Some(line.strip_prefix("mod ")?.split_once(';')?.0));
+    for module in modules.filter(|module| !OPTIONAL_MODULES.contains(module)) {
+        let prefix = format!("{module}::");
+        assert!(
+            selection.iter().any(|name| name.starts_with(&prefix)),
+            "add a short test of `{module}` to tests/e2e/selection.txt"
+        );
+    }
+}
