@@ -36,54 +36,10 @@ pub struct KernelResult {
 pub fn check(device: &Device, num_elements: usize) -> Vec<KernelResult> {
     let len = num_elements.max(1);
     let layout = layout(len);
-    let parameters = values(len, 1);
     let grad_sums = values(len, 2);
+    let mut results = check_optimizers(device, &layout, &grad_sums);
     let device_grad_sums = to_device(grad_sums.clone(), device);
     let groups = Groups::new(&layout, device);
-    let mut results = Vec::new();
-    let rmsprop = |momentum| RmsProp {
-        alpha: 0.99,
-        epsilon: 1e-8,
-        momentum,
-    };
-    let lion = Lion {
-        beta1: 0.9,
-        beta2: 0.99,
-    };
-    let rules: [(&str, Arc<dyn Rule>); 6] = [
-        ("sgd update", Arc::new(Sgd { momentum: 0.0 })),
-        ("sgd update with momentum", Arc::new(Sgd { momentum: 0.9 })),
-        ("adamw update", Arc::new(AdamW(Moments::default()))),
-        ("rmsprop update", Arc::new(rmsprop(0.0))),
-        ("rmsprop update with momentum", Arc::new(rmsprop(0.9))),
-        ("lion update", Arc::new(lion)),
-    ];
-    for (name, rule) in rules {
-        let spec = OptimizerSpec {
-            rule,
-            learning_rate: 0.003,
-            weight_decay: 0.01,
-        };
-        let mut host_optimizer = Optimizer::new(&spec, &layout);
-        let mut expected = parameters.clone();
-        let mut device_optimizer = DeviceOptimizer::new(&spec, &layout, device);
-        let mut actual = to_device(parameters.clone(), device);
-        let mut step = 0;
-        results.push(run_timed(name, || {
-            step += 1;
-            let mut gradient: Vec<f32> = grad_sums.iter().map(|sum| sum / 3.0).collect();
-            clip::scale(&layout, &mut gradient, 0..len, 0.25);
-            host_optimizer.step(&mut expected, &gradient, 0.003, step);
-            let start = Instant::now();
-            actual =
-                device_optimizer.step(&actual, &device_grad_sums, 3.0, Some(0.25), 0.003, step)?;
-            let actual = to_host(&actual)?;
-            let time = start.elapsed();
-            let is_identical = bits(&actual) == bits(&expected)
-                && device_optimizer.state()? == *host_optimizer.state();
-            Ok((is_identical, time))
-        }));
-    }
     results.push(run_timed("norm and NaN check", || {
         let start = Instant::now();
         let actual = vector_stats(&device_grad_sums, &groups, 3.0)?;
@@ -138,6 +94,58 @@ pub fn check(device: &Device, num_elements: usize) -> Vec<KernelResult> {
             time,
         ))
     }));
+    results
+}
+
+/// Compares the update of each optimizer.
+fn check_optimizers(device: &Device, layout: &Layout, grad_sums: &[f32]) -> Vec<KernelResult> {
+    let len = grad_sums.len();
+    let parameters = values(len, 1);
+    let device_grad_sums = to_device(grad_sums.to_vec(), device);
+    let mut results = Vec::new();
+    let rmsprop = |momentum| RmsProp {
+        alpha: 0.99,
+        epsilon: 1e-8,
+        momentum,
+    };
+    let lion = Lion {
+        beta1: 0.9,
+        beta2: 0.99,
+    };
+    let rules: [(&str, Arc<dyn Rule>); 6] = [
+        ("sgd update", Arc::new(Sgd { momentum: 0.0 })),
+        ("sgd update with momentum", Arc::new(Sgd { momentum: 0.9 })),
+        ("adamw update", Arc::new(AdamW(Moments::default()))),
+        ("rmsprop update", Arc::new(rmsprop(0.0))),
+        ("rmsprop update with momentum", Arc::new(rmsprop(0.9))),
+        ("lion update", Arc::new(lion)),
+    ];
+    for (name, rule) in rules {
+        let spec = OptimizerSpec {
+            rule,
+            learning_rate: 0.003,
+            weight_decay: 0.01,
+        };
+        let mut host_optimizer = Optimizer::new(&spec, layout);
+        let mut expected = parameters.clone();
+        let mut device_optimizer = DeviceOptimizer::new(&spec, layout, device);
+        let mut actual = to_device(parameters.clone(), device);
+        let mut step = 0;
+        results.push(run_timed(name, || {
+            step += 1;
+            let mut gradient: Vec<f32> = grad_sums.iter().map(|sum| sum / 3.0).collect();
+            clip::scale(layout, &mut gradient, 0..len, 0.25);
+            host_optimizer.step(&mut expected, &gradient, 0.003, step);
+            let start = Instant::now();
+            actual =
+                device_optimizer.step(&actual, &device_grad_sums, 3.0, Some(0.25), 0.003, step)?;
+            let actual = to_host(&actual)?;
+            let time = start.elapsed();
+            let is_identical = bits(&actual) == bits(&expected)
+                && device_optimizer.state()? == *host_optimizer.state();
+            Ok((is_identical, time))
+        }));
+    }
     results
 }
 
