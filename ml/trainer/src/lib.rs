@@ -8,7 +8,8 @@
 //! 3. [`trainer`]: a job's training state and the training step. For a partitioned model,
 //!    [`shard_pass`] runs one shard (a fixed slice of the global batch) through some of the layers.
 //!    [`sums`] holds a rank's part of the gradient sum, and [`parameter_hash`] hashes all
-//!    parameters. [`resident`]: the interface to programs that keep their state on a device.
+//!    parameters. [`training`]: a rank's interface to a trainer or a program. [`resident`]: the
+//!    interface to programs that keep their state on a device.
 //! 4. [`data`]: the samples, in the order defined by [`permutation`].
 //! 5. [`optimizers`], [`optimizer`], [`clip`] and [`schedule`]: optimizers, gradient clipping and
 //!    learning rate schedules. [`recipe`]: the job settings that configure them.
@@ -81,7 +82,9 @@ pub use optimizer::Optimizer;
 pub use shared_values::SharedValues;
 pub use trace::{DuplicateSample, Replay};
 pub use trainer::{Error, Progress, SectionProfile, Snapshot, StepReport, Trainer};
-pub use training::{ProgramFingerprint, Training};
+pub use training::{
+    Evaluation, Partitionable, Program, ProgramFingerprint, ShardedState, Training,
+};
 pub use vector::{DeviceError, Vector, View};
 
 /// Deprecated name of [`FlatParams`].

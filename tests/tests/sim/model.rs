@@ -18,8 +18,9 @@ use muster_trainer::sequential::{PartHook, SequentialModel};
 use muster_trainer::shard_pass::ShardSamples;
 use muster_trainer::sums::SegmentSums;
 use muster_trainer::{
-    Batch, Dataset, DeviceError, Error, Metrics, Progress, SectionProfile, ShardId, ShardMetadata,
-    SharedValues, Snapshot, Step, StepReport, Trainer, Training, Vector, View, schedule,
+    Batch, Dataset, DeviceError, Error, Evaluation, Partitionable, Progress, SectionProfile,
+    ShardId, ShardMetadata, ShardedState, SharedValues, Snapshot, Step, StepReport, Trainer,
+    Training, Vector, View, schedule,
 };
 
 use super::hash_model::{HashModel, NUM_ELEMENTS};
@@ -298,26 +299,13 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
     delegate! {
         fn step() -> Step;
         fn total_steps() -> u64;
-        fn sample_hash() -> String;
         fn progress() -> Progress;
         fn num_elements() -> usize;
         fn rows(step: Step, shard: ShardId) -> Vec<u64>;
-        fn num_eval_chunks() -> u32;
-        fn tracks_best() -> bool;
-        fn best_status() -> BestStatus;
         fn num_state_values() -> usize;
         fn values(range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError>;
         fn parameter_hash() -> Result<String, DeviceError>;
         fn optimizer_hash() -> Result<Option<String>, DeviceError>;
-        fn held_segments() -> Vec<u32>;
-        fn segment(segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError>;
-        fn segment_digest(segment: u32) -> Result<Option<[u8; 32]>, DeviceError>;
-        fn num_segment_values(segment: u32) -> usize;
-        fn num_parameters(segment: u32) -> usize;
-        fn parameters(segment: u32) -> Result<Cow<'_, [f32]>, DeviceError>;
-        fn as_sequential() -> Result<&dyn SequentialModel, Error>;
-        fn sizes() -> Result<Model, Error>;
-        fn validation_chunk(chunk: u32) -> Result<Batch, Error>;
     }
 
     fn identity(&self) -> &str {
@@ -329,12 +317,7 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         Duration::ZERO
     }
 
-    fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardMetadata, Error> {
-        self.check_parameters("computes");
-        self.trainer.contribute(shard, out)
-    }
-
-    fn contribute_with_hook(
+    fn contribute(
         &mut self,
         shard: ShardId,
         out: &mut Vector,
@@ -361,6 +344,124 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         Ok(())
     }
 
+    fn load_state(&mut self, progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error> {
+        self.trainer.load_state(progress, parts)?;
+        self.check_held_state();
+        self.notify(Change::Received);
+        Ok(())
+    }
+
+    fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
+        self.trainer.restore(files, identity)?;
+        self.check_held_state();
+        self.check_parameters("starts");
+        self.notify(Change::Received);
+        Ok(())
+    }
+
+    fn snapshot(&self) -> Result<Snapshot, DeviceError> {
+        self.check_parameters("writes a checkpoint");
+        self.trainer.snapshot()
+    }
+
+    fn as_sharded(&self) -> Option<&dyn ShardedState> {
+        Some(self)
+    }
+
+    fn as_sharded_mut(&mut self) -> Option<&mut dyn ShardedState> {
+        Some(self)
+    }
+
+    fn as_partitionable(&self) -> Option<&dyn Partitionable> {
+        Some(self)
+    }
+
+    fn as_partitionable_mut(&mut self) -> Option<&mut dyn Partitionable> {
+        Some(self)
+    }
+}
+
+impl<T: Fn(u64, Change)> Evaluation for CheckedTrainer<T> {
+    delegate! {
+        fn num_eval_chunks() -> u32;
+        fn tracks_best() -> bool;
+        fn best_status() -> BestStatus;
+    }
+
+    fn chunk_metadata(&mut self, chunk: u32) -> Result<ShardMetadata, Error> {
+        self.check_parameters("evaluates");
+        self.trainer.chunk_metadata(chunk)
+    }
+
+    fn combine_chunks(
+        &mut self,
+        metadata: &[ShardMetadata],
+    ) -> Result<BTreeMap<String, f64>, Error> {
+        Ok(ShardMetadata::means(metadata))
+    }
+
+    fn on_evaluation(&mut self, _: &BTreeMap<String, f64>) -> Result<(), Error> {
+        self.trainer
+            .on_evaluation(&scripted_evaluation(self.trainer.step()))
+    }
+}
+
+impl<T: Fn(u64, Change)> ShardedState for CheckedTrainer<T> {
+    delegate! {
+        fn held_segments() -> Vec<u32>;
+        fn num_segment_values(segment: u32) -> usize;
+        fn segment(segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError>;
+    }
+
+    fn retain_segments(&mut self, retained: &BTreeSet<u32>) {
+        self.trainer.retain_segments(retained);
+        self.notify(Change::SegmentsChanged(
+            self.trainer.held_segments().into_iter().collect(),
+        ));
+    }
+
+    fn insert_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error> {
+        self.last_received = Some(segment);
+        self.trainer.insert_segment(segment, values)?;
+        self.notify(Change::SegmentsChanged(
+            self.trainer.held_segments().into_iter().collect(),
+        ));
+        Ok(())
+    }
+}
+
+impl<T: Fn(u64, Change)> Partitionable for CheckedTrainer<T> {
+    delegate! {
+        fn num_parameters(segment: u32) -> usize;
+        fn parameters(segment: u32) -> Result<Cow<'_, [f32]>, DeviceError>;
+        fn segment_digest(segment: u32) -> Result<Option<[u8; 32]>, DeviceError>;
+        fn as_sequential() -> Result<&dyn SequentialModel, Error>;
+        fn sizes() -> Result<Model, Error>;
+        fn validation_chunk(chunk: u32) -> Result<Batch, Error>;
+    }
+
+    fn set_parameters(&mut self, segment: u32, values: &[f32]) {
+        if self.last_received.take() != Some(segment) || !self.drops_parameters {
+            self.trainer.set_parameters(segment, values);
+        }
+    }
+
+    fn set_progress(&mut self, progress: Progress) {
+        self.trainer.set_progress(progress);
+        self.notify(Change::Received);
+    }
+
+    fn partial_snapshot(
+        &self,
+        with_parameters: bool,
+        segments: &BTreeSet<u32>,
+    ) -> Result<Snapshot, DeviceError> {
+        if with_parameters {
+            self.check_parameters("writes a checkpoint");
+        }
+        self.trainer.partial_snapshot(with_parameters, segments)
+    }
+
     fn profile_sections(&mut self, now: &dyn Fn() -> Duration) -> Result<SectionProfile, Error> {
         self.trainer.profile_sections(now)
     }
@@ -379,68 +480,5 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         self.check_held_state();
         self.notify(Change::Applied);
         Ok(report)
-    }
-
-    fn evaluate_chunk(&mut self, chunk: u32) -> Result<Metrics, Error> {
-        self.check_parameters("evaluates");
-        self.trainer.evaluate_chunk(chunk)
-    }
-
-    fn on_evaluation(&mut self, _: &BTreeMap<String, f64>) -> Result<(), Error> {
-        self.trainer
-            .on_evaluation(&scripted_evaluation(self.trainer.step()))
-    }
-
-    fn load_state(&mut self, progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error> {
-        self.trainer.load_state(progress, parts)?;
-        self.check_held_state();
-        self.notify(Change::Received);
-        Ok(())
-    }
-
-    fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
-        self.trainer.restore(files, identity)?;
-        self.check_held_state();
-        self.check_parameters("starts");
-        self.notify(Change::Received);
-        Ok(())
-    }
-
-    fn partial_snapshot(
-        &self,
-        with_parameters: bool,
-        segments: &BTreeSet<u32>,
-    ) -> Result<Snapshot, DeviceError> {
-        if with_parameters {
-            self.check_parameters("writes a checkpoint");
-        }
-        self.trainer.partial_snapshot(with_parameters, segments)
-    }
-
-    fn retain_segments(&mut self, retained: &BTreeSet<u32>) {
-        self.trainer.retain_segments(retained);
-        self.notify(Change::SegmentsChanged(
-            self.trainer.held_segments().into_iter().collect(),
-        ));
-    }
-
-    fn set_progress(&mut self, progress: Progress) {
-        self.trainer.set_progress(progress);
-        self.notify(Change::Received);
-    }
-
-    fn insert_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error> {
-        self.last_received = Some(segment);
-        self.trainer.insert_segment(segment, values)?;
-        self.notify(Change::SegmentsChanged(
-            self.trainer.held_segments().into_iter().collect(),
-        ));
-        Ok(())
-    }
-
-    fn set_parameters(&mut self, segment: u32, values: &[f32]) {
-        if self.last_received.take() != Some(segment) || !self.drops_parameters {
-            self.trainer.set_parameters(segment, values);
-        }
     }
 }

@@ -94,7 +94,7 @@ impl PreparedDevice {
         }
         let reduction = self.reduction;
         let earlier_failure = shared.update(|control| control.device_link_failure());
-        let connect = match trainer.is_on_device() {
+        let connect = match trainer.tensor_device().is_some() {
             true => links::between_devices(
                 prepare::gpu(assignment)?,
                 self.host,

@@ -17,9 +17,9 @@ use muster_rank_engine::applied_step::AppliedStep;
 use muster_rank_engine::feed::{Feed, FeedRequest};
 use muster_rank_engine::offer::Resources;
 use muster_rank_engine::process::{ExpectedLengths, FaultSite, LifecyclePoint};
-use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task, fatal};
-use muster_trainer::Training;
+use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task};
 use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind, StreamedFile};
+use muster_trainer::{Program, Training};
 
 use crate::checkpoints::CheckpointStore;
 use crate::connect::{WorldConnector, membership, token};
@@ -151,7 +151,7 @@ impl Process for RankProcess {
             device: inner
                 .device
                 .connector(&inner.shared, trainer, assignment, token)?,
-            fingerprint: trainer.origin().map_err(|error| fatal(&error))?,
+            fingerprint: trainer.as_program().map(Program::fingerprint),
         })
     }
 

@@ -96,9 +96,10 @@ impl process::Links for WorldLinks {
 
     fn begin_overlap(&mut self, sum: StepSum<'_>, last: ShardId) {
         let num_elements = sum.partial_sums.num_elements();
+        let model = sum.trainer.as_partitionable();
         if matches!(sum.partial_sums, PartialSums::Host(_))
             && num_elements >= self.min_overlap_elements
-            && sum.trainer.as_sequential().is_ok()
+            && model.is_some_and(|model| model.as_sequential().is_ok())
         {
             let operation = Operation {
                 step: sum.step,

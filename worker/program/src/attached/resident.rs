@@ -97,7 +97,7 @@ impl Resident {
 impl ProgramTrainer {
     fn resident_mut(&mut self) -> &mut Resident {
         let resident = self.resident.as_mut();
-        resident.expect("`Training::resident` offers this interface only to such programs")
+        resident.expect("`Program::resident` offers this interface only to such programs")
     }
 
     pub(super) fn segments(&self) -> Option<&Segments> {

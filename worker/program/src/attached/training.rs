@@ -11,9 +11,11 @@ use muster_cluster::segments::NUM_SEGMENTS;
 use muster_trainer::best::BestStatus;
 use muster_trainer::checkpoint::{CheckpointError, Files};
 use muster_trainer::resident::ResidentState;
+use muster_trainer::sequential::PartHook;
 use muster_trainer::{
-    DeviceError, EarlyEnd, Error, Metrics, ProgramFingerprint, Progress, ShardId, ShardMetadata,
-    SharedValues, Snapshot, Step, StepReport, StopVote, Training, Vector, View, clip,
+    DeviceError, EarlyEnd, Error, Evaluation, Metrics, Program, ProgramFingerprint, Progress,
+    ShardId, ShardMetadata, ShardedState, SharedValues, Snapshot, Step, StepReport, StopVote,
+    Training, Vector, View, clip,
 };
 
 use super::copy_policy::CopyPolicy;
@@ -61,34 +63,6 @@ impl ProgramTrainer {
         *message = format!("{message}, while computing shard {shard} of step {step}{samples}");
         error
     }
-
-    /// Makes the program compute a shard, and returns the contribution plus `addend` in shared
-    /// memory.
-    fn compute_shard(
-        &mut self,
-        shard: ShardId,
-        addend: Option<&[f32]>,
-    ) -> Result<(SharedValues, ShardMetadata), Error> {
-        let start = Instant::now();
-        let request = match self.requested_end == Some(EarlyEnd::LoopExited) || self.is_interrupted
-        {
-            true => None,
-            false => self
-                .compute(shard.0, Reply::Compute(shard.0))
-                .map_err(|error| self.with_samples(error, shard))?,
-        };
-        self.compute_time += start.elapsed();
-        // The other ranks learn of a missing shard before the all-reduce, and skip it.
-        if request.is_none() && !self.is_interrupted {
-            self.requested_end = Some(EarlyEnd::LoopExited);
-        }
-        let empty = || ShardMetadata::from_metrics(shard, Metrics::default());
-        let metadata = request.map_or_else(empty, |request| request.into_metadata(shard));
-        if let Some(addend) = addend {
-            self.memory.add(0, addend);
-        }
-        Ok((self.memory.borrow_range(0..self.num_elements()), metadata))
-    }
 }
 
 impl Training for ProgramTrainer {
@@ -104,10 +78,6 @@ impl Training for ProgramTrainer {
         &self.identity
     }
 
-    fn sample_hash(&self) -> String {
-        self.progress.sample_hash()
-    }
-
     fn progress(&self) -> Progress {
         self.progress
     }
@@ -119,21 +89,15 @@ impl Training for ProgramTrainer {
         }
     }
 
-    fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardMetadata, Error> {
-        let (values, metadata) = self.compute_shard(shard, None)?;
-        *out = Vector::Host(values.to_vec());
-        Ok(metadata)
-    }
-
-    fn contribute_in_place(
+    fn contribute(
         &mut self,
         shard: ShardId,
-        addend: Option<&[f32]>,
-    ) -> Result<Option<(SharedValues, ShardMetadata)>, Error> {
-        if self.resident.is_some() {
-            return Ok(None);
-        }
-        self.compute_shard(shard, addend).map(Some)
+        out: &mut Vector,
+        _on_gradient: PartHook<'_>,
+    ) -> Result<ShardMetadata, Error> {
+        let (values, metadata) = self.contribute_in_place(shard, None)?;
+        *out = Vector::Host(values.to_vec());
+        Ok(metadata)
     }
 
     fn apply(
@@ -189,15 +153,81 @@ impl Training for ProgramTrainer {
         })
     }
 
+    /// Does nothing, because the program has initialized its state when it started.
+    fn begin(&mut self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn num_state_values(&self) -> usize {
+        self.layout.len()
+    }
+
+    fn values(&self, range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError> {
+        // The program updates its state in place, so the values must be copied.
+        let values = self.memory.read_range(self.state_range(range));
+        Ok(vec![SharedValues::new(values)])
+    }
+
+    fn load_state(&mut self, progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error> {
+        self.write_part(None, parts)?;
+        self.adopt_state(progress)
+    }
+
+    fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
+        let progress = self.read_checkpoint(files, identity)?;
+        let result = self.adopt_state(progress);
+        result.map_err(|error| CheckpointError::Malformed {
+            file: "params".to_owned(),
+            reason: error.to_string(),
+        })
+    }
+
+    fn snapshot(&self) -> Result<Snapshot, DeviceError> {
+        let range = self.state_range(0..self.num_state_values());
+        let values = match self.snapshots_in_place() {
+            true => self.memory.borrow_range(range),
+            false => SharedValues::new(self.memory.read_range(range)),
+        };
+        Ok(Snapshot::from_shared_values(
+            self.progress,
+            self.layout.clone(),
+            Some(values),
+        ))
+    }
+
+    fn parameter_hash(&self) -> Result<String, DeviceError> {
+        Ok(self.hash(0..self.state_start()))
+    }
+
+    fn optimizer_hash(&self) -> Result<Option<String>, DeviceError> {
+        Ok(Some(self.hash(self.state_start()..self.num_state_values())))
+    }
+
+    fn as_sharded(&self) -> Option<&dyn ShardedState> {
+        self.segments()?;
+        Some(self)
+    }
+
+    fn as_sharded_mut(&mut self) -> Option<&mut dyn ShardedState> {
+        self.segments()?;
+        Some(self)
+    }
+
+    fn as_program(&self) -> Option<&dyn Program> {
+        Some(self)
+    }
+
+    fn as_program_mut(&mut self) -> Option<&mut dyn Program> {
+        Some(self)
+    }
+}
+
+impl Evaluation for ProgramTrainer {
     fn num_eval_chunks(&self) -> u32 {
         // The ranks evaluate after the last step even if the program has not requested it.
         let is_wanted = self.is_evaluation_requested || self.evaluate_every().is_some();
         let evaluation = self.hello.evaluation.filter(|_| is_wanted);
         evaluation.map_or(0, |evaluation| evaluation.num_chunks)
-    }
-
-    fn evaluate_chunk(&mut self, chunk: u32) -> Result<Metrics, Error> {
-        Ok(self.chunk_metadata(chunk)?.metrics)
     }
 
     fn chunk_metadata(&mut self, chunk: u32) -> Result<ShardMetadata, Error> {
@@ -249,136 +279,24 @@ impl Training for ProgramTrainer {
             early_end: reason.map(|reason| format!("{reason} after step {}", self.progress.step)),
         }
     }
+}
 
-    fn can_end_early(&self) -> bool {
-        true
-    }
-
-    fn requested_end(&self) -> Option<EarlyEnd> {
-        let exhausted = self.is_exhausted.then_some(EarlyEnd::Requested);
-        self.requested_end.max(exhausted)
-    }
-
-    fn end_early(&mut self, end: EarlyEnd) {
-        (self.requested_end, self.agreed_end) = (Some(end), Some(end));
-    }
-
-    fn stop_vote(&self) -> Option<StopVote> {
-        self.vote
-    }
-
-    fn record_stop(&mut self) {
-        // Running out of data is not recorded as a stop, because the next run may have more data.
-        if !self.is_exhausted {
-            let (step, total_steps) = (self.progress.step.0, self.hello.total_steps);
-            let record = extra::end_record(step, total_steps, EarlyEnd::Requested);
-            self.memory.write(self.end_record_start(), &record);
-            self.is_undo_current = false;
-        }
-    }
-
-    fn revert_last_change(&mut self) -> bool {
-        let Some(progress) = self.revertible.take() else {
-            return false;
+impl Program for ProgramTrainer {
+    fn fingerprint(&self) -> ProgramFingerprint {
+        let state = match self.progress.step {
+            Step(0) => self.replicated_hash(),
+            _ => String::new(),
         };
-        self.reclaim_state();
-        self.memory.write(self.state_start(), &self.undo);
-        (self.progress, self.is_state_intact) = (progress, true);
-        true
-    }
-
-    fn is_evaluation_requested(&self) -> bool {
-        self.is_evaluation_requested
-    }
-
-    fn request_evaluation(&mut self) {
-        self.is_evaluation_requested = true;
-    }
-
-    fn last_batch_size(&self) -> Option<f64> {
-        Some(self.last_batch_size as f64)
-    }
-
-    fn is_interrupted(&self) -> bool {
-        self.is_interrupted
-    }
-
-    fn resume(&mut self) {
-        self.is_interrupted = false;
-    }
-
-    fn is_state_intact(&self) -> bool {
-        self.is_state_intact
-    }
-
-    fn num_state_values(&self) -> usize {
-        self.layout.len()
-    }
-
-    fn values(&self, range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError> {
-        // The program updates its state in place, so the values must be copied.
-        let values = self.memory.read_range(self.state_range(range));
-        Ok(vec![SharedValues::new(values)])
-    }
-
-    fn load_state(&mut self, progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error> {
-        self.write_part(None, parts)?;
-        self.adopt_state(progress)
-    }
-
-    fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
-        let progress = self.read_checkpoint(files, identity)?;
-        let result = self.adopt_state(progress);
-        result.map_err(|error| CheckpointError::Malformed {
-            file: "params".to_owned(),
-            reason: error.to_string(),
-        })
-    }
-
-    fn partial_snapshot(
-        &self,
-        with_parameters: bool,
-        _wanted: &BTreeSet<u32>,
-    ) -> Result<Snapshot, DeviceError> {
-        let range = self.state_range(0..self.num_state_values());
-        let values = with_parameters.then(|| match self.snapshots_in_place() {
-            true => self.memory.borrow_range(range),
-            false => SharedValues::new(self.memory.read_range(range)),
-        });
-        Ok(Snapshot::from_shared_values(
-            self.progress,
-            self.layout.clone(),
-            values,
-        ))
-    }
-
-    fn snapshots_in_place(&self) -> bool {
-        self.copy_policy != CopyPolicy::All
-    }
-
-    fn parameter_hash(&self) -> Result<String, DeviceError> {
-        Ok(self.hash(0..self.state_start()))
-    }
-
-    fn optimizer_hash(&self) -> Result<Option<String>, DeviceError> {
-        Ok(Some(self.hash(self.state_start()..self.num_state_values())))
+        ProgramFingerprint {
+            numerics: self.hello.numerics.clone(),
+            samples: self.hello.samples(),
+            state,
+        }
     }
 
     fn on_world_joined(&mut self, rank: u32, size: u32) {
         self.world_size = size;
         self.is_rank_zero = rank == 0;
-    }
-
-    fn origin(&self) -> Result<Option<ProgramFingerprint>, DeviceError> {
-        let state = match self.progress.step {
-            Step(0) => self.replicated_hash(),
-            _ => String::new(),
-        };
-        Ok(Some(ProgramFingerprint {
-            numerics: self.hello.numerics.clone(),
-            samples: self.hello.samples(),
-            state,
-        }))
     }
 
     fn finish(&mut self, stopped: bool) -> Result<(), Error> {
@@ -414,6 +332,95 @@ impl Training for ProgramTrainer {
         }
     }
 
+    fn contribute_in_place(
+        &mut self,
+        shard: ShardId,
+        addend: Option<&[f32]>,
+    ) -> Result<(SharedValues, ShardMetadata), Error> {
+        let start = Instant::now();
+        let request = match self.requested_end == Some(EarlyEnd::LoopExited) || self.is_interrupted
+        {
+            true => None,
+            false => self
+                .compute(shard.0, Reply::Compute(shard.0))
+                .map_err(|error| self.with_samples(error, shard))?,
+        };
+        self.compute_time += start.elapsed();
+        // The other ranks learn of a missing shard before the all-reduce, and skip it.
+        if request.is_none() && !self.is_interrupted {
+            self.requested_end = Some(EarlyEnd::LoopExited);
+        }
+        let empty = || ShardMetadata::from_metrics(shard, Metrics::default());
+        let metadata = request.map_or_else(empty, |request| request.into_metadata(shard));
+        if let Some(addend) = addend {
+            self.memory.add(0, addend);
+        }
+        Ok((self.memory.borrow_range(0..self.num_elements()), metadata))
+    }
+
+    fn last_batch_size(&self) -> f64 {
+        self.last_batch_size as f64
+    }
+
+    fn snapshots_in_place(&self) -> bool {
+        self.copy_policy != CopyPolicy::All
+    }
+
+    fn requested_end(&self) -> Option<EarlyEnd> {
+        let exhausted = self.is_exhausted.then_some(EarlyEnd::Requested);
+        self.requested_end.max(exhausted)
+    }
+
+    fn end_early(&mut self, end: EarlyEnd) {
+        (self.requested_end, self.agreed_end) = (Some(end), Some(end));
+    }
+
+    fn stop_vote(&self) -> Option<StopVote> {
+        self.vote
+    }
+
+    fn record_stop(&mut self) {
+        // Running out of data is not recorded as a stop, because the next run may have more data.
+        if !self.is_exhausted {
+            let (step, total_steps) = (self.progress.step.0, self.hello.total_steps);
+            let record = extra::end_record(step, total_steps, EarlyEnd::Requested);
+            self.memory.write(self.end_record_start(), &record);
+            self.is_undo_current = false;
+        }
+    }
+
+    fn is_evaluation_requested(&self) -> bool {
+        self.is_evaluation_requested
+    }
+
+    fn request_evaluation(&mut self) {
+        self.is_evaluation_requested = true;
+    }
+
+    fn is_interrupted(&self) -> bool {
+        self.is_interrupted
+    }
+
+    fn resume(&mut self) {
+        self.is_interrupted = false;
+    }
+
+    fn is_state_intact(&self) -> bool {
+        self.is_state_intact
+    }
+
+    fn revert_last_change(&mut self) -> bool {
+        let Some(progress) = self.revertible.take() else {
+            return false;
+        };
+        self.reclaim_state();
+        self.memory.write(self.state_start(), &self.undo);
+        (self.progress, self.is_state_intact) = (progress, true);
+        true
+    }
+}
+
+impl ShardedState for ProgramTrainer {
     fn held_segments(&self) -> Vec<u32> {
         let is_held = |segment: &u32| self.segments().is_none_or(|own| own.holds(*segment));
         (0..NUM_SEGMENTS).filter(is_held).collect()
@@ -425,13 +432,13 @@ impl Training for ProgramTrainer {
         }
     }
 
+    fn num_segment_values(&self, segment: u32) -> usize {
+        self.part_len(Some(segment))
+    }
+
     fn segment(&self, segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError> {
         let is_held = self.segments().is_some_and(|own| own.holds(segment));
         Ok(is_held.then(|| self.read_part(Some(segment)).into()))
-    }
-
-    fn num_segment_values(&self, segment: u32) -> usize {
-        self.part_len(Some(segment))
     }
 
     fn insert_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error> {

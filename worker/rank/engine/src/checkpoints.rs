@@ -8,7 +8,7 @@ use std::time::Duration;
 use muster_cluster::{Step, error_chain};
 use muster_proto::v1;
 use muster_trainer::checkpoint::{self, CheckpointError, File, FileKind};
-use muster_trainer::{DeviceError, Snapshot};
+use muster_trainer::{DeviceError, Program, Snapshot};
 use v1::rank_report::Report;
 
 use crate::control::Control;
@@ -99,7 +99,8 @@ impl<P: Process> TrainingLoop<P> {
             }
         );
         let is_saved = self.machine(|machine| machine.is_state_committed());
-        if !ends_job || is_saved || !self.trainer.is_state_intact() {
+        let program = self.trainer.as_program();
+        if !ends_job || is_saved || !program.is_some_and(Program::is_state_intact) {
             return;
         }
         self.machine(RankMachine::begin_save);

@@ -105,6 +105,12 @@ pub fn fatal(error: &(dyn std::error::Error + 'static)) -> RankError {
     }
 }
 
+/// The error for a job that divides the model of a trainer that is not
+/// [`Partitionable`](muster_trainer::Partitionable).
+pub(crate) fn not_partitionable() -> RankError {
+    RankError::Failed("a program cannot be partitioned".to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use muster_trainer::DeviceError;

@@ -7,8 +7,8 @@
 //! process uses threads, sockets and files, and a simulated one uses a virtual clock.
 //!
 //! 1. [`run_lifecycle`] runs from the first assignment until the process exits. `world` runs one
-//!    world, `rendezvous` connects the ranks of a new world, `follow` runs on standby, and
-//!    `checkpoints` writes files.
+//!    world, and `world::step` one step in the world's mode. `rendezvous` connects the ranks of a
+//!    new world, `follow` runs on standby, and `checkpoints` writes files.
 //! 2. [`Control`] is the state shared by a rank's tasks, including the coordinator's directives.
 //!    [`Process`] is their interface to the environment.
 //! 3. Decisions: [`machine`] (world membership and the action at each step boundary), [`follower`]

@@ -106,10 +106,9 @@ async fn prepare<P: Process>(
         is_partitioned,
     };
     let state = has_state.then(|| trainer.step().0);
-    let held_segments = if is_optimizer_sharded {
-        segments::to_ranges(trainer.held_segments())
-    } else {
-        Vec::new()
+    let held_segments = match trainer.as_sharded() {
+        Some(state) if is_optimizer_sharded => segments::to_ranges(state.held_segments()),
+        _ => Vec::new(),
     };
     process.update(|control| {
         let machine = control.machine();
@@ -135,7 +134,7 @@ async fn prepare<P: Process>(
         num_files: settings.num_files,
     });
     let pool = Pool::default();
-    let (num_elements, on_device) = (trainer.num_elements(), trainer.is_on_device());
+    let (num_elements, on_device) = (trainer.num_elements(), trainer.tensor_device().is_some());
     Ok(TrainingLoop {
         partial_sums: PartialSums::new(spec.num_shards, num_elements, pool.clone(), on_device),
         pool,

@@ -33,6 +33,7 @@ use crate::error::{RankError, fatal};
 use crate::process::task::{OutgoingTransfer, Rendezvous, TransferRequest};
 use crate::process::{Connector, LifecyclePoint, Links, Process, wait_for};
 use crate::training_loop::TrainingLoop;
+use crate::world::StepMode;
 use exchange::Exchange;
 
 impl<P: Process> TrainingLoop<P> {
@@ -41,6 +42,7 @@ impl<P: Process> TrainingLoop<P> {
         &self,
         assignment: &v1::Assignment,
         connector: P::Connector,
+        mode: StepMode,
     ) -> Result<Rendezvous<P>, RankError> {
         let local_rank = RankId(assignment.rank);
         let plan = assignment.recovery.clone().map(RecoveryPlan::try_from);
@@ -66,19 +68,20 @@ impl<P: Process> TrainingLoop<P> {
         let mut rendezvous = Rendezvous {
             generation: assignment.generation,
             connector,
-            direct_peers: match self.settings.is_partitioned || self.is_sharded_program() {
+            direct_peers: match mode {
                 // Some transfers are planned only after the ranks have connected.
-                true => DirectPeers::All,
-                false => DirectPeers::Only(transfer_peers(plan.as_ref(), local_rank)),
+                StepMode::Partitioned => DirectPeers::All,
+                StepMode::Resident if is_optimizer_sharded => DirectPeers::All,
+                _ => DirectPeers::Only(transfer_peers(plan.as_ref(), local_rank)),
             },
             outgoing: Vec::new(),
             last_step,
             records,
             catch_up: None,
             request,
-            num_elements: match self.settings.is_partitioned {
-                true => 0,
-                false => self.trainer.num_elements(),
+            num_elements: match mode {
+                StepMode::Partitioned | StepMode::Resident => 0,
+                StepMode::Replicated => self.trainer.num_elements(),
             },
             num_state_values: if is_optimizer_sharded {
                 0

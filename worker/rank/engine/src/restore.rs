@@ -11,7 +11,7 @@ use muster_proto::v1;
 use muster_trainer::Training;
 use muster_trainer::checkpoint::{Content, FileKind, Files};
 
-use crate::error::{RankError, fatal};
+use crate::error::{RankError, fatal, not_partitionable};
 use crate::process::{LifecyclePoint, Process};
 use crate::segments::SegmentPlan;
 use crate::world::arrangement::{min_ranks_report, report_arrangement};
@@ -26,14 +26,16 @@ pub(crate) async fn restore<P: Process>(
 ) -> Result<bool, RankError> {
     let has_state = !joins_running_job(assignment);
     let is_partitioned = workers.partition.is_partitioned();
-    if workers.redundancy.shards_optimizer_state() {
+    if workers.redundancy.shards_optimizer_state()
+        && let Some(state) = trainer.as_sharded_mut()
+    {
         let plan = if has_state {
             SegmentPlan::from_assignment(assignment).map_err(|error| fatal(&error))?
         } else {
             None
         };
         let segments = plan.map(|plan| plan.assigned_segments());
-        trainer.retain_segments(&segments.unwrap_or_default());
+        state.retain_segments(&segments.unwrap_or_default());
     }
     if is_partitioned {
         check_memory(process, assignment, workers, trainer)?;
@@ -62,7 +64,8 @@ async fn load_checkpoint<P: Process>(
 ) -> Result<(), RankError> {
     let (mut files, mut streamed) = (Files::new(), Vec::new());
     for file in source.files.iter().cloned().map(FileRef::from) {
-        let is_held = |segment| trainer.held_segments().contains(&segment);
+        let state = trainer.as_sharded();
+        let is_held = |segment| state.is_none_or(|state| state.held_segments().contains(&segment));
         let kind = FileKind::from_file_name(&file.name).filter(|kind| match kind {
             FileKind::Segment(segment) => is_held(*segment),
             FileKind::Partitioned(segment) => !is_partitioned || is_held(*segment),
@@ -113,10 +116,9 @@ fn check_memory<P: Process>(
     workers: &WorkersSpec,
     trainer: &dyn Training,
 ) -> Result<(), RankError> {
-    let (model, limit) = (
-        trainer.sizes().map_err(|error| fatal(&error))?,
-        process.resources().memory_limit(),
-    );
+    let model = trainer.as_partitionable().ok_or_else(not_partitionable)?;
+    let model = model.sizes().map_err(|error| fatal(&error))?;
+    let limit = process.resources().memory_limit();
     // For a standby, assume the maximum number of ranks, which needs the least memory per rank.
     let is_standby = assignment.generation == 0;
     let size = if is_standby {

@@ -63,17 +63,19 @@ impl<P: Process> TrainingLoop<P> {
         links: &mut P::Links,
         world: &mut WorldPlan,
     ) -> Result<(), RankError> {
-        if !self.trainer.can_end_early() {
+        if self.trainer.as_program().is_none() {
             return Ok(());
         }
         self.process.update(|control| control.check())?;
         self.begin(ActivityKind::Reducing);
-        let program = self.trainer.resident();
-        let needs_group = program.is_some_and(|program| !program.is_connected());
+        let program = self.program();
+        let needs_group = program
+            .resident()
+            .is_some_and(|resident| !resident.is_connected());
         let words = [
-            EarlyEnd::encode(self.trainer.requested_end()).into(),
-            self.trainer.is_evaluation_requested().into(),
-            encode_vote(self.trainer.stop_vote()),
+            EarlyEnd::encode(program.requested_end()).into(),
+            program.is_evaluation_requested().into(),
+            encode_vote(program.stop_vote()),
             needs_group.into(),
         ];
         let requests = self.all_gather_words(links, &words).await?;
@@ -81,7 +83,7 @@ impl<P: Process> TrainingLoop<P> {
         self.release_last_step();
         let is_evaluation_requested = requests.iter().any(|words| words.get(1) == Some(&1));
         if is_evaluation_requested {
-            self.trainer.request_evaluation();
+            self.program().request_evaluation();
         }
         self.machine(|machine| machine.set_evaluation_requested(is_evaluation_requested));
         let ends = requests.iter().filter_map(|words| words.first());
@@ -96,7 +98,7 @@ impl<P: Process> TrainingLoop<P> {
         };
         match verdict {
             Verdict::Diverged { stopping } => return self.fail_diverged(&stopping, world).await,
-            Verdict::Unanimous if end.is_some() => self.trainer.record_stop(),
+            Verdict::Unanimous if end.is_some() => self.program().record_stop(),
             _ => {}
         }
         if let Some(end) = end {
@@ -117,7 +119,7 @@ impl<P: Process> TrainingLoop<P> {
             return wait_for(&self.process, |control| control.poll_closed()).await;
         }
         let message = describe_divergence(stopping, world.plan.size, self.trainer.step().0);
-        if self.trainer.revert_last_change() {
+        if self.program().revert_last_change() {
             let step = self.trainer.step().0;
             self.machine(|machine| machine.on_state_received(step));
         }
@@ -146,11 +148,11 @@ impl<P: Process> TrainingLoop<P> {
         &mut self,
         links: &mut P::Links,
     ) -> Result<bool, RankError> {
-        if !self.trainer.can_end_early() {
+        if self.trainer.as_program().is_none() {
             return Ok(true);
         }
-        let has_left = self.trainer.requested_end() == Some(EarlyEnd::LoopExited);
-        let words = [has_left.into(), self.trainer.is_interrupted().into()];
+        let has_left = self.program().requested_end() == Some(EarlyEnd::LoopExited);
+        let words = [has_left.into(), self.program().is_interrupted().into()];
         let outcomes = self.all_gather_words(links, &words).await?;
         let count = |index: usize| {
             let is_set = |words: &&Vec<u64>| words.get(index) == Some(&1);
@@ -168,7 +170,7 @@ impl<P: Process> TrainingLoop<P> {
     /// continue without waiting for a restart. If all ranks are affected, they restart their
     /// programs instead, since exiting would lose the state.
     fn on_interruption(&mut self, affects_all_ranks: bool) -> Result<(), RankError> {
-        if !self.trainer.is_interrupted() {
+        if !self.program().is_interrupted() {
             return Ok(());
         }
         if !affects_all_ranks {
@@ -176,15 +178,14 @@ impl<P: Process> TrainingLoop<P> {
                 "the program was killed; other ranks continue while it starts again".to_owned(),
             ));
         }
-        self.trainer.resume();
-        self.discard_contributions();
-        self.machine(RankMachine::drop_contributions);
+        self.program().resume();
+        self.drop_contributions();
         Ok(())
     }
 
     /// Makes the current step the job's last one.
     pub(super) fn end_early(&mut self, end: EarlyEnd) {
-        self.trainer.end_early(end);
+        self.program().end_early(end);
         self.discard_contributions();
         self.machine(|machine| {
             machine.drop_contributions();

@@ -54,7 +54,7 @@ impl<P: Process> TrainingLoop<P> {
         };
         self.begin(ActivityKind::Connecting);
         let mut offers = self.offers(links).await?;
-        let model = self.trainer.sizes().map_err(|error| rank_error(&error))?;
+        let model = self.model()?.sizes().map_err(|error| rank_error(&error))?;
         let mut resources = WorldResources {
             ranks: offer::ranks(&offers, &world.steady_shards.concat()),
             holders: segments.holders().to_vec(),
@@ -98,8 +98,7 @@ impl<P: Process> TrainingLoop<P> {
             {
                 // Every rank has sent its offer, so all copied state has arrived. Release the old
                 // copies now, since there is no memory to keep them for one more step.
-                self.run_actions(links, segments.after_step(&self.local_segments()))
-                    .await?;
+                self.run_after_step(links, &segments).await?;
                 for (rank, offer) in segments.ranks().zip(&mut offers) {
                     offer
                         .segments
@@ -118,27 +117,37 @@ impl<P: Process> TrainingLoop<P> {
         };
         report_arrangement(&self.process, world.plan.generation, proto);
 
+        let plan = self.plan_for_rank(choice, segments, &resources, &offers, &timings);
+        plan.map(Some)
+    }
+
+    /// Describes the chosen arrangement from the point of view of this rank.
+    fn plan_for_rank(
+        &self,
+        choice: Choice,
+        segments: SegmentPlan,
+        resources: &WorldResources,
+        offers: &[Offer],
+        timings: &Timings,
+    ) -> Result<ParallelPlan, RankError> {
         let (best, local_rank) = (choice.best, segments.rank());
-        let sequential = self
-            .trainer
-            .as_sequential()
-            .map_err(|error| rank_error(&error))?;
+        let sequential = self.model()?.as_sequential();
+        let sequential = sequential.map_err(|error| rank_error(&error))?;
         let held_segments: Vec<_> = offers.iter().map(|offer| &offer.segments).collect();
         let is_surplus = |rank, segment: &u32| !resources.holders[*segment as usize].has(rank);
-        Ok(Some(ParallelPlan {
+        let estimate = &best.memory_estimates[local_rank.0 as usize];
+        let memory_limit = resources.ranks[local_rank.0 as usize].memory_limit;
+        Ok(ParallelPlan {
             routes: Routes::new(
                 sequential,
                 &best.arrangement,
-                model.num_shards,
+                self.spec.num_shards,
                 &resources.holders,
                 &held_segments,
             ),
             share: timings.share(&best.arrangement.workload(local_rank).sections),
-            waits_for_checkpoints: best.memory_estimates[local_rank.0 as usize]
-                .waits_for_checkpoints,
-            is_memory_tight: best.memory_estimates[local_rank.0 as usize]
-                .utilization(resources.ranks[local_rank.0 as usize].memory_limit)
-                > TIGHT_MEMORY_FRACTION,
+            waits_for_checkpoints: estimate.waits_for_checkpoints,
+            is_memory_tight: estimate.utilization(memory_limit) > TIGHT_MEMORY_FRACTION,
             is_temporary: segments
                 .ranks()
                 .zip(&held_segments)
@@ -147,7 +156,7 @@ impl<P: Process> TrainingLoop<P> {
                 }),
             arrangement: best.arrangement,
             segments,
-        }))
+        })
     }
 
     async fn offers(&self, links: &mut P::Links) -> Result<Vec<Offer>, RankError> {
@@ -155,7 +164,7 @@ impl<P: Process> TrainingLoop<P> {
         self.process.update(|control| control.check())?;
         let local_offer = Offer {
             resources: self.process.resources(),
-            segments: self.local_segments(),
+            segments: self.local_segments()?,
             is_stopped: self.process.update(|control| control.is_stopped()),
             has_timings: self.measurements.timings.is_some(),
             link: self.measurements.link,

@@ -10,6 +10,7 @@ use muster_cluster::tree::{self, IndexRange};
 use muster_proto::{convert, v1};
 
 use super::arrangement::ParallelPlan;
+use super::mode::StepMode;
 use crate::error::{RankError, fatal};
 use crate::machine::RankPlan;
 use crate::process::Process;
@@ -19,6 +20,7 @@ use crate::training_loop::TrainingLoop;
 /// This rank's plan for one world.
 pub(super) struct WorldPlan {
     pub(super) plan: RankPlan,
+    pub(super) mode: StepMode,
     /// Each rank's shards in the first step. After a failure, this is the interrupted step: the
     /// survivors keep the shards that they have computed, and only the missing ones are reassigned.
     pub(super) first_step_shards: Vec<Vec<IndexRange>>,
@@ -45,10 +47,25 @@ impl WorldPlan {
             &self.steady_shards
         }
     }
+
+    /// Returns the shards that this rank contributes to `step`.
+    pub(super) fn local_shards(&self, step: Step) -> &[IndexRange] {
+        &self.shards_by_rank(step.0)[self.plan.rank as usize]
+    }
+
+    /// Returns the parallel layout of a world whose mode is partitioned.
+    pub(super) fn agreed_parallel_plan(&self) -> Result<&ParallelPlan, RankError> {
+        self.parallel_plan.as_ref().ok_or_else(|| {
+            RankError::Failed("the assignment of a partitioned model has no segments".to_owned())
+        })
+    }
 }
 
 impl<P: Process> TrainingLoop<P> {
-    pub(super) fn plan_world(&self, assignment: &v1::Assignment) -> Result<WorldPlan, RankError> {
+    pub(super) fn plan_world(
+        &mut self,
+        assignment: &v1::Assignment,
+    ) -> Result<WorldPlan, RankError> {
         let num_shards = self.spec.num_shards;
         let ranges = convert::decode_layout(&assignment.layout).map_err(|error| fatal(&error))?;
         let size = u32::try_from(ranges.len()).unwrap_or(u32::MAX);
@@ -71,7 +88,15 @@ impl<P: Process> TrainingLoop<P> {
                 .collect::<Result<_, _>>()?,
         };
         let segments = SegmentPlan::from_assignment(assignment).map_err(|error| fatal(&error))?;
+        let mode = if self.settings.is_partitioned {
+            StepMode::Partitioned
+        } else if self.as_resident().is_some() {
+            StepMode::Resident
+        } else {
+            StepMode::Replicated
+        };
         Ok(WorldPlan {
+            mode,
             plan: RankPlan {
                 generation: assignment.generation,
                 rank: assignment.rank,
@@ -88,12 +113,12 @@ impl<P: Process> TrainingLoop<P> {
             first_step_shards,
             steady_shards,
             parallel_plan: None,
-            needs_group: self.is_sharded_program(),
+            needs_group: mode == StepMode::Resident && segments.is_some(),
             collective_timeout: Duration::from_millis(assignment.collective_timeout_ms),
             consolidated_step: None,
-            segments: match self.settings.is_partitioned {
-                true => segments.map(SegmentPlan::into_partitioned),
-                false => segments,
+            segments: match mode {
+                StepMode::Partitioned => segments.map(SegmentPlan::into_partitioned),
+                StepMode::Replicated | StepMode::Resident => segments,
             },
         })
     }

@@ -30,8 +30,26 @@ impl<P: Process> TrainingLoop<P> {
         Audit::new(self.train.seed, step, shard, world.shards_by_rank(step))
     }
 
+    /// Returns this rank's hashes of the audited shard, as its contributor and as its auditor. The
+    /// auditor computes the shard for this.
+    pub(super) fn audit_hashes(
+        &mut self,
+        world: &WorldPlan,
+    ) -> Result<[Option<Hash>; 2], RankError> {
+        let mut hashes = [None; 2];
+        if let Some(audit) = self.plan_audit(world) {
+            hashes[0] = self
+                .audit_hash
+                .filter(|_| audit.contributor == world.plan.rank);
+            if audit.auditor == world.plan.rank {
+                hashes[1] = Some(self.recompute_hash(audit.shard)?);
+            }
+        }
+        Ok(hashes)
+    }
+
     /// Computes a shard's gradient and returns only its hash.
-    pub(super) fn recompute_hash(&mut self, shard: u32) -> Result<Hash, RankError> {
+    fn recompute_hash(&mut self, shard: u32) -> Result<Hash, RankError> {
         self.process.update(|control| control.check())?;
         let (values, metadata) = self.compute(ShardId(shard), None)?;
         let hash = audit::hash(&values, &metadata).map_err(|error| fatal(&error))?;

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use muster_cluster::ids::{RankId, ShardId};
 use muster_proto::v1;
-use muster_trainer::ShardMetadata;
 use muster_trainer::checkpoint::FileKind;
+use muster_trainer::{Program, ShardMetadata};
 use v1::step_record::Record;
 
 use super::assignment::WorldPlan;
+use super::mode::StepMode;
 use crate::control::ActivityKind;
 use crate::error::{RankError, fatal, rank_error};
 use crate::machine::RankMachine;
@@ -24,7 +25,9 @@ impl<P: Process> TrainingLoop<P> {
         world: &mut WorldPlan,
         is_last: bool,
     ) -> Result<(), RankError> {
-        let waits_for_snapshot = self.trainer.snapshots_in_place()
+        let program = self.trainer.as_program();
+        let is_in_place = program.is_some_and(Program::snapshots_in_place);
+        let waits_for_snapshot = is_in_place
             || (world.parallel_plan.as_ref()).is_some_and(|plan| plan.waits_for_checkpoints);
         let purpose = match is_last {
             true => Purpose::Final,
@@ -34,33 +37,36 @@ impl<P: Process> TrainingLoop<P> {
         self.free_memory(world.parallel_plan.as_ref()).await?;
         let start = self.process.now();
         let files = self.files(world);
-        let parameter_hash = match &world.parallel_plan {
-            Some(parallel_plan) => Some(
-                self.partitioned_hash(links, &parallel_plan.segments)
-                    .await?,
-            ),
-            None => None,
-        };
-        if self.is_sharded_program() {
-            self.consolidate(links, world).await?;
+        let mut parameter_hash = None;
+        match world.mode {
+            StepMode::Replicated => {}
+            StepMode::Partitioned => {
+                parameter_hash = Some(self.parameter_hash(links, world).await?);
+            }
+            StepMode::Resident => self.consolidate(links, world).await?,
         }
         self.begin(ActivityKind::Checkpointing);
         if !files.is_empty() {
             self.copy_state_to_host()?;
-            let has_params = files.contains(&FileKind::Params);
-            let snapshot = || match &world.segments {
-                None => self.trainer.snapshot(),
-                Some(plan) => Ok(self
-                    .trainer
-                    .partial_snapshot(has_params, &plan.owned())?
-                    .with_parameter_hash(parameter_hash)),
-            };
-            self.write(snapshot, files, purpose).await?;
+            match (world.mode, &world.segments) {
+                (StepMode::Replicated | StepMode::Partitioned, Some(plan)) => {
+                    let (model, has_params) = (self.model()?, files.contains(&FileKind::Params));
+                    let snapshot = || {
+                        let snapshot = model.partial_snapshot(has_params, &plan.owned())?;
+                        Ok(snapshot.with_parameter_hash(parameter_hash))
+                    };
+                    self.write(snapshot, files, purpose).await?;
+                }
+                _ => {
+                    self.write(|| self.trainer.snapshot(), files, purpose)
+                        .await?;
+                }
+            }
         }
         self.machine(RankMachine::on_snapshot_taken);
         // The code after a user's training loop does not change the state, so the final checkpoint
         // can be written concurrently with it.
-        if self.trainer.snapshots_in_place() && !is_last {
+        if is_in_place && !is_last {
             wait_for(&self.process, |control| control.poll_snapshot_dropped()).await?;
         }
         self.time_spent.snapshot += self.process.now() - start;
@@ -69,29 +75,35 @@ impl<P: Process> TrainingLoop<P> {
 
     /// Returns the checkpoint files that this rank writes.
     fn files(&self, world: &WorldPlan) -> Vec<FileKind> {
-        if self.is_sharded_program() {
-            let files = (world.plan.rank == 0).then(|| FileKind::all(false));
-            return files.unwrap_or_default();
-        }
-        if let Some(plan) = &world.segments {
-            let (common_file, segment_file): (_, fn(u32) -> FileKind) = match plan.is_partitioned()
-            {
-                true => (FileKind::Head, FileKind::Partitioned),
-                false => (FileKind::Params, FileKind::Segment),
-            };
-            let segments = plan.owned().into_iter().map(segment_file);
-            return plan
-                .is_rank_zero()
-                .then_some(common_file)
-                .into_iter()
-                .chain(segments)
-                .collect();
-        }
         let all_files = FileKind::all(false);
-        let files = world.plan.files(self.settings.num_files);
-        files
-            .filter_map(|file| all_files.get(file as usize).copied())
-            .collect()
+        let Some(plan) = &world.segments else {
+            let files = world.plan.files(self.settings.num_files);
+            return files
+                .filter_map(|file| all_files.get(file as usize).copied())
+                .collect();
+        };
+        let (common_file, segment_file): (_, fn(u32) -> FileKind) = match world.mode {
+            StepMode::Replicated => (FileKind::Params, FileKind::Segment),
+            StepMode::Partitioned => (FileKind::Head, FileKind::Partitioned),
+            // Rank 0 collects all segments.
+            StepMode::Resident if plan.is_rank_zero() => return all_files,
+            StepMode::Resident => return Vec::new(),
+        };
+        let common_file = plan.is_rank_zero().then_some(common_file);
+        let segments = plan.owned().into_iter().map(segment_file);
+        common_file.into_iter().chain(segments).collect()
+    }
+
+    /// Returns the hash of all parameters. The ranks of a partitioned model compute it together.
+    async fn parameter_hash(
+        &self,
+        links: &mut P::Links,
+        world: &WorldPlan,
+    ) -> Result<String, RankError> {
+        match &world.parallel_plan {
+            Some(parallel_plan) => self.partitioned_hash(links, &parallel_plan.segments).await,
+            None => self.trainer.parameter_hash().map_err(|error| fatal(&error)),
+        }
     }
 
     /// Evaluates this rank's chunks of the validation set, then combines the results of all
@@ -173,7 +185,9 @@ impl<P: Process> TrainingLoop<P> {
         stopped: bool,
     ) -> Result<(), RankError> {
         let optimizer_hash = match &world.segments {
-            Some(_) if self.is_sharded_program() => self.consolidated_hash(links, world).await?,
+            Some(_) if world.mode == StepMode::Resident => {
+                self.consolidated_hash(links, world).await?
+            }
             Some(plan) => self.sharded_optimizer_hash(links, plan).await?,
             None => {
                 let hash = self.trainer.optimizer_hash();
@@ -182,16 +196,7 @@ impl<P: Process> TrainingLoop<P> {
                 })?
             }
         };
-        let parameter_hash = match &world.parallel_plan {
-            Some(parallel_plan) => {
-                self.partitioned_hash(links, &parallel_plan.segments)
-                    .await?
-            }
-            None => self
-                .trainer
-                .parameter_hash()
-                .map_err(|error| fatal(&error))?,
-        };
+        let parameter_hash = self.parameter_hash(links, world).await?;
         let best_status = self.trainer.best_status();
         let best = best_status.best.into_iter().flat_map(|best| {
             let step = ("step".to_owned(), best.step as f64);
@@ -203,7 +208,7 @@ impl<P: Process> TrainingLoop<P> {
             stopped,
             arena_hash: parameter_hash,
             optimizer_hash,
-            trace: self.trainer.sample_hash(),
+            trace: self.trainer.progress().sample_hash(),
             metrics: best
                 .map(|(name, value)| (format!("best_{name}"), value))
                 .collect(),

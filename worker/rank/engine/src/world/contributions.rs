@@ -1,13 +1,12 @@
-//! Computes a rank's contributions to a step.
+//! Computes a rank's contributions to a step one shard at a time, in the replicated and resident
+//! modes.
 
 use std::ops::Range;
 
 use muster_cluster::ids::ShardId;
 use muster_cluster::tree::{self, IndexRange};
-use muster_collective::Subtree;
 use muster_trainer::{ShardMetadata, Vector};
 
-use super::assignment::WorldPlan;
 use crate::audit;
 use crate::control::ActivityKind;
 use crate::error::{RankError, fatal, rank_error};
@@ -16,77 +15,54 @@ use crate::process::{FaultSite, LifecyclePoint, Links as _, Process};
 use crate::training_loop::TrainingLoop;
 
 impl<P: Process> TrainingLoop<P> {
-    /// Computes the missing contributions of these shards to the next step. If a rendezvous is in
-    /// progress, its state requests are served between shards. Otherwise, `overlap` lets the
-    /// all-reduce start during the last shard.
-    pub(super) async fn contribute(
-        &mut self,
-        assigned: &[IndexRange],
-        mut overlap: Option<(&mut P::Links, &WorldPlan)>,
-    ) -> Result<(), RankError> {
-        if self.trainer.step().0 >= self.settings.total_steps {
-            return Ok(());
-        }
-        let held_shards = self.held_shards();
-        let program = self.trainer.resident();
-        let has_lost_sums = program.is_some_and(|program| !program.has_partial_sums());
+    /// Returns the assigned shards whose contributions to the next step must still be computed.
+    pub(super) fn missing_shards(&mut self, assigned: &[IndexRange]) -> Vec<u32> {
         // If held shards were reassigned to other ranks, their sum cannot be split again.
-        if has_lost_sums || !tree::difference(&held_shards, assigned).is_empty() {
-            self.discard_contributions();
-            self.machine(RankMachine::drop_contributions);
+        if !tree::difference(&self.held_shards(), assigned).is_empty() {
+            self.drop_contributions();
         }
-        let start = self.process.now();
         let missing = tree::difference(assigned, &self.held_shards());
-        // An audited shard is recomputed by another rank and compared by hash, so exactly the
-        // hashed values must be summed.
-        let last_shard = missing
-            .last()
-            .map(|range| range.end - 1)
-            .filter(|last_shard| self.audited_shard() != Some(*last_shard));
-        for shard in missing.into_iter().flat_map(IndexRange::shards) {
-            let (step, now) = (self.trainer.step().0, self.process.now());
-            let (may_begin, requested_range) = self.process.update(|control| {
-                control.begin(ActivityKind::Computing(shard), step, now);
-                (
-                    control.machine().begin_shard(shard),
-                    control.take_state_request(),
-                )
-            });
-            if !may_begin {
-                return Err(RankError::Closed);
-            }
-            if let Some(range) = requested_range {
-                self.provide_state(range)?;
-            }
-            self.process.reach(LifecyclePoint::Compute(shard)).await;
-            if self.contribute_in_place(ShardId(shard), last_shard == Some(shard))? {
-                continue;
-            }
-            if self.trainer.resident().is_some() {
-                let world = overlap.as_ref().filter(|_| last_shard == Some(shard));
-                let holdings = world.map(|(_, world)| self.holdings(world));
-                let is_first = self.metadata.is_empty();
-                self.program().plan_contribution(is_first, holdings);
-            }
-            let links = overlap
-                .take_if(|_| last_shard == Some(shard))
-                .map(|(links, world)| {
-                    links.begin_overlap(self.step_sum(world, Vec::new()), ShardId(shard));
-                    links
-                });
-            let (values, shard_metadata) = self.compute(ShardId(shard), links)?;
-            if self.audited_shard() == Some(shard) {
-                // Hash the contribution before it is added to a sum.
-                let hash = audit::hash(&values, &shard_metadata).map_err(|error| fatal(&error))?;
-                self.audit_hash = Some(hash);
-            }
-            self.partial_sums
-                .push(ShardId(shard), values)
-                .map_err(|error| fatal(&error))?;
-            self.metadata.push(shard_metadata);
-            self.time_spent.num_contributed += 1.0;
+        missing.into_iter().flat_map(IndexRange::shards).collect()
+    }
+
+    /// Starts work on a shard, unless the world is closed. If a rendezvous is in progress, first
+    /// serves its request for the state.
+    pub(super) async fn begin_shard(&mut self, shard: u32) -> Result<(), RankError> {
+        let (step, now) = (self.trainer.step().0, self.process.now());
+        let (may_begin, requested_range) = self.process.update(|control| {
+            control.begin(ActivityKind::Computing(shard), step, now);
+            (
+                control.machine().begin_shard(shard),
+                control.take_state_request(),
+            )
+        });
+        if !may_begin {
+            return Err(RankError::Closed);
         }
-        self.time_spent.contributing += self.process.now() - start;
+        if let Some(range) = requested_range {
+            self.provide_state(range)?;
+        }
+        self.process.reach(LifecyclePoint::Compute(shard)).await;
+        Ok(())
+    }
+
+    /// Computes a shard's contribution, and adds it to the partial sums.
+    pub(super) fn add_contribution(
+        &mut self,
+        shard: ShardId,
+        overlap: Option<&mut P::Links>,
+    ) -> Result<(), RankError> {
+        let (values, shard_metadata) = self.compute(shard, overlap)?;
+        if self.audited_shard() == Some(shard.0) {
+            // Hash the contribution before it is added to a sum.
+            let hash = audit::hash(&values, &shard_metadata).map_err(|error| fatal(&error))?;
+            self.audit_hash = Some(hash);
+        }
+        self.partial_sums
+            .push(shard, values)
+            .map_err(|error| fatal(&error))?;
+        self.metadata.push(shard_metadata);
+        self.time_spent.num_contributed += 1.0;
         Ok(())
     }
 
@@ -97,46 +73,8 @@ impl<P: Process> TrainingLoop<P> {
         tree::union(&shards)
     }
 
-    /// Computes a contribution in the trainer's own memory, and returns `false` if that is not
-    /// possible. The values stay in the trainer unless they can be added to a sum, so a rank with
-    /// one shard never copies its gradient. For the last shard, the sum is formed in the trainer if
-    /// that leaves the rank without other sums.
-    fn contribute_in_place(&mut self, shard: ShardId, is_last: bool) -> Result<bool, RankError> {
-        self.store_in_place_gradient()?;
-        if self.audited_shard() == Some(shard.0) {
-            return Ok(false);
-        }
-        let (leaf, all) = (
-            IndexRange::new(shard.0, shard.0 + 1),
-            IndexRange::new(0, self.spec.num_shards),
-        );
-        let with_leaf = |sum: &Subtree| {
-            IndexRange::new(sum.range.start.min(leaf.start), sum.range.end.max(leaf.end))
-        };
-        // Adding the only sum to the last gradient frees its buffer for the all-reduce result.
-        let sibling = self.partial_sums.only_sibling_of(leaf);
-        let sibling = sibling.filter(|sum| is_last && with_leaf(sum) != all);
-        let addend = sibling.as_ref().map(|sum| sum.values.as_slice());
-        let computed = self.trainer.contribute_in_place(shard, addend);
-        let Some((values, metadata)) = computed.map_err(|error| rank_error(&error))? else {
-            return Ok(false);
-        };
-        let node = sibling.map_or(leaf, |sum| with_leaf(&sum));
-        if node != leaf {
-            self.partial_sums.clear();
-        }
-        self.in_place_gradient = Some((node, values));
-        // The sum of all shards is also the all-reduce result, which must outlive the update.
-        if node == all || !self.partial_sums.would_store(node) {
-            self.store_in_place_gradient()?;
-        }
-        self.metadata.push(metadata);
-        self.time_spent.num_contributed += 1.0;
-        Ok(true)
-    }
-
     /// Moves the sum in the trainer's memory, if there is one, to the partial sums.
-    fn store_in_place_gradient(&mut self) -> Result<(), RankError> {
+    pub(super) fn store_in_place_gradient(&mut self) -> Result<(), RankError> {
         let Some((node, values)) = self.in_place_gradient.take() else {
             return Ok(());
         };
@@ -159,7 +97,7 @@ impl<P: Process> TrainingLoop<P> {
         };
         let shard_metadata = self
             .trainer
-            .contribute_with_hook(shard, &mut values, &mut on_gradient)
+            .contribute(shard, &mut values, &mut on_gradient)
             .map_err(|error| rank_error(&error))?;
         self.process.inject_fault(FaultSite::Contribution {
             step: self.trainer.step().0,
@@ -175,6 +113,12 @@ impl<P: Process> TrainingLoop<P> {
         self.in_place_gradient = None;
         self.metadata.clear();
         self.audit_hash = None;
+    }
+
+    /// Discards the contributions to the next step, and no longer reports them as held.
+    pub(super) fn drop_contributions(&mut self) {
+        self.discard_contributions();
+        self.machine(RankMachine::drop_contributions);
     }
 
     /// Provides the requested part of the state to the rendezvous task.

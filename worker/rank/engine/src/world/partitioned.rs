@@ -1,4 +1,4 @@
-//! Runs the steps and evaluations of a partitioned model, up to but excluding the optimizer update.
+//! The steps and evaluations of a partitioned model.
 //!
 //! Each rank is assigned a workload: a range of layers and a range of shards. It computes its
 //! workload either with sharded parameters (`sharded`) or as a pipeline stage (`staged`). It ends
@@ -15,11 +15,13 @@ use std::time::Duration;
 use muster_cluster::ids::{RankId, ShardId};
 use muster_cluster::partition::{FetchStrategy, Workload};
 use muster_trainer::sequential::SequentialModel;
-use muster_trainer::shard_pass::{EvaluationChunk, ShardPass};
+use muster_trainer::shard_pass::{self, EvaluationChunk, ShardPass};
 use muster_trainer::sums::IncomingSums;
 use muster_trainer::{Error, LearnerError, Metrics, ShardMetadata};
 
 use super::arrangement::ParallelPlan;
+use super::assignment::WorldPlan;
+use super::step::{Computed, Reduced};
 use crate::control::ActivityKind;
 use crate::error::{RankError, rank_error};
 use crate::process::{LifecyclePoint, Process, wait_for};
@@ -40,8 +42,51 @@ struct WorkloadRunner<'a, P: Process> {
 }
 
 impl<P: Process> TrainingLoop<P> {
+    /// Computes this rank's workload, and receives the gradient sums of its segments.
+    pub(super) async fn compute_partitioned(
+        &mut self,
+        links: &mut P::Links,
+        world: &WorldPlan,
+    ) -> Result<Computed, RankError> {
+        let parallel_plan = world.agreed_parallel_plan()?;
+        self.free_memory(Some(parallel_plan)).await?;
+        let start = self.process.now();
+        self.sum_partitioned(links, parallel_plan).await?;
+        Ok(Computed {
+            audit_hashes: self.audit_hashes(world)?,
+            // The rest of the time was spent communicating.
+            ended_at: start + self.time_spent.contributing,
+        })
+    }
+
+    /// Confirms the sums, and merges the metadata that different ranks have of the same shard.
+    pub(super) async fn reduce_partitioned(
+        &mut self,
+        links: &mut P::Links,
+        world: &WorldPlan,
+        computed: &Computed,
+    ) -> Result<Reduced, RankError> {
+        let mut reduced = self.confirm_sums(links, world, computed).await?;
+        shard_pass::merge_metadata(&mut reduced.metadata.shards);
+        Ok(reduced)
+    }
+
+    /// Releases the segments that were copied to other ranks when the world started.
+    pub(super) async fn finish_partitioned(
+        &mut self,
+        links: &mut P::Links,
+        world: &WorldPlan,
+    ) -> Result<(), RankError> {
+        let plan = &world.agreed_parallel_plan()?.segments;
+        let was_first_step = self.trainer.step().0 == world.plan.first_step + 1;
+        if was_first_step && plan.needs_barrier_after_first_step() {
+            self.all_gather_words(links, &[]).await?;
+        }
+        self.run_after_step(links, plan).await
+    }
+
     /// Computes this rank's workload for the next step and stores the sums of its segments.
-    pub(super) async fn sum_partitioned(
+    async fn sum_partitioned(
         &mut self,
         links: &mut P::Links,
         parallel_plan: &ParallelPlan,
@@ -51,9 +96,10 @@ impl<P: Process> TrainingLoop<P> {
             .arrangement
             .workload(parallel_plan.segments.rank())
             .shards;
+        let model = self.model_mut()?;
         let samples: Result<Vec<_>, _> = shards
             .shards()
-            .map(|shard| self.trainer.samples(ShardId(shard)))
+            .map(|shard| model.samples(ShardId(shard)))
             .collect();
         let samples = samples.map_err(|error| rank_error(&error))?;
         let read_time = self.process.now() - start;
@@ -156,7 +202,7 @@ impl<'a, P: Process> WorkloadRunner<'a, P> {
             links,
             parallel_plan,
             model: training
-                .trainer
+                .model()?
                 .as_sequential()
                 .map_err(|error| rank_error(&error))?,
             local_rank,
@@ -166,12 +212,12 @@ impl<'a, P: Process> WorkloadRunner<'a, P> {
         })
     }
 
-    fn empty_sums(&self) -> IncomingSums {
-        IncomingSums::new(
+    fn empty_sums(&self) -> Result<IncomingSums, RankError> {
+        Ok(IncomingSums::new(
             self.model.layout(),
-            self.training.trainer.held_segments(),
+            self.training.sharded_state()?.held_segments(),
             self.training.spec.num_shards,
-        )
+        ))
     }
 
     /// Runs and times a computation for a shard, unless the world is closed.
@@ -202,7 +248,7 @@ impl<'a, P: Process> WorkloadRunner<'a, P> {
             .await;
         let batch = self
             .training
-            .trainer
+            .model()?
             .validation_chunk(chunk)
             .map_err(|error| rank_error(&error))?;
         Ok(EvaluationChunk::new(batch))

@@ -40,7 +40,8 @@ impl<P: Process> TrainingLoop<P> {
             Some(timings) => offer::encode_timings(timings),
             None => {
                 self.begin(ActivityKind::Computing(0));
-                let profile = self.trainer.profile_sections(&|| self.process.now());
+                let process = self.process.clone();
+                let profile = self.model_mut()?.profile_sections(&|| process.now());
                 self.begin(ActivityKind::Connecting);
                 offer::encode_timings(&profile.map_err(|error| rank_error(&error))?.timings)
             }

@@ -1,4 +1,4 @@
-//! Runs the process group of programs that keep their state on their devices (ADR 34).
+//! The steps and the process group of programs that keep their state on their devices (ADR 34).
 //!
 //! The programs all-reduce their gradients among themselves, and the ranks then exchange only the
 //! step's metadata. That exchange commits the step: a rank enters it after its program has the
@@ -6,13 +6,17 @@
 
 use std::time::Duration;
 
+use muster_cluster::ids::ShardId;
+use muster_cluster::tree::IndexRange;
 use muster_collective::Error;
-use muster_trainer::resident::{GroupOperation, GroupOutcome, ResidentState};
+use muster_trainer::resident::{GroupOperation, GroupOutcome, Holdings, ResidentState};
 
 use super::assignment::WorldPlan;
+use super::mode::StepMode;
+use super::step::{Computed, Reduced};
 use crate::control::{ActivityKind, Revoker};
 use crate::error::{RankError, rank_error};
-use crate::machine::{Cause, RankMachine};
+use crate::machine::Cause;
 use crate::partial_sums::PartialSums;
 use crate::process::{Links as _, Process, wait_for};
 use crate::training_loop::{GroupFailures, TrainingLoop};
@@ -28,21 +32,89 @@ const CONNECT: u8 = 0;
 const REFUSE: u8 = 1;
 
 impl<P: Process> TrainingLoop<P> {
-    /// Returns the program's interface. Call this only if it has one.
-    pub(super) fn program(&mut self) -> &mut dyn ResidentState {
-        let program = self.trainer.resident();
-        program.expect("the program keeps its state on its device")
+    /// Has the program compute this rank's shards. Programs are not audited.
+    pub(super) async fn compute_resident(
+        &mut self,
+        world: &WorldPlan,
+    ) -> Result<Computed, RankError> {
+        let assigned = world.local_shards(self.trainer.step());
+        self.contribute_resident(assigned, Some(self.holdings(world)))
+            .await?;
+        Ok(Computed {
+            audit_hashes: [None; 2],
+            ended_at: self.process.now(),
+        })
+    }
+
+    /// Has the programs all-reduce the step's gradients, and then commits the step.
+    pub(super) async fn reduce_resident(
+        &mut self,
+        links: &mut P::Links,
+        world: &WorldPlan,
+        computed: &Computed,
+    ) -> Result<Reduced, RankError> {
+        let reduce = GroupOperation::Reduce(self.holdings(world));
+        let payloads = self.run_group_operation(links, world, reduce)?;
+        if payloads.len() != self.metadata.len() {
+            return Err(RankError::Failed(format!(
+                "the program computed {} shards, but reported the results of {}",
+                self.metadata.len(),
+                payloads.len()
+            )));
+        }
+        self.metadata.sort_by_key(|metadata| metadata.shard);
+        for (metadata, payload) in self.metadata.iter_mut().zip(payloads) {
+            metadata.payload = payload;
+        }
+        self.group_failures.count = 0;
+        self.confirm_sums(links, world, computed).await
+    }
+
+    /// Runs the rest of the programs' update, if their optimizer state is sharded.
+    pub(super) async fn finish_resident(
+        &mut self,
+        links: &mut P::Links,
+        world: &mut WorldPlan,
+    ) -> Result<(), RankError> {
+        let Some(plan) = world.segments.clone() else {
+            return Ok(());
+        };
+        self.finish_update(links, world, false).await?;
+        self.run_after_step(links, &plan).await
+    }
+
+    /// Has the program compute the missing contributions of these shards to the next step. With
+    /// `overlap`, it starts that reduction during the last shard.
+    pub(super) async fn contribute_resident(
+        &mut self,
+        assigned: &[IndexRange],
+        mut overlap: Option<Holdings>,
+    ) -> Result<(), RankError> {
+        if !self.resident().has_partial_sums() {
+            self.drop_contributions();
+        }
+        let missing = self.missing_shards(assigned);
+        let start = self.process.now();
+        for &shard in &missing {
+            self.begin_shard(shard).await?;
+            let is_first = self.metadata.is_empty();
+            let overlap = overlap.take_if(|_| missing.last() == Some(&shard));
+            self.resident().plan_contribution(is_first, overlap);
+            self.add_contribution(ShardId(shard), None)?;
+        }
+        self.time_spent.contributing += self.process.now() - start;
+        Ok(())
     }
 
     /// Makes the state readable, if a program keeps it on its device.
     pub(crate) fn copy_state_to_host(&mut self) -> Result<(), RankError> {
-        let copied = self.trainer.resident().map(ResidentState::copy_to_host);
+        let copied = self.as_resident().map(ResidentState::copy_to_host);
         copied.unwrap_or(Ok(())).map_err(|error| rank_error(&error))
     }
 
     /// Extends a world's `revoker`, so that it aborts the program's process group too.
     pub(super) fn with_group_abort(&mut self, revoker: Revoker, generation: u64) -> Revoker {
-        let Some(program) = self.trainer.resident() else {
+        let Some(program) = self.as_resident() else {
             return revoker;
         };
         let (Revoker(revoke), abort) = (revoker, program.begin_generation(generation));
@@ -74,10 +146,13 @@ impl<P: Process> TrainingLoop<P> {
             };
         }
         let (rank, size) = (world.plan.rank, world.plan.size);
-        let GroupFailures { count, reason, .. } = &self.group_failures;
-        let (kind, text) = match self.trainer.resident() {
+        let (count, reason) = (
+            self.group_failures.count,
+            self.group_failures.reason.clone(),
+        );
+        let (kind, text) = match self.as_resident() {
             None => (REFUSE, format!("rank {rank} does not use it")),
-            Some(_) if *count >= MAX_FAILURES => (REFUSE, format!("on rank {rank}: {reason}")),
+            Some(_) if count >= MAX_FAILURES => (REFUSE, format!("on rank {rank}: {reason}")),
             Some(program) if rank == 0 => {
                 let address = program.open_store();
                 (CONNECT, address.map_err(|error| rank_error(&error))?)
@@ -95,6 +170,7 @@ impl<P: Process> TrainingLoop<P> {
         if let Some(reason) = first_text(REFUSE) {
             let problem = format!("the programs cannot use a torch.distributed group ({reason})");
             if !self.settings.is_optimizer_sharded {
+                world.mode = StepMode::Replicated;
                 return self.use_host_copy(&problem);
             }
             if !is_in_update && self.trainer.step().0 > 0 {
@@ -116,7 +192,7 @@ impl<P: Process> TrainingLoop<P> {
     }
 
     fn use_host_copy(&mut self, problem: &str) -> Result<(), RankError> {
-        let Some(program) = self.trainer.resident() else {
+        let Some(program) = self.as_resident() else {
             return Ok(());
         };
         tracing::warn!(
@@ -125,33 +201,9 @@ impl<P: Process> TrainingLoop<P> {
         );
         let switched = program.use_host_copy();
         switched.map_err(|error| rank_error(&error))?;
-        self.discard_contributions();
-        self.machine(RankMachine::drop_contributions);
+        self.drop_contributions();
         let (num_shards, num_elements) = (self.spec.num_shards, self.trainer.num_elements());
         self.partial_sums = PartialSums::new(num_shards, num_elements, self.pool.clone(), false);
-        Ok(())
-    }
-
-    /// Has the programs all-reduce the step's gradients, and completes the metadata of the shards.
-    pub(super) fn reduce_in_programs(
-        &mut self,
-        links: &mut P::Links,
-        world: &WorldPlan,
-    ) -> Result<(), RankError> {
-        let reduce = GroupOperation::Reduce(self.holdings(world));
-        let payloads = self.run_group_operation(links, world, reduce)?;
-        if payloads.len() != self.metadata.len() {
-            return Err(RankError::Failed(format!(
-                "the program computed {} shards, but reported the results of {}",
-                self.metadata.len(),
-                payloads.len()
-            )));
-        }
-        self.metadata.sort_by_key(|metadata| metadata.shard);
-        for (metadata, payload) in self.metadata.iter_mut().zip(payloads) {
-            metadata.payload = payload;
-        }
-        self.group_failures.count = 0;
         Ok(())
     }
 
@@ -164,10 +216,10 @@ impl<P: Process> TrainingLoop<P> {
         operation: GroupOperation,
     ) -> Result<Vec<Vec<u8>>, RankError> {
         let deadline = self.process.now() + world.collective_timeout;
-        let started = self.program().start_operation(operation);
+        let started = self.resident().start_operation(operation);
         started.map_err(|error| rank_error(&error))?;
         let mut interruption = None;
-        while interruption.is_none() && !self.program().wait_for_operation(WATCH_INTERVAL) {
+        while interruption.is_none() && !self.resident().wait_for_operation(WATCH_INTERVAL) {
             if let Err(error) = links.watch() {
                 interruption = Some(self.close_on_error(&error));
             } else if self.process.now() >= deadline {
@@ -176,7 +228,7 @@ impl<P: Process> TrainingLoop<P> {
                 interruption = Some(self.on_group_failure(world, reason));
             }
         }
-        let outcome = self.program().finish_operation();
+        let outcome = self.resident().finish_operation();
         match (outcome.map_err(|error| rank_error(&error))?, interruption) {
             (_, Some(error)) => Err(error),
             (GroupOutcome::Done(payloads), None) => Ok(payloads),

@@ -9,6 +9,7 @@
 //! digests = for each segment that a rank owns: its index (u32) and BLAKE3 hash (32 bytes)
 //! ```
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::ids::RankId;
@@ -26,8 +27,41 @@ const ROUND_ELEMENTS: usize = (64 << 20) / size_of::<f32>();
 
 impl<P: Process> TrainingLoop<P> {
     /// Returns the segments of the optimizer state that this rank holds.
-    pub(super) fn local_segments(&self) -> BTreeSet<u32> {
-        self.trainer.held_segments().into_iter().collect()
+    pub(super) fn local_segments(&self) -> Result<BTreeSet<u32>, RankError> {
+        Ok(self.sharded_state()?.held_segments().into_iter().collect())
+    }
+
+    /// Returns the number of parameters that ranks exchange for a segment. Programs exchange their
+    /// parameters among themselves, so their ranks send empty vectors.
+    fn num_parameters(&self, segment: u32) -> usize {
+        let model = self.trainer.as_partitionable();
+        model.map_or(0, |model| model.num_parameters(segment))
+    }
+
+    /// Returns the [`Self::num_parameters`] parameters of a segment.
+    pub(super) fn parameters(&self, segment: u32) -> Result<Cow<'_, [f32]>, RankError> {
+        match self.trainer.as_partitionable() {
+            Some(model) => model.parameters(segment).map_err(|error| fatal(&error)),
+            None => Ok(Cow::Borrowed(&[])),
+        }
+    }
+
+    /// Stores the [`Self::num_parameters`] parameters of a segment.
+    fn set_parameters(&mut self, segment: u32, values: &[f32]) {
+        match self.trainer.as_partitionable_mut() {
+            Some(model) => model.set_parameters(segment, values),
+            None => debug_assert!(values.is_empty()),
+        }
+    }
+
+    /// Runs the actions that follow an update.
+    pub(super) async fn run_after_step(
+        &mut self,
+        links: &mut P::Links,
+        plan: &SegmentPlan,
+    ) -> Result<(), RankError> {
+        let actions = plan.after_step(&self.local_segments()?);
+        self.run_actions(links, actions).await
     }
 
     /// Runs the actions in order and stops at the first failure.
@@ -45,7 +79,7 @@ impl<P: Process> TrainingLoop<P> {
                         return Err(RankError::Closed);
                     }
                 }
-                Action::Free { except } => self.trainer.retain_segments(&except),
+                Action::Free { except } => self.sharded_state_mut()?.retain_segments(&except),
                 Action::Send { segment, to } => {
                     self.copy_state_to_host()?;
                     self.send_segment(links, segment, to).await?;
@@ -76,7 +110,7 @@ impl<P: Process> TrainingLoop<P> {
         self.process.update(|control| control.check())?;
         self.process.reach(LifecyclePoint::Move).await;
         let values = self
-            .trainer
+            .sharded_state()?
             .segment(segment)
             .map_err(|error| fatal(&error))?;
         let values = values.ok_or_else(|| {
@@ -85,8 +119,7 @@ impl<P: Process> TrainingLoop<P> {
                  does not have it"
             ))
         })?;
-        let parameters = self.trainer.parameters(segment);
-        let parameters = parameters.map_err(|error| fatal(&error))?;
+        let parameters = self.parameters(segment)?;
         for vector in [&values[..], &parameters] {
             let sent = links.send_vector(to, vector).await;
             sent.map_err(|error| self.close_on_error(&error))?;
@@ -102,16 +135,16 @@ impl<P: Process> TrainingLoop<P> {
     ) -> Result<(), RankError> {
         self.process.update(|control| control.check())?;
         self.process.reach(LifecyclePoint::Move).await;
-        let num_values = self.trainer.num_segment_values(segment);
-        let num_parameters = self.trainer.num_parameters(segment);
+        let num_values = self.sharded_state()?.num_segment_values(segment);
+        let num_parameters = self.num_parameters(segment);
         let values = links.recv_vector(from, num_values).await;
         let values = values.map_err(|error| self.close_on_error(&error))?;
         let parameters = links.recv_vector(from, num_parameters).await;
         let parameters = parameters.map_err(|error| self.close_on_error(&error))?;
-        self.trainer
+        self.sharded_state_mut()?
             .insert_segment(segment, values)
             .map_err(|error| fatal(&error))?;
-        self.trainer.set_parameters(segment, &parameters);
+        self.set_parameters(segment, &parameters);
         Ok(())
     }
 
@@ -123,16 +156,13 @@ impl<P: Process> TrainingLoop<P> {
         senders: &[Vec<u32>],
     ) -> Result<(), RankError> {
         self.process.reach(LifecyclePoint::Gather).await;
-        let num_elements = |segment| self.trainer.num_parameters(segment);
+        let num_elements = |segment| self.num_parameters(segment);
         let rounds = rounds(senders, ROUND_ELEMENTS, num_elements);
         let local_rank = self.machine(|machine| machine.plan().rank) as usize;
         for round in rounds {
             let mut local_bytes: Vec<u8> = Vec::new();
             for segment in &round[local_rank] {
-                let parameters = self
-                    .trainer
-                    .parameters(*segment)
-                    .map_err(|error| fatal(&error))?;
+                let parameters = self.parameters(*segment)?;
                 local_bytes.extend_from_slice(bytemuck::cast_slice(&parameters));
             }
             let gathered = links
@@ -147,7 +177,7 @@ impl<P: Process> TrainingLoop<P> {
             {
                 let lens: Vec<usize> = segments
                     .iter()
-                    .map(|segment| self.trainer.num_parameters(*segment) * size_of::<f32>())
+                    .map(|segment| self.num_parameters(*segment) * size_of::<f32>())
                     .collect();
                 if bytes.len() != lens.iter().sum::<usize>() {
                     return Err(RankError::Failed(format!(
@@ -158,8 +188,7 @@ impl<P: Process> TrainingLoop<P> {
                 for (segment, len) in segments.iter().zip(lens) {
                     let values;
                     (values, rest) = rest.split_at(len);
-                    self.trainer
-                        .set_parameters(*segment, &bytemuck::pod_collect_to_vec(values));
+                    self.set_parameters(*segment, &bytemuck::pod_collect_to_vec(values));
                 }
             }
         }
@@ -175,7 +204,7 @@ impl<P: Process> TrainingLoop<P> {
     ) -> Result<String, RankError> {
         let mut local_bytes = Vec::new();
         for segment in plan.owned() {
-            let digest = self.trainer.segment_digest(segment);
+            let digest = self.model()?.segment_digest(segment);
             let digest = digest.map_err(|error| fatal(&error))?;
             let digest = digest.ok_or_else(|| missing_digest(segment))?;
             local_bytes.extend(segment.to_le_bytes());

@@ -52,9 +52,9 @@ impl<P: Process> TrainingLoop<P> {
         loop {
             let position = match is_joining {
                 true => JOINING,
-                false => self.program().pause().map_or(COMPLETE, u64::from),
+                false => self.resident().pause().map_or(COMPLETE, u64::from),
             };
-            let segments = self.local_segments().into_iter();
+            let segments = self.local_segments()?.into_iter();
             let mask = segments.map(|segment| 1 << segment).sum();
             self.begin(ActivityKind::Transferring);
             let words = self.all_gather_words(links, &[position, mask]).await?;
@@ -88,7 +88,7 @@ impl<P: Process> TrainingLoop<P> {
             };
             if continues {
                 self.begin(ActivityKind::Updating);
-                let continued = self.program().continue_update();
+                let continued = self.resident().continue_update();
                 continued.map_err(|error| rank_error(&error))?;
             }
         }
@@ -109,14 +109,14 @@ impl<P: Process> TrainingLoop<P> {
         let (joining, current): (Vec<_>, Vec<_>) = ranks.partition(|(_, at)| *at == JOINING);
         for ((to, _), (from, _)) in joining.iter().zip(current.iter().cycle()) {
             if from.0 == world.plan.rank {
-                let values = self.program().replicated_values();
+                let values = self.resident().replicated_values();
                 let values = values.map_err(|error| rank_error(&error))?;
                 let sent = links.send_vector(*to, &values).await;
                 sent.map_err(|error| self.close_on_error(&error))?;
             } else if to.0 == world.plan.rank
                 && let Some(Received::State { parts, .. }) = &mut state
             {
-                let len = self.program().num_replicated_values();
+                let len = self.resident().num_replicated_values();
                 let values = links.recv_vector(*from, len).await;
                 *parts = vec![values.map_err(|error| self.close_on_error(&error))?];
             }
@@ -124,8 +124,8 @@ impl<P: Process> TrainingLoop<P> {
         self.receive(state, world).await
     }
 
-    /// Copies all segments to the host memory of rank 0, which writes the checkpoints. They are
-    /// therefore the same as without sharding.
+    /// Copies all segments, if there are any, to the host memory of rank 0, which writes the
+    /// checkpoints. They are therefore the same as without sharding.
     pub(super) async fn consolidate(
         &mut self,
         links: &mut P::Links,
@@ -137,7 +137,7 @@ impl<P: Process> TrainingLoop<P> {
         };
         self.begin(ActivityKind::Transferring);
         self.copy_state_to_host()?;
-        let held = self.local_segments();
+        let held = self.local_segments()?;
         for (segment, holders) in (0u32..).zip(plan.holders()) {
             if holders.has(WRITER) {
                 continue;
@@ -146,7 +146,7 @@ impl<P: Process> TrainingLoop<P> {
                 self.send_segment(links, segment, WRITER).await?;
             } else if plan.rank() == WRITER {
                 let received = self.receive_segment(links, segment, holders.owner).await;
-                self.trainer.retain_segments(&held);
+                self.sharded_state_mut()?.retain_segments(&held);
                 received?;
             }
         }

@@ -72,7 +72,10 @@ impl<P: Process> TrainingLoop<P> {
             ..TimeSpent::default()
         };
         let time_spent = std::mem::replace(&mut self.time_spent, next);
-        let batch = (self.trainer.last_batch_size()).unwrap_or(self.train.global_batch_size.into());
+        let batch = match self.trainer.as_program() {
+            Some(program) => program.last_batch_size(),
+            None => self.train.global_batch_size.into(),
+        };
         let mut metrics = report.means;
         let rank_timings = || times.rank_timings.iter();
         let data_us: f64 = rank_timings().map(|timings| f64::from(timings.data)).sum();

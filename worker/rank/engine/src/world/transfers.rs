@@ -11,7 +11,7 @@ use muster_trainer::sequential::{Parameters, SequentialModel};
 use muster_trainer::{parameter_hash, shard_pass};
 
 use crate::control::ActivityKind;
-use crate::error::{RankError, fatal};
+use crate::error::RankError;
 use crate::process::{LifecyclePoint, Links as _, Process};
 use crate::segments::SegmentPlan;
 use crate::training_loop::TrainingLoop;
@@ -139,12 +139,7 @@ impl<P: Process> TrainingLoop<P> {
         let segment_layout = SegmentLayout::new(model.layout().len());
         let mut local_parameters = BTreeMap::new();
         for segment in plan.assigned_segments() {
-            local_parameters.insert(
-                segment,
-                self.trainer
-                    .parameters(segment)
-                    .map_err(|error| fatal(&error))?,
-            );
+            local_parameters.insert(segment, self.parameters(segment)?);
         }
         let local_slice = |segment: u32, part: Range<usize>| {
             &local_parameters[&segment][part.start - segment_layout.range(segment).start..]
@@ -192,10 +187,7 @@ impl<P: Process> TrainingLoop<P> {
     ) -> Result<String, RankError> {
         let (num_elements, mut local) = (self.trainer.num_elements(), Vec::new());
         for segment in plan.owned() {
-            let parameters = self
-                .trainer
-                .parameters(segment)
-                .map_err(|error| fatal(&error))?;
+            let parameters = self.parameters(segment)?;
             local.extend(parameter_hash::hash_segment(
                 num_elements,
                 segment,

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::StepTimes;
 use super::assignment::WorldPlan;
+use super::mode::StepMode;
+use super::timings::StepTimes;
 use crate::applied_step::AppliedStep;
 use crate::control::{ActivityKind, Received};
 use crate::error::{RankError, rank_error};
@@ -35,10 +36,10 @@ impl<P: Process> TrainingLoop<P> {
                 if world.segments.is_some() {
                     // The local optimizer state belongs to a different step, so all of it is sent
                     // again.
-                    self.trainer.retain_segments(&BTreeSet::new());
+                    self.sharded_state_mut()?.retain_segments(&BTreeSet::new());
                 }
-                if world.segments.is_some() && !self.is_sharded_program() {
-                    self.trainer.set_progress(progress);
+                if world.segments.is_some() && world.mode != StepMode::Resident {
+                    self.model_mut()?.set_progress(progress);
                 } else {
                     self.trainer
                         .load_state(progress, parts)
@@ -58,11 +59,12 @@ impl<P: Process> TrainingLoop<P> {
                 self.machine(|machine| machine.inherit_records(records));
                 // A program that has the step's gradient itself has also run the evaluation before
                 // it. Repeating that would restart the program.
-                if self.trainer.resident().is_none() {
+                if world.mode != StepMode::Resident {
                     last_step.context.apply_evaluation(&mut *self.trainer)?;
                 }
                 let times = StepTimes::empty(self.process.now());
-                self.apply(last_step, false, None, &times).await?;
+                self.apply(world.mode, last_step, false, None, &times)
+                    .await?;
             }
             Some(Received::Records(records)) => {
                 self.machine(|machine| machine.inherit_records(records));
@@ -75,6 +77,7 @@ impl<P: Process> TrainingLoop<P> {
     /// Applies the update, and keeps its inputs for ranks that are lagging.
     pub(super) async fn apply(
         &mut self,
+        mode: StepMode,
         last_step: AppliedStep,
         stop: bool,
         pause: Option<String>,
@@ -106,7 +109,7 @@ impl<P: Process> TrainingLoop<P> {
         let last_step = Arc::new(last_step);
         // Standby processes apply the step concurrently.
         self.feed_step(&last_step);
-        let report = if self.settings.is_partitioned {
+        let report = if mode == StepMode::Partitioned {
             // A lagging rank has its own sums too, so none are sent to it.
             if !times.is_measured_locally() {
                 self.process.inject_fault(FaultSite::Sums(&mut self.sums));
@@ -114,7 +117,7 @@ impl<P: Process> TrainingLoop<P> {
             let sums = self.sums.take().ok_or_else(|| {
                 RankError::Failed(format!("the sums of step {step} are missing on this rank"))
             })?;
-            self.trainer.apply_sums(&sums, &last_step.metadata)
+            self.model_mut()?.apply_sums(&sums, &last_step.metadata)
         } else {
             self.trainer
                 .apply(last_step.vector.view(), &last_step.metadata)

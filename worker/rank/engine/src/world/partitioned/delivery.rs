@@ -37,7 +37,7 @@ impl<P: Process> WorkloadRunner<'_, P> {
                 .into_iter()
                 .map(|sum| ((*entry, sum.range), sum.values))
         });
-        let (local, mut sums) = (LocalSums(subtrees.collect()), self.empty_sums());
+        let (local, mut sums) = (LocalSums(subtrees.collect()), self.empty_sums()?);
         let (routes, all_shards) = (
             &self.parallel_plan.routes,
             IndexRange::new(0, self.training.spec.num_shards),

@@ -40,7 +40,7 @@ impl<P: Process> WorkloadRunner<'_, P> {
                 })?;
             }
         }
-        let (mut sums, tied) = (self.empty_sums(), shard_pass::tied_entries(model));
+        let (mut sums, tied) = (self.empty_sums()?, shard_pass::tied_entries(model));
         for section in (0..=last).rev() {
             let parameters = self.gather_section(section).await?;
             let mut entries = shard_pass::entries(model, section..section + 1);

@@ -1,0 +1,74 @@
+//! The [`Program`] trait: the part of a rank's interface that only a user's program has. A program
+//! shares its memory with the rank, can end training, and can fail independently of the rank.
+
+use muster_cluster::ShardId;
+
+use crate::early_end::{EarlyEnd, StopVote};
+use crate::metadata::ShardMetadata;
+use crate::resident::ResidentState;
+use crate::shared_values::SharedValues;
+use crate::trainer::Error;
+
+/// A trainer that is a user's program in a separate process.
+pub trait Program {
+    fn fingerprint(&self) -> ProgramFingerprint;
+    /// Called with the rank's index and the world size when the rank joins a world.
+    fn on_world_joined(&mut self, rank: u32, size: u32);
+    /// Called after the rank's last step, once its state has been copied. `stopped` means that the
+    /// job has not reached its final step.
+    fn finish(&mut self, stopped: bool) -> Result<(), Error>;
+    /// Returns the additional interface of a program that keeps its state on its device. The
+    /// contributions of such a program are empty.
+    fn resident(&mut self) -> Option<&mut dyn ResidentState>;
+
+    /// Like [`Training::contribute`](crate::Training::contribute), but borrows the program's memory
+    /// instead of copying it, and adds `addend` to the contribution. The next contribution or
+    /// update waits until the values are dropped.
+    fn contribute_in_place(
+        &mut self,
+        shard: ShardId,
+        addend: Option<&[f32]>,
+    ) -> Result<(SharedValues, ShardMetadata), Error>;
+    /// The number of samples in the last step, which can differ from the job's batch size.
+    fn last_batch_size(&self) -> f64;
+    /// Whether snapshots borrow the state instead of copying it, so that training must wait until
+    /// they are dropped.
+    fn snapshots_in_place(&self) -> bool;
+
+    /// Returns this rank's request to end training at the current step, if any.
+    fn requested_end(&self) -> Option<EarlyEnd>;
+    /// Records that all ranks have agreed to end training at the current step.
+    fn end_early(&mut self, end: EarlyEnd);
+    /// Returns this rank's vote on stopping, or `None` if it loaded the current state instead of
+    /// computing it.
+    fn stop_vote(&self) -> Option<StopVote>;
+    /// Marks the state as stopped, so that a run that resumes from it trains no further.
+    fn record_stop(&mut self);
+    /// Whether this rank requests an evaluation at the current step, in addition to the schedule.
+    fn is_evaluation_requested(&self) -> bool;
+    /// Records that some rank has requested an evaluation at the current step.
+    fn request_evaluation(&mut self);
+
+    /// Whether the program was killed in this step and has not been restarted yet. The restart is
+    /// deferred because it is slow. Until then, the program's contributions are placeholders.
+    fn is_interrupted(&self) -> bool;
+    /// Lets the next contribution restart the program after [`Self::is_interrupted`].
+    fn resume(&mut self);
+    /// Whether the state should be saved after an [`Error::Program`], because it still corresponds
+    /// to a completed step.
+    fn is_state_intact(&self) -> bool;
+    /// Restores the state from before the last update or evaluation, so that it can be checkpointed
+    /// before the job fails. Returns `false` if there is no copy of that state.
+    fn revert_last_change(&mut self) -> bool;
+}
+
+/// The properties of a program that must match across ranks for bitwise-identical results.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProgramFingerprint {
+    /// The numerical library, with the results of a test computation.
+    pub numerics: String,
+    /// A description of how many samples the program reads.
+    pub samples: String,
+    /// The digest of the initial state; empty after the first step.
+    pub state: String,
+}
