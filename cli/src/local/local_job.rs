@@ -158,7 +158,7 @@ impl LocalJob<'_> {
         // With one launcher per node, each prints the output of its own ranks.
         let prefix = self.rendezvous.map(|rendezvous| &rendezvous.worker_prefix);
         let filter = RankFilter {
-            node: prefix.filter(|prefix| !prefix.is_empty()).cloned(),
+            node: prefix.cloned().flatten(),
             ..self.filter.clone()
         };
         let mut run = Run {

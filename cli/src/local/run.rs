@@ -214,7 +214,8 @@ impl Run<'_> {
         let mut specs = Vec::new();
         let prefix = self
             .rendezvous
-            .map_or("", |rendezvous| &rendezvous.worker_prefix);
+            .and_then(|rendezvous| rendezvous.worker_prefix.as_deref())
+            .unwrap_or_default();
         let threads = self.threads.to_string();
         for index in 0..self.workers {
             let gpu = self.gpus.get(index as usize).map(u32::to_string);

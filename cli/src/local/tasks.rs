@@ -10,9 +10,19 @@
 //!
 //! The rendezvous is encrypted, and authenticated with a secret of the run (`handshake`). Through
 //! it, each task receives a token with which its worker joins the coordinator over TLS.
+//!
+//! Tasks join in one of two ways. `dial`, `listener`, `rendezvous` and `follower` serve both.
+//!
+//! | | `fixed` (Slurm and ssh) | `nodes` (`--nnodes`) |
+//! |---|---|---|
+//! | first task | task 0, on one of several ports | the launcher that listens at the endpoint |
+//! | admission | by task number, until all have connected | by matching options, at any time |
+//! | a lost task | is an ordinary worker failure | must be replaced if too few nodes remain |
 
 mod checkpoints;
 mod connection;
+mod dial;
+mod fixed;
 mod follower;
 mod handshake;
 mod hosts;
@@ -80,7 +90,7 @@ pub(crate) async fn run_on_all_tasks(
     if task.number > 0 {
         return provide_worker(&task, &trust, &state).await;
     }
-    let rendezvous = Rendezvous::open(&task, trust).await?;
+    let rendezvous = fixed::open(&task, trust).await?;
     let outcome = run(Some(&rendezvous)).await;
     rendezvous.finish(&outcome).await;
     outcome
@@ -93,7 +103,7 @@ async fn run_on_hosts(
     let task = hosts::first_task(&options.hosts)?;
     let token = secret()?;
     let trust = Trust::Token(SharedSecret::stretch(token.as_bytes()));
-    let rendezvous = Rendezvous::open(&task, trust).await?;
+    let rendezvous = fixed::open(&task, trust).await?;
     let mut remote_tasks = hosts::start(&options.hosts, &options.exports, &task, &token)?;
     let mut signals = Signals::new()?;
     let early_outcome = tokio::select! {
@@ -120,7 +130,7 @@ async fn provide_worker(task: &Task, trust: &Trust, state: &Path) -> Outcome {
     let mut signals = Signals::new()?;
     let gpus = TaskGpu::list(&Inventory::of_this_machine());
     let connection = tokio::select! {
-        connection = rendezvous::connect(task, trust, &gpus) => connection?,
+        connection = fixed::connect(task, trust, &gpus) => connection?,
         _ = signals.next() => return Ok(ExitCode::from(INTERRUPTED)),
     };
     let machine = machine_name();

@@ -10,10 +10,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream, lookup_host};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::net::TcpListener;
+use tokio::time::{Instant, sleep};
 
-use super::connection::{CONNECT_TIMEOUT, Connection, RETRY_DELAY};
+use super::connection::{Connection, RETRY_DELAY};
+use super::dial::{Attempt, dial, resolve};
 use super::follower::Follower;
 use super::handshake::{SET_TOKEN_HINT, Trust};
 use super::rendezvous::Rendezvous;
@@ -137,13 +138,6 @@ pub(crate) async fn run_on_nodes(
     follower.run(&state, signals).await
 }
 
-/// Resolves a host name. The name may not resolve until that machine has started.
-async fn resolve(host: &str) -> Vec<IpAddr> {
-    let addresses = timeout(CONNECT_TIMEOUT, lookup_host((host, 0))).await;
-    let addresses = addresses.into_iter().flatten().flatten();
-    addresses.map(|address| address.ip()).collect()
-}
-
 /// Returns the address of this machine that `host` names, preferably not a loopback address.
 async fn own_address(host: &str) -> Option<IpAddr> {
     let addresses = resolve(host).await.into_iter();
@@ -155,6 +149,7 @@ async fn own_address(host: &str) -> Option<IpAddr> {
 async fn find_role(options: &NodeOptions, trust: &Trust, hello: &Hello) -> Result<Role, Failure> {
     let (start, endpoint) = (Instant::now(), options.endpoint());
     let is_first = options.rank.map(|rank| rank == 0).or(options.is_host);
+    let refused = |reason: String| Failure::bad_input(format!("cannot join {endpoint}: {reason}"));
     let mut notice = None;
     loop {
         let addresses = resolve(&options.host).await;
@@ -182,17 +177,18 @@ async fn find_role(options: &NodeOptions, trust: &Trust, hello: &Hello) -> Resul
         }
         for address in addresses {
             let address = SocketAddr::new(address, options.port);
-            match timeout(CONNECT_TIMEOUT, request_admission(address, trust, hello)).await {
-                Ok(Ok((connection, Reply::Admitted(index)))) => {
-                    return Ok(Role::Follower(Box::new(connection), index));
-                }
-                Ok(Ok((_, Reply::Refused(reason)))) => {
-                    return Err(Failure::bad_input(format!(
-                        "cannot join {endpoint}: {reason}"
-                    )));
-                }
-                Ok(Ok((_, Reply::Occupied(reason)))) => problem = reason,
-                Ok(Err(_)) | Err(_) => {}
+            match dial(address, RUN_NAME, trust, hello).await {
+                Attempt::Answered {
+                    connection, reply, ..
+                } => match reply {
+                    Reply::Admitted(index) => {
+                        return Ok(Role::Follower(Box::new(connection), index));
+                    }
+                    Reply::Refused(reason) => return Err(refused(reason)),
+                    Reply::Occupied(reason) => problem = reason,
+                },
+                Attempt::Refused(refusal) => return Err(refused(refusal.describe("this node"))),
+                Attempt::Unanswered => {}
             }
         }
         if start.elapsed() > options.join_timeout {
@@ -216,18 +212,4 @@ async fn listen(addresses: &[IpAddr], port: u16) -> io::Result<TcpListener> {
         true => TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await,
         false => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await,
     }
-}
-
-async fn request_admission(
-    address: SocketAddr,
-    trust: &Trust,
-    hello: &Hello,
-) -> io::Result<(Connection, Reply)> {
-    let mut connection = Connection::new(TcpStream::connect(address).await?);
-    if let Err(refusal) = trust.greet(RUN_NAME, &mut connection).await? {
-        return Ok((connection, Reply::Refused(refusal.describe("this node"))));
-    }
-    connection.send(hello).await?;
-    let reply = connection.receive().await?;
-    Ok((connection, reply))
 }

@@ -47,7 +47,7 @@ impl FirstNode {
         let rendezvous = Rendezvous {
             num_tasks: options.max,
             is_secure: matches!(trust, Trust::Token(_)),
-            worker_prefix: options.worker_prefix(0),
+            worker_prefix: Some(options.worker_prefix(0)),
             last_call_timeout: Some(options.last_call_timeout.min(MAX_LAST_CALL_TIMEOUT)),
             ..Rendezvous::default()
         };
@@ -186,27 +186,39 @@ impl FirstNode {
         }
     }
 
+    /// Decides whether a node may join, and adds it to `members` if so. `host` is the address of
+    /// this machine to which the node has connected.
+    fn add_member(
+        &self,
+        members: &mut BTreeMap<u32, Hello>,
+        hello: Hello,
+        host: Option<IpAddr>,
+    ) -> Reply {
+        let reply = admit(&hello, &self.hello, members);
+        let Reply::Admitted(index) = reply else {
+            return reply;
+        };
+        let current_host = *self.rendezvous.host.borrow();
+        let is_remote = host.is_some_and(|host| !host.is_loopback());
+        if current_host.is_none_or(|current_host| current_host.is_loopback() && is_remote) {
+            if self.options.local_address.is_some() || self.has_started.load(Ordering::SeqCst) {
+                let reason = "the job has started on a loopback address; give the first node a \
+                              --local-addr that other nodes can reach";
+                return Reply::Refused(reason.to_owned());
+            }
+            self.rendezvous.host.send_replace(host);
+        }
+        members.insert(index, hello);
+        reply
+    }
+
     /// Handles one node until it disconnects.
     async fn serve(self: Arc<Self>, peer: Peer<Hello>) {
         let (mut connection, hello, host) = (peer.connection, peer.hello, peer.host);
         let (rendezvous, machine) = (&self.rendezvous, hello.machine.clone());
         let mut reply = Reply::Occupied(String::new());
-        self.members.send_modify(|members| {
-            reply = admit(&hello, &self.hello, members);
-            let Reply::Admitted(index) = reply else { return };
-            let current_host = *rendezvous.host.borrow();
-            let is_final = self.options.local_address.is_some() || self.has_started.load(Ordering::SeqCst);
-            let is_remote = host.is_some_and(|host| !host.is_loopback());
-            if current_host.is_none_or(|current_host| current_host.is_loopback() && is_remote) {
-                if is_final {
-                    let reason = "the job has started on a loopback address; give the first node a --local-addr that other nodes can reach";
-                    reply = Reply::Refused(reason.to_owned());
-                    return;
-                }
-                rendezvous.host.send_replace(host);
-            }
-            members.insert(index, hello);
-        });
+        self.members
+            .send_modify(|members| reply = self.add_member(members, hello, host));
         // Subscribe first, so that the run does not finish without this node.
         let states = rendezvous.state.subscribe();
         let is_running = || {

@@ -2,11 +2,13 @@
 
 use std::process::ExitCode;
 
-use muster_client::{Connector, Options};
+use muster_client::{Client, Connector, Options};
 use muster_security::SharedSecret;
 use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
 
 use super::*;
+use crate::local::tasks::WorkerSettings;
 
 fn trust() -> Trust {
     Trust::Token(SharedSecret::from_random([7; 32]))
@@ -61,7 +63,7 @@ async fn rendezvous_succeeds_if_the_first_port_is_taken() {
         ..WorkerSettings::default()
     };
     let others = [1, 2].map(|number| tokio::spawn(final_state(task(number, &ports))));
-    let rendezvous = Rendezvous::open(&task(0, &ports), trust()).await.unwrap();
+    let rendezvous = open(&task(0, &ports), trust()).await.unwrap();
     assert!(rendezvous.host().await.unwrap().is_loopback());
     let (join, plaintext) = (settings.join.clone(), Connector::default());
     let client = Client::with_connector(join, Options::default(), plaintext).unwrap();
@@ -79,7 +81,7 @@ async fn rendezvous_succeeds_if_the_first_port_is_taken() {
 #[tokio::test]
 async fn unknown_callers_neither_join_nor_delay_the_tasks() {
     let ports = ports().await;
-    let rendezvous = Rendezvous::open(&task(0, &ports), trust()).await.unwrap();
+    let rendezvous = open(&task(0, &ports), trust()).await.unwrap();
     let mut unknown_callers = Vec::new();
     for bytes in [&b""[..], b"{", b"\"7.0\"\n", &[0xff; 5000]].repeat(75) {
         let mut stream = TcpStream::connect(("127.0.0.1", ports[0])).await.unwrap();
@@ -100,7 +102,7 @@ async fn unknown_callers_neither_join_nor_delay_the_tasks() {
 #[tokio::test]
 async fn early_failure_stops_all_tasks() {
     let ports = ports().await;
-    let rendezvous = Rendezvous::open(&task(0, &ports), trust()).await.unwrap();
+    let rendezvous = open(&task(0, &ports), trust()).await.unwrap();
     let others = [1, 2].map(|number| tokio::spawn(final_state(task(number, &ports))));
     rendezvous
         .finish(&Err(Failure::bad_input("a misspelt key")))

@@ -1,0 +1,159 @@
+//! Gathers the fixed set of tasks that Slurm or ssh has started. The first task listens on one of
+//! several ports. Each other task finds it, and sends its number and its GPUs.
+
+use std::io;
+use std::net::IpAddr;
+
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::connection::{Connection, RETRY_DELAY, RunState};
+use super::dial::{Attempt, dial, resolve};
+use super::handshake::{SET_TOKEN_HINT, Trust};
+use super::key_files::KeyFiles;
+use super::listener::{Listener, Peer};
+use super::rendezvous::{RENDEZVOUS_TIMEOUT, Rendezvous};
+use super::task::Task;
+use crate::failure::Failure;
+use crate::local::gpu_pool::TaskGpu;
+use crate::render::output::eprint_line;
+
+/// Listens for the other tasks.
+pub(super) async fn open(task: &Task, trust: Trust) -> Result<Rendezvous, Failure> {
+    let socket = listen(task).await?;
+    let key_files = match &trust {
+        Trust::Files(files) => Some(files.clone()),
+        Trust::Anyone | Trust::Token(_) => None,
+    };
+    let rendezvous = Rendezvous {
+        num_tasks: task.num_tasks,
+        is_secure: true,
+        key_files: key_files.inspect(KeyFiles::write),
+        ..Rendezvous::default()
+    };
+    // This receiver makes `finish` wait for the tasks that have not connected yet.
+    let states = rendezvous.state.subscribe();
+    let listener = Listener::new(socket, &task.step, trust);
+    tokio::spawn(admit_tasks(rendezvous.clone(), listener, states));
+    Ok(rendezvous)
+}
+
+async fn listen(task: &Task) -> Result<TcpListener, Failure> {
+    let mut last_error = io::Error::from(io::ErrorKind::AddrInUse);
+    for port in &task.ports {
+        match TcpListener::bind(("0.0.0.0", *port)).await {
+            Ok(listener) => return Ok(listener),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(Failure::failed(format!(
+        "cannot listen for the other tasks of step {}: {last_error}; tried ports {:?}",
+        task.step, task.ports
+    )))
+}
+
+/// Admits tasks until all have connected, and then closes the port.
+async fn admit_tasks(
+    rendezvous: Rendezvous,
+    mut listener: Listener<(u32, Vec<TaskGpu>)>,
+    states: watch::Receiver<RunState>,
+) {
+    let mut has_warned = false;
+    while !rendezvous.has_all_tasks(&rendezvous.gpus.borrow()) {
+        let Some(Peer {
+            mut connection,
+            hello: (number, gpus),
+            host,
+            is_authenticated,
+        }) = listener.next().await
+        else {
+            return;
+        };
+        // A task connects again if its attempt has timed out.
+        let is_allowed = is_authenticated || !rendezvous.gpus.borrow().contains_key(&number);
+        if !is_allowed
+            || !(1..rendezvous.num_tasks).contains(&number)
+            || connection.send(&()).await.is_err()
+        {
+            continue;
+        }
+        if !is_authenticated && !has_warned {
+            has_warned = true;
+            warn_unauthenticated(&format!("task {number}"));
+        }
+        rendezvous
+            .gpus
+            .send_modify(|all| drop(all.insert(number, gpus)));
+        rendezvous.host.send_replace(host);
+        tokio::spawn(rendezvous.clone().serve(connection, states.clone()));
+    }
+    rendezvous.remove_key_files();
+}
+
+/// Connects to the first task, trying each candidate host and port until the timeout.
+pub(super) async fn connect(
+    task: &Task,
+    trust: &Trust,
+    gpus: &[TaskGpu],
+) -> Result<Connection, Failure> {
+    let hello = (task.number, gpus);
+    let search = async {
+        loop {
+            let mut refusal = None;
+            for host in &task.hosts {
+                // The first task listens only on IPv4.
+                let Some(ip) = resolve(host).await.into_iter().find(IpAddr::is_ipv4) else {
+                    continue;
+                };
+                for port in &task.ports {
+                    match dial((ip, *port).into(), &task.step, trust, &hello).await {
+                        Attempt::Answered {
+                            connection,
+                            reply: (),
+                            is_authenticated,
+                        } => {
+                            if !is_authenticated {
+                                warn_unauthenticated("the first task");
+                            }
+                            return Ok(connection);
+                        }
+                        Attempt::Refused(reason) => refusal = Some(reason),
+                        Attempt::Unanswered => {}
+                    }
+                }
+            }
+            // A refusal is not authenticated, so it counts only if no other port has the first
+            // task.
+            if let Some(refusal) = refusal {
+                let (step, reason) = (&task.step, refusal.describe("this node"));
+                return Err(Failure::bad_input(format!(
+                    "cannot join step {step}: {reason}"
+                )));
+            }
+            // There is no notification when the first task starts listening, so poll.
+            sleep(RETRY_DELAY).await;
+        }
+    };
+    timeout(RENDEZVOUS_TIMEOUT, search).await.map_err(|_| {
+        Failure::failed(format!(
+            "cannot find the first task of step {} within {} s, at {} on ports {:?}",
+            task.step,
+            RENDEZVOUS_TIMEOUT.as_secs(),
+            task.hosts.join(" or "),
+            task.ports
+        ))
+    })?
+}
+
+/// Warns that the peer of a Slurm task is not authenticated.
+fn warn_unauthenticated(peer: &str) {
+    eprint_line(&format!(
+        "warning: {peer} is not authenticated, because it shares no state or home directory with \
+         this task; anyone who can reach this run's ports while it starts can take a task's place. \
+         In the batch script, {SET_TOKEN_HINT}"
+    ));
+}
+
+#[cfg(test)]
+mod tests;
