@@ -113,11 +113,7 @@ pub(super) fn no_free_devices(
         }
         _ => shortage_message(job, kind, 0, position) + &details,
     };
-    let waits_for_more_ranks = false;
-    Wait {
-        waits_for_more_ranks,
-        reason: explanation,
-    }
+    Wait::new(explanation)
 }
 
 /// Returns the message that too few devices are free, or that the cluster has too few in total.
@@ -149,175 +145,34 @@ pub(super) fn place_world(
     free: &mut Devices<'_>,
     state: &ClusterState,
     request: WorldRequest<'_>,
-    (timeouts, now_ms): (Timeouts, u64),
+    clock: (Timeouts, u64),
 ) -> Result<Command, Wait> {
-    let WorldRequest {
-        name,
-        job,
-        mut reason,
-        since,
-        observed_world,
-        suspect_shards,
-        kind,
-        max,
-        kind_reason,
-        position,
-    } = request;
-    let min = job.spec.workers.min;
-    let last_class = job.class_of_checkpoint();
-    let failure_counts = match (observed_world, &job.world) {
-        (Some(observed_world), Some(world)) => observed_world.failures_after(world, now_ms),
-        _ => BTreeMap::new(),
-    };
-    let failures = |worker: &WorkerName| {
-        let failures = failure_counts.get(worker);
-        failures.filter(|failures| failures.incarnation == state.nodes[worker].incarnation)
-    };
-    let is_host_unusable = |worker: &WorkerName| {
-        observed_world.is_some_and(|observations| {
-            observations
-                .unusable_hosts
-                .contains_key(&state.nodes[worker].host)
-        })
-    };
-    // A suspended script may have saved its state on the disks of its last workers.
-    let is_suspended_script = job.spec.restarts.is_some() && job.queue.eviction.is_some();
-    let previous = job.ledger.last().filter(|_| is_suspended_script);
-    let previous_ranks = previous.iter().flat_map(|world| &world.ranks);
-    let previous_workers: BTreeSet<_> = previous_ranks.map(|rank| &rank.location.worker).collect();
+    let WorldRequest { job, kind, max, .. } = request;
     let mut pools = candidates(free, job, kind);
-    for candidate in &mut pools {
-        locality::pack(
-            &mut candidate.workers,
-            candidate.num_devices.min(max),
-            |worker| (worker.node, worker.num_devices),
-        );
-        let num_failures = |worker| failures(worker).map_or(0, |failures| failures.count);
-        candidate.workers.sort_by_key(|worker| {
-            let is_new = !previous_workers.contains(worker.name);
-            (
-                is_host_unusable(worker.name),
-                num_failures(worker.name),
-                is_new,
-            )
-        });
-        candidate.exclude_backing_off(min, |worker| {
-            let failures = failures(worker);
-            is_host_unusable(worker)
-                || failures.is_some_and(|failures| failures.is_backing_off(timeouts, now_ms))
-        });
-    }
+    request.order_workers(&mut pools, state, clock);
+    let (min, last_class) = (job.spec.workers.min, job.class_of_checkpoint());
     let best = pools.iter().max_by_key(|candidate| CandidateScore {
         keeps_class: candidate.num_devices >= min && Some(candidate.class) == last_class,
         num_ranks: candidate.num_devices.min(max),
         class: Reverse(candidate.class),
     });
     let Some(best) = best else {
-        let kind_reason = kind_reason.as_deref();
-        return Err(no_free_devices(
-            state,
-            job,
-            kind,
-            kind_reason,
-            position,
-            false,
-        ));
+        let (kind_reason, position) = (request.kind_reason.as_deref(), request.position);
+        let wait = no_free_devices(state, job, kind, kind_reason, position, false);
+        return Err(wait);
     };
-    let num_free = best.num_devices;
-    if num_free < min {
-        let others = devices::unusable_gpus(state, kind)
-            + &clause(kind_reason.as_deref())
-            + &unused_workers(&pools, best)
-            + &excluded_workers(job)
-            + &restricted_workers(state, job);
-        // A job that already has a world may use all free devices, even reserved ones.
-        let earlier_job = position.reserved_for.filter(|_| !job.has_world());
-        let reservation_note = earlier_job.map(|earlier_job| {
-            format!(
-                "; the other free devices are reserved for job {earlier_job}, which was submitted earlier"
-            )
-        });
-        let explanation = shortage_message(job, kind, num_free, position)
-            + &others
-            + &reservation_note.unwrap_or_default();
-        return Err(Wait {
-            waits_for_more_ranks: false,
-            reason: explanation,
-        });
+    if let Some(wait) = request.reason_to_wait(&pools, best, state, clock) {
+        return Err(wait);
     }
-    let required = observed_world
-        .filter(|_| job.has_world())
-        .map_or(0, |observations| observations.required_ranks.min(max));
-    if num_free < required {
-        let explanation = format!(
-            "waiting for {}: {num_free} free, but the model needs {required} to fit in memory",
-            kind.noun()
-        );
-        return Err(Wait {
-            waits_for_more_ranks: false,
-            reason: explanation,
-        });
-    }
-    let wants_more = num_free + best.num_backing_off < max;
-    if wants_more && now_ms.saturating_sub(since.unwrap_or(now_ms)) < timeouts.gather_ms {
-        let others = unused_workers(&pools, best);
-        let noun = kind.noun();
-        let explanation =
-            format!("waiting briefly for more {noun}: {num_free} of up to {max} available{others}");
-        return Err(Wait {
-            waits_for_more_ranks: true,
-            reason: explanation,
-        });
-    }
-
-    let is_fallback = job.has_world();
-    if is_fallback {
-        reason += &format!("; falling back to step {}", job.committed_step());
-    }
-    reason += &clause(kind_reason.as_deref());
-    if let Some(difference) = last_class.and_then(|last| last.difference(best.class)) {
-        reason += &format!(
-            "; results may not be bitwise identical because the new ranks have {difference}"
-        );
-    }
-    if num_free < max {
-        reason += &unused_workers(&pools, best);
-    }
-
-    let ranges = tree::split_evenly(job.spec.num_shards, num_free.min(max))
-        .expect("workers.max is checked to be at most num_shards, and min to be at least 1");
-    let resources = (best.workers.iter()).flat_map(|worker| {
-        let resources = worker.resources.iter();
-        resources.map(|resource| (worker.name, resource))
-    });
-    let devices = resources
-        .filter(|(_, resource)| kind.allows(resource) && resource.pool.class == best.class)
-        .flat_map(|(worker, resource)| {
-            std::iter::repeat_n((worker, resource.device), free.count(resource) as usize)
-        });
-    let mut devices: Vec<_> = devices.take(ranges.len()).collect();
-    group_by_machine(&mut devices, job, state);
-    let ranks: Vec<Placement> = devices
-        .into_iter()
-        .zip(ranges)
-        .zip(job.newest_process.0 + 1..)
-        .map(|(((worker, device), shards), process)| Placement {
-            process: ProcessId(process),
-            location: DeviceLocation {
-                worker: worker.clone(),
-                incarnation: state.nodes[worker].incarnation,
-                device,
-            },
-            shards,
-        })
-        .collect();
+    let reason = request.reason_to_start(&pools, best);
+    let ranks = request.place_ranks(best, free, state);
     for placement in &ranks {
         free.take(&placement.location);
     }
     Ok(Command::StartWorld {
-        job: name.clone(),
+        job: request.name.clone(),
         world: World {
-            history: if is_fallback {
+            history: if job.has_world() {
                 job.history.next()
             } else {
                 job.history
@@ -333,13 +188,169 @@ pub(super) fn place_world(
             recovery: None,
         },
         reason,
-        predecessor_progressed: observed_world.is_some_and(|observations| observations.progressed),
-        suspect_shards,
+        predecessor_progressed: request.observed_world.is_some_and(|world| world.progressed),
+        suspect_shards: request.suspect_shards,
         // Earlier builds reject such an entry, so set this only if it makes a difference.
         digests_variables: job.previous_settings.as_ref().is_some_and(|previous| {
             previous.get(variables::KEY) != job.spec.table().get(variables::KEY)
         }),
     })
+}
+
+impl WorldRequest<'_> {
+    /// Sorts the workers of each pool from the most to the least suitable, and removes those in
+    /// backoff if the job can start without them.
+    fn order_workers(
+        &self,
+        pools: &mut [Candidate<'_>],
+        state: &ClusterState,
+        (timeouts, now_ms): (Timeouts, u64),
+    ) {
+        let (job, observed_world) = (self.job, self.observed_world);
+        let failure_counts = match (observed_world, &job.world) {
+            (Some(observed_world), Some(world)) => observed_world.failures_after(world, now_ms),
+            _ => BTreeMap::new(),
+        };
+        let failures = |worker: &WorkerName| {
+            let failures = failure_counts.get(worker);
+            failures.filter(|failures| failures.incarnation == state.nodes[worker].incarnation)
+        };
+        let is_host_unusable = |worker: &WorkerName| {
+            observed_world.is_some_and(|observations| {
+                observations
+                    .unusable_hosts
+                    .contains_key(&state.nodes[worker].host)
+            })
+        };
+        // A suspended script may have saved its state on the disks of its last workers.
+        let is_suspended_script = job.spec.restarts.is_some() && job.queue.eviction.is_some();
+        let previous = job.ledger.last().filter(|_| is_suspended_script);
+        let previous_ranks = previous.iter().flat_map(|world| &world.ranks);
+        let previous_workers: BTreeSet<_> =
+            previous_ranks.map(|rank| &rank.location.worker).collect();
+        for candidate in pools {
+            locality::pack(
+                &mut candidate.workers,
+                candidate.num_devices.min(self.max),
+                |worker| (worker.node, worker.num_devices),
+            );
+            let num_failures = |worker| failures(worker).map_or(0, |failures| failures.count);
+            candidate.workers.sort_by_key(|worker| {
+                let is_new = !previous_workers.contains(worker.name);
+                (
+                    is_host_unusable(worker.name),
+                    num_failures(worker.name),
+                    is_new,
+                )
+            });
+            candidate.exclude_backing_off(job.spec.workers.min, |worker| {
+                let failures = failures(worker);
+                is_host_unusable(worker)
+                    || failures.is_some_and(|failures| failures.is_backing_off(timeouts, now_ms))
+            });
+        }
+    }
+
+    /// Returns the reason why the job cannot start in its best pool yet, if there is one.
+    fn reason_to_wait(
+        &self,
+        pools: &[Candidate<'_>],
+        best: &Candidate<'_>,
+        state: &ClusterState,
+        (timeouts, now_ms): (Timeouts, u64),
+    ) -> Option<Wait> {
+        let Self { job, kind, max, .. } = *self;
+        let (num_free, noun) = (best.num_devices, kind.noun());
+        if num_free < job.spec.workers.min {
+            let mut reason = shortage_message(job, kind, num_free, self.position)
+                + &devices::unusable_gpus(state, kind)
+                + &clause(self.kind_reason.as_deref())
+                + &unused_workers(pools, best)
+                + &excluded_workers(job)
+                + &restricted_workers(state, job);
+            // A job that already has a world may use all free devices, even reserved ones.
+            if let Some(earlier_job) = self.position.reserved_for.filter(|_| !job.has_world()) {
+                reason += &format!(
+                    "; the other free devices are reserved for job {earlier_job}, which was \
+                     submitted earlier"
+                );
+            }
+            return Some(Wait::new(reason));
+        }
+        let observations = self.observed_world.filter(|_| job.has_world());
+        let required = observations.map_or(0, |observations| observations.required_ranks.min(max));
+        if num_free < required {
+            return Some(Wait::new(format!(
+                "waiting for {noun}: {num_free} free, but the model needs {required} to fit in \
+                 memory"
+            )));
+        }
+        let wants_more = num_free + best.num_backing_off < max;
+        let waited_ms = now_ms.saturating_sub(self.since.unwrap_or(now_ms));
+        (wants_more && waited_ms < timeouts.gather_ms).then(|| Wait {
+            waits_for_more_ranks: true,
+            reason: format!(
+                "waiting briefly for more {noun}: {num_free} of up to {max} available{}",
+                unused_workers(pools, best)
+            ),
+        })
+    }
+
+    /// Returns the reason for the new world, with remarks about the devices that it gets.
+    fn reason_to_start(&self, pools: &[Candidate<'_>], best: &Candidate<'_>) -> String {
+        let mut reason = self.reason.clone();
+        if self.job.has_world() {
+            reason += &format!("; falling back to step {}", self.job.committed_step());
+        }
+        reason += &clause(self.kind_reason.as_deref());
+        let last_class = self.job.class_of_checkpoint();
+        if let Some(difference) = last_class.and_then(|last| last.difference(best.class)) {
+            reason += &format!(
+                "; results may not be bitwise identical because the new ranks have {difference}"
+            );
+        }
+        if best.num_devices < self.max {
+            reason += &unused_workers(pools, best);
+        }
+        reason
+    }
+
+    /// Places one rank on each of the first free devices of a pool, and splits the shards evenly.
+    fn place_ranks(
+        &self,
+        best: &Candidate<'_>,
+        free: &Devices<'_>,
+        state: &ClusterState,
+    ) -> Vec<Placement> {
+        let Self { job, kind, max, .. } = *self;
+        let ranges = tree::split_evenly(job.spec.num_shards, best.num_devices.min(max))
+            .expect("workers.max is checked to be at most num_shards, and min to be at least 1");
+        let resources = (best.workers.iter()).flat_map(|worker| {
+            let resources = worker.resources.iter();
+            resources.map(|resource| (worker.name, resource))
+        });
+        let devices = resources
+            .filter(|(_, resource)| kind.allows(resource) && resource.pool.class == best.class)
+            .flat_map(|(worker, resource)| {
+                std::iter::repeat_n((worker, resource.device), free.count(resource) as usize)
+            });
+        let mut devices: Vec<_> = devices.take(ranges.len()).collect();
+        group_by_machine(&mut devices, job, state);
+        devices
+            .into_iter()
+            .zip(ranges)
+            .zip(job.newest_process.0 + 1..)
+            .map(|(((worker, device), shards), process)| Placement {
+                process: ProcessId(process),
+                location: DeviceLocation {
+                    worker: worker.clone(),
+                    incarnation: state.nodes[worker].incarnation,
+                    device,
+                },
+                shards,
+            })
+            .collect()
+    }
 }
 
 /// Returns one candidate for each pool that has free devices.
