@@ -1,4 +1,8 @@
 //! Chooses the ranks of the next world from the survivors of the closed one and the standbys.
+//!
+//! A survivor is dropped if other ranks cannot reach it, if the job must leave its worker, or if
+//! the world would be too large. State is never dropped with it: a rank that has the only copy
+//! stays for one more world, in which it hands that state over.
 
 use std::collections::BTreeSet;
 
@@ -27,32 +31,41 @@ pub(super) struct Members<'a> {
 impl<'a> NextWorld<'a> {
     /// Chooses the members of the next world, or returns the reason for waiting.
     pub(super) fn choose_members(&self, num_without_progress: u32) -> Result<Members<'a>, String> {
-        let (min, max) = self.bounds();
+        let (min, mut max) = self.bounds();
+        let num_shards = self.running.job.spec.num_shards as usize;
         let mut survivors = self.survivors.clone();
         let mut joining = self.choose_joining(min);
+        let min_survivors = min.saturating_sub(joining.len());
         let disconnected = if num_without_progress > 0 {
-            self.remove_disconnected(&mut survivors, min.saturating_sub(joining.len()))
+            self.remove_disconnected(&mut survivors, min_survivors)
         } else {
             Vec::new()
         };
-        let max = max.max(self.remove_draining(&mut survivors, min.saturating_sub(joining.len())));
+        // The job leaves draining and excluded workers only if it keeps its minimum size.
+        if self.num_staying(&survivors) >= min_survivors {
+            let sender = self.state_sender(&survivors);
+            survivors
+                .retain(|survivor| !self.must_leave(survivor) || Some(survivor.rank) == sender);
+            if sender.is_some() {
+                // The sender needs a receiver, even if `workers.max` is 1. But a world cannot have
+                // more ranks than shards.
+                max = max.max(num_shards.min(2));
+            }
+        }
         // Up-to-date ranks are the last to be dropped. The remaining ranks keep their order,
         // because the lowest-numbered rank holds step records that the coordinator has not
         // acknowledged yet.
-        let must_leave =
-            |survivor: &Survivor<'_>| self.running.must_leave(&survivor.placement.location.worker);
         survivors.sort_by_key(|survivor| {
             let is_preempted = self.running.is_preempted(survivor.placement.process);
             (
                 !self.is_at_step(survivor),
-                must_leave(survivor),
+                self.must_leave(survivor),
                 is_preempted,
             )
         });
         survivors.truncate(max);
         let leaving = self.hand_over(&mut survivors, joining.len());
         survivors.sort_by_key(|survivor| (survivor.report.step.is_none(), survivor.rank));
-        let num_shards = self.running.job.spec.num_shards as usize;
         let capacity = (max + leaving.len()).min(num_shards);
         joining.truncate(capacity.saturating_sub(survivors.len()));
         let size = survivors.len() + joining.len();
@@ -75,29 +88,20 @@ impl<'a> NextWorld<'a> {
         })
     }
 
-    /// Keeps, for one more world, the survivors that have the only copy of a segment (a fixed slice
-    /// of the optimizer state). Returns all ranks that stay only to hand over segments.
+    /// Adds dropped survivors back to `selected` if they have the only copy of a segment of the
+    /// optimizer state. Returns all ranks that stay only to hand over segments.
     fn hand_over(&self, selected: &mut Vec<Survivor<'a>>, num_joining: usize) -> Vec<RankId> {
         let redundancy = self.running.job.spec.workers.redundancy;
         if !redundancy.shards_optimizer_state() {
             return Vec::new();
         }
-        let must_leave =
-            |survivor: &Survivor<'_>| self.running.must_leave(&survivor.placement.location.worker);
-        let stays = |survivor: &Survivor<'_>| !must_leave(survivor) && self.is_at_step(survivor);
         let mut leaving: Vec<RankId> = Vec::new();
-        let num_staying = selected
-            .iter()
-            .filter(|survivor| !must_leave(survivor))
-            .count()
-            + num_joining;
-        if selected.iter().any(stays) && num_staying >= self.running.required_ranks() {
-            leaving.extend(
-                selected
-                    .iter()
-                    .filter(|survivor| must_leave(survivor))
-                    .map(|survivor| survivor.rank),
-            );
+        // Selected ranks on workers that the job must leave give up their segments too, if the
+        // other ranks can continue without them.
+        let num_staying = self.num_staying(selected) + num_joining;
+        if self.keeps_up_to_date_rank(selected) && num_staying >= self.running.required_ranks() {
+            let ranks = selected.iter().filter(|survivor| self.must_leave(survivor));
+            leaving.extend(ranks.map(|survivor| survivor.rank));
         }
         let num_lost = |ranks: &[Survivor<'_>]| {
             let reports: Vec<&CloseReport> = ranks.iter().map(|survivor| survivor.report).collect();
@@ -134,8 +138,7 @@ impl<'a> NextWorld<'a> {
             return Vec::new();
         }
         let staying = self.survivors.iter();
-        let staying = staying
-            .filter(|survivor| !self.running.must_leave(&survivor.placement.location.worker));
+        let staying = staying.filter(|survivor| !self.must_leave(survivor));
         let staying: BTreeSet<ProcessId> =
             staying.map(|survivor| survivor.placement.process).collect();
         let mut joining = self.running.joinable_standbys(&staying);
@@ -164,27 +167,34 @@ impl<'a> NextWorld<'a> {
         newest.is_none_or(|manifest| manifest.bytes() <= SMALL_STATE_BYTES)
     }
 
-    /// Removes the survivors on workers that the job must leave, provided that at least `min`
-    /// others stay. Returns the world size needed to hand over the state, which overrides
-    /// `workers.max`, or 0 if no handover is needed.
-    fn remove_draining(&self, survivors: &mut Vec<Survivor<'a>>, min: usize) -> usize {
-        let stays =
-            |survivor: &Survivor<'_>| !self.running.must_leave(&survivor.placement.location.worker);
-        if survivors.iter().filter(|survivor| stays(survivor)).count() < min {
-            return 0;
-        }
-        if survivors
+    /// Returns whether a survivor's worker is draining, or excluded by the job.
+    fn must_leave(&self, survivor: &Survivor<'_>) -> bool {
+        self.running.must_leave(&survivor.placement.location.worker)
+    }
+
+    /// Counts the survivors that need not leave their workers.
+    fn num_staying(&self, survivors: &[Survivor<'_>]) -> usize {
+        let staying = survivors
             .iter()
-            .any(|survivor| stays(survivor) && self.is_at_step(survivor))
-        {
-            survivors.retain(stays);
-            return 0;
+            .filter(|survivor| !self.must_leave(survivor));
+        staying.count()
+    }
+
+    /// Returns whether an up-to-date survivor can stay on its worker.
+    fn keeps_up_to_date_rank(&self, survivors: &[Survivor<'_>]) -> bool {
+        survivors
+            .iter()
+            .any(|survivor| !self.must_leave(survivor) && self.is_at_step(survivor))
+    }
+
+    /// If every up-to-date survivor must leave, returns the one that stays for another world to
+    /// send its state to the other ranks.
+    fn state_sender(&self, survivors: &[Survivor<'_>]) -> Option<RankId> {
+        if self.keeps_up_to_date_rank(survivors) {
+            return None;
         }
-        // Every up-to-date rank must leave. One stays for another world to hand over its state.
-        let last = survivors.iter().find(|survivor| self.is_at_step(survivor));
-        let last = last.map(|survivor| survivor.rank);
-        survivors.retain(|survivor| stays(survivor) || Some(survivor.rank) == last);
-        2.min(self.running.job.spec.num_shards as usize)
+        let sender = survivors.iter().find(|survivor| self.is_at_step(survivor));
+        sender.map(|survivor| survivor.rank)
     }
 
     /// Returns the minimum and maximum size of the next world. A stopping job needs only one rank.
