@@ -1,16 +1,32 @@
 //! The queue planner: decides the order in which jobs are served and how many ranks each may have,
 //! with a reason for each decision. It counts devices; [`plan`](super::plan) places the ranks.
 //!
-//! One pass works through these files:
+//! # Terms
+//!
+//! - A *claimant* is a job that competes for devices in this pass, whether it runs or waits.
+//! - A *seat* is one device of a claimant: one that it uses, or one that this pass assigns to it.
+//!   The job *holds* the seat unless the pass *releases* it, which is how a job is preempted.
+//! - An *account* is the unit of sharing, with a quota, a cap and a weight. It is a team or, under
+//!   fair share without teams, a user. With neither, all jobs belong to one account.
+//! - A *claim* is one request for more seats: as many as a job needs to reach `workers.min`, or
+//!   one to grow. It is met from unassigned devices, or by releasing the seats of other jobs.
+//!
+//! For example, job A runs on all 8 devices with a minimum of 2, and job B arrives with a higher
+//! priority and needs 4. Both are claimants, and A holds 8 seats. B's claim for 4 devices releases
+//! 4 of them. The pass limits A to 4 ranks, and B starts once the other 4 have exited.
+//!
+//! # One pass
 //!
 //! 1. `gates` sets aside the jobs that must not run, such as held jobs.
 //! 2. `inventory` groups interchangeable devices, and `claimants` describes the remaining jobs.
 //! 3. `service` serves their requests in order, and records the result in an `allocation`. It asks
-//!    `preemption` to make room, and `backfill` which devices are reserved.
+//!    `preemption` to make room for a `claim`, and `backfill` which devices are reserved.
 //! 4. `estimate` predicts start times, and `verdicts` turns the allocation into decisions.
 //!
 //! Step 3 is skipped unless a policy, a priority or a time limit makes a difference. Jobs are then
-//! served in submission order, and each may take up to `workers.max` devices.
+//! served in submission order, and each may take up to `workers.max` devices. Devices for a waiting
+//! job are then set aside by `plan::reservations`, after its placement has failed. That also covers
+//! waits that counting cannot predict, such as a brief wait for more workers.
 //!
 //! A long queue does not fit in the CPU's caches. The loops that read the jobs therefore visit them
 //! by name, the order of the state's maps, and only compact summaries are sorted.
@@ -19,6 +35,7 @@
 
 mod allocation;
 mod backfill;
+mod claim;
 mod claimants;
 mod decision;
 mod estimate;

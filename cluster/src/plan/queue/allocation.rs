@@ -36,6 +36,7 @@ pub(super) struct Claimant<'a> {
     pub(super) has_world: bool,
     /// The index of the job's decision.
     pub(super) decision: usize,
+    /// An index into [`Allocation::accounts`].
     pub(super) account: usize,
     pub(super) priority: i32,
     pub(super) min: u32,
@@ -55,13 +56,14 @@ pub(super) struct Claimant<'a> {
     /// Whether the job has run for the policy's minimum time.
     pub(super) has_run_long_enough: bool,
     /// Whether the job has also kept its ranks for that time.
-    pub(super) is_settled: bool,
+    pub(super) has_stable_size: bool,
     /// Whether the job is below its minimum, but a rank on a silent worker may still be training.
     pub(super) may_be_intact: bool,
     /// The time at which the job reaches its time limit, if it runs from now on.
     pub(super) deadline_ms: Option<u64>,
     /// The deadline, or an earlier end that the job's speed predicts.
     pub(super) expected_end_ms: Option<u64>,
+    /// The reason for taking all of the job's seats, if this pass has done so.
     pub(super) suspended: Option<Cause<'a>>,
 }
 
@@ -71,6 +73,7 @@ pub(super) struct Seat<'a> {
     /// `None` if no other job could use the device.
     pub(super) group: Option<GroupId>,
     pub(super) occupant: Occupant,
+    /// The reason for taking the device from the job, if this pass has done so.
     pub(super) released: Option<Cause<'a>>,
 }
 
@@ -99,7 +102,9 @@ pub(super) enum Cause<'a> {
 /// A team or, under fair share without teams, a user.
 pub(super) struct Account<'a> {
     pub(super) name: &'a str,
+    /// The number of devices that other accounts cannot take from it.
     pub(super) quota: u32,
+    /// The maximum number of devices that it may hold.
     pub(super) cap: u32,
     pub(super) weight: f64,
     /// The account's part of the recent usage, as a number of devices.

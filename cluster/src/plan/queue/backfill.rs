@@ -2,8 +2,9 @@
 //! not delay it (EASY backfill, after Lifka, "The ANL/IBM SP scheduling system", 1995).
 
 use super::allocation::{Allocation, JobId};
+use super::claim::{Claim, Purpose};
 use super::inventory::GroupId;
-use super::preemption::{Claim, Purpose, Victims};
+use super::preemption::Victims;
 
 /// The reservations of one pass. Each group of devices has at most one.
 pub(super) struct Reservations {
@@ -131,7 +132,7 @@ impl Reservation {
                 account: holder.account,
                 num_devices: self.num_devices,
                 groups: &[],
-                ceiling: allocation.accounts[holder.account].cap,
+                account_limit: allocation.accounts[holder.account].cap,
             };
             other.job.spec.restarts.is_none() && claim.shrink_cause(allocation, job).is_some()
         };

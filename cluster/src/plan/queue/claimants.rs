@@ -53,7 +53,7 @@ pub(super) fn add_all<'a, 'j: 'a>(
             seats: Vec::new(),
             num_held: 0,
             has_run_long_enough: job.queue.running_since_ms.is_none_or(is_old),
-            is_settled: !job.has_world() || resized_ms.is_none_or(is_old),
+            has_stable_size: !job.has_world() || resized_ms.is_none_or(is_old),
             may_be_intact: false,
             deadline_ms,
             expected_end_ms: deadline_ms,
@@ -250,7 +250,7 @@ fn add_running<'a>(
     claimant.may_be_intact =
         claimant.num_held < claimant.min && running.statuses(world).iter().any(is_silent);
     claimant.num_wanted = max as u32 + job.spec.workers.spares;
-    if job.spec.restarts.is_some() && !claimant.is_settled {
+    if job.spec.restarts.is_some() && !claimant.has_stable_size {
         // A script restarts whenever it is resized.
         claimant.num_wanted = claimant.num_wanted.min(claimant.num_held);
     }

@@ -13,8 +13,9 @@ use std::rc::Rc;
 
 use super::allocation::{Allocation, JobId};
 use super::backfill::Reservations;
+use super::claim::{Claim, Purpose};
 use super::inventory::DeviceSet;
-use super::preemption::{Claim, Purpose, Victims};
+use super::preemption::Victims;
 
 /// The reason why a job gets no devices.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -48,7 +49,15 @@ struct Requests {
 }
 
 /// The properties of a claim that decide whether preemption can satisfy it, apart from its size.
-type ClaimKey = (usize, usize, usize, i32, u32, bool);
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ClaimKey {
+    set: usize,
+    num_groups: usize,
+    account: usize,
+    priority: i32,
+    account_limit: u32,
+    is_growth: bool,
+}
 
 struct Service<'s, 'a> {
     allocation: &'s mut Allocation<'a>,
@@ -114,7 +123,7 @@ impl<'a> Service<'_, 'a> {
             account,
             num_devices: 0,
             groups: &[],
-            ceiling: self.allocation.accounts[account].cap,
+            account_limit: self.allocation.accounts[account].cap,
         };
         // A partial result stands: the remaining jobs have not had their minimum run time.
         self.victims.make_room(self.allocation, claim);
@@ -133,7 +142,7 @@ impl<'a> Service<'_, 'a> {
                 false => Purpose::Start(job),
             };
             let claim = self.claim(purpose, job, &set);
-            if !self.take(job, &set, claim) && !claim.has_excess(self.allocation) {
+            if !self.take(job, &set, claim) && !claim.exceeds_account_limit(self.allocation) {
                 self.reserve(job);
             }
         }
@@ -251,7 +260,7 @@ impl<'a> Service<'_, 'a> {
         for set in &sets {
             let claim = self.claim(Purpose::Start(job), job, set);
             let within_quota = Claim {
-                ceiling: quota,
+                account_limit: quota,
                 ..claim
             };
             if self.take_unreserved(job, set, claim) {
@@ -314,7 +323,7 @@ impl<'a> Service<'_, 'a> {
             account: claimant.account,
             num_devices: claimant.min.saturating_sub(claimant.num_held).max(1),
             groups: &set.groups,
-            ceiling: self.allocation.accounts[claimant.account].cap,
+            account_limit: self.allocation.accounts[claimant.account].cap,
         }
     }
 
@@ -340,14 +349,14 @@ impl<'a> Service<'_, 'a> {
         if claim.fits(self.allocation) {
             return true;
         }
-        let key = (
-            set.id,
-            claim.groups.len(),
-            claim.account,
-            self.allocation.jobs[job].priority,
-            claim.ceiling,
-            claim.purpose == Purpose::Grow(job),
-        );
+        let key = ClaimKey {
+            set: set.id,
+            num_groups: claim.groups.len(),
+            account: claim.account,
+            priority: self.allocation.jobs[job].priority,
+            account_limit: claim.account_limit,
+            is_growth: claim.purpose == Purpose::Grow(job),
+        };
         let smallest_failure = self.failures.entry(key).or_insert(u32::MAX);
         let mark = self.allocation.mark();
         let fits =
