@@ -15,7 +15,7 @@ STEPS, WARM_UP_STEPS = 20_000, 2_000
 
 
 def program() -> None:
-    from muster._rank import COMPUTE, UPDATE, ShardResult, Status, create_host
+    from muster._host.rank import COMPUTE, UPDATE, ShardResult, Status, create_host
 
     tensors = [["weight", [16]], ["rest", [16]]]
     hello = {

@@ -11,12 +11,12 @@ from typing import Any
 
 import torch
 
-from muster._evaluation import AT_END, ComputeMetrics, DatasetEvaluator, Measure
-from muster._loop import OuterLoop
+from muster._data.phases import Phase, Steps, create_source
+from muster._loop.evaluation import AT_END, ComputeMetrics, DatasetEvaluator, Measure
+from muster._loop.outer import OuterLoop
+from muster._loop.step import Step
 from muster._memory import is_on_device
-from muster._phases import Phase, Steps, create_source
-from muster._state import State, Unfreezable
-from muster._step import Step
+from muster._state.state import State, Unfreezable
 
 
 class Run(OuterLoop):

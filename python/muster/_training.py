@@ -2,12 +2,12 @@
 
 import os
 
-from muster._local_rank import hide_local_rank_from_accelerate
+from muster._data.stream import Stream
+from muster._host.local_rank import hide_local_rank_from_accelerate
+from muster._host.signals import install_handlers
+from muster._loop.step import Step
 from muster._random import seed_if_unseeded
 from muster._run import Run
-from muster._signals import install_handlers
-from muster._step import Step
-from muster._stream import Stream
 
 __all__ = ["Run", "Step", "Stream"]
 

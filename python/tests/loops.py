@@ -104,5 +104,5 @@ def resuming(run, total_steps):
     """Make the next run resume from the state of ``run``."""
     host = run._host
     host.step, host._total_steps = run.step, total_steps
-    with mock.patch("muster._loop.create_host", return_value=host):
+    with mock.patch("muster._loop.outer.create_host", return_value=host):
         yield

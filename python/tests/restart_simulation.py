@@ -4,7 +4,7 @@ from unittest import mock
 
 import torch
 from loops import captured_warnings
-from muster._rank import InProcessHost, Status
+from muster._host.rank import InProcessHost, Status
 
 
 class Crash(BaseException):
@@ -40,7 +40,7 @@ def run_program(program, crashes=(), restarted=None):
         hosts.append(hosts[0] if hosts else RestartingHost(hello, *arguments, crashes))
         return hosts[0]
 
-    with mock.patch("muster._loop.create_host", create_host), captured_warnings() as warnings:
+    with mock.patch("muster._loop.outer.create_host", create_host), captured_warnings() as warnings:
         while True:
             torch.manual_seed(0)
             try:

@@ -10,7 +10,7 @@ import unittest
 import muster
 import torch
 from loops import DATA, classify, start, train, two_layers
-from muster._optimizer_slots import ELEMENTWISE, find_slots
+from muster._state.optimizer_slots import ELEMENTWISE, find_slots
 from restart_simulation import flat_weights
 from torch import nn, optim
 from torch.profiler import profile

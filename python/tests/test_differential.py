@@ -15,7 +15,7 @@ import muster
 import torch
 import torch.nn.functional as F
 from loops import PlainStep, captured_warnings
-from muster._data import Samples
+from muster._data.samples import Samples
 from torch import nn, optim
 from torch.optim import lr_scheduler
 from torch.utils.data import TensorDataset

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import muster
 import torch
-from muster._export import write
+from muster._state.export import write
 from torch import Tensor, nn
 
 TYPES = ["float64", "float32", "float16", "bfloat16", "int64", "int32", "int16", "int8", "uint8", "bool", "complex64"]

@@ -3,7 +3,7 @@
 import unittest
 
 import torch
-from muster._journal import Journal
+from muster._state.journal import Journal
 
 
 def attached(memory):

@@ -15,8 +15,8 @@ from unittest import mock
 
 import muster
 import torch
-from muster._data import Samples
-from muster._rank import LOAD_STATE, UPDATE, InProcessHost, Rank, Reply, ShardResult, Status
+from muster._data.samples import Samples
+from muster._host.rank import LOAD_STATE, UPDATE, InProcessHost, Rank, Reply, ShardResult, Status
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset, TensorDataset
 
@@ -187,7 +187,7 @@ def train(
     If ``crash_at`` is set, simulate a crash during that step's update and return a host to resume from.
     """
     run = muster.Run(job.model, job.optimizer, *job.others, shards=shards)
-    with mock.patch("muster._loop.create_host", return_value=host) if host else mock.MagicMock():
+    with mock.patch("muster._loop.outer.create_host", return_value=host) if host else mock.MagicMock():
         for step in run.steps(DATA, batch_size=6, epochs=3):
             for words, values in step:
                 job.backward(words, values)
@@ -258,7 +258,7 @@ class TrainingLoopTest(unittest.TestCase):
             expected = weights(job)
             with (
                 mock.patch("muster._memory._HOST_DEVICE_TYPE", "none"),
-                mock.patch("muster._exchange.is_on_device") as on_device,
+                mock.patch("muster._reduction.exchange.is_on_device") as on_device,
             ):
                 for host_type in (RecoveredHost, FastForwardHost):
                     crashed = train(make_job(kind), shards=3, crash_at=3, kind=host_type)
@@ -322,7 +322,7 @@ class MisuseTest(unittest.TestCase):
         assert isinstance(run._host, InProcessHost)
         run._host.step = 0
         with (
-            mock.patch("muster._loop.create_host", return_value=run._host),
+            mock.patch("muster._loop.outer.create_host", return_value=run._host),
             self.assertRaisesRegex(RuntimeError, "length 4, .* 3"),
         ):
             next(muster.Run(self.model, self.optimizer).steps(TensorDataset(torch.zeros(3, 1)), 2, 4))

@@ -17,8 +17,8 @@ from multiprocessing import active_children, get_context
 import muster
 import numpy as np
 import torch
-from muster._data import Samples
-from muster._prefetch import Prefetcher
+from muster._data.prefetch import Prefetcher
+from muster._data.samples import Samples
 from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 

@@ -12,7 +12,7 @@ import muster
 import torch
 from loops import INPUTS, start, train
 from muster._serialize import dumps, loads
-from muster._state import State
+from muster._state.state import State
 from restart_simulation import run_program
 from torch import nn, optim
 

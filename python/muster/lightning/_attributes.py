@@ -20,7 +20,7 @@ from torch.utils.data import Dataset
 from torchmetrics import Metric, MetricCollection
 
 from muster._serialize import dumps, loads
-from muster._structure import probe
+from muster._state.structure import probe
 from muster.lightning._code import is_library, is_rank_local_attribute, reads_collection, references_name
 from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import ListPacker, pack, unpack_list

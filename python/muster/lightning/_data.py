@@ -12,11 +12,11 @@ from typing import Any
 from torch import nn
 from torch.utils.data import DataLoader
 
-from muster._data import count_samples, even_slice, shard_slice, single_threaded
-from muster._loader import Batches, LoaderPlan
+from muster._data.loader import Batches, LoaderPlan
+from muster._data.samples import count_samples, even_slice, shard_slice, single_threaded
+from muster._data.sources import IterableSource, LoaderSource, MicroBatch, ShardData
+from muster._data.stream import copy_of, digest_of
 from muster._random import seed_for
-from muster._sources import IterableSource, LoaderSource, MicroBatch, ShardData
-from muster._stream import copy_of, digest_of
 
 
 @dataclass(frozen=True)

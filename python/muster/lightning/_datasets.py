@@ -7,7 +7,7 @@ from typing import Any
 from lightning.pytorch import Trainer
 from torch.utils.data import DataLoader
 
-from muster._data import unwrap_all
+from muster._data.samples import unwrap_all
 from muster._serialize import loads
 from muster.lightning._attributes import Snapshot
 from muster.lightning._packing import pack

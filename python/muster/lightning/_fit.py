@@ -15,12 +15,12 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.seed import isolate_rng
 from torch.utils.data import DataLoader, IterableDataset
 
-from muster._phases import UNKNOWN_STEPS, Steps
-from muster._rank import EVALUATE, Reply
+from muster._data.phases import UNKNOWN_STEPS, Steps
+from muster._host.rank import EVALUATE, Reply
+from muster._loop.step import Step
 from muster._run import Run
 from muster._serialize import dumps, loads
-from muster._step import Step
-from muster._structure import probe
+from muster._state.structure import probe
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._code import may_unfreeze, may_update_moving_average, references_name
 from muster.lightning._data import IndexedData, IterableData, Layout

@@ -15,7 +15,7 @@ from lightning.pytorch.utilities.argparse import _parse_env_variables
 from lightning.pytorch.utilities.combined_loader import _SUPPORTED_MODES, CombinedLoader
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
-from muster._launcher import require_ranks
+from muster._host.launcher import require_ranks
 from muster.lightning._attributes import Attributes
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._fit import Fit

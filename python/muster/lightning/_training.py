@@ -14,9 +14,9 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.trainer import call
 from torch import Tensor
 
+from muster._loop.step import Step
 from muster._run import Run
 from muster._serialize import dumps, loads
-from muster._step import Step
 from muster.lightning._attributes import Snapshot
 from muster.lightning._data import IndexedData, IterableData
 from muster.lightning._effects import Record, StepEffects

@@ -12,7 +12,7 @@ from lightning.pytorch.trainer import call
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
-from muster._loader import Batches
+from muster._data.loader import Batches
 from muster._serialize import loads
 from muster.lightning._effects import Record, StepEffects
 from muster.lightning._hooks import any_hook_uses, call_hooks, to_device

@@ -2,8 +2,8 @@
 
 from torchmetrics import Metric, MetricCollection
 
-from muster._monitor import SPLIT_TOPICS, Warnings
-from muster._step import Step
+from muster._checks.monitor import SPLIT_TOPICS, Warnings
+from muster._loop.step import Step
 
 _NO_SPLIT_ADVICE = "keep batches whole, with as many shards as accumulate_grad_batches"
 

@@ -14,7 +14,7 @@ from torch.utils.data import IterableDataset
 from transformers.trainer_pt_utils import EvalLoopContainer
 from transformers.trainer_utils import denumpify_detensorize
 
-from muster._loader import Batches
+from muster._data.loader import Batches
 from muster._serialize import dumps
 from muster.transformers import _trl
 from muster.transformers._batches import plain_loader

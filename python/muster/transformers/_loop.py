@@ -13,10 +13,10 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import TrainerControl
 from transformers.trainer_utils import TrainOutput, speed_metrics
 
-from muster._monitor import SPLIT_TOPICS
-from muster._phases import create_source
+from muster._checks.monitor import SPLIT_TOPICS
+from muster._data.phases import create_source
+from muster._loop.step import Step
 from muster._run import Run
-from muster._step import Step
 from muster.transformers import _history, _trl, _update
 from muster.transformers._checkpoints import Checkpoints
 from muster.transformers._evaluation import PREFIX, TrainerEvaluator

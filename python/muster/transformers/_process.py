@@ -17,7 +17,7 @@ from accelerate import PartialState
 from transformers import TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
-from muster._launcher import require_ranks
+from muster._host.launcher import require_ranks
 from muster._run import Run
 
 # A file in `output_dir` with the name of the job that writes there.

@@ -5,8 +5,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from muster._journal import Journal
 from muster._serialize import dumps, loads
+from muster._state.journal import Journal
 from muster.transformers import _trl
 from muster.transformers._history import PackedHistory
 

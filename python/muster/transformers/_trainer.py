@@ -8,8 +8,8 @@ import torch
 import transformers
 from transformers.trainer_utils import TrainOutput
 
-from muster._rank import Rank
-from muster._state import Unfreezable
+from muster._host.rank import Rank
+from muster._state.state import Unfreezable
 from muster.transformers._batches import Batching
 from muster.transformers._callbacks import Callbacks
 from muster.transformers._loop import Loop

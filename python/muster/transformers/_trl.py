@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from statistics import fmean
 from typing import Any
 
-from muster._step import Step
+from muster._loop.step import Step
 
 # The name of the running total of training tokens.
 NUM_TOKENS = "num_tokens"

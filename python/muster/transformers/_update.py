@@ -5,8 +5,8 @@ from typing import Any
 
 import torch
 
+from muster._loop.step import Step
 from muster._run import Run
-from muster._step import Step
 from muster.transformers import _trl
 from muster.transformers._batches import Batching, count_labels
 

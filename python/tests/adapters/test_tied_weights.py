@@ -33,7 +33,7 @@ def backward():
 
 class TiedWeightsTest(unittest.TestCase):
     def test_gradient_is_identical_and_takes_one_allocation_less(self):
-        with mock.patch("muster._step.find_tied_layers", return_value=[]):
+        with mock.patch("muster._loop.step.find_tied_layers", return_value=[]):
             expected, num_before = backward()
         actual, num_after = backward()
         self.assertTrue(expected.any())

@@ -6,7 +6,7 @@ import unittest
 
 import transformers
 from kills import MUSTER, TIMEOUT_S
-from muster._versions import warn_if_untested
+from muster._adapter.versions import warn_if_untested
 from muster.transformers import Trainer, TrainerMixin, _history
 from transformers_case import SCRIPT, TransformersTest, checkpoints
 

@@ -15,7 +15,11 @@ import muster
 import torch
 import torch.nn.functional as F
 from kills import kill_point
-from muster import _all_reduce, _exchange, _group, _memory, _rank, _resident
+from muster import _memory
+from muster._host.rank import Rank
+from muster._reduction import all_reduce, exchange
+from muster._reduction.group import Group
+from muster._reduction.resident import Resident
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -43,7 +47,7 @@ if settings.device == "sim":
     from simulated_device import counters
 elif settings.device == "unshared":
     settings.device, _memory._HOST_DEVICE_TYPE = "cpu", "none"
-_all_reduce._BUCKET_SIZE = 40 * settings.width
+all_reduce._BUCKET_SIZE = 40 * settings.width
 num_exchanges = 0
 
 
@@ -57,14 +61,14 @@ def point(name):
 
 
 def install_kill_points():
-    exchange, execute, send = _group.Group.exchange, _resident.Resident.execute, _rank.Rank._send
+    transfer, execute, send = Group.exchange, Resident.execute, Rank._send
     is_reducing = False
 
     def exchange_with_points(group, outputs, inputs):
         global num_exchanges
         if settings.broken_from is not None and run.step >= settings.broken_from and group.rank == 0:
             group.abort("the network is broken")
-        exchange(group, outputs, inputs)
+        transfer(group, outputs, inputs)
         num_exchanges += 1
         if num_exchanges % 3 == 0:
             point("collective")
@@ -87,8 +91,8 @@ def install_kill_points():
                 os.sched_yield()
             point("commit")
 
-    _group.Group.exchange, _resident.Resident.execute = exchange_with_points, execute_with_points
-    _rank.Rank._send = send_with_point
+    Group.exchange, Resident.execute = exchange_with_points, execute_with_points
+    Rank._send = send_with_point
 
 
 class Model(nn.Module):
@@ -167,7 +171,7 @@ schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
 run = muster.Run(model, average, optimizer, head_optimizer, schedule, shards=6, not_finite="skip")
 run.evaluate(data, measure, 4, batch_size=30)
 install_kill_points()
-_exchange.HAS_GRADIENT_HOOK &= settings.overlaps_on_first or not run.is_first
+exchange.HAS_GRADIENT_HOOK &= settings.overlaps_on_first or not run.is_first
 for step in run.steps(data, 36, count=settings.steps, micro_batch_size=settings.micro_batch_size):
     measurements = {"early_buckets": 0}
     for x, y in step:

@@ -12,13 +12,13 @@ from types import SimpleNamespace
 
 import torch
 import torch.distributed as dist
-from muster import _weights
+from muster._state import weights
 from torch.utils._python_dispatch import return_and_correct_aliasing
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 _setup_privateuseone_for_python_backend("sim")
-_weights._DEVICE_TYPES.append("sim")
+weights._DEVICE_TYPES.append("sim")
 aten = torch.ops.aten
 DEVICE = torch.device("sim", 0)
 _INDEXING = {aten.index.Tensor, aten.index_put_.default, aten._index_put_impl_.default}

@@ -6,7 +6,7 @@ from unittest import mock
 import muster
 import torch
 from muster._memory import pin
-from muster._optimizer_slots import _create_proxy, find_slots
+from muster._state.optimizer_slots import _create_proxy, find_slots
 from restart_simulation import run_program
 from simulated_device import DEVICE
 from torch import nn
@@ -42,7 +42,7 @@ class HostCopyTest(unittest.TestCase):
 
     def test_trial_step_copies_one_parameter_of_each_shape(self):
         parameters = [nn.Parameter(torch.ones(shape, device=DEVICE)) for shape in [(4, 3), (3,)] * 5]
-        with mock.patch("muster._optimizer_slots._create_proxy", wraps=_create_proxy) as create:
+        with mock.patch("muster._state.optimizer_slots._create_proxy", wraps=_create_proxy) as create:
             slots = find_slots(torch.optim.Adafactor(parameters), set(map(id, parameters)))
         self.assertEqual(create.call_count, 2)
         self.assertEqual([slot.key for slot in slots], ["col_var", "row_var", "step", "step", "variance"] * 5)

@@ -3,7 +3,7 @@
 import unittest
 
 from device_case import DEVICE, SHARDED, DeviceCase, lines
-from muster._sharding import NUM_SEGMENTS, cut
+from muster._state.sharding import NUM_SEGMENTS, cut
 
 
 class CutTest(unittest.TestCase):

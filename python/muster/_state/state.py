@@ -21,17 +21,17 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from muster._buffers import Buffers
-from muster._export import describe_weights
-from muster._journal import Journal
 from muster._memory import map_file, num_values, release_freed_memory, reserve_heap, split
-from muster._object_area import ObjectArea
-from muster._optimizers import UNFREEZE_ADVICE, OptimizerState, parameters_of, require_no_optimizer
 from muster._serialize import dumps, loads, require_serializable
-from muster._settings import InitialSettings, groups_of
-from muster._sharding import Gather, OptimizerShards, cut, shardable_slots
-from muster._structure import FrozenParameters, ModuleMembers, probe
-from muster._weights import Weight, create_weight, discarding_changes
+from muster._state.buffers import Buffers
+from muster._state.export import describe_weights
+from muster._state.journal import Journal
+from muster._state.object_area import ObjectArea
+from muster._state.optimizers import UNFREEZE_ADVICE, OptimizerState, parameters_of, require_no_optimizer
+from muster._state.settings import InitialSettings, groups_of
+from muster._state.sharding import Gather, OptimizerShards, cut, shardable_slots
+from muster._state.structure import FrozenParameters, ModuleMembers, probe
+from muster._state.weights import Weight, create_weight, discarding_changes
 
 Unfreezable: TypeAlias = nn.Module | Tensor
 

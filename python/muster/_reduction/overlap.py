@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection
 import torch
 from torch import Tensor
 
-from muster._all_reduce import AllReduce, Term
 from muster._memory import as_integers
+from muster._reduction.all_reduce import AllReduce, Term
 
 # The values of the flag. The first is for a gradient that was not expected, and the second for any other change. The
 # sum over all ranks shows whether the second occurred.

@@ -16,11 +16,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from muster._gradient_area import GradientArea
 from muster._host_reads import HostReads
+from muster._reduction.gradient_area import GradientArea
 from muster._results import Results
-from muster._state import State
-from muster._weights import set_gradient
+from muster._state.state import State
+from muster._state.weights import set_gradient
 
 _MAX_LISTED_SAMPLES = 8
 

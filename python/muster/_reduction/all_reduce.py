@@ -16,9 +16,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from muster._gradient_area import GradientArea
-from muster._group import Group
-from muster._tree import Node, children
+from muster._host.tree import Node, children
+from muster._reduction.gradient_area import GradientArea
+from muster._reduction.group import Group
 
 _BUCKET_SIZE = (16 << 20) // 4
 

@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from muster._exchange import GroupExchange
-from muster._group import AbortListener, Group, GroupError, backend_problem
-from muster._rank import ShardResult, Status
-from muster._sharding import NUM_SEGMENTS
-from muster._state import State
+from muster._host.rank import ShardResult, Status
+from muster._reduction.exchange import GroupExchange
+from muster._reduction.group import AbortListener, Group, GroupError, backend_problem
+from muster._state.sharding import NUM_SEGMENTS
+from muster._state.state import State
 
 
 def resident_problem(state: State) -> str | None:

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from muster._memory import is_on_device, release_pages
-from muster._optimizer_slots import ELEMENTWISE, Slot
+from muster._state.optimizer_slots import ELEMENTWISE, Slot
 
 NUM_SEGMENTS = 32
 

@@ -13,7 +13,15 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from muster._data import BatchPosition, even_slice, read_sample, set_epoch, shard_slice, single_threaded, unwrap_all
+from muster._data.samples import (
+    BatchPosition,
+    even_slice,
+    read_sample,
+    set_epoch,
+    shard_slice,
+    single_threaded,
+    unwrap_all,
+)
 from muster._random import seed_for
 
 

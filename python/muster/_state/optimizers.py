@@ -16,9 +16,9 @@ from torch import Tensor
 from torch.optim import Adam, AdamW, Optimizer
 
 from muster._memory import is_on_device, release_pages
-from muster._optimizer_slots import find_slots
-from muster._sharding import SHARDED, OptimizerShards
-from muster._weights import HalfWeight, Weight
+from muster._state.optimizer_slots import find_slots
+from muster._state.sharding import SHARDED, OptimizerShards
+from muster._state.weights import HalfWeight, Weight
 
 UNFREEZE_ADVICE = "declare it with muster.Run(..., unfreeze=[module or parameter]), so that memory is reserved for it"
 

@@ -15,16 +15,12 @@ from typing import Any
 
 import torch
 
-from muster._evaluation import ON_REQUEST, DatasetEvaluator, Evaluation, Evaluator
-from muster._exchange import Exchange, GroupExchange, HostExchange
-from muster._first_rank import FirstRank
-from muster._host_reads import HostReads
-from muster._memory import is_on_device
-from muster._monitor import Warnings
-from muster._numerics import numerics
-from muster._phases import PhaseSchedule
-from muster._random import seed
-from muster._rank import (
+from muster._checks.monitor import Warnings
+from muster._checks.variables import LoopVariables
+from muster._data.phases import PhaseSchedule
+from muster._data.sources import DatasetSource
+from muster._host.numerics import numerics
+from muster._host.rank import (
     COMBINE,
     COMMAND,
     CONTINUE,
@@ -39,11 +35,15 @@ from muster._rank import (
     Status,
     create_host,
 )
-from muster._resident import Resident, resident_problem
-from muster._sources import DatasetSource
-from muster._state import State
-from muster._step import Step, StepContext
-from muster._variables import LoopVariables
+from muster._host_reads import HostReads
+from muster._loop.evaluation import ON_REQUEST, DatasetEvaluator, Evaluation, Evaluator
+from muster._loop.first_rank import FirstRank
+from muster._loop.step import Step, StepContext
+from muster._memory import is_on_device
+from muster._random import seed
+from muster._reduction.exchange import Exchange, GroupExchange, HostExchange
+from muster._reduction.resident import Resident, resident_problem
+from muster._state.state import State
 
 
 class OuterLoop:

@@ -15,10 +15,10 @@ import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 
-from muster._loss_graph import LossAnalysis, reads_samples
+from muster._checks.loss_graph import LossAnalysis, reads_samples
 from muster._memory import is_on_device
 from muster._results import Results
-from muster._state import State
+from muster._state.state import State
 
 # The number of steps between the checks that visit the whole autograd graph or all parameters.
 _FULL_CHECK_INTERVAL = 64

@@ -13,11 +13,11 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from muster._data import BatchPosition, Samples, count_samples, digest, even_slice, shard_slice, single_threaded
-from muster._loader import LoaderPlan, initialize_worker, single_worker_info
-from muster._prefetch import Prefetcher
+from muster._data.loader import LoaderPlan, initialize_worker, single_worker_info
+from muster._data.prefetch import Prefetcher
+from muster._data.samples import BatchPosition, Samples, count_samples, digest, even_slice, shard_slice, single_threaded
+from muster._data.stream import START, Cursor, Reader, Stream, copy_of, digest_of
 from muster._random import seed_for
-from muster._stream import START, Cursor, Reader, Stream, copy_of, digest_of
 
 # A collated micro-batch, and its number of samples.
 MicroBatch = tuple[Any, int]

@@ -6,10 +6,10 @@ If rank 0 fails, another process takes over its role and repeats the side effect
 import os
 from collections.abc import Callable
 
-from muster._export import write
-from muster._monitor import Warnings
-from muster._rank import FINISH, LOAD_STATE, UPDATE, Reply
-from muster._state import State
+from muster._checks.monitor import Warnings
+from muster._host.rank import FINISH, LOAD_STATE, UPDATE, Reply
+from muster._state.export import write
+from muster._state.state import State
 
 
 class FirstRank:

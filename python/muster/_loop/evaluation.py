@@ -11,9 +11,9 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from muster._data import IndexedDataset, count_samples
-from muster._loader import Batches
-from muster._rank import ShardResult
+from muster._data.loader import Batches
+from muster._data.samples import IndexedDataset, count_samples
+from muster._host.rank import ShardResult
 from muster._results import Results, concatenate, means, to_transferable
 from muster._serialize import dumps, loads
 

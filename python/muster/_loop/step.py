@@ -14,17 +14,17 @@ from typing import Any
 
 from torch import Tensor
 
-from muster._data import BatchPosition
-from muster._exchange import Exchange
-from muster._gradients import Gradients
+from muster._checks.monitor import LoopMonitor, Warnings
+from muster._data.phases import PhaseSchedule
+from muster._data.samples import BatchPosition
+from muster._host.rank import COMPUTE, UPDATE, Host, Reply, ShardResult
 from muster._host_reads import HostReads
 from muster._memory import is_on_device
-from muster._monitor import LoopMonitor, Warnings
-from muster._phases import PhaseSchedule
-from muster._rank import COMPUTE, UPDATE, Host, Reply, ShardResult
+from muster._reduction.exchange import Exchange
+from muster._reduction.gradients import Gradients
+from muster._reduction.tied_weights import find_tied_layers, summing_in_place
 from muster._results import Results, add, concatenate, means, sums, to_transferable
-from muster._state import State
-from muster._tied_weights import find_tied_layers, summing_in_place
+from muster._state.state import State
 
 # The maximum serialized size of the values of `add` and `gather` for all shards of a step.
 _MAX_EXCHANGED_BYTES = 32 << 20

@@ -23,7 +23,7 @@ from typing import Any, Protocol
 
 import torch
 
-from muster._signals import STOP_SIGNALS, install_noop_handler
+from muster._host.signals import STOP_SIGNALS, install_noop_handler
 
 # The step and shard that identify a batch.
 BatchKey = tuple[int, int]

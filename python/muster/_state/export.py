@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from muster._buffers import fits_float32
+from muster._state.buffers import fits_float32
 
 # Safetensors names of PyTorch dtypes. The keys are strings, because older PyTorch versions do not
 # have all of these dtypes.

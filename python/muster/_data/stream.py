@@ -11,7 +11,7 @@ from typing import Any
 
 from torch import Tensor
 
-from muster._data import set_epoch, single_threaded, unwrap_all
+from muster._data.samples import set_epoch, single_threaded, unwrap_all
 from muster._random import seed_for
 from muster._serialize import dumps, loads
 

@@ -11,15 +11,15 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from muster._all_reduce import AllReduce, Term, Worker
-from muster._gradient_area import HAS_GRADIENT_HOOK, GradientArea
-from muster._group import Group, GroupError
+from muster._checks.monitor import Warnings
+from muster._host.tree import Node, parent_and_sibling
 from muster._host_reads import HostReads
 from muster._memory import is_on_device, pin
-from muster._monitor import Warnings
-from muster._overlap import CHANGED_BY_LOOP, Overlap
-from muster._state import State
-from muster._tree import Node, parent_and_sibling
+from muster._reduction.all_reduce import AllReduce, Term, Worker
+from muster._reduction.gradient_area import HAS_GRADIENT_HOOK, GradientArea
+from muster._reduction.group import Group, GroupError
+from muster._reduction.overlap import CHANGED_BY_LOOP, Overlap
+from muster._state.state import State
 
 # The number of reductions without overlap after one that had to be repeated.
 _OVERLAP_BACKOFF = 1000

@@ -11,10 +11,10 @@ from typing import Any, Generic, TypeVar
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from muster._data import BatchPosition
-from muster._loader import Batches, LoaderPlan
-from muster._sources import DatasetSource, IterableSource, LoaderSource, Source, StreamSource
-from muster._stream import Stream
+from muster._data.loader import Batches, LoaderPlan
+from muster._data.samples import BatchPosition
+from muster._data.sources import DatasetSource, IterableSource, LoaderSource, Source, StreamSource
+from muster._data.stream import Stream
 
 # A step count of at least this value means that a run's length is unknown. The value is part of the wire protocol.
 UNKNOWN_STEPS = 1 << 63

@@ -1,0 +1,8 @@
+"""Warnings about loops whose results depend on the number of shards, or would change after a restart.
+
+The checks only observe the loop, and never change its results.
+
+- ``warnings``: prints each warning once.
+- ``monitor``: watches the models and the backward passes. ``loss_graph`` analyzes a loss for it.
+- ``variables``: watches the loop's own variables.
+"""

@@ -1,0 +1,7 @@
+"""The training data. Any rank can read any shard of any step, and gets the same samples.
+
+- ``phases``: the calls of ``Run.steps``, and the run's position in them. Each phase has one source.
+- ``sources``: one class for each kind of data, with a common interface.
+- ``samples``, ``loader`` and ``stream``: the sample order of a dataset, of a ``DataLoader`` and of sequential data.
+- ``prefetch``: the processes that read ahead.
+"""

@@ -1,0 +1,11 @@
+"""The host of a training program, and the process's other surroundings.
+
+The host owns the memory that holds the training state, and tells the program what to compute next. It is normally the
+Muster rank process that started the program. Under plain ``python``, an in-process substitute takes its place.
+
+- ``rank``: the protocol, and both kinds of host.
+- ``tree``: the order in which every host sums gradients.
+- ``numerics``: the fingerprint with which ranks check that they compute alike.
+- ``launcher``: how this process was started, and the relaunch of a loop that was started like a torchrun script.
+- ``signals`` and ``local_rank``: changes to the process that ``import muster`` makes under a rank.
+"""

@@ -1,0 +1,12 @@
+"""The path from the gradient of each shard to the mean that the optimizers see.
+
+- ``gradients``: moves each ``.grad`` into a ``gradient_area``, and sets it from the mean afterwards.
+- ``exchange``: turns the areas of all shards into their mean, either through the host or among the programs.
+- ``tied_weights``: saves memory in the backward pass.
+
+The other modules apply only if the state stays on a device, so that the programs reduce among themselves.
+
+- ``resident``: executes the rank's commands.
+- ``group``: the ``torch.distributed`` group.
+- ``all_reduce``: the all-reduce in a fixed order. ``overlap`` starts it during the backward pass.
+"""

@@ -1,0 +1,10 @@
+"""The training state, and its layout in the host's shared memory.
+
+- ``state``: the whole state. Start here.
+- ``weights``, ``buffers`` and ``optimizers``: its tensors. ``optimizer_slots`` finds those of an optimizer, and
+  ``sharding`` divides them among ranks.
+- ``object_area`` and ``journal``: its Python objects.
+- ``settings``: hyperparameters that have changed when a run resumes.
+- ``structure``: changes to a model that the state cannot hold.
+- ``export``: ``.safetensors`` files.
+"""
