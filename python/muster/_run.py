@@ -48,8 +48,8 @@ class Run(OuterLoop):
     ) -> None:
         if not_finite not in ("stop", "skip"):
             raise ValueError(f'not_finite must be "stop" or "skip", got {not_finite!r}')
-        _require_at_least(1, shards=shards)
-        _require_at_least(0, reserve_bytes=reserve_bytes)
+        require_at_least(1, shards=shards)
+        require_at_least(0, reserve_bytes=reserve_bytes)
         state = State(parts, reserve_bytes, unfreeze)
         if deterministic and any(is_on_device(parameter.device) for _, parameter in state.parameters):
             # Some GPU reductions are nondeterministic by default. The program may have chosen `warn_only` itself.
@@ -124,7 +124,7 @@ class Run(OuterLoop):
         if isinstance(every, str) and every != "epoch":
             raise ValueError(f'every must be a number of steps or "epoch", got {every!r}')
         interval = AT_END if isinstance(every, str) else every
-        _require_at_least(1, every=interval, batch_size=batch_size)
+        require_at_least(1, every=interval, batch_size=batch_size)
         self._set_evaluator(DatasetEvaluator(dataset, measure, batch_size, compute_metrics), interval)
         self._evaluates_every_epoch = every == "epoch"
 
@@ -195,9 +195,9 @@ class Run(OuterLoop):
         if epochs is None and count is None:
             raise TypeError("run.steps needs the length of the run: pass epochs, or count for a number of steps")
         rounds = list(rounds)
-        _require_at_least(0, epochs=epochs, count=count, workers=workers)
+        require_at_least(0, epochs=epochs, count=count, workers=workers)
         sizes = {"accumulate": accumulate, "micro_batch_size": micro_batch_size, "batches_per_epoch": batches_per_epoch}
-        _require_at_least(1, batch_size=batch_size, rounds=len(rounds), **sizes)
+        require_at_least(1, batch_size=batch_size, rounds=len(rounds), **sizes)
         number = len(self._schedule.phases)
         if begin and not number:
             raise TypeError("begin applies to later phases; prepare the first phase before its loop")
@@ -209,7 +209,8 @@ class Run(OuterLoop):
         return Steps(self._steps(number, sys._getframe(1)), self._on_early_exit)
 
 
-def _require_at_least(minimum: int, **values: float | None) -> None:
+def require_at_least(minimum: int, **values: float | None) -> None:
+    """Raise an error that names the first argument below ``minimum``. None is allowed."""
     for name, value in values.items():
         if value is not None and not value >= minimum:
             raise ValueError(f"{name} must be at least {minimum}, got {value}")

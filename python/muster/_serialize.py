@@ -77,6 +77,13 @@ def loads(data: bytes) -> Any:
     return load(io.BytesIO(data))
 
 
+def dumps_loadable(value: Any) -> bytes:
+    """Serialize a value, and fail now if it could not be loaded later. Many objects load only by running code."""
+    data = dumps(value)
+    loads(data)
+    return data
+
+
 def require_serializable(name: str, value: Any) -> None:
     """Raise an error unless ``value`` survives a round trip. The error names the innermost value that does not."""
     if (error := _round_trip_error(value)) is None:
@@ -96,7 +103,7 @@ def require_serializable(name: str, value: Any) -> None:
 
 def _round_trip_error(value: Any) -> Exception | None:
     try:
-        loads(dumps(value))
+        dumps_loadable(value)
     except Exception as error:
         return error
     return None

@@ -8,3 +8,5 @@ An adapter is a subpackage such as ``muster.lightning``. It does the following.
 4. It passes that object, the model and the optimizer to a ``run.AdapterRun``, and calls the trainer's hooks in a loop
    over its steps. To divide validation among the ranks, it implements ``muster._loop.evaluation.Evaluator``.
 """
+
+import muster._training  # noqa: F401 (skipped by the package if muster.client was imported first)

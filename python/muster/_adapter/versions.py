@@ -1,14 +1,15 @@
 """The warning for a framework version that an adapter was not tested with."""
 
 import logging
-import os
 import re
+
+from muster._host.launcher import starts_as_first_rank
 
 
 def warn_if_untested(package: str, installed: str, oldest: str, newest: str) -> None:
     """Warn on rank 0 if ``installed`` is outside the tested range. Patch versions are not compared."""
     is_tested = _minor_version(oldest) <= _minor_version(installed) <= _minor_version(newest)
-    if not is_tested and os.environ.get("MUSTER_IS_FIRST") != "0":
+    if not is_tested and starts_as_first_rank():
         logging.getLogger("muster").warning(
             f"warning: {package} {installed} is installed, but Muster's adapter uses its private APIs and was tested"
             f" only with {oldest} and {newest}; install a version in that range, or compare a few steps with the"

@@ -5,17 +5,18 @@ loop over those micro-batches.
 """
 
 import gc
-import logging
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
+from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 
 from muster._checks.loss_graph import LossAnalysis, reads_samples
+from muster._checks.warnings import Warnings
 from muster._memory import is_on_device
 from muster._results import Results
 from muster._state.state import State
@@ -23,45 +24,25 @@ from muster._state.state import State
 # The number of steps between the checks that visit the whole autograd graph or all parameters.
 _FULL_CHECK_INTERVAL = 64
 
-# Names of metrics that are not means over samples.
-_NOT_A_MEAN = re.compile(
-    r"(?<![a-z])(f1|f_?score|auc|auroc|precision|recall|perplexity|ppl|rmse|mcc|bleu|iou|miou|r2|median)(?![a-z])",
-    re.IGNORECASE,
-)
-
-# The topics of the warnings that apply only when a batch is split into micro-batches.
-SPLIT_TOPICS = ("weights", "sum", "nonlinear", "mixing", "batch norm")
-
 # The vectors of spectral normalization, which depend only on the weights.
 _POWER_ITERATION = re.compile(r"(^|_)[uv]$")
 
 
-class Warnings:
-    """Prints each warning once, through the ``muster`` logger."""
+class _Attribute(NamedTuple):
+    """A plain attribute of a module, with its initial value. ``version`` is the version counter of a tensor."""
 
-    def __init__(self) -> None:
-        self.is_printing = True
-        self.topics: set[str] = set()
-        # Framework-specific advice by topic, which replaces the last clause of the warning.
-        self.advice: dict[str, str] = {}
-        self._checked_names: set[str] = set()
+    name: str
+    module: nn.Module
+    key: str
+    initial: Any
+    version: int
 
-    def warn(self, topic: str, message: str) -> None:
-        """Print a warning on rank 0, at most once per topic."""
-        if topic not in self.topics and self.is_printing:
-            if topic in self.advice:
-                message = f"{message.rpartition('; ')[0]}; {self.advice[topic]}"
-            logging.getLogger("muster").warning("warning: %s", message)
-        self.topics.add(topic)
-
-    def check_metric_names(self, names: Iterable[str], advice: str) -> None:
-        """Warn about averaging a metric whose name suggests that it is not a mean, such as F1."""
-        for name in names:
-            if name not in self._checked_names:
-                if _NOT_A_MEAN.search(name):
-                    problem = "is averaged over micro-batches, which differs from computing it over all samples"
-                    self.warn(f"metric {name}", f"the metric {name!r} {problem}; {advice}")
-                self._checked_names.add(name)
+    def has_changed(self) -> bool:
+        value = vars(self.module).get(self.key)
+        if isinstance(value, Tensor):
+            # A tensor with a `grad_fn` is an output or a reparametrized weight, which each forward pass recomputes.
+            return _is_plain_tensor(value) and (value is not self.initial or value._version != self.version)
+        return value is not self.initial and (isinstance(self.initial, Tensor) or value != self.initial)
 
 
 class LoopMonitor:
@@ -74,7 +55,7 @@ class LoopMonitor:
         self._modules = state.submodules
         self._batch_norms = [(name, module) for name, module in self._modules if isinstance(module, _BatchNorm)]
         self._attributes = [
-            (f"{name}.{key}".lstrip("."), vars(module), key, value, getattr(value, "_version", 0))
+            _Attribute(f"{name}.{key}".lstrip("."), module, key, value, getattr(value, "_version", 0))
             for name, module in self._modules
             for key, value in vars(module).items()
             if key != "training" and (type(value) in (bool, int, float) or _is_plain_tensor(value))
@@ -95,6 +76,11 @@ class LoopMonitor:
         self._is_on_device = is_on_device(state.device)
         self._is_first_shard = True
         self._backward: Any = None
+
+    def ignore_attributes(self, is_saved: Callable[[str, nn.Module], bool]) -> None:
+        """Stop watching the attributes of the modules that ``is_saved`` selects."""
+        saved = {id(module) for name, module in self._modules if is_saved(name, module)}
+        self._attributes = [attribute for attribute in self._attributes if id(attribute.module) not in saved]
 
     def watch(self) -> None:
         """Start observing calls of ``backward()``. PyTorch has no hook that receives the loss."""
@@ -259,8 +245,8 @@ class LoopMonitor:
                 " step and on every rank, for example from run.step"
             )
         if "attribute" not in self._warnings.topics:
-            changed = (attribute[0] for attribute in self._attributes if _has_changed(*attribute[1:]))
-            if (name := next(changed, None) or next(iter(self._state.buffers.replaced_caches), None)) is not None:
+            changed = (attribute.name for attribute in self._attributes if attribute.has_changed())
+            if name := next(chain(changed, self._state.buffers.replaced_caches), None):
                 findings["attribute"] = (
                     f"the module attribute {name} changed, but is not saved or shared between ranks; unless it is a"
                     " cache or is set from run.step in every step, make it a persistent buffer or keep it in run.state"
@@ -270,14 +256,6 @@ class LoopMonitor:
 
 def _is_plain_tensor(value: Any) -> bool:
     return isinstance(value, Tensor) and value.grad_fn is None
-
-
-def _has_changed(attributes: Mapping[str, Any], key: str, initial: Any, version: int) -> bool:
-    value = attributes.get(key)
-    if isinstance(value, Tensor):
-        # A tensor with a `grad_fn` is an output or a reparametrized weight, which each forward pass recomputes.
-        return _is_plain_tensor(value) and (value is not initial or value._version != version)
-    return value is not initial and (isinstance(initial, Tensor) or value != initial)
 
 
 def _has_proportional_terms(results: Results, other: Results) -> bool:

@@ -1,6 +1,6 @@
-"""Detects a training loop that was launched like a torchrun script, in which every process would train alone.
+"""Tells how this process was started, and detects a loop that every process of a torchrun launch would run alone.
 
-``muster run`` can recover from this: it restarts the program with ``--shards``, the number of slices per batch.
+``muster run`` can recover from that mistake: it restarts the program with ``--shards``.
 """
 
 import json
@@ -14,6 +14,26 @@ import torch
 _RELAUNCH_TIMEOUT_S = 3600
 
 
+def is_on_rank() -> bool:
+    """Return whether a Muster rank started this process as a ``muster.Run`` program."""
+    return "MUSTER_PROGRAM" in os.environ
+
+
+def starts_as_first_rank() -> bool:
+    """Return whether this process was started as rank 0, or without Muster. ``Run.is_first`` follows later changes."""
+    return os.environ.get("MUSTER_IS_FIRST") != "0"
+
+
+def submission_id() -> str | None:
+    """Return a value that is unique to each ``muster run`` or ``muster submit``."""
+    return os.environ.get("MUSTER_SUBMISSION")
+
+
+def has_process_group() -> bool:
+    """Return whether the program has called ``init_process_group``."""
+    return torch.distributed.is_available() and torch.distributed.is_initialized()
+
+
 def require_ranks(num_shards: int) -> None:
     """Ensure that this process is not one of several that would each run the whole loop.
 
@@ -22,29 +42,28 @@ def require_ranks(num_shards: int) -> None:
     """
     text = os.environ.get("WORLD_SIZE", "")
     world_size = int(text) if text.isdecimal() else 1
-    has_process_group = torch.distributed.is_available() and torch.distributed.is_initialized()
     report = os.environ.get("MUSTER_SHARDS_FILE")
     # A program with a process group cannot start without torchrun's variables, so it trains in this process.
-    if report and (world_size > 1 or not has_process_group):
-        _request_relaunch(report, num_shards, has_process_group)
+    if report and (world_size > 1 or not has_process_group()):
+        _request_relaunch(report, num_shards)
     if world_size <= 1:
         return
     if "MUSTER_RANK_JOB" in os.environ:
         advice = f"set train.logical_shards = {num_shards} in the job file"
     else:
         advice = "start the program with `muster run` instead of torchrun, or unset WORLD_SIZE for a single process"
-    if has_process_group:
+    if has_process_group():
         advice += ", and remove init_process_group and DistributedDataParallel"
     raise SystemExit(f"each of the {world_size} processes (WORLD_SIZE) would train its muster.Run alone; {advice}")
 
 
-def _request_relaunch(report: str, num_shards: int, has_process_group: bool) -> None:
+def _request_relaunch(report: str, num_shards: int) -> None:
     """Write the report that `muster run` polls for, and wait to be killed."""
     reason = "no rank on the first node called run.steps"
     partial = f"{report}.{os.environ.get('RANK', '')}"
     try:
         with open(partial, "w") as file:
-            json.dump({"num_shards": num_shards, "has_process_group": has_process_group}, file)
+            json.dump({"num_shards": num_shards, "has_process_group": has_process_group()}, file)
         os.replace(partial, report)
     except OSError as error:
         # The directory exists only on the first node, whose ranks write the same report.

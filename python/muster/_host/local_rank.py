@@ -12,6 +12,8 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
+from muster._host.launcher import is_on_rank
+
 _MODULE = "accelerate.state"
 
 
@@ -49,7 +51,7 @@ def _patch(module: ModuleType) -> None:
     @functools.wraps(initialize)
     def initialize_alone(*args: Any, **kwargs: Any) -> None:
         # A preloaded interpreter learns only later whether it runs a torchrun script, which needs the variable.
-        local_rank = os.environ.pop("LOCAL_RANK", None) if "MUSTER_PROGRAM" in os.environ else None
+        local_rank = os.environ.pop("LOCAL_RANK", None) if is_on_rank() else None
         try:
             initialize(*args, **kwargs)
         finally:

@@ -15,6 +15,8 @@ import threading
 from collections.abc import Iterable
 from types import FrameType
 
+from muster._host.launcher import is_on_rank
+
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 # Set for the program's children, which inherit MUSTER_PROGRAM and may import this package too.
@@ -29,7 +31,7 @@ _masks: dict[int, Iterable[int]] = {}
 def install_handlers() -> None:
     """When run by a rank, survive stop signals that the program does not handle, and enable stack dumps."""
     is_main_thread = threading.current_thread() is threading.main_thread()
-    if "MUSTER_PROGRAM" not in os.environ or _CHILD_VARIABLE in os.environ or not is_main_thread:
+    if not is_on_rank() or _CHILD_VARIABLE in os.environ or not is_main_thread:
         return
     os.environ[_CHILD_VARIABLE] = "1"
     for number in STOP_SIGNALS:

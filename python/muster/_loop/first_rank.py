@@ -6,7 +6,8 @@ If rank 0 fails, another process takes over its role and repeats the side effect
 import os
 from collections.abc import Callable
 
-from muster._checks.monitor import Warnings
+from muster._checks.warnings import Warnings
+from muster._host.launcher import starts_as_first_rank
 from muster._host.rank import FINISH, LOAD_STATE, UPDATE, Reply
 from muster._state.export import write
 from muster._state.state import State
@@ -17,7 +18,7 @@ class FirstRank:
 
     def __init__(self, state: State, warnings: Warnings) -> None:
         self._state, self._warnings = state, warnings
-        self.is_first = warnings.is_printing = os.environ.get("MUSTER_IS_FIRST") != "0"
+        self.is_first = warnings.is_printing = starts_as_first_rank()
         self.callbacks: list[Callable[[], None]] = []
         self._has_run_callbacks = False
         # The files that rank 0 exported since the last update, with the parameters' version counters at that time.

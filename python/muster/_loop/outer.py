@@ -15,8 +15,8 @@ from typing import Any
 
 import torch
 
-from muster._checks.monitor import Warnings
 from muster._checks.variables import LoopVariables
+from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import DatasetSource
 from muster._host.numerics import numerics
@@ -86,14 +86,6 @@ class OuterLoop:
         if self._evaluation is not None or self._host is not None:
             raise RuntimeError("call run.evaluate only once, before run.steps; compute all metrics in one function")
         self._evaluation = Evaluation(evaluator, every)
-
-    def _skip_to(self, batch: int, epoch: int, index: int) -> None:
-        """Skip to the batch at which a framework's checkpoint was saved. Call this before the first step completes."""
-        step = self._current
-        assert self.step == 0 < batch and not (step and step._is_inner_loop_pending)
-        cursor = self._schedule.skip_to(0 if step is None else 1, batch, epoch, index)
-        if step is not None:
-            step._progress = (cursor, *step._progress[1:])
 
     def _connect(self) -> None:
         """Perform the handshake with the host, and then move the state into its shared memory or load it from there."""

@@ -14,7 +14,8 @@ from typing import Any
 
 from torch import Tensor
 
-from muster._checks.monitor import LoopMonitor, Warnings
+from muster._checks.monitor import LoopMonitor
+from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
 from muster._data.samples import BatchPosition
 from muster._host.rank import COMPUTE, UPDATE, Host, Reply, ShardResult

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from muster._checks.monitor import Warnings
+from muster._checks.warnings import Warnings
 from muster._host.tree import Node, parent_and_sibling
 from muster._host_reads import HostReads
 from muster._memory import is_on_device, pin

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from muster._memory import map_file, num_values, release_freed_memory, reserve_heap, split
-from muster._serialize import dumps, loads, require_serializable
+from muster._serialize import dumps, dumps_loadable, loads, require_serializable
 from muster._state.buffers import Buffers
 from muster._state.export import describe_weights
 from muster._state.journal import Journal
@@ -392,13 +392,10 @@ class State:
         if self.position:
             fields["position"] = dict(sorted(self.position.items()))
         try:
-            data = dumps(fields)
-            # Many objects can be pickled, but not loaded without running code. Fail now, not at the next restart.
-            loads(data)
+            return dumps_loadable(fields)
         except Exception:
             self._require_serializable()
             raise
-        return data
 
     def _require_serializable(self) -> None:
         """Raise an error that names the part and the key of any value that could not be restored."""

@@ -7,7 +7,6 @@ from typing import Any
 
 import lightning
 
-import muster._training  # noqa: F401 (skipped by the package if muster.client was imported first)
 from muster._adapter.versions import warn_if_untested
 from muster.lightning._outputs import adopt_initial_rank
 from muster.lightning._trainer import Trainer

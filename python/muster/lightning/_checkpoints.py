@@ -13,8 +13,9 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
+from muster._host.launcher import is_on_rank
 from muster.lightning._code import is_caller_rank_local
-from muster.lightning._record import JobRecord, is_on_rank
+from muster.lightning._record import JobRecord
 
 # The attributes that `ModelCheckpoint` needs in order to resume, but does not save or restore through `state_dict`.
 _FIELDS = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation", "current_score")

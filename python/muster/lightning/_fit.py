@@ -14,12 +14,12 @@ import torch
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.seed import isolate_rng
 from torch.utils.data import DataLoader, IterableDataset
+from torchmetrics import Metric, MetricCollection
 
+from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS, Steps
-from muster._host.rank import EVALUATE, Reply
 from muster._loop.step import Step
-from muster._run import Run
-from muster._serialize import dumps, loads
+from muster._serialize import dumps
 from muster._state.structure import probe
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._code import may_unfreeze, may_update_moving_average, references_name
@@ -30,7 +30,7 @@ from muster.lightning._progress import Progress
 from muster.lightning._support import refuse
 from muster.lightning._training import TrainingStep
 from muster.lightning._validation import Validation
-from muster.lightning._warnings import suppress_inapplicable_warnings, translate_advice
+from muster.lightning._warnings import ADVICE
 
 # The default space for outputs and metric states that grow during an epoch.
 _RESERVE_BYTES = 16 << 20
@@ -79,7 +79,7 @@ class Fit:
         count = first + max(0, trainer.max_steps - trainer.global_step) if trainer.max_steps >= 0 else UNKNOWN_STEPS
         steps = self._run.steps(self._data, epochs=trainer.max_epochs if trainer.max_epochs >= 0 else None, count=count)
         if first:
-            self._run._skip_to(first, epoch, index)
+            self._run.skip_to(first, epoch, index)
         return steps
 
     def _start(self) -> None:
@@ -99,7 +99,7 @@ class Fit:
         # The initial state must be identical on all ranks. Defer `should_stop` to the first step, which checks that the
         # ranks agree on it.
         self._stops_at_start, trainer.should_stop = trainer.should_stop, False
-        self._effects = effects = StepEffects(trainer, lambda topic, message: self._run._warnings.warn(topic, message))
+        self._effects = effects = StepEffects(trainer, lambda topic, message: self._run.warnings.warn(topic, message))
         self._validation = None
         if trainer.enable_validation and not val_loop.skip:
             self._validation = Validation(trainer, effects, self._seed, self._validate_locally, self._end_step)
@@ -110,17 +110,19 @@ class Fit:
         parts = [trainer.lightning_module, *trainer.optimizers, self._progress]
         parts += [config.scheduler for config in trainer.lr_scheduler_configs]
         parts += [trainer.scaler] if trainer.scaler else []
-        self._run = run = Run(
+        self._run = run = AdapterRun(
             *parts,
+            advice=ADVICE,
+            is_stop_pending=lambda: bool(trainer.should_stop),
             seed=self._seed,
             shards=trainer._num_shards,
             reserve_bytes=reserve_bytes,
             unfreeze=self._parameters_to_unfreeze(),
         )
-        translate_advice(run._warnings)
+        # The modes of all submodules are saved.
+        run.warnings.topics.add("mode")
         if self._validation:
-            run._set_evaluator(self._validation)
-        run._is_stop_pending = lambda: bool(trainer.should_stop)
+            run.set_evaluator(self._validation)
         run.on_first(self._become_first)
         self._training = TrainingStep(trainer, run, self._data, effects)
 
@@ -144,7 +146,7 @@ class Fit:
             try:
                 self._step(step)
             except RuntimeError as error:
-                if not step._has_diverged:
+                if not self._run.has_diverged:
                     raise
                 raise RuntimeError(
                     f"the ranks disagree on at least one of these values: {self._progress.describe()}; hooks run on"
@@ -174,7 +176,7 @@ class Fit:
             return
         self._training.begin(step)
         if weights != self._sample_weights(step):
-            self._run._warnings.warn(
+            self._run.warnings.warn(
                 "early change",
                 "a hook at the start of an epoch or a batch changed parameters, which would be repeated if the step is"
                 " interrupted; change them in on_train_batch_end or on_train_epoch_end",
@@ -216,12 +218,8 @@ class Fit:
         self._progress.is_in_epoch = True
 
     def _validate_locally(self) -> list[Any]:
-        """Compute all validation chunks in this process, with the same seeds as in distributed validation."""
-        run = self._run
-        assert self._validation is not None and run._host is not None
         with isolate_rng():
-            requests = (Reply(EVALUATE, chunk) for chunk in range(self._validation.num_chunks))
-            return [loads(run._evaluate(request, run._host.num_shards).payload) for request in requests]
+            return self._run.evaluate_locally()
 
     def _set_epoch(self, epoch: int) -> None:
         _set_counter(self._loop.epoch_progress.total, epoch)
@@ -242,7 +240,7 @@ class Fit:
         self._progress.is_in_epoch = False
         if self._should_stop():
             self._progress.has_stopped = True
-            self._run._schedule.record_stop()
+            self._run.record_stop()
 
     def _should_stop(self) -> bool:
         return bool(self._trainer.should_stop and self._loop._can_stop_early)
@@ -258,7 +256,9 @@ class Fit:
         """Print the global batch size, once the number of shards is known."""
         trainer, per_step = self._trainer, self._trainer.accumulate_grad_batches
         num_parts = self._data.layout.num_parts(step.num_shards)
-        suppress_inapplicable_warnings(step, is_split=num_parts > 1)
+        if num_parts == 1:
+            self._run.suppress_split_warnings()
+        self._run.suppress_attribute_warnings(_are_attributes_saved)
         size = trainer.train_dataloader.batch_size or self._data.sizes()[0]
         split_note = f"each batch is split into {num_parts} micro-batches" if num_parts > 1 else "batches stay whole"
         if per_step * num_parts < step.num_shards:
@@ -279,7 +279,7 @@ class Fit:
         for name in ("training_step", "validation_step"):
             method = getattr(trainer.lightning_module, name)
             if references_name(method, "logger") or references_name(method, "loggers"):
-                self._run._warnings.warn(
+                self._run.warnings.warn(
                     f"logger in {name}",
                     f"{name} uses the logger directly, so it records only the data that the first rank happens to"
                     " compute; use self.log, or call the logger in a hook at the end of the batch or the epoch",
@@ -287,11 +287,16 @@ class Fit:
         interval = trainer.val_check_batch
         is_epoch_end = interval in (math.inf, trainer.num_training_batches) and trainer.check_val_every_n_epoch
         if self._validation and not is_epoch_end and interval % per_step:
-            self._run._warnings.warn(
+            self._run.warnings.warn(
                 "val_check_interval",
                 f"validation is due every {interval} batches, which is not a multiple of accumulate_grad_batches, so it"
                 " waits for the next optimizer step",
             )
+
+
+def _are_attributes_saved(name: str, module: torch.nn.Module) -> bool:
+    """Return whether a submodule is the ``LightningModule`` itself, which has no name, or a metric."""
+    return not name or isinstance(module, Metric | MetricCollection)
 
 
 def _set_counter(counter: Any, value: int) -> None:

@@ -1,7 +1,6 @@
 """Loggers and the progress bar. Only rank 0 writes to them; if it fails, another rank takes over."""
 
 import csv
-import os
 from functools import partial
 
 from lightning.pytorch import Trainer
@@ -10,13 +9,14 @@ from lightning.pytorch.loggers.csv_logs import ExperimentWriter
 from lightning.pytorch.loggers.utilities import _log_hyperparams
 from lightning.pytorch.utilities import rank_zero_only
 
-from muster.lightning._record import JobRecord, is_on_rank
+from muster._host.launcher import is_on_rank, starts_as_first_rank
+from muster.lightning._record import JobRecord
 
 
 def adopt_initial_rank() -> None:
     """Make ``rank_zero_only`` use Muster's rank 0, rather than the job scheduler's environment variables."""
     if is_on_rank():
-        rank_zero_only.rank = int(os.environ.get("MUSTER_IS_FIRST") == "0")
+        rank_zero_only.rank = 0 if starts_as_first_rank() else 1
 
 
 class _AppendingWriter(ExperimentWriter):

@@ -3,7 +3,7 @@
 import operator
 from typing import Any
 
-from muster._serialize import dumps, loads, require_serializable
+from muster._serialize import dumps_loadable, loads, require_serializable
 
 _BLOCK_LENGTH = 64
 
@@ -11,12 +11,10 @@ _BLOCK_LENGTH = 64
 def pack(name: str, value: Any) -> bytes:
     """Serialize a value, and make sure that it can be loaded again."""
     try:
-        data = dumps(value)
-        loads(data)
+        return dumps_loadable(value)
     except Exception:
         require_serializable(name, value)
         raise
-    return data
 
 
 class ListPacker:

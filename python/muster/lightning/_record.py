@@ -13,17 +13,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from muster._host.launcher import is_on_rank, submission_id
+
 Value = TypeVar("Value")
 
 # Only the last step's actions can be requested again, so older actions are dropped from the record.
 _MAX_ACTIONS = 256
 
 _trainer_numbers = itertools.count()
-
-
-def is_on_rank() -> bool:
-    """Return whether this process was started by a Muster rank."""
-    return "MUSTER_PROGRAM" in os.environ
 
 
 class JobRecord:
@@ -65,7 +62,7 @@ class JobRecord:
     @contextmanager
     def _open(self) -> Iterator[dict[str, Any]]:
         self._folder.mkdir(parents=True, exist_ok=True)
-        path, submission = self._folder / f"{self.job}.json", os.environ.get("MUSTER_SUBMISSION")
+        path, submission = self._folder / f"{self.job}.json", submission_id()
         with open(self._folder / f"{self.job}.lock", "w") as lock:
             # A POSIX record lock is released when its process exits, even if the process has forked. It also works on
             # NFS.

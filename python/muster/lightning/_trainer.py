@@ -15,12 +15,13 @@ from lightning.pytorch.utilities.argparse import _parse_env_variables
 from lightning.pytorch.utilities.combined_loader import _SUPPORTED_MODES, CombinedLoader
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
-from muster._host.launcher import require_ranks
+from muster._host.launcher import is_on_rank, require_ranks
+from muster._run import require_at_least
 from muster.lightning._attributes import Attributes
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._fit import Fit
 from muster.lightning._outputs import Outputs
-from muster.lightning._record import JobRecord, is_on_rank
+from muster.lightning._record import JobRecord
 from muster.lightning._support import check_fit, check_placement
 
 _DEFAULT_SHARDS, _MAX_DEFAULT_SHARDS = 8, 64
@@ -41,8 +42,7 @@ class Trainer(pl.Trainer):
         # Lightning derives the PL_TRAINER_* variable names from the constructor's signature, which `**kwargs` hides.
         kwargs = {**vars(_parse_env_variables(pl.Trainer)), **kwargs}
         check_placement(kwargs)
-        if shards is not None and shards < 1:
-            raise ValueError(f"shards must be at least 1, got {shards}")
+        require_at_least(1, shards=shards)
         kwargs.update(devices=1, strategy="auto")
         super().__init__(**kwargs)
         self._shards, self._reserve_bytes = shards, reserve_bytes

@@ -14,8 +14,8 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.trainer import call
 from torch import Tensor
 
+from muster._adapter.run import AdapterRun
 from muster._loop.step import Step
-from muster._run import Run
 from muster._serialize import dumps, loads
 from muster.lightning._attributes import Snapshot
 from muster.lightning._data import IndexedData, IterableData
@@ -37,7 +37,9 @@ class TrainingStep:
     Lightning's order.
     """
 
-    def __init__(self, trainer: Trainer, run: Run, data: IndexedData | IterableData, effects: StepEffects) -> None:
+    def __init__(
+        self, trainer: Trainer, run: AdapterRun, data: IndexedData | IterableData, effects: StepEffects
+    ) -> None:
         self._trainer, self._run, self._data, self._effects = trainer, run, data, effects
         self._loop = trainer.fit_loop.epoch_loop
         self._optimization = self._loop.automatic_optimization
@@ -50,7 +52,7 @@ class TrainingStep:
 
     def begin(self, step: Step) -> None:
         """Start the first batch."""
-        callbacks = self._trainer.checkpoint_callbacks if self._run._state.is_sharded else []
+        callbacks = self._trainer.checkpoint_callbacks if self._run.is_optimizer_sharded else []
         if not all(getattr(callback, "save_weights_only", True) for callback in callbacks):
             raise ValueError(
                 "Lightning's checkpoints cannot have a sharded optimizer state; pass ModelCheckpoint(save_weights_only="
@@ -191,4 +193,4 @@ class TrainingStep:
             if isinstance(value, Tensor) and value.numel() == 1:
                 self._run.means[entry.name] = float(value)
             if is_split and not is_metric and entry.options["reduce_fx"] == "mean":
-                self._run._warnings.check_metric_names([entry.name], "pass a torchmetrics object to self.log")
+                self._run.warnings.check_metric_names([entry.name], "pass a torchmetrics object to self.log")

@@ -10,7 +10,6 @@ For a subclass of ``transformers.Trainer``, such as TRL's, put the mixin first:
 
 import transformers
 
-import muster._training  # noqa: F401 (skipped by the package if muster.client was imported first)
 from muster._adapter.versions import warn_if_untested
 from muster.transformers._process import follow_first_rank
 from muster.transformers._trainer import Seq2SeqTrainer, Trainer, TrainerMixin

@@ -16,6 +16,7 @@ from transformers import TrainerControl, TrainerState
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
+from muster._host.launcher import submission_id
 from muster._serialize import dumps, loads
 from muster.transformers._process import is_first, warn
 from muster.transformers._progress import Progress
@@ -24,8 +25,6 @@ _NAME = re.compile(r"checkpoint-(\d+)")
 _STAGING_PREFIX = "_partial-"
 _TRAINER_STATE_FILE = "trainer_state.json"
 _PROGRESS_FILE = "muster_state.bin"
-# An environment variable that is unique to each `muster run` or `muster submit`.
-_SUBMISSION = "MUSTER_SUBMISSION"
 
 # How long other ranks wait for rank 0 to write the best checkpoint.
 _WAIT_S = 60
@@ -92,7 +91,7 @@ class Checkpoints:
             self._progress.counters.position = divmod(loaded.global_step, steps_per_epoch)
         elif not extra_state:
             self._progress.counters.position = int(loaded.epoch), round(loaded.epoch % 1 * loaded.max_steps)
-        return _SUBMISSION in os.environ and extra_state.get("submission") == os.environ[_SUBMISSION]
+        return submission_id() is not None and extra_state.get("submission") == submission_id()
 
     def finish(self) -> None:
         """After training, load the best model if that is requested, and apply ``save_total_limit=1``."""
@@ -136,7 +135,7 @@ class Checkpoints:
                 # The stock code has pointed `best_model_checkpoint` into the staging directory.
                 trainer.state.best_model_checkpoint = best
                 trainer.state.save_to_json(os.path.join(staging, path.name, _TRAINER_STATE_FILE))
-            extra_state = {**self._progress.extra_state(), "submission": os.environ.get(_SUBMISSION)}
+            extra_state = {**self._progress.extra_state(), "submission": submission_id()}
             Path(staging, path.name, _PROGRESS_FILE).write_bytes(dumps(extra_state))
             if path.exists():
                 path.rename(Path(staging, "replaced"))

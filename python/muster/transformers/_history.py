@@ -3,7 +3,7 @@
 import io
 from typing import Any
 
-from muster._serialize import dumps, load, loads
+from muster._serialize import dumps_loadable, load
 from muster.transformers._process import warn
 
 # About 40,000 entries. The limit must not depend on the number of steps, which may change when a run resumes.
@@ -51,14 +51,12 @@ class PackedHistory:
 def checked_dumps(value: Any, owner: str) -> bytes:
     """Serialize a value, or raise an error that names its owner if it could not be loaded again."""
     try:
-        data = dumps(value)
-        loads(data)
+        return dumps_loadable(value)
     except Exception as error:
         problem = str(error).partition(";")[0]
         raise TypeError(
             f"{owner} cannot be saved ({problem}); use numbers, strings, tensors, lists and dicts"
         ) from None
-    return data
 
 
 def _serialize(entry: dict[str, Any]) -> bytes:

@@ -13,10 +13,10 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import TrainerControl
 from transformers.trainer_utils import TrainOutput, speed_metrics
 
-from muster._checks.monitor import SPLIT_TOPICS
+from muster._adapter.run import AdapterRun
+from muster._checks.warnings import SPLIT_TOPICS
 from muster._data.phases import create_source
 from muster._loop.step import Step
-from muster._run import Run
 from muster.transformers import _history, _trl, _update
 from muster.transformers._checkpoints import Checkpoints
 from muster.transformers._evaluation import PREFIX, TrainerEvaluator
@@ -45,21 +45,22 @@ class Loop:
             claim_output_dir(self._args.output_dir)
         trainer.control = trainer.callback_handler.begin(self._args, trainer.state, trainer.control)
         scalers = [trainer.accelerator.scaler] if trainer.accelerator.scaler is not None else []
-        self._run = Run(
-            *(trainer.model, trainer.optimizer, trainer.lr_scheduler, *scalers, self._progress),
+        parts = [trainer.model, trainer.optimizer, trainer.lr_scheduler, *scalers, self._progress]
+        advice = f"pass shards={setup.batching.num_batches} to the trainer, so that it matches the stock one"
+        self._run = AdapterRun(
+            *parts,
+            advice=dict.fromkeys(SPLIT_TOPICS, advice),
+            is_stop_pending=lambda: bool(trainer.control.should_training_stop),
             seed=self._args.seed,
             shards=setup.num_shards,
             not_finite=setup.not_finite,
             reserve_bytes=_history.MAX_BYTES,
             unfreeze=setup.unfreeze,
         )
-        advice = f"pass shards={setup.batching.num_batches} to the trainer, so that it matches the stock one"
-        self._run._warnings.advice = dict.fromkeys(SPLIT_TOPICS, advice)
         set_run(self._run)
-        self._run._is_stop_pending = lambda: bool(trainer.control.should_training_stop)
         self._run.on_first(self._become_first)
         if trainer.eval_dataset is not None:
-            self._run._set_evaluator(TrainerEvaluator(trainer, ignore_keys, self._finish_evaluation))
+            self._run.set_evaluator(TrainerEvaluator(trainer, ignore_keys, self._finish_evaluation))
 
     def train(self) -> TrainOutput:
         """Run the remaining steps."""
@@ -70,7 +71,7 @@ class Loop:
         start = time.time()
         for step in self._run.steps(source, count=trainer.state.max_steps):
             if not batching.is_split(step.num_shards):
-                self._run._warnings.topics.update(SPLIT_TOPICS)
+                self._run.suppress_split_warnings()
             self._compute(step)
             if not self._num_steps and self._run.is_first:
                 self._print_batch_size(step)
@@ -97,7 +98,7 @@ class Loop:
                     if step.shard + 1 < step.num_shards and self._setup.batching.num_batches > 1:
                         self._call_event("on_substep_end")
         except RuntimeError:
-            if step._has_diverged:
+            if self._run.has_diverged:
                 raise RuntimeError(
                     f"the ranks disagree on the trainer's state after step {trainer.state.global_step}: its control"
                     f" flags, log_history, output_dir, scheduler or a callback's exported state; {_CONSISTENCY_ADVICE}"
@@ -109,7 +110,7 @@ class Loop:
 
     def _begin_step(self, step: Step) -> None:
         trainer = self._trainer
-        if self._run._state.is_sharded and self._args.save_strategy != "no" and not self._args.save_only_model:
+        if self._run.is_optimizer_sharded and self._args.save_strategy != "no" and not self._args.save_only_model:
             raise ValueError(
                 "the trainer's checkpoints cannot have a sharded optimizer state; set save_only_model=True, because"
                 " Muster's own checkpoints have the whole state, or run without --shard-optimizer"
@@ -128,9 +129,7 @@ class Loop:
         trainer, state, counters = self._trainer, self._trainer.state, self._progress.counters
         scale = _update.stock_scale(step, self._setup.batching)
         # The job's events report the same loss and gradient norm as the trainer's log.
-        step._gradients._scale *= scale
-        if "loss" in self._run.means:
-            self._run.means["loss"] *= scale
+        self._run.scale_reports(scale)
         norm = _update.clip_gradients(trainer, scale)
         self._call_event("on_pre_optimizer_step")
         has_stepped = _update.step_optimizer(trainer)
@@ -179,7 +178,7 @@ class Loop:
                 " support; set should_training_stop, or shorten the dataset"
             )
         if is_stopping and trainer.state.global_step < trainer.state.max_steps:
-            self._run._schedule.record_stop()
+            self._run.record_stop()
 
     def _finish_evaluation(self, metrics: dict[str, float]) -> None:
         self._apply_control_flags(
@@ -202,7 +201,7 @@ class Loop:
         """Load a checkpoint instead of updating. Every rank loads it, even if its own script found no checkpoint."""
         trainer = self._trainer
         is_from_this_launch = self.checkpoints.load(path, self._setup.steps_per_epoch)
-        self._run._skip_to(trainer.state.global_step, *self._progress.counters.position)
+        self._run.skip_to(trainer.state.global_step, *self._progress.counters.position)
         if self._run.is_first:
             print(f"resuming from {path} at step {trainer.state.global_step}", file=sys.stderr, flush=True)
         if is_from_this_launch:
@@ -218,12 +217,11 @@ class Loop:
             self._setup.model.train()
 
     def _become_first(self) -> None:
-        trainer, run = self._trainer, self._run
-        assert run._host is not None
+        trainer = self._trainer
         flags = [(parameter, parameter.requires_grad) for parameter in trainer.model.parameters()]
         with self._progress.discarding_changes():
             # `on_train_begin` may freeze or initialize layers, which must not happen again on one rank.
-            with run._state.protecting_parameters(run._host.memory_file):
+            with self._run.protecting_parameters():
                 trainer.callback_handler.become_first(self._args, trainer.state)
             for parameter, flag in flags:
                 parameter.requires_grad_(flag)
@@ -249,7 +247,7 @@ class Loop:
     def _call_event(self, event: str, *values: Any) -> None:
         trainer = self._trainer
         trainer.control = getattr(trainer.callback_handler, event)(self._args, trainer.state, trainer.control, *values)
-        if name := next((name for name, parameter in self._run._state._frozen if parameter.requires_grad), None):
+        if name := self._run.find_undeclared_parameter():
             raise RuntimeError(
                 f"{name} was frozen when training began, but is now trainable; pass it or its module to the trainer as"
                 " unfreeze=[...], so that memory is reserved for it"

@@ -17,13 +17,13 @@ from accelerate import PartialState
 from transformers import TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
-from muster._host.launcher import require_ranks
-from muster._run import Run
+from muster._adapter.run import AdapterRun
+from muster._host.launcher import has_process_group, is_on_rank, require_ranks, starts_as_first_rank
 
 # A file in `output_dir` with the name of the job that writes there.
 _JOB_FILE = ".muster-job"
 
-_run: Run | None = None
+_run: AdapterRun | None = None
 _has_lock = False
 
 
@@ -33,10 +33,10 @@ def is_first() -> bool:
         return _run.is_first
     if "MUSTER_SHARDS_FILE" in os.environ:
         return os.environ.get("RANK", "0") == "0"
-    return os.environ.get("MUSTER_IS_FIRST") != "0"
+    return starts_as_first_rank()
 
 
-def set_run(run: Run) -> None:
+def set_run(run: AdapterRun) -> None:
     """Use ``run`` from now on to determine whether this process is rank 0."""
     global _run
     _run = run
@@ -50,16 +50,16 @@ def warn(message: str) -> None:
 
 def leave_torchrun_mode(num_shards: int) -> None:
     """If the script was launched in torchrun mode, have ``muster run`` relaunch it, or exit with instructions."""
-    if "MUSTER_PROGRAM" not in os.environ:
+    if not is_on_rank():
         # `TrainingArguments` has created this group from torchrun's variables, which the next launch does not have.
-        if _has_process_group() and ("MUSTER_SHARDS_FILE" in os.environ or torch.distributed.get_world_size() > 1):
+        if has_process_group() and ("MUSTER_SHARDS_FILE" in os.environ or torch.distributed.get_world_size() > 1):
             torch.distributed.destroy_process_group()
         require_ranks(num_shards)
 
 
 def claim_output_dir(output_dir: str) -> None:
     """Record that the files in ``output_dir`` belong to this job, for scripts that require an empty directory."""
-    if "MUSTER_PROGRAM" in os.environ and hasattr(TrainingArguments, "overwrite_output_dir"):
+    if is_on_rank() and hasattr(TrainingArguments, "overwrite_output_dir"):
         os.makedirs(output_dir, exist_ok=True)
         if not _is_claimed(output_dir):
             Path(output_dir, _JOB_FILE).write_text(os.environ["MUSTER_RANK_JOB"])
@@ -78,12 +78,8 @@ def follow_first_rank() -> None:
         TrainingArguments.__post_init__ = _allow_own_output_files(TrainingArguments.__post_init__)
 
 
-def _has_process_group() -> bool:
-    return torch.distributed.is_available() and torch.distributed.is_initialized()
-
-
 def _override_on_other_ranks(original: property, value: int) -> property:
-    return property(lambda self: original.__get__(self) if is_first() or _has_process_group() else value)
+    return property(lambda self: original.__get__(self) if is_first() or has_process_group() else value)
 
 
 def _with_lock(original: Callable[..., AbstractContextManager[None]]) -> Callable[..., Any]:
@@ -92,7 +88,7 @@ def _with_lock(original: Callable[..., AbstractContextManager[None]]) -> Callabl
     @contextmanager
     def locked(*args: Any, **kwargs: Any) -> Iterator[None]:
         global _has_lock
-        if _has_lock or _has_process_group() or "MUSTER_RANK_JOB" not in os.environ:
+        if _has_lock or has_process_group() or "MUSTER_RANK_JOB" not in os.environ:
             with original(*args, **kwargs):
                 yield
             return

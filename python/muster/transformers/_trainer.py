@@ -9,6 +9,7 @@ import transformers
 from transformers.trainer_utils import TrainOutput
 
 from muster._host.rank import Rank
+from muster._run import require_at_least
 from muster._state.state import Unfreezable
 from muster.transformers._batches import Batching
 from muster.transformers._callbacks import Callbacks
@@ -41,8 +42,7 @@ class TrainerMixin(transformers.Trainer):
         **kwargs: Any,
     ) -> None:
         check_class(type(self))
-        if shards is not None and shards < 1:
-            raise ValueError(f"shards must be at least 1, got {shards}")
+        require_at_least(1, shards=shards)
         self._global_batch_size, self._shards, self._not_finite = global_batch_size, shards, not_finite
         self._unfreeze = [unfreeze] if isinstance(unfreeze, Unfreezable) else list(unfreeze)
         self._loop: Loop | None = None

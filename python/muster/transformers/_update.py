@@ -5,8 +5,8 @@ from typing import Any
 
 import torch
 
+from muster._adapter.run import AdapterRun
 from muster._loop.step import Step
-from muster._run import Run
 from muster.transformers import _trl
 from muster.transformers._batches import Batching, count_labels
 
@@ -32,7 +32,7 @@ class _Divisor(torch.Tensor):
             return func(*args, **(kwargs or {}))
 
 
-def backward(trainer: Any, model: Any, run: Run, step: Step, batch: Any, batching: Batching) -> None:
+def backward(trainer: Any, model: Any, run: AdapterRun, step: Step, batch: Any, batching: Batching) -> None:
     """Compute the gradient of a micro-batch, and set its weight in the step's mean.
 
     The stock trainer sums the losses of a step's batches. Each loss may be divided by the step's number of labels, by
@@ -62,7 +62,7 @@ def backward(trainer: Any, model: Any, run: Run, step: Step, batch: Any, batchin
     if trainer.label_smoother is not None and not (is_mean and _is_causal(trainer.model)):
         # Suppress false warnings: the label smoother's sum over the vocabulary looks like a sum over samples. They stay
         # on for a causal model's mean loss, because Transformers 4 miscounts its labels.
-        run._warnings.topics.update(("sum", "weights"))
+        run.warnings.topics.update(("sum", "weights"))
     step.add(losses=1, means=int(is_mean), divided=int(num_batches.is_used))
     if is_mean and not is_split:
         step.weigh(batching.per_device)

@@ -18,8 +18,9 @@ macro_rules! embed {
 static FILES: &[(&str, &str)] = embed! {
     "__init__.py" "_host_reads.py" "_memory.py" "_random.py" "_results.py" "_run.py" "_serialize.py"
     "_training.py" "py.typed"
-    "_adapter/__init__.py" "_adapter/versions.py"
+    "_adapter/__init__.py" "_adapter/run.py" "_adapter/versions.py"
     "_checks/__init__.py" "_checks/loss_graph.py" "_checks/monitor.py" "_checks/variables.py"
+    "_checks/warnings.py"
     "_data/__init__.py" "_data/loader.py" "_data/phases.py" "_data/prefetch.py" "_data/samples.py"
     "_data/sources.py" "_data/stream.py"
     "_host/__init__.py" "_host/launcher.py" "_host/local_rank.py" "_host/numerics.py"

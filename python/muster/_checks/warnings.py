@@ -1,0 +1,42 @@
+"""Prints the warnings about a training loop."""
+
+import logging
+import re
+from collections.abc import Iterable
+
+# Names of metrics that are not means over samples.
+_NOT_A_MEAN = re.compile(
+    r"(?<![a-z])(f1|f_?score|auc|auroc|precision|recall|perplexity|ppl|rmse|mcc|bleu|iou|miou|r2|median)(?![a-z])",
+    re.IGNORECASE,
+)
+
+# The topics of the warnings that apply only when a batch is split into micro-batches.
+SPLIT_TOPICS = ("weights", "sum", "nonlinear", "mixing", "batch norm")
+
+
+class Warnings:
+    """Prints each warning once, through the ``muster`` logger."""
+
+    def __init__(self) -> None:
+        self.is_printing = True
+        self.topics: set[str] = set()
+        # Framework-specific advice by topic, which replaces the last clause of the warning.
+        self.advice: dict[str, str] = {}
+        self._checked_names: set[str] = set()
+
+    def warn(self, topic: str, message: str) -> None:
+        """Print a warning on rank 0, at most once per topic."""
+        if topic not in self.topics and self.is_printing:
+            if topic in self.advice:
+                message = f"{message.rpartition('; ')[0]}; {self.advice[topic]}"
+            logging.getLogger("muster").warning("warning: %s", message)
+        self.topics.add(topic)
+
+    def check_metric_names(self, names: Iterable[str], advice: str) -> None:
+        """Warn about averaging a metric whose name suggests that it is not a mean, such as F1."""
+        for name in names:
+            if name not in self._checked_names:
+                if _NOT_A_MEAN.search(name):
+                    problem = "is averaged over micro-batches, which differs from computing it over all samples"
+                    self.warn(f"metric {name}", f"the metric {name!r} {problem}; {advice}")
+                self._checked_names.add(name)
