@@ -3,8 +3,6 @@
 python benches/kill_curve.py MUSTER docs/images/kills.svg
 
 Requires matplotlib. Fails unless every step runs exactly once and both runs end with identical parameters.
-
-The generation is a number that increases whenever a job's set of ranks changes.
 """
 
 import json

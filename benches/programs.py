@@ -4,8 +4,6 @@ PYTHONPATH=python python benches/programs.py MUSTER [ROUNDS]
 
 Each round runs both systems in turn for every model. Prints median step times in milliseconds, and Muster's throughput
 relative to DDP as the median of the per-round ratios.
-
-A shard is a fixed slice of the global batch.
 """
 
 import statistics

@@ -26,7 +26,7 @@ def program() -> None:
         "num_with_gradient": 1,
         "num_samples": 8,
     }
-    rank = create_host(hello, 1, 16, 48)
+    rank = create_host(hello, num_shards=1, num_elements=16, length=48)
     reply, step, times = rank.request(0, Status()), 0, [time.perf_counter()]
     while reply.action == COMPUTE:
         while reply.action == COMPUTE:

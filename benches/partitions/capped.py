@@ -107,7 +107,7 @@ def capped(muster: str, job: list[str], killer: Killer) -> Run:
 def main() -> None:
     muster, num_kills = sys.argv[1], int(sys.argv[2])
     steps = num_kills + num_kills // len(FAILPOINTS) + 4
-    job = gpt(24, 8, 512, 32, RANKS, RANKS, steps)
+    job = gpt(layers=24, heads=8, width=512, context=32, batch=RANKS, shards=RANKS, steps=steps)
     baseline = train([muster], job, 1, threads=2)
     print(f"one rank: {baseline.hashes()}, {baseline.events[-1]['peak_memory_bytes'][0] / 1e6:.0f} MB", flush=True)
     for partition in sys.argv[3:]:

@@ -14,7 +14,7 @@ from statistics import median
 from runs import Run, gpt, job, settings, throttled, train
 
 MODELS = {
-    "gpt": gpt(4, 4, 192, 64, 8, 8, 10),
+    "gpt": gpt(layers=4, heads=4, width=192, context=64, batch=8, shards=8, steps=10),
     "mlp": job(
         "digits/mlp.toml",
         "model.hidden=[512,512,512,512,512,512,512] train.global_batch_size=512 train.logical_shards=8 train.steps=10",
@@ -32,8 +32,9 @@ CLUSTERS: dict[str, tuple[int, list[str]]] = {
 
 def compare(muster: list[str], model: list[str], ranks: int, num_rounds: int) -> str:
     variants = {name: f"workers.partition={name}" for name in ("auto", "whole", "segments")}
-    for stages in (stages for stages in range(1, ranks + 1) if ranks % stages == 0):
-        variants[f"stages={stages}"] = f"workers.partition=stages workers.stages={stages}"
+    for stages in range(1, ranks + 1):
+        if ranks % stages == 0:
+            variants[f"stages={stages}"] = f"workers.partition=stages workers.stages={stages}"
     runs: dict[str, list[Run]] = {name: [] for name in variants}
     order = deque(variants.items())
     for _ in range(num_rounds):
@@ -56,10 +57,11 @@ def compare(muster: list[str], model: list[str], ranks: int, num_rounds: int) ->
 
 
 def main() -> None:
+    num_rounds = int(sys.argv[2]) if len(sys.argv) > 2 else 3
     print("| model | cluster | chosen | predicted | measured | manual | ratio to best |\n|---|---|---|---|---|---|---|")
     for name, model in MODELS.items():
         for cluster, (ranks, prefix) in CLUSTERS.items():
-            row = compare([*prefix, sys.argv[1]], model, ranks, int(sys.argv[2]) if len(sys.argv) > 2 else 3)
+            row = compare([*prefix, sys.argv[1]], model, ranks, num_rounds)
             print(f"| {name} | {cluster} | {row} |", flush=True)
 
 

@@ -11,7 +11,7 @@ from statistics import median
 from runs import TCP, gpt, job, shaped, throttled, train
 
 MODELS = {
-    "gpt": gpt(8, 4, 256, 128, 8, 2, 8),
+    "gpt": gpt(layers=8, heads=4, width=256, context=128, batch=8, shards=2, steps=8),
     "mlp": job(
         "digits/mlp.toml",
         "model.hidden=[768,768,768,768,768,768] train.global_batch_size=1024 train.logical_shards=2 train.steps=10"

@@ -6,7 +6,7 @@ Each round runs both systems in turn. The bubble is the fraction of time that a 
 forward pass and its last backward pass, averaged over both stages. The theoretical bubble assumes equally fast cores. A
 virtual machine's cores differ in speed, so each round adds a run in which the ranks keep swapping cores.
 
-A shard is a fixed slice of the global batch. The pipeline runs each shard as one micro-batch.
+The pipeline runs each shard as one micro-batch.
 """
 
 import os
@@ -23,7 +23,8 @@ from threading import Event, Thread
 from runs import ROOT, WARM_UP_STEPS, gpt, settings, train
 
 CONTEXT, BATCH, SHARDS = 128, 32, 16
-SIZES = (8, 4, 256, CONTEXT, BATCH, SHARDS, 8)
+# In the order of the arguments of `torch_pipeline.py`.
+SIZES = {"layers": 8, "heads": 4, "width": 256, "context": CONTEXT, "batch": BATCH, "shards": SHARDS, "steps": 8}
 LINE = "Muster {:.0f} tokens/s, PyTorch {:.0f} tokens/s, ratio {:.3f}; bubble {:.1%}, or {:.1%} when swapping cores"
 SWAP_S = 0.1
 LOG = "warn,muster_rank_engine=debug"
@@ -31,7 +32,8 @@ LOG = "warn,muster_rank_engine=debug"
 
 def with_torch() -> float:
     with tempfile.TemporaryDirectory() as folder:
-        command = [sys.executable, str(ROOT / "benches/peers/torch_pipeline.py"), f"{folder}/store", *map(str, SIZES)]
+        command = [sys.executable, str(ROOT / "benches/peers/torch_pipeline.py"), f"{folder}/store"]
+        command += map(str, SIZES.values())
         shared = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
         with subprocess.Popen(command, env={**shared, "RANK": "1"}):
             times = subprocess.check_output(command, env={**shared, "RANK": "0"}, text=True)
@@ -84,9 +86,10 @@ def bubble(log: str) -> float:
 
 
 def main() -> None:
-    job = gpt(*SIZES) + settings("workers.partition=stages")
+    job = gpt(**SIZES) + settings("workers.partition=stages")
     rounds = []
-    for _ in range(int(sys.argv[2]) if len(sys.argv) > 2 else 5):
+    num_rounds = int(sys.argv[2]) if len(sys.argv) > 2 else 5
+    for _ in range(num_rounds):
         run = train(sys.argv[1:2], job, 2, log=LOG)
         muster_speed, torch_speed = (BATCH * CONTEXT * 1e3 / step_ms for step_ms in (run.step_ms(), with_torch()))
         with swapping_cores():

@@ -197,8 +197,10 @@ def main():
     torch.backends.cudnn.allow_tf32 = options.tf32
     if options.world > 1:
         torch.distributed.init_process_group("nccl" if options.device == "cuda" else "gloo")
-    both = [(mode, precision) for precision in ("bf16", "f32") for mode in ("eager", "compile")]
-    for mode, precision in both if options.all else [(options.mode, options.precision)]:
+    variants = [(options.mode, options.precision)]
+    if options.all:
+        variants = [(mode, precision) for precision in ("bf16", "f32") for mode in ("eager", "compile")]
+    for mode, precision in variants:
         line = measure(options, device, mode, precision)
         if options.rank == 0:
             print(json.dumps(line), flush=True)

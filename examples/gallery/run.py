@@ -24,7 +24,8 @@ def main() -> int:
     options = parse_options()
     selected = [example for example in EXAMPLES if not options.names or example.name in options.names]
     paths = {example.name: options.work / example.name / "result.json" for example in EXAMPLES}
-    for example in [] if options.table_only else selected:
+    to_run = [] if options.table_only else selected
+    for example in to_run:
         print(f"{example.name}: {example.command}", flush=True)
         path = paths[example.name]
         if not options.rescore:

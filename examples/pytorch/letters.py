@@ -51,7 +51,8 @@ class CharGpt(nn.Module):
 model = CharGpt()
 optimizer = torch.optim.AdamW(model.parameters(), 3e-3)
 run = muster.Run(model, optimizer)
-for step in run.steps(Windows(), batch_size=32, epochs=float(sys.argv[1]) if len(sys.argv) > 1 else 4):
+epochs = float(sys.argv[1]) if len(sys.argv) > 1 else 4
+for step in run.steps(Windows(), batch_size=32, epochs=epochs):
     for windows, targets in step:
         loss = F.cross_entropy(model(windows).flatten(0, 1), targets.flatten())
         loss.backward()

@@ -1,7 +1,4 @@
-"""Tensors in shared memory, and copy-on-write mappings of that memory.
-
-The memory belongs to the host: the Muster rank process that started this program, or an in-process substitute.
-"""
+"""Tensors in shared memory, and copy-on-write mappings of that memory."""
 
 import ctypes
 import math
@@ -52,7 +49,8 @@ def map_file(descriptor: int, is_shared: bool) -> Tensor:
 
 def num_values(shape: Sequence[int], dtype: torch.dtype) -> int:
     """Return the number of float32 values needed to store a tensor."""
-    return -(-math.prod(shape) * torch.empty(0, dtype=dtype).element_size() // 4)
+    num_bytes = math.prod(shape) * torch.empty(0, dtype=dtype).element_size()
+    return math.ceil(num_bytes / 4)
 
 
 def split(memory: Tensor, layout: Sequence[tuple[Sequence[int], torch.dtype]]) -> list[Tensor]:
@@ -65,7 +63,7 @@ def split(memory: Tensor, layout: Sequence[tuple[Sequence[int], torch.dtype]]) -
         count = math.prod(shape)
         flat = torch.frombuffer(data, dtype=dtype, count=count, offset=offset) if count else torch.empty(0, dtype=dtype)
         tensors.append(flat.view(shape))
-        offset += -(-count * flat.element_size() // 4) * 4
+        offset += 4 * num_values(shape, dtype)
     return tensors
 
 
@@ -73,7 +71,7 @@ def as_integers(tensor: Tensor) -> Tensor:
     """Return the bytes of a dense tensor as the widest integers that fit, which are the fastest to compare and add."""
     data = tensor.detach().contiguous().view(-1).view(torch.uint8)
     for dtype, size in ((torch.int64, 8), (torch.int32, 4), (torch.int16, 2)):
-        if len(data) and not (len(data) % size or data.storage_offset() % size):
+        if len(data) and len(data) % size == 0 and data.storage_offset() % size == 0:
             return data.view(dtype)
     return data
 
@@ -105,8 +103,11 @@ def pin(memory: Tensor, device: torch.device, owner: object) -> None:
 
 def release_pages(view: Tensor) -> None:
     """Free the pages that lie entirely within a contiguous view of the shared memory. They then read as zeros."""
-    start, end = view.data_ptr(), view.data_ptr() + view.numel() * view.element_size()
-    start, end = start + -start % mmap.PAGESIZE, end - end % mmap.PAGESIZE
+    start = view.data_ptr()
+    end = start + view.numel() * view.element_size()
+    # Round both ends inwards, to page boundaries.
+    start += -start % mmap.PAGESIZE
+    end -= end % mmap.PAGESIZE
     if start < end:
         _LIBC.madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MADV_REMOVE)
 
@@ -131,8 +132,10 @@ def reserve_heap(parameters: Iterable[Tensor]) -> None:
     # A tied embedding has two gradients at a time, and the activations take the rest. The heap may grow further
     # before malloc trims it, which would release the reserve too.
     if mallopt(_M_TRIM_THRESHOLD, 7 * largest):
-        malloc, block_bytes = ctypes.CFUNCTYPE(ctypes.c_void_p, ctypes.c_size_t)(("malloc", _LIBC)), 16 << 20
-        for block in [malloc(block_bytes) for _ in range(4 * largest // block_bytes)]:
+        malloc = ctypes.CFUNCTYPE(ctypes.c_void_p, ctypes.c_size_t)(("malloc", _LIBC))
+        block_bytes = 16 << 20
+        blocks = [malloc(block_bytes) for _ in range(4 * largest // block_bytes)]
+        for block in blocks:
             _LIBC.free(ctypes.c_void_p(block))
 
 

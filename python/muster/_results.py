@@ -1,7 +1,6 @@
 """The results of a shard or validation chunk other than its gradient, such as metrics, and how they are combined.
 
-A shard is a fixed slice of a step's batch, and a chunk is a slice of the validation set. Every rank receives the
-results of all shards and combines them in shard order, so the combined values are identical on all ranks.
+Every rank combines the results of all shards in the same order, so the combined values are identical on all ranks.
 """
 
 import io
@@ -69,9 +68,9 @@ def to_transferable(name: str, value: Any, allow_list: bool) -> Any:
     if "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray):
         value = torch.as_tensor(value.copy())
     if isinstance(value, Tensor):
-        return value.detach().to(
-            "cpu", torch.int64 if value.dtype == torch.bool and not allow_list else None, copy=True
-        )
+        # Booleans are added as integers, and gathered as they are.
+        dtype = torch.int64 if value.dtype == torch.bool and not allow_list else None
+        return value.detach().to("cpu", dtype, copy=True)
     if isinstance(value, numbers.Real):
         return int(value) if isinstance(value, numbers.Integral) else float(value)
     if allow_list and isinstance(value, list | tuple):

@@ -202,7 +202,8 @@ class Run(OuterLoop):
         if begin and not number:
             raise TypeError("begin applies to later phases; prepare the first phase before its loop")
         # Each phase gets its own seed, so that phases on the same data are shuffled differently.
-        source = create_source(dataset, self._run_seed + (number << 20), batch_size, workers, *sizes.values())
+        seed = self._run_seed + (number << 20)
+        source = create_source(dataset, seed, batch_size=batch_size, workers=workers, keep_whole=False, **sizes)
         limits = [count, None if epochs is None else source.num_batches(epochs)]
         num_batches = min((limit for limit in limits if limit is not None), default=None)
         self._schedule.phases.append(Phase(source, epochs, num_batches, rounds, begin))

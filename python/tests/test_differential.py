@@ -2,8 +2,6 @@
 
 Each loop must match within rounding error and print no warning, unless it has a feature that makes a match impossible.
 It must then produce that feature's warning or error. SEEDS selects other seeds, such as SEEDS=200:5000.
-
-A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
 """
 
 import os

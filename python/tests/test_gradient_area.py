@@ -1,7 +1,4 @@
-"""Tests of gradients that are moved to the shared memory during the backward pass.
-
-A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
-"""
+"""Tests of gradients that are moved to the shared memory during the backward pass."""
 
 import copy
 import unittest

@@ -1,7 +1,4 @@
-"""Tests ``run.steps`` with a ``DataLoader``, against plain PyTorch and across restarts.
-
-A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
-"""
+"""Tests ``run.steps`` with a ``DataLoader``, against plain PyTorch and across restarts."""
 
 import copy
 import random

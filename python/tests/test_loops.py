@@ -1,7 +1,4 @@
-"""Tests that common PyTorch training techniques match a plain loop bitwise, even after a crash during an update.
-
-A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
-"""
+"""Tests that common PyTorch training techniques match a plain loop bitwise, even after a crash during an update."""
 
 from __future__ import annotations
 

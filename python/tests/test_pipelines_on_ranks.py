@@ -1,7 +1,4 @@
-"""Tests that loaders, streams, phases and rounds give one result on any number of ranks, despite kills.
-
-A phase is one ``run.steps`` loop, and rounds are several steps on one batch. The ledger is the job's audit record.
-"""
+"""Tests that loaders, streams, phases and rounds give one result on any number of ranks, despite kills."""
 
 import json
 import os

@@ -1,7 +1,4 @@
-"""Tests that a loop under ``muster.Run`` matches the same loop in plain PyTorch, or warns that it does not.
-
-A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
-"""
+"""Tests that a loop under ``muster.Run`` matches the same loop in plain PyTorch, or warns that it does not."""
 
 import unittest
 from functools import partial

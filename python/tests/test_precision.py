@@ -1,7 +1,4 @@
-"""Tests that bfloat16 and float16 parameters train like a plain loop with explicit float32 master weights.
-
-A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
-"""
+"""Tests that bfloat16 and float16 parameters train like a plain loop with explicit float32 master weights."""
 
 import copy
 import unittest

@@ -1,7 +1,4 @@
-"""Tests that prefetching returns the same samples as reading directly, and that readers exit with their parent.
-
-A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
-"""
+"""Tests that prefetching returns the same samples as reading directly, and that readers exit with their parent."""
 
 from __future__ import annotations
 
@@ -66,7 +63,7 @@ def exit_during_read(how: str) -> None:
                 signal.pause()
             return super().__getitem__(number)
 
-    first = Samples(Noise(), 1, 0).indices(0, 0, 1)[0]
+    first = Samples(Noise(), batch_size=1, seed=0).indices(step=0, shard=0, num_shards=1)[0]
     model = nn.Linear(5, 1)
     run = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=1)
     for step in run.steps(Slow(), batch_size=1, epochs=1, workers=2):
@@ -97,8 +94,8 @@ class PrefetchTest(unittest.TestCase):
         self.assertEqual(active_children(), [])
 
     def test_mispredicted_shards_are_read_correctly(self) -> None:
-        samples = Samples(Noise(), 8, 0)
-        readers = Prefetcher(samples, 2, 4, 20, [])
+        samples = Samples(Noise(), batch_size=8, seed=0)
+        readers = Prefetcher(samples, num_readers=2, num_shards=4, total_steps=20, sockets=[])
         self.addCleanup(readers.close)
         for key in [(0, 2), (0, 3), (1, 2), (1, 0), (5, 1), (5, 1), (5, 3), (3, 0), (3, 1), (4, 0), (4, 1), (19, 3)]:
             self.assertTrue(torch.equal(readers.read(*key), samples.read(*key, 4)), key)
@@ -111,7 +108,8 @@ class PrefetchTest(unittest.TestCase):
                 read.release()
                 return super().__getitem__(number)
 
-        readers = Prefetcher(Samples(Counted(), 8, 0), 2, 4, 20, [])
+        samples = Samples(Counted(), batch_size=8, seed=0)
+        readers = Prefetcher(samples, num_readers=2, num_shards=4, total_steps=20, sockets=[])
         self.addCleanup(readers.close)
         readers.read(0, 0)
         for _ in range(2 + 3 * 2):
@@ -119,11 +117,12 @@ class PrefetchTest(unittest.TestCase):
 
     def test_error_names_the_sample(self) -> None:
         model = nn.Linear(5, 1)
-        for number, error in (100, "cannot read sample 100 of Noise: ValueError: missing image"), (101, "signal 11"):
-            for workers in (0, 1) if number == 100 else (1,):
+        cases = [(100, "cannot read sample 100 of Noise: ValueError: missing image", [0, 1]), (101, "signal 11", [1])]
+        for number, error, worker_counts in cases:
+            for workers in worker_counts:
                 run = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=1)
                 with self.assertRaisesRegex(RuntimeError, error) as raised:
-                    for step in run.steps(Subset(Noise(), [number]), 1, 1, workers=workers):
+                    for step in run.steps(Subset(Noise(), [number]), batch_size=1, epochs=1, workers=workers):
                         next(iter(step))
                 self.assertRegex(str(raised.exception), "sample")
 

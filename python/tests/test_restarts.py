@@ -63,20 +63,22 @@ class StateTest(unittest.TestCase):
 
     def test_scheduler_that_is_not_passed_to_the_run_warns(self):
         def sequential(optimizer):
-            parts = [optim.lr_scheduler.ConstantLR(optimizer), optim.lr_scheduler.StepLR(optimizer, 9)]
-            return optim.lr_scheduler.SequentialLR(optimizer, parts, [1])
+            parts = [optim.lr_scheduler.ConstantLR(optimizer), optim.lr_scheduler.StepLR(optimizer, step_size=9)]
+            return optim.lr_scheduler.SequentialLR(optimizer, parts, milestones=[1])
 
         for make, args in ((sequential, []), (optim.lr_scheduler.ReduceLROnPlateau, [1.0])):
             for is_passed in (True, False):
                 model, optimizer, _ = start()
                 schedule = make(optimizer)
-                run = muster.Run(model, optimizer, *[schedule] * is_passed)
+                run = muster.Run(model, optimizer, schedule) if is_passed else muster.Run(model, optimizer)
                 warnings = train(
                     model, optimizer, run, after=lambda _, schedule=schedule, args=args: schedule.step(*args)
                 )
-                self.assertEqual(
-                    ["scheduler was not passed" in warning for warning in warnings], [True] * (not is_passed)
-                )
+                if is_passed:
+                    self.assertEqual(warnings, [])
+                else:
+                    (warning,) = warnings
+                    self.assertIn("scheduler was not passed", warning)
 
     def test_values_frozen_layers_and_large_counters_survive_a_restart(self):
         def build():
@@ -106,15 +108,15 @@ class StateTest(unittest.TestCase):
         def loop(run, epochs):
             best, constant = math.inf, 1.0
             with captured_warnings() as warnings:
-                for step in run.steps(DATA, 16, epochs):
+                for step in run.steps(DATA, batch_size=16, epochs=epochs):
                     list(step)
                     best = min(best, constant / (1 + run.step))
             return warnings
 
         first = start()[2]
-        self.assertEqual(loop(first, 2), [])
+        self.assertEqual(loop(first, epochs=2), [])
         with resuming(first, 5):
-            (warning,) = loop(start()[2], 5)
+            (warning,) = loop(start()[2], epochs=5)
         self.assertRegex(warning, "resumed at step 2, but its variable best started over from inf.* run.state")
 
     def test_invalid_use_of_the_state_is_refused(self):
@@ -132,7 +134,7 @@ class StateTest(unittest.TestCase):
         def build(lr, weight_decay=0.1, kind=optim.AdamW):
             model = two_layers()
             optimizer = kind(model.parameters(), lr, weight_decay=weight_decay)
-            schedule = optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+            schedule = optim.lr_scheduler.StepLR(optimizer, step_size=1, gamma=0.5)
             return model, optimizer, muster.Run(model, optimizer, schedule), lambda _: schedule.step()
 
         model, optimizer, first, after = build(1.0)

@@ -2,8 +2,6 @@
 
 SIGNAL_ROUNDS sets how many times the job is signaled, and SIGNAL_SEED seeds the choice of signals and their timing.
 HANG_PHASE sets where the program hangs: shard, update or evaluation.
-
-A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
 """
 
 import json

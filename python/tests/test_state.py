@@ -105,7 +105,7 @@ class StateTest(unittest.TestCase):
         def program(has_model: bool) -> torch.Tensor:
             model = nn.Module()
             model.register_buffer("centers", INPUTS[:3].clone())
-            run = muster.Run(*[model] * has_model, shards=4)
+            run = muster.Run(model, shards=4) if has_model else muster.Run(shards=4)
             run.state["centers"] = INPUTS[:3].clone()
             values = model._buffers if has_model else run.state
             for step in run.steps(INPUTS, 16, 4):

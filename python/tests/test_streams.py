@@ -1,7 +1,4 @@
-"""Tests that streaming data resumes from the position that was saved with the last completed step.
-
-A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
-"""
+"""Tests that streaming data resumes from the position that was saved with the last completed step."""
 
 import itertools
 import random

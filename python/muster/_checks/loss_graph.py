@@ -2,8 +2,6 @@
 
 That holds if each term of the loss is a mean over independent samples. The analysis is a heuristic that only reads the
 graph. It cannot see compiled regions, custom functions, or tensors without gradients.
-
-A shard is one of the fixed slices of a step's batch. Each shard has its own loss and backward pass.
 """
 
 import math
@@ -67,7 +65,8 @@ class LossAnalysis:
                 divisors = (*divisors, divisor)
             elif kind in ("Mul", "Div"):
                 operands = inputs if kind == "Mul" else inputs[-1:]
-                nonlinear = nonlinear or (kind if all(map(reads_samples, operands)) else "")
+                if not nonlinear and all(map(reads_samples, operands)):
+                    nonlinear = kind
             elif kind in _NONLINEAR:
                 nonlinear = nonlinear or kind
             elif kind not in _LINEAR and not _reduces_reduced_values(node):
@@ -97,16 +96,26 @@ class LossAnalysis:
             self.mixing = "Topk"
         if reduction == _MEAN:
             count = _scalar(node, "total_weight") if kind.startswith("NllLoss") else math.prod(shape)
-            self.denominators += [] if count is None else [count * math.prod(divisors)]
-            return
+            if count is not None:
+                self.denominators.append(count * math.prod(divisors))
+        else:
+            self._add_sum(kind, shape, divisors, factors)
+
+    def _add_sum(
+        self, kind: str, shape: tuple[int, ...], divisors: tuple[float, ...], factors: tuple[float, ...]
+    ) -> None:
+        """Record a term that is a sum, and whether it seems to be divided by a count of its own elements."""
         counts = {self.num_samples, *accumulate(shape, operator.mul)}
         divisors += tuple(
             count for count in counts if any(math.isclose(count * factor, 1, rel_tol=1e-6) for factor in factors)
         )
         self.denominators.append(math.prod(divisors))
         whole_batch = {count * self.batch_size // self.num_samples for count in counts} - counts
-        # A classification loss has one element per row of its input.
-        limit = max(self.num_samples, math.prod(shape) // (shape[1] if kind.startswith("NllLoss") and shape[1:] else 1))
+        num_elements = math.prod(shape)
+        if kind.startswith("NllLoss") and len(shape) > 1:
+            # A classification loss has one element per row of its input.
+            num_elements //= shape[1]
+        limit = max(self.num_samples, num_elements)
         plausible = (divisor for divisor in divisors if divisor % self.num_samples == 0 and divisor <= limit)
         if not any(divisor in counts for divisor in divisors) and all(divisor in whole_batch for divisor in plausible):
             self.suspect_divisors.append(divisors)
@@ -150,8 +159,10 @@ def _reduces_reduced_values(node: Node) -> bool:
 def _has_in_batch_classes(node: Node, shape: tuple[int, ...]) -> bool:
     """Return whether a classification loss pairs each row of a square matrix with another row, as InfoNCE does."""
     # With fewer rows, ordinary labels would match by chance.
-    target = _saved(node, "target") if len(shape) == 2 and shape[0] == shape[1] >= 8 else None
-    labels = [] if target is None else target.tolist()
+    is_large_square = len(shape) == 2 and shape[0] == shape[1] >= 8
+    if not is_large_square or (target := _saved(node, "target")) is None:
+        return False
+    labels = target.tolist()
     return len({(label - row) % len(labels) for row, label in enumerate(labels)}) == 1
 
 
@@ -197,5 +208,6 @@ def _sizes(node: Node, name: str) -> tuple[int, ...] | None:
 
 def _input_shape(node: Node) -> tuple[int, ...] | None:
     sizes = _sizes(node, "self")
-    sizes = getattr(_saved(node, "self"), "shape", None) if sizes is None else sizes
+    if sizes is None:
+        sizes = getattr(_saved(node, "self"), "shape", None)
     return None if sizes is None else tuple(sizes)

@@ -1,8 +1,4 @@
-"""Warnings for loops whose results depend on the number of shards, or would change after a restart.
-
-A shard is a fixed slice of a step's batch, and is computed as one or more micro-batches. The inner loop is the user's
-loop over those micro-batches.
-"""
+"""Warnings for loops whose results depend on the number of shards, or would change after a restart."""
 
 import gc
 import math
@@ -93,13 +89,10 @@ class LoopMonitor:
                     self._on_backward(tensors)
                 original(tensors, grad_tensors, *args, **kwargs)
                 if self._is_first_shard:
-                    gradients = (
-                        (name, parameter, parameter.grad)
+                    self._gradients = [
+                        (name, parameter, parameter.grad, parameter.grad._version)
                         for name, parameter in self._state.parameters
                         if parameter.grad is not None
-                    )
-                    self._gradients = [
-                        (name, parameter, gradient, gradient._version) for name, parameter, gradient in gradients
                     ]
 
             torch.autograd.backward = backward
@@ -115,7 +108,8 @@ class LoopMonitor:
             # All ranks must analyze the same steps, because they compare their results.
             self._num_steps = step
         self._num_samples, self._batch_size = num_samples, batch_size
-        self._is_batch_split |= num_samples < batch_size
+        if num_samples < batch_size:
+            self._is_batch_split = True
         self.watch()
         self._loss, self._gradients = LossAnalysis(self._num_samples, self._batch_size), []
         self._parameter_samples = self._state.probe_parameters() if self._is_full_check_due() else None
@@ -273,8 +267,9 @@ def _find_other_schedulers(state: State) -> list[Mapping[str, Any]]:
         if id(attributes) not in known:
             known.add(id(attributes))
             # A scheduler's state includes that of the schedulers that it wraps.
-            values = [item for value in attributes.values() for item in (value if type(value) is list else [value])]
-            pending += [item for item in values if hasattr(item, "optimizer")]
+            for value in attributes.values():
+                items = value if type(value) is list else [value]
+                pending += [item for item in items if hasattr(item, "optimizer")]
     # Depending on the Python version, an attribute is referred to by its object or by the object's dict.
     referrers = gc.get_referrers(*state.optimizers)
     dicts = [referrer if type(referrer) is dict else getattr(referrer, "__dict__", {}) for referrer in referrers]

@@ -1,9 +1,7 @@
-"""Reads a ``DataLoader``'s samples by step and shard, so that any rank can read any part of any batch.
-
-A shard is one of the fixed number of slices that each step's batch is split into.
-"""
+"""Reads a ``DataLoader``'s samples by step and shard, so that any rank can read any part of any batch."""
 
 import hashlib
+import math
 from array import array
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -58,8 +56,8 @@ class Batches:
             )
         generators = (getattr(sampler, "generator", None) for sampler in self._samplers)
         self._generators = [(each, each.initial_seed()) for each in generators if isinstance(each, torch.Generator)]
-        self._lengths = _length(self._sampler), _length(loader.dataset)
-        limits = [number for number in (self._lengths[0], limit) if number is not None]
+        self._sampler_length, self._dataset_length = _length(self._sampler), _length(loader.dataset)
+        limits = [number for number in (self._sampler_length, limit) if number is not None]
         if not limits:
             raise TypeError(
                 f"{type(self._sampler).__name__} has no length, so the number of steps in an epoch is unknown; give it"
@@ -110,8 +108,8 @@ class Batches:
 
     def check_length(self) -> None:
         """Raise an error if the dataset has grown or shrunk. A sampler's length is checked once per epoch."""
-        if (length := _length(self.loader.dataset)) != self._lengths[1]:
-            raise _length_error(f"{self._lengths[1]} samples", length)
+        if (length := _length(self.loader.dataset)) != self._dataset_length:
+            raise _length_error(f"{self._dataset_length} samples", length)
 
     def _sample_epoch(self, number: int) -> Epoch:
         with torch.random.fork_rng([]):
@@ -119,11 +117,14 @@ class Batches:
             for generator, initial_seed in self._generators:
                 generator.manual_seed(initial_seed ^ torch.initial_seed())
             set_epoch(self._sampler, number)
-            # Read one extra batch, to detect a sampler that yields more than its `len()`.
-            batches = islice(self._sampler, self._num_batches + (self._num_batches == self._lengths[0]))
-            epoch = Epoch(
-                [_to_builtin(index) for index in (batch if self._is_batched else [batch])] for batch in batches
-            )
+            num_to_read = self._num_batches
+            if num_to_read == self._sampler_length:
+                # Read one extra batch, to detect a sampler that yields more than its `len()`.
+                num_to_read += 1
+            batches: Iterator[Any] = islice(self._sampler, num_to_read)
+            if not self._is_batched:
+                batches = ([index] for index in batches)
+            epoch = Epoch([_to_builtin(index) for index in batch] for batch in batches)
         if (found := len(epoch.starts) - 1) != self._num_batches:
             count = found if found < self._num_batches else "more"
             raise _length_error(f"{self._num_batches} batches", f"{count} in epoch {number + 1}")
@@ -136,14 +137,15 @@ class LoaderPlan:
     def __init__(self, batches: Batches, accumulate: int, keep_whole: bool = False) -> None:
         """With ``keep_whole``, batches are split only if there are more shards than ``accumulate``."""
         self.batches, self._accumulate, self._keep_whole = batches, accumulate, keep_whole
-        self.steps_per_epoch = -(-len(batches) // accumulate)
+        self.steps_per_epoch = math.ceil(len(batches) / accumulate)
         self.read_at = batches.read_at
         self._epoch: int | None = None
 
     def batch_position(self, step: int) -> BatchPosition:
         """Return the position of a step in its epoch."""
         epoch, index = divmod(step, self.steps_per_epoch)
-        return BatchPosition(epoch, index, index + 1 == self.steps_per_epoch, sum(map(len, self.offsets(step))))
+        batch_size = sum(map(len, self.offsets(step)))
+        return BatchPosition(epoch, index, ends_epoch=index + 1 == self.steps_per_epoch, batch_size=batch_size)
 
     def select(self, step: int) -> None:
         """Prepare the dataset for reading a step."""
@@ -168,10 +170,8 @@ class LoaderPlan:
         batches = self.offsets(step)
         if self._keep_whole and num_shards <= self._accumulate:
             return batches[even_slice(len(batches), shard, num_shards)]
-        batch_offsets, full_length = (
-            range(batches[0].start, batches[-1].stop),
-            self._accumulate * self._epoch_of(step).starts[1],
-        )
+        batch_offsets = range(batches[0].start, batches[-1].stop)
+        full_length = self._accumulate * self._epoch_of(step).starts[1]
         shard_offsets = batch_offsets[shard_slice(len(batch_offsets), shard, num_shards, full_length)]
         return [range(max(batch.start, shard_offsets.start), min(batch.stop, shard_offsets.stop)) for batch in batches]
 
@@ -201,7 +201,7 @@ def single_worker_info(loader: DataLoader[Any]) -> Iterator[None]:
     """Make ``get_worker_info()`` describe this process as the loader's only worker, if it is meant to have workers."""
     previous = torch.utils.data.get_worker_info()
     if loader.num_workers:
-        _set_worker_info(loader, 0, 1)
+        _set_worker_info(loader, number=0, num_workers=1)
     try:
         yield
     finally:

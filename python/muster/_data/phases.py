@@ -1,8 +1,4 @@
-"""The phases of a run, one per call of ``Run.steps``, and the run's position in them.
-
-The program trains on each phase in a loop of its own. A phase may take several steps on each batch, called rounds, as
-when a GAN alternates between its two models. A cursor is a saved position in the phase's data.
-"""
+"""The phases of a run, one per call of ``Run.steps``, and the run's position in them."""
 
 import struct
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -27,12 +23,12 @@ Item = TypeVar("Item")
 def create_source(
     data: Any,
     seed: int,
-    batch_size: int | None,
-    workers: int | None,
-    accumulate: int | None,
-    micro_batch_size: int | None,
-    batches_per_epoch: int | None,
     *,
+    batch_size: int | None = None,
+    workers: int | None = None,
+    accumulate: int | None = None,
+    micro_batch_size: int | None = None,
+    batches_per_epoch: int | None = None,
     keep_whole: bool = False,
 ) -> Source:
     """Return the source for the arguments of ``Run.steps``. Rejects those that do not apply to ``data``.
@@ -69,7 +65,10 @@ def create_source(
 
 @dataclass(frozen=True)
 class Phase:
-    """The steps of one loop."""
+    """The steps of one call of ``Run.steps``, which the program runs in a loop of its own.
+
+    A phase may take several steps on each batch, called rounds, as when a GAN alternates between its two models.
+    """
 
     source: Source
     epochs: float | None
@@ -117,7 +116,8 @@ class PhaseSchedule:
     @property
     def plain_dataset(self) -> DatasetSource | None:
         """The source, if the step alone determines its samples. Such a run needs no position."""
-        source, is_single = self.phases[0].source, len(self.phases) == len(self.phases[0].rounds) == 1
+        source = self.phases[0].source
+        is_single = len(self.phases) == 1 and len(self.phases[0].rounds) == 1
         return source if is_single and isinstance(source, DatasetSource) else None
 
     @property
@@ -187,8 +187,11 @@ class PhaseSchedule:
             return
         self._position["source"] = self.phases[self.number].description
         if is_last_round:
-            samples, epochs = self._position.get("samples", 0) + num_samples, self._position.get("epochs", 0)
-            self._position.update(cursor=cursor, samples=samples, epochs=epochs + ends_epoch)
+            samples = self._position.get("samples", 0) + num_samples
+            epochs = self._position.get("epochs", 0)
+            if ends_epoch:
+                epochs += 1
+            self._position.update(cursor=cursor, samples=samples, epochs=epochs)
 
     def trailer(self, seed: int) -> bytes:
         """Return the last bytes of the saved state, which ``muster ledger --verify`` reads to audit the samples."""

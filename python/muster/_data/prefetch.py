@@ -1,7 +1,7 @@
 """Background processes that prefetch batches, so that a slow dataset does not stall training.
 
-Each step's batch is split into fixed slices, called shards. The program does not know in advance which shards Muster
-will assign to it. They are almost always the same as in the previous step, so the readers prefetch those.
+The program does not know in advance which shards Muster will assign to it. They are almost always the same as in the
+previous step, so the readers prefetch those.
 """
 
 import atexit
@@ -188,7 +188,8 @@ class Prefetcher:
     def _poll(self, block: bool) -> list[_Reader]:
         """Return the readers that have a batch ready or have exited."""
         busy = {reader.connection: reader for reader in self._readers if reader.keys}
-        return [busy[ready] for ready in wait(list(busy), None if block else 0) if isinstance(ready, Connection)]
+        ready = wait(list(busy), timeout=None if block else 0)
+        return [busy[connection] for connection in ready if isinstance(connection, Connection)]
 
     def _receive(self, reader: _Reader) -> None:
         try:

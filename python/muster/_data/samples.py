@@ -1,7 +1,4 @@
-"""Deterministic assignment of samples to steps and shards, and batch loading.
-
-A shard is one of the fixed number of slices that each step's batch is split into.
-"""
+"""Deterministic assignment of samples to steps and shards, and batch loading."""
 
 import hashlib
 from array import array
@@ -79,7 +76,8 @@ class Samples(IndexedDataset):
     def batch_position(self, step: int) -> BatchPosition:
         """Return the position of a step. It belongs to the epoch of its first sample."""
         epoch, offset = divmod(step * self.batch_size, self.length)
-        return BatchPosition(epoch, offset // self.batch_size, offset + self.batch_size >= self.length, self.batch_size)
+        ends_epoch = offset + self.batch_size >= self.length
+        return BatchPosition(epoch, offset // self.batch_size, ends_epoch, self.batch_size)
 
     def indices(self, step: int, shard: int, num_shards: int) -> list[int]:
         """Return the sample indices of a shard. Steps take consecutive samples, and may span epoch boundaries."""
@@ -93,10 +91,8 @@ class Samples(IndexedDataset):
         """Return the ``(epoch, index)`` pair of each sample in a shard."""
         size = self.batch_size // num_shards
         first = step * self.batch_size + shard * size
-        return [
-            (offset // self.length, self._order(offset // self.length)[offset % self.length])
-            for offset in range(first, first + size)
-        ]
+        places = (divmod(sample, self.length) for sample in range(first, first + size))
+        return [(epoch, self._order(epoch)[offset]) for epoch, offset in places]
 
     def _order(self, epoch: int) -> list[int]:
         if epoch not in self._orders:
@@ -151,8 +147,11 @@ def count_samples(batch: Any) -> int | None:
         return int(batch.shape[0])
     if is_dataclass(batch):
         batch = [getattr(batch, name) for name in batch.__dataclass_fields__]
-    parts = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else ()
-    return next((count for count in map(count_samples, parts) if count is not None), None)
+    elif isinstance(batch, Mapping):
+        batch = list(batch.values())
+    elif not isinstance(batch, list | tuple):
+        return None
+    return next((count for count in map(count_samples, batch) if count is not None), None)
 
 
 def unwrap_all(source: Any) -> list[Any]:

@@ -1,8 +1,4 @@
-"""The sources of training data: a dataset, a loader, streams, or no data.
-
-Each batch is split into fixed slices, called shards, and any rank can read any shard from a source. A cursor is a saved
-position in the data.
-"""
+"""The sources of training data: a dataset, a loader, streams, or no data."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -35,7 +31,10 @@ class ShardData:
 
 
 class Source:
-    """The base class of data sources. By itself it has no data: each shard yields its own number."""
+    """The base class of data sources. By itself it has no data: each shard yields its own number.
+
+    A cursor is a saved position in the data, whose form depends on the source.
+    """
 
     def __init__(self, batch_size: int | None) -> None:
         # The settings that determine the batches. A run can resume only with the same ones.
@@ -62,13 +61,14 @@ class Source:
     def seek(self, number: int, cursor: Any) -> BatchPosition:
         """Select a batch, given the result of :meth:`advance` for the batch before it, or None for the first one."""
         self._number = number
-        return BatchPosition(0, number, False, self.batch_size)
+        return BatchPosition(epoch=0, index=number, ends_epoch=False, batch_size=self.batch_size)
 
     def read(self, shard: int) -> ShardData:
         """Read a shard of the selected batch."""
-        size = (
-            len(range(self.batch_size)[even_slice(self.batch_size, shard, self.num_shards)]) if self.batch_size else 1
-        )
+        size = 1
+        if self.batch_size:
+            rows = even_slice(self.batch_size, shard, self.num_shards)
+            size = rows.stop - rows.start
         return ShardData([(shard, size)] if size else [], digest([self._number, shard]))
 
     def rows(self, shard: int) -> list[int]:
@@ -93,7 +93,8 @@ class _MicroBatches:
 
     def __init__(self, plan: Samples | LoaderPlan, max_size: int | None, is_batched: bool = True) -> None:
         """Without ``is_batched``, each element of the dataset is already a batch."""
-        self._plan, self._max_size, self._is_batched, self.indices = plan, max_size, is_batched, plan.indices
+        self._plan, self._max_size, self._is_batched = plan, max_size, is_batched
+        self.indices = plan.indices
 
     def read(self, step: int, shard: int, num_shards: int) -> list[MicroBatch]:
         parts = [part for group in self._plan.parts(step, shard, num_shards) for part in _split(group, self._max_size)]
@@ -138,14 +139,11 @@ class IndexedSource(Source):
         batches = self._worker_batch_range()
         if self._prefetcher is None or batches != self._prefetched_batches:
             self.close()
-            arguments = (
-                self._workers,
-                self.num_shards,
-                min(batches.stop, self._num_batches),
-                self._sockets,
-                self._initialize_worker,
+            end = min(batches.stop, self._num_batches)
+            self._prefetcher = Prefetcher(
+                self._micro_batches, self._workers, self.num_shards, end, self._sockets, self._initialize_worker
             )
-            self._prefetcher, self._prefetched_batches = Prefetcher(self._micro_batches, *arguments), batches
+            self._prefetched_batches = batches
         return self._prefetcher
 
     def _worker_batch_range(self) -> range:
@@ -186,7 +184,8 @@ class LoaderSource(IndexedSource):
     """A map-style ``DataLoader``, with its sampler and ``collate_fn``."""
 
     def __init__(self, plan: LoaderPlan, micro_batch_size: int | None, workers: int) -> None:
-        self._loader_plan, batches, seed = plan, plan.batches, plan.batches.seed
+        self._loader_plan = plan
+        batches, seed = plan.batches, plan.batches.seed
         super().__init__(plan, micro_batch_size, workers)
         self._is_batched = batches.loader.batch_sampler is not None
         self._micro_batches = _MicroBatches(plan, micro_batch_size, self._is_batched)
@@ -242,10 +241,10 @@ class _SequentialSource(Source):
 
     def seek(self, number: int, cursor: Any) -> BatchPosition:
         self._epoch, index, self._cursors = cursor or (0, 0, None)
-        return BatchPosition(self._epoch, index, None, None)
+        return BatchPosition(self._epoch, index, ends_epoch=None, batch_size=None)
 
     def _advance(self, cursors: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:
-        if any(cursor[1] for cursor in cursors):
+        if any(next_digest for _, next_digest, _ in cursors):
             return (position.epoch, position.index + 1, list(cursors)), False
         return (position.epoch + 1, 0, None), True
 
@@ -274,11 +273,11 @@ class IterableSource(_SequentialSource):
         multiple = size if loader.drop_last else 1
         self._reader = Reader(
             lambda: loader.dataset,
-            size * accumulate,
-            limit and limit * size,
-            (seed,),
-            multiple,
-            partial(single_worker_info, loader),
+            group_size=size * accumulate,
+            limit=None if limit is None else limit * size,
+            keys=(seed,),
+            multiple=multiple,
+            context=partial(single_worker_info, loader),
         )
 
     def seek(self, number: int, cursor: Any) -> BatchPosition:
@@ -287,9 +286,9 @@ class IterableSource(_SequentialSource):
         if not self._samples:
             raise self._empty_error()
         self._index = index
-        return BatchPosition(
-            self._epoch, index, not self._next[1], len(self._samples) if self._loader.batch_size else None
-        )
+        _, next_digest, _ = self._next
+        batch_size = len(self._samples) if self._loader.batch_size else None
+        return BatchPosition(self._epoch, index, ends_epoch=not next_digest, batch_size=batch_size)
 
     def read(self, shard: int) -> ShardData:
         size, micro_batches = self._loader.batch_size, []
@@ -298,15 +297,18 @@ class IterableSource(_SequentialSource):
             parts = batches[even_slice(len(batches), shard, self.num_shards)]
             samples = [sample for part in parts for sample in part]
         else:
-            samples = self._samples[shard_slice(len(self._samples), shard, self.num_shards, size and self.batch_size)]
+            full_length = self.batch_size if size else None
+            samples = self._samples[shard_slice(len(self._samples), shard, self.num_shards, full_length)]
             parts = _split(samples, self._micro_batch_size)
         seed_for(self._seed, self._epoch, self._index, shard)
         with single_threaded():
             # A shard may be computed again, after the program has changed its samples in place.
             for part in copy_of(parts):
-                micro_batches.append(
-                    _with_sample_count(self._loader.collate_fn(part if size else part[0]), size and len(part))
-                )
+                if size:
+                    micro_batches.append(_with_sample_count(self._loader.collate_fn(part), len(part)))
+                else:
+                    # Each element of the dataset is already a batch.
+                    micro_batches.append(_with_sample_count(self._loader.collate_fn(part[0]), None))
         return ShardData(micro_batches, digest_of(samples), self._report(shard))
 
     def _report(self, shard: int) -> Any:
@@ -357,5 +359,7 @@ def _with_sample_count(batch: Any, num_samples: int | None) -> MicroBatch:
 
 def _split(items: list[Any], max_size: int | None) -> list[list[Any]]:
     """Split a shard into the fewest micro-batches of nearly equal size."""
-    count = -(-len(items) // (max_size or len(items) or 1))
+    if not items:
+        return []
+    count = math.ceil(len(items) / max_size) if max_size else 1
     return [items[even_slice(len(items), number, count)] for number in range(count)]

@@ -72,9 +72,10 @@ class Reader:
         count, digest, state = cursor
         if digest == b"":
             return [], cursor
-        is_read = epoch == self._epoch and count in self._groups
-        if not is_read and not (state is not None and self._is_state_dict_reliable and self._resume(epoch, cursor)):
-            self._replay(epoch, count)
+        if epoch != self._epoch or count not in self._groups:
+            can_resume = state is not None and self._is_state_dict_reliable
+            if not (can_resume and self._resume(epoch, cursor)):
+                self._replay(epoch, count)
         (_, found, _), group = self._groups[count]
         if digest is not None and found != digest:
             raise RuntimeError(
@@ -88,7 +89,8 @@ class Reader:
 
     def digest(self, count: int) -> bytes | None:
         """Return the digest of the group that was just read."""
-        return self._groups[count][0][1]
+        (_, digest, _), _ = self._groups[count]
+        return digest
 
     def _resume(self, epoch: int, cursor: Cursor) -> bool:
         """Load the stream's state. Returns whether the stream then continues with the expected data."""
@@ -99,7 +101,7 @@ class Reader:
             self._epoch = -1
             return False
         self._read_group()
-        if self._groups[count][0][1] != digest:
+        if self.digest(count) != digest:
             logging.getLogger("muster").warning(
                 "warning: the state_dict of %s does not restore its position exactly;"
                 " reading and skipping %s batches instead",
@@ -141,9 +143,8 @@ class Reader:
         if self._stream is not previous:
             self._initial_state = self._state()
             # Hugging Face Datasets omits its shuffle buffer from the state, and checking one group may not detect that.
-            self._is_state_dict_reliable &= not any(
-                "BufferShuffled" in type(part).__name__ for part in unwrap_all(self._stream)
-            )
+            if any("BufferShuffled" in type(part).__name__ for part in unwrap_all(self._stream)):
+                self._is_state_dict_reliable = False
         elif state is None:
             # An epoch must not depend on what this process happened to read before.
             state = self._initial_state
@@ -152,7 +153,8 @@ class Reader:
             self._stream.load_state_dict(loads(state))
         seed_for(*self._seed_keys, epoch, -1)
         with self._context():
-            self._elements, self._epoch, self._num_read, self._groups = iter(self._stream), epoch, 0, {}
+            self._elements = iter(self._stream)
+        self._epoch, self._num_read, self._groups = epoch, 0, {}
 
     def _state(self) -> bytes | None:
         if not (hasattr(self._stream, "state_dict") and hasattr(self._stream, "load_state_dict")):
@@ -170,7 +172,8 @@ class Reader:
         state = self._state() if count else None
         group = self._next_group(keep=True)
         self._groups = {known: value for known, value in self._groups.items() if known == count - 1}
-        self._groups[count] = (count, digest_of(group)[:8] if group else b"", state), group
+        digest = digest_of(group)[:8] if group else b""
+        self._groups[count] = (count, digest, state), group
         if not count and self._first_group is None:
             self._first_group = self._epoch, self.digest(0)
 
@@ -218,7 +221,10 @@ def _contents(value: Any, depth: int = 0) -> Iterator[bytes]:
         yield repr(value).encode()
     elif hasattr(value, "tobytes"):
         # A NumPy array or an image. An array of objects holds their addresses.
-        yield from _contents(value.tolist(), depth) if getattr(value, "dtype", None) == "object" else [value.tobytes()]
+        if getattr(value, "dtype", None) == "object":
+            yield from _contents(value.tolist(), depth)
+        else:
+            yield value.tobytes()
     elif hasattr(value, "__dataclass_fields__"):
         yield from _contents([getattr(value, name) for name in value.__dataclass_fields__], depth)
     else:

@@ -1,7 +1,6 @@
-"""Hosts, which own the shared memory and decide what the training program computes next.
+"""The protocol between a training program and its host, and the two kinds of host.
 
-The host is normally the Muster rank process that started the program. Without one, an in-process host sums the
-gradients in the same order. The program computes one shard (a fixed slice of a step's batch) per request.
+The program computes one shard per request. Both kinds of host sum the gradients in the same order.
 """
 
 import json
@@ -124,9 +123,8 @@ class Rank:
 
     def request(self, step: int, result: ShardResult | Status) -> Reply:
         self._send(step, result)
-        action, shard, step, is_first, length = _REPLY_HEADER.unpack(
-            _receive_exactly(self._connection, _REPLY_HEADER.size)
-        )
+        header = _receive_exactly(self._connection, _REPLY_HEADER.size)
+        action, shard, step, is_first, length = _REPLY_HEADER.unpack(header)
         body = _receive_exactly(self._connection, length)
         if action == EVALUATED:
             metrics = {name: float(value) for name, value in json.loads(body or "{}").items()}
@@ -151,15 +149,11 @@ class Rank:
         strings = {name: repr(value) for name, value in result.metrics.items()}
         metrics = json.dumps(strings).encode() if strings else b""
         if isinstance(result, Status):
-            head, payload = (
-                _REQUEST_HEADER.pack(step, 0, 0, bytes(32), len(metrics)),
-                json.dumps(result.fields).encode(),
-            )
+            head = _REQUEST_HEADER.pack(step, 0, 0, bytes(32), len(metrics))
+            payload = json.dumps(result.fields).encode()
         else:
-            head, payload = (
-                _REQUEST_HEADER.pack(step, result.shard + 1, result.num_samples, result.digest, len(metrics)),
-                result.payload,
-            )
+            head = _REQUEST_HEADER.pack(step, result.shard + 1, result.num_samples, result.digest, len(metrics))
+            payload = result.payload
         self._connection.sendall(head + metrics + _LENGTH.pack(len(payload)) + payload)
 
 

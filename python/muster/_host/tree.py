@@ -7,7 +7,8 @@ Node = tuple[int, int]
 def children(node: Node) -> tuple[Node, Node]:
     """Return the children of an inner node. The size of the left one is a power of two."""
     start, end = node
-    middle = start + (1 << (end - start - 1).bit_length() - 1)
+    depth = (end - start - 1).bit_length()
+    middle = start + 2 ** (depth - 1)
     return (start, middle), (middle, end)
 
 

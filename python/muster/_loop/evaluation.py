@@ -60,7 +60,7 @@ class DatasetEvaluator:
         positions = [(0, sample) for sample in range(self._starts[chunk], self._starts[chunk + 1])]
         batch = self._samples.read_at(positions)
         is_batched = not isinstance(self._samples, Batches) or self._samples.loader.batch_sampler is not None
-        weight = len(positions) if is_batched else count_samples(batch) or 1
+        weight = len(positions) if is_batched else (count_samples(batch) or 1)
         outputs = self._measure(batch)
         if self.compute_metrics is not None:
             return weight, {name: to_transferable(name, value, allow_list=True) for name, value in outputs.items()}

@@ -35,18 +35,23 @@ class FirstRank:
         """Take over as rank 0 if the reply assigns that role. Call this before executing the reply's action."""
         self.is_first = self._warnings.is_printing = reply.is_first
         is_active = reply.is_first and reply.action != LOAD_STATE
-        if is_active or reply.action in (UPDATE, LOAD_STATE, FINISH):
-            exports, self._exports = self._exports, {}
-            for path, versions in exports.items() if is_active else ():
-                if versions == self._versions():
-                    self.export(path)
-                else:
-                    problem = f"the first rank failed, and may not have exported {path} in the last step"
-                    self._warnings.warn(path, problem)
+        if is_active:
+            self._repeat_exports()
+        elif reply.action in (UPDATE, LOAD_STATE, FINISH):
+            self._exports = {}
         if is_active and not self._has_run_callbacks:
             for callback in self.callbacks:
                 callback()
         self._has_run_callbacks = is_active
+
+    def _repeat_exports(self) -> None:
+        """Write the files that the previous rank 0 may have lost, unless the weights have changed since."""
+        exports, self._exports = self._exports, {}
+        for path, versions in exports.items():
+            if versions == self._versions():
+                self.export(path)
+            else:
+                self._warnings.warn(path, f"the first rank failed, and may not have exported {path} in the last step")
 
     def _versions(self) -> list[int]:
         return [parameter._version for _, parameter in self._state.parameters]

@@ -1,9 +1,4 @@
-"""The outer training loop, which iterates over steps and executes the actions that the host requests.
-
-The host is the Muster rank process that started this program, or an in-process substitute. A shard is a fixed slice of
-a step's batch, and the inner loop iterates over this process's shards. A phase is the sequence of steps from one call
-of ``Run.steps``.
-"""
+"""The outer training loop, which iterates over steps and executes the actions that the host requests."""
 
 import logging
 import os
@@ -44,6 +39,9 @@ from muster._random import seed
 from muster._reduction.exchange import Exchange, GroupExchange, HostExchange
 from muster._reduction.resident import Resident, resident_problem
 from muster._state.state import State
+
+# Values in place of a shard number, which seed the code outside the inner loop.
+_BEFORE_INNER_LOOP, _BETWEEN_PHASES, _AFTER_EVALUATION = -1, -2, -3
 
 
 class OuterLoop:
@@ -118,11 +116,21 @@ class OuterLoop:
             if host.resident["segments"] is not None:
                 state.shard_optimizers(self._resident)
                 state.hold(host.resident["segments"], loads_missing=False)
-        self._attach(host.step is not None)
+        self._attach(has_state=host.step is not None)
         self.step = host.step or 0
         schedule.check_position(self.step)
-        parts = state, host, schedule, self._warnings, self._reads, host.not_finite or self._not_finite
-        context = StepContext(*parts, lambda: self.step, self._seed, self._report_shard, self._request_stop)
+        context = StepContext(
+            state,
+            host,
+            schedule,
+            self._warnings,
+            self._reads,
+            not_finite=host.not_finite or self._not_finite,
+            step=lambda: self.step,
+            seed=self._seed,
+            request=self._report_shard,
+            stop=self._request_stop,
+        )
         self._current = Step(context, self._create_exchange())
 
     def _create_exchange(self) -> Exchange:
@@ -170,12 +178,13 @@ class OuterLoop:
                     self._finish()
                     return
                 self._print_notices()
-                first_step = self.step if first_step is None else first_step
+                if first_step is None:
+                    first_step = self.step
                 step._begin(reply)
                 step._monitor.watch()
                 self._is_counted = False
                 # Random numbers drawn before the inner loop must also be the same on every rank.
-                self._seed(-1)
+                self._seed(_BEFORE_INNER_LOOP)
                 yield step
                 if step._is_inner_loop_pending:
                     raise RuntimeError("the inner loop must run to completion, but this step still has samples left")
@@ -239,7 +248,7 @@ class OuterLoop:
         elif self._status_fields:
             # If the program exits instead of entering the next loop, the host keeps this step.
             self._report_loop_exit(self._status(**self._status_fields, left="after_update"))
-        self._seed(-2)
+        self._seed(_BETWEEN_PHASES)
 
     def _finish(self) -> None:
         assert self._host is not None
@@ -391,7 +400,7 @@ class OuterLoop:
         # After a failure, the ranks that have already finished an evaluation repeat it with those that have not.
         if self._evaluation.every == ON_REQUEST and position.get("evaluated") != self.step:
             position["evaluated"] = self.step
-            self._seed(-3)
+            self._seed(_AFTER_EVALUATION)
             self._evaluation.evaluator.finish(metrics)
         position.pop("evaluate", None)
         self._state.save()

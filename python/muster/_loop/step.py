@@ -1,9 +1,4 @@
-"""``Step``, the inner loop over the micro-batches of one training step.
-
-Each step's batch is split into fixed slices, called shards. The host (the Muster rank process, or an in-process
-substitute) assigns shards to this process and averages their gradients. A shard has one or more micro-batches. A
-contribution is the gradient and metrics computed from one micro-batch.
-"""
+"""``Step``, the inner loop over the micro-batches of one training step."""
 
 import math
 from collections.abc import Callable, Generator, Iterator
@@ -53,6 +48,8 @@ class StepContext:
 class Step:
     """One training step. Iterating over it yields the micro-batches of the shards that this process computes.
 
+    A shard is a fixed slice of the step's batch. It is computed by one rank, as one or more micro-batches.
+
     After the iteration, gradients are the weighted mean over all shards, including those computed by other ranks.
     """
 
@@ -62,7 +59,8 @@ class Step:
         self._gradients = Gradients(state, context.reads, context.not_finite)
         self._tied_layers = find_tied_layers(state.modules)
         self._monitor = LoopMonitor(state, context.warnings, host.num_shards)
-        self._batch_position, self._round_number = BatchPosition(0, 0, False, None), 0
+        self._batch_position = BatchPosition(epoch=0, index=0, ends_epoch=False, batch_size=None)
+        self._round_number = 0
         self._phase = context.schedule.phases[0]
         # The arguments of `PhaseSchedule.record_step`, once all shards have been read.
         self._progress: tuple[Any, int, bool, bool] = (None, 0, False, False)
@@ -172,7 +170,8 @@ class Step:
             )
         self._gradients.watch_stale_gradients()
         while self._reply.action == COMPUTE:
-            self._reply = self._context.request((yield from self._compute(self._reply.shard)))
+            result = yield from self._compute(self._reply.shard)
+            self._reply = self._context.request(result)
         assert self._reply.action == UPDATE, self._reply
         self._receive([Results.decode(payload) for payload in self._reply.payloads])
         self._is_inner_loop_pending = False
@@ -187,9 +186,8 @@ class Step:
         for number, (batch, num_samples) in enumerate(data.micro_batches):
             context.seed(shard, number)
             self._results = results = Results(num_samples, checksum=state.checksum, num_samples=num_samples)
-            self._monitor.begin_micro_batch(
-                context.step(), num_samples, self._batch_position.batch_size or num_samples * self.num_shards
-            )
+            batch_size = self._batch_position.batch_size or num_samples * self.num_shards
+            self._monitor.begin_micro_batch(context.step(), num_samples, batch_size)
             # For later micro-batches, the area holds the sum so far.
             moving_gradients = area.moving_gradients() if number == 0 else nullcontext()
             with moving_gradients, summing_in_place(self._tied_layers):
@@ -203,15 +201,18 @@ class Step:
                 )
             self._monitor.check_gradients()
             is_last = number + 1 == len(data.micro_batches)
-            self._gradients.write_contribution(area, results, self._unit_weight(), number == 0, is_last)
+            self._gradients.write_contribution(
+                area, results, self._unit_weight(), is_first=number == 0, is_last=is_last
+            )
             if is_last:
                 state.buffers.write_contribution(before, area.buffer_views, results, context.reads)
             self._monitor.end_micro_batch(results)
             all_results.append(results)
         if not all_results:
-            all_results.append(Results(0, checksum=state.checksum))
-            self._gradients.write_contribution(area, all_results[0], self._unit_weight(), True, True)
-            state.buffers.write_contribution(before, area.buffer_views, all_results[0], context.reads)
+            results = Results(weight=0, checksum=state.checksum)
+            self._gradients.write_contribution(area, results, self._unit_weight(), is_first=True, is_last=True)
+            state.buffers.write_contribution(before, area.buffer_views, results, context.reads)
+            all_results.append(results)
         all_results[-1].report = data.report
         limit = _MAX_EXCHANGED_BYTES // self.num_shards // len(all_results)
         payload = self._exchange.end_shard(lambda: b"".join(results.encode(limit) for results in all_results))
@@ -253,8 +254,8 @@ class Step:
                 " on every rank, not under `if run.is_first`, and only from shared values such as run.means"
             )
         self._monitor.receive(results)
-        area, _ = mean = self._exchange.mean()
-        self._gradients.receive(mean, shards, self._unit_weight(), context.step(), self._phase.source.rows)
+        area, norm = self._exchange.mean()
+        self._gradients.receive(area, norm, shards, self._unit_weight(), context.step(), self._phase.source.rows)
         self._batch_position = replace(self._batch_position, ends_epoch=ends_epoch, batch_size=num_samples)
         if self._gradients.skipped_name:
             context.warnings.warn(
@@ -265,8 +266,8 @@ class Step:
             )
         if not self._gradients.skips_update():
             changed = {index for result in results for index in result.changed_buffers}
-            fraction_with_samples = sum(bool(shard[0].num_samples) for shard in shards) / len(shards)
-            state.buffers.apply(changed, area.buffer_views, fraction_with_samples)
+            with_samples = [shard for shard in shards if shard[0].num_samples]
+            state.buffers.apply(changed, area.buffer_views, fraction=len(with_samples) / len(shards))
         state.means = means(results)
         self._sums, self._gathered = sums(results), concatenate(result.gathered for result in results)
         if any(result.stop for result in results):

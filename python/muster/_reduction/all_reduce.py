@@ -39,7 +39,8 @@ def split_into_buckets(area: GradientArea) -> list[Bucket]:
         return [Bucket(at, min(at + _BUCKET_SIZE, end), has_gradients) for at in range(start, end, _BUCKET_SIZE)]
 
     boundary = len(area.gradients)
-    return split(0, boundary, True)[::-1] + split(boundary, len(area.flat), False)
+    gradients = split(0, boundary, has_gradients=True)
+    return gradients[::-1] + split(boundary, len(area.flat), has_gradients=False)
 
 
 @dataclass
@@ -65,14 +66,16 @@ class Worker:
     """Runs tasks in order on a thread, and on a GPU also on a stream of its own."""
 
     def __init__(self, device: torch.device) -> None:
-        self._device, self._stream = device, torch.cuda.Stream(device) if device.type == "cuda" else None
+        self._device = device
+        self._stream = torch.cuda.Stream(device) if device.type == "cuda" else None
         self._tasks: queue.Queue[tuple[Callable[[], None], torch.cuda.Event | None]] = queue.Queue()
         self._error: Exception | None = None
         threading.Thread(target=self._run, name="muster-reduce", daemon=True).start()
 
     def submit(self, task: Callable[[], None]) -> None:
         """Run ``task`` after the work that is queued on the current stream. After an error, tasks are skipped."""
-        self._tasks.put((task, None if self._stream is None else self._current_stream().record_event()))
+        event = None if self._stream is None else self._current_stream().record_event()
+        self._tasks.put((task, event))
 
     def join(self) -> None:
         """Order later work on the current stream after all tasks, and raise their error, if there was one."""
@@ -137,9 +140,13 @@ class AllReduce:
 
     def _reduce(self, number: int) -> None:
         bucket = self.buckets[number]
-        mean, sums = self.result.flat[bucket.start : bucket.end], [term.read(bucket) for term in self._terms]
+        mean = self.result.flat[bucket.start : bucket.end]
+        sums = [term.read(bucket) for term in self._terms]
         if self._is_fast:
-            mean.copy_(sums[0]) if sums else mean.zero_()
+            if sums:
+                mean.copy_(sums[0])
+            else:
+                mean.zero_()
             for values in sums[1:]:
                 mean.add_(values)
             self.group.all_reduce(mean)
@@ -151,7 +158,8 @@ class AllReduce:
 
     def _reduce_in_tree_order(self, sums: Sequence[Tensor], mean: Tensor) -> None:
         group = self.group
-        slices, slices_of_sums = mean.tensor_split(group.size), [values.tensor_split(group.size) for values in sums]
+        slices = mean.tensor_split(group.size)
+        slices_of_sums = [values.tensor_split(group.size) for values in sums]
         own = slices[group.rank]
         local = {
             node: parts[group.rank] for node, parts in zip(self._holdings[group.rank], slices_of_sums, strict=True)
@@ -164,13 +172,18 @@ class AllReduce:
                     # The first slice is received in place.
                     outputs[peer] = received[nodes[index]] = torch.empty_like(own) if received else own
             group.exchange(outputs, slices_of_sums[index] if index < len(sums) else ())
-        torch.div(_sum_tree((0, self._num_shards), local, received)[0], self._divisor, out=own)
+        total, _ = _sum_tree((0, self._num_shards), local, received)
+        torch.div(total, self._divisor, out=own)
         group.exchange(slices, [own] * group.size)
 
 
 def _sum_tree(node: Node, local: dict[Node, Tensor], received: dict[Node, Tensor]) -> tuple[Tensor, bool]:
     """Return the sum of a node, and whether it may be overwritten. The ``received`` sums may be."""
-    if node in local or node in received:
-        return (local[node], False) if node in local else (received[node], True)
+    if node in local:
+        return local[node], False
+    if node in received:
+        return received[node], True
     (left, owns_left), (right, owns_right) = (_sum_tree(child, local, received) for child in children(node))
-    return torch.add(left, right, out=left if owns_left else right if owns_right else None), True
+    if owns_left:
+        return torch.add(left, right, out=left), True
+    return torch.add(left, right, out=right if owns_right else None), True

@@ -1,7 +1,4 @@
-"""The two ways in which the gradients of a step's shards become their mean.
-
-A shard is a fixed slice of a step's batch. The host is the Muster rank process, or its in-process substitute.
-"""
+"""The two ways in which the gradients of a step's shards become their mean."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -171,7 +168,8 @@ class GroupExchange:
 
     def _finish(self, all_reduce: AllReduce) -> bool:
         """Wait for an all-reduce, and read everything that the step needs on the host. Returns whether it is valid."""
-        self._running, values = all_reduce, list[float]()
+        self._running = all_reduce
+        values: list[float] = []
         self._reads.add(torch.cat([all_reduce.join(), all_reduce.result.flag]), values.extend)
         self._reads.flush()
         all_reduce.group.check()
@@ -185,18 +183,21 @@ class GroupExchange:
 
     def _merge_path(self, shard: int) -> tuple[Node, list[Node]]:
         """Return the largest node that a shard completes, and the sums that are added to the shard, in order."""
-        node, siblings = (shard, shard + 1), list[Node]()
+        node = (shard, shard + 1)
+        siblings: list[Node] = []
         while node != (0, self._num_shards):
             parent, sibling = parent_and_sibling(node, self._num_shards)
             if sibling not in self._sums:
                 break
-            node, siblings = parent, [*siblings, sibling]
+            node = parent
+            siblings.append(sibling)
         return node, siblings
 
     def _add_leaf(self) -> None:
         if self._leaf is None:
             return
-        (shard, area), self._leaf = self._leaf, None
+        shard, area = self._leaf
+        self._leaf = None
         area.settle()
         node, siblings = self._merge_path(shard)
         for addend in map(self._sums.pop, siblings):
@@ -214,9 +215,13 @@ class GroupExchange:
         return area
 
     def _release_sums(self) -> None:
-        self._free += [*self._sums.values(), *([self._leaf[1]] if self._leaf else [])]
+        self._free += self._sums.values()
+        if self._leaf is not None:
+            _, area = self._leaf
+            self._free.append(area)
         self._sums, self._encoders, self._leaf = {}, {}, None
 
     def _release_result(self) -> None:
-        self._free += [] if self._result is None else [self._result]
+        if self._result is not None:
+            self._free.append(self._result)
         self._result = self._norm = None

@@ -1,4 +1,4 @@
-"""A flat vector for the gradients and the buffers of one shard (a fixed slice of the step's batch), or for their mean.
+"""A flat vector for the gradients and the buffers of one shard, or for their mean.
 
 It is in the memory that the program shares with its Muster rank, or on the model's device.
 """
@@ -29,7 +29,8 @@ class GradientArea:
     def __init__(self, named: Sequence[tuple[str, nn.Parameter]], buffers: Sequence[torch.Size], flat: Tensor) -> None:
         sizes = [*(parameter.numel() for _, parameter in named), *(shape.numel() for shape in buffers)]
         *chunks, self.flag = flat.split_with_sizes([*sizes, len(flat) - sum(sizes)])
-        self.named, self.flat, self.gradients = named, flat, flat[: sum(sizes[: len(named)])]
+        self.named, self.flat = named, flat
+        self.gradients = flat[: sum(sizes[: len(named)])]
         self.views = [like(parameter, chunk) for (_, parameter), chunk in zip(named, chunks, strict=False)]
         self.buffer_views = [chunk.view(shape) for chunk, shape in zip(chunks[len(named) :], buffers, strict=True)]
         self.is_on_device = is_on_device(flat.device)
@@ -111,13 +112,19 @@ class GradientArea:
             self.pending_factor, factor = factor, 1
         # Summing detects non-finite values without allocating memory. If the sum merely overflows, the search below
         # finds nothing.
-        if math.isfinite(sum(float((block if factor == 1 else block.mul_(factor)).sum()) for block in self._blocks)):
+        total = 0.0
+        for block in self._blocks:
+            if factor != 1:
+                block.mul_(factor)
+            total += float(block.sum())
+        if math.isfinite(total):
             return ""
         for (name, _), view in zip(self.named, self.views, strict=True):
             is_not_finite = ~view.isfinite().flatten()
             if is_not_finite.any():
                 element = int(is_not_finite.byte().argmax())
-                return f"{str(float(view.flatten()[element])).replace('nan', 'NaN')} in {name}, element {element}"
+                value = str(float(view.flatten()[element])).replace("nan", "NaN")
+                return f"{value} in {name}, element {element}"
         return ""
 
     def _move(self, index: int, parameter: Tensor) -> None:

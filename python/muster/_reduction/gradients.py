@@ -1,7 +1,6 @@
 """The gradients of a step: collects each shard's gradient, and gives the optimizers the weighted mean.
 
-A shard is a fixed slice of the step's batch. The inner loop is the user's loop over the micro-batches of a step. A
-plain loop is the same training code without Muster.
+Comments and messages compare with a plain loop, which is the same training code without Muster.
 """
 
 import inspect
@@ -68,7 +67,7 @@ class Gradients:
         self._optimizers = state.optimizers
         self._learning_rate: float | None = None
         self._step = 0
-        self._versions = [parameter._version for parameter in self._parameters]
+        self._versions = self._current_versions()
         # A gradient is stale if it existed before the inner loop. `_stale_gradient_hooks` drop stale gradients, and
         # `_dropped` holds the indices of the parameters whose stale gradient was dropped.
         self._stale_gradient_hooks: dict[int, RemovableHandle] = {}
@@ -87,7 +86,9 @@ class Gradients:
         self.not_finite: NotFinite | None = None
         self.was_update_rejected = False
         for number, optimizer in enumerate(state.optimizers):
-            _call_before_step(optimizer, partial(self._before_optimizer_step, number), not state.is_sharded)
+            _call_before_step(
+                optimizer, partial(self._before_optimizer_step, number), may_use_hook=not state.is_sharded
+            )
             self._observe_zero_grad(optimizer)
         for parameter in self._parameters:
             parameter.grad = None
@@ -125,7 +126,9 @@ class Gradients:
             area.store(gradients)
         else:
             area.add(gradients, factor)
-        factor = factor if is_first and factor else 1
+        if not is_first or factor == 0:
+            # `add` has applied the factor, and a micro-batch without weight has stored zeros.
+            factor = 1
         if not (is_last and results.num_samples):
             area.scale(factor)
         elif area.is_on_device:
@@ -136,17 +139,18 @@ class Gradients:
 
     def receive(
         self,
-        mean: tuple[GradientArea, float | None],
+        area: GradientArea,
+        norm: float | None,
         shards: Sequence[Sequence[Results]],
         unit_weight: float,
         step: int,
         rows: Callable[[int], list[int]],
     ) -> None:
-        """Set each ``.grad`` from ``mean``, which may come with its norm. ``rows`` returns the samples of a shard."""
-        area, self._norm = mean
+        """Set each ``.grad`` from the mean in ``area``. ``rows`` returns the samples of a shard."""
+        self._step, self._norm = step, norm
         results = [result for shard in shards for result in shard if result.num_samples] or shards[0]
         total_weight = math.fsum(result.weight for result in results)
-        self._step, self._scale = step, unit_weight * len(shards) / total_weight if total_weight else 1.0
+        self._scale = unit_weight * len(shards) / total_weight if total_weight else 1.0
         if self._norm is not None and self._norm * self._scale < _SAFE_NORM:
             area.scale(self._scale)
             problem_in_sum = ""
@@ -155,9 +159,10 @@ class Gradients:
         problems = [problem_in_sum if shard[-1].not_finite == _UNLOCATED else shard[-1].not_finite for shard in shards]
         affected = [number for number, problem in enumerate(problems) if problem]
         if affected:
-            self.not_finite = NotFinite(problems[affected[0]], affected[0], rows(affected[0]), len(affected) - 1)
+            first = affected[0]
+            self.not_finite = NotFinite(problems[first], shard=first, rows=rows(first), num_others=len(affected) - 1)
         elif problem_in_sum:
-            self.not_finite = NotFinite(problem_in_sum, None, [], 0)
+            self.not_finite = NotFinite(problem_in_sum, shard=None, rows=[], num_others=0)
         # As in a plain loop, optimizers skip a parameter without a gradient: no momentum or weight decay applies.
         unused = set.intersection(*(set(result.without_gradient) for result in results))
         if self._zeroes_gradients and unused & self._had_gradient:
@@ -167,8 +172,9 @@ class Gradients:
         is_skipped = self.skips_update()
         for index, (parameter, view) in enumerate(zip(self._parameters, area.views, strict=True)):
             # Sync `requires_grad`: a rank that computed no shard has not run the inner loop, which may have changed it.
-            if parameter.requires_grad == (index in frozen):
-                parameter.requires_grad_(index not in frozen)
+            is_trainable = index not in frozen
+            if parameter.requires_grad != is_trainable:
+                parameter.requires_grad_(is_trainable)
             if is_skipped or index in unused:
                 parameter.grad = None
             else:
@@ -191,15 +197,14 @@ class Gradients:
 
     def are_parameters_modified(self) -> bool:
         """Return whether an optimizer has stepped, or a parameter was changed in place, since this step began."""
-        return bool(self._stepped_optimizers) or self._versions != [
-            parameter._version for parameter in self._parameters
-        ]
+        return bool(self._stepped_optimizers) or self._versions != self._current_versions()
 
     def begin_step(self) -> None:
         """Reset the per-step state."""
-        self._versions = [parameter._version for parameter in self._parameters]
-        self._stepped_optimizers, self._dropped, self.not_finite, self.was_update_rejected = set(), set(), None, False
-        self.discarded = None
+        self._versions = self._current_versions()
+        self._stepped_optimizers, self._dropped = set(), set()
+        self.not_finite = self.discarded = None
+        self.was_update_rejected = False
 
     def check_update(self) -> None:
         """Raise an error if the update that has just ended turns out to differ from that of a plain loop."""
@@ -229,6 +234,9 @@ class Gradients:
             is_unused = index in unused and parameter._version == self._versions[index]
             gradient = parameter.grad if is_unused else None
             parameter.grad = None if gradient is None else gradient.to(parameter.dtype, copy=True)
+
+    def _current_versions(self) -> list[int]:
+        return [parameter._version for parameter in self._parameters]
 
     def _before_optimizer_step(self, number: int) -> None:
         indices = self._optimizer_states[number].parameter_indices()
@@ -264,7 +272,9 @@ class Gradients:
 
         def zero_grad(*args: Any, **kwargs: Any) -> None:
             self._clears_gradients = True
-            self._zeroes_gradients |= not (args[0] if args else kwargs.get("set_to_none", default))
+            set_to_none = args[0] if args else kwargs.get("set_to_none", default)
+            if not set_to_none:
+                self._zeroes_gradients = True
             original(*args, **kwargs)
 
         optimizer.zero_grad = zero_grad  # type: ignore[method-assign]

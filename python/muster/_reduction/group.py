@@ -80,16 +80,9 @@ class Group:
         Every rank must make the same number of calls, even if it has nothing to transfer. With NCCL, a call only queues
         the transfers on the current stream.
         """
-        receives, sends = (
-            {
-                peer: tensor
-                for peer, tensor in enumerate(tensors)
-                if peer != self.rank and tensor is not None and tensor.numel()
-            }
-            for tensors in (outputs, inputs)
-        )
         if self.size == 1:
             return
+        receives, sends = self._by_peer(outputs), self._by_peer(inputs)
         with self._operation():
             if self._is_gloo:
                 works = [self._backend.recv([tensor], peer, _DATA_TAG) for peer, tensor in receives.items()]
@@ -98,8 +91,9 @@ class Group:
                     work.wait(_NO_TIMEOUT)
             else:
                 empty = torch.empty(0, device=self._device)
-                lists = ([tensors.get(peer, empty) for peer in range(self.size)] for tensors in (receives, sends))
-                self._backend.alltoall(*lists).wait()
+                received = [receives.get(peer, empty) for peer in range(self.size)]
+                sent = [sends.get(peer, empty) for peer in range(self.size)]
+                self._backend.alltoall(received, sent).wait()
 
     def all_reduce(self, tensor: Tensor) -> None:
         """Sum a tensor over all ranks in place, in an order that the backend chooses."""
@@ -123,10 +117,19 @@ class Group:
     def abort(self, reason: str = "it was aborted") -> None:
         """End all current and future operations. The first reason is kept."""
         with self._lock:
-            is_first, self._failure = self._failure is None, self._failure or reason
+            is_first = self._failure is None
+            self._failure = self._failure or reason
             if is_first and self._backend is not None:
                 self._abort_backend(self._backend)
         self._is_settled.set()
+
+    def _by_peer(self, tensors: Sequence[Tensor | None]) -> dict[int, Tensor]:
+        """Return the tensors that have elements and belong to another rank."""
+        return {
+            peer: tensor
+            for peer, tensor in enumerate(tensors)
+            if peer != self.rank and tensor is not None and tensor.numel()
+        }
 
     def _abort_backend(self, backend: Any) -> None:
         if not self._is_gloo:
@@ -145,7 +148,8 @@ class Group:
             yield
         except (RuntimeError, ValueError) as error:
             # Gloo's messages start with a source location.
-            self.abort(re.sub(r"^\[.*?\] ", "", str(error).strip()).partition("\n")[0] or type(error).__name__)
+            message = re.sub(r"^\[.*?\] ", "", str(error).strip())
+            self.abort(message.partition("\n")[0] or type(error).__name__)
             self.check()
 
     def _open(self, address: str, host: str) -> None:
@@ -177,7 +181,8 @@ class Group:
     def _create_backend(self, store: Any, host: str) -> Any:
         if self._is_gloo:
             gloo: Any = dist.ProcessGroupGloo
-            options, interface = gloo._Options(), os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
+            options = gloo._Options()
+            interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
             options._devices = [gloo.create_device(interface=interface) if interface else gloo.create_device(host)]
             options._timeout = _CONNECT_TIMEOUT
             return gloo(store, self.rank, self.size, options)

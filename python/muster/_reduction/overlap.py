@@ -26,11 +26,14 @@ class Overlap:
     ) -> None:
         """Only the ``used`` parameters are waited for. Others, such as those of a teacher model, get no gradient."""
         self._all_reduce, self._term, self._current_factor = all_reduce, term, current_factor
-        area, buckets = term.area, [bucket for bucket in all_reduce.buckets if bucket.has_gradients]
+        area = term.area
+        buckets = [bucket for bucket in all_reduce.buckets if bucket.has_gradients]
         # The buckets of each parameter, and the number of gradients that each bucket still waits for.
         self._buckets_of: list[range] = []
         self._num_missing = [0] * len(buckets)
-        size, start = buckets[-1].end if buckets else 1, 0
+        # The buckets are in reverse order: the last one starts at element 0.
+        size = buckets[-1].end if buckets else 1
+        start = 0
         for index, ((_, parameter), view) in enumerate(zip(area.named, area.views, strict=True)):
             end = start + view.numel()
             numbers = range(len(buckets) - 1 - (end - 1) // size, len(buckets) - start // size)
@@ -50,7 +53,10 @@ class Overlap:
             self._flag_value = _NEW_GRADIENT
         for number in self._buckets_of[index]:
             self._num_missing[number] -= 1
-        while (number := len(self._checksums)) < len(self._num_missing) and not self._num_missing[number]:
+        # Buckets are sent in order, and each one that was sent has a checksum.
+        for number in range(len(self._checksums), len(self._num_missing)):
+            if self._num_missing[number]:
+                break
             if number == 0:
                 self._term.factor = self._current_factor()
             self._checksums.append(self._checksum(number))
@@ -69,6 +75,7 @@ class Overlap:
                 torch.stack([value.long() for pair in checksums for value in pair])
                 for checksums in (self._checksums, final)
             )
+            # An `if` on this comparison would wait for the device.
             flag.copy_((before != after).any() * self._flag_value)
 
     def _checksum(self, number: int) -> tuple[Tensor, Tensor]:

@@ -1,7 +1,6 @@
 """Carries out the rank's commands to a program that keeps its training state and gradients on its device.
 
-The commands are defined in the rank's Rust module ``attached::commands``. A segment is one of 32 fixed slices of a
-sharded optimizer state, and a set of segments is a bit mask.
+The commands are defined in the rank's Rust module ``attached::commands``.
 """
 
 import struct
@@ -59,7 +58,8 @@ class Resident:
             raise RuntimeError("a sharded optimizer can step only in the outer loop, after the inner loop")
 
     def gather(self, updated: Sequence[tuple[int, Tensor]]) -> None:
-        self._num_pauses, self._updated = (self._num_pauses or 0) + 1, updated
+        self._num_pauses = (self._num_pauses or 0) + 1
+        self._updated = updated
         self._pause_update(self._num_pauses)
         self._updated = ()
 

@@ -1,7 +1,6 @@
 """Module buffers, such as BatchNorm's running means.
 
-Each step's batch is split into a fixed number of slices, called shards. Every shard starts from the same buffer values.
-After the step, each buffer is set to its mean over the shards.
+Every shard starts from the same buffer values. After the step, each buffer is set to its mean over the shards.
 """
 
 from collections.abc import Iterable, Sequence
@@ -42,7 +41,8 @@ class Buffers:
         """Move the values of buffers that a module has reassigned (``self.mean = ...``) back into their tensors."""
         assigned = []
         for module, key, index in self.owners:
-            (name, buffer), current, shape = self.named[index], module._buffers.get(key), self.shapes[index]
+            name, buffer = self.named[index]
+            current, shape = module._buffers.get(key), self.shapes[index]
             if current is not buffer and key in module._non_persistent_buffers_set:
                 # Such a buffer is usually a cache, which must stay consistent with the module's other attributes.
                 if name not in self.replaced_caches:
@@ -86,7 +86,9 @@ class Buffers:
             reads.add(torch.stack([*by_index.values()]), partial(self._record_changes, results, list(by_index)))
 
     def _record_changes(self, results: Results, indices: Sequence[int], flags: Sequence[float]) -> None:
-        for index in (index for index, is_changed in zip(indices, flags, strict=True) if is_changed):
+        for index, is_changed in zip(indices, flags, strict=True):
+            if not is_changed:
+                continue
             if self._tensors[index].is_complex():
                 raise RuntimeError(f"the complex buffer {self.named[index][0]} changed; store it as a real tensor")
             results.changed_buffers.append(index)

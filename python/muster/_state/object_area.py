@@ -11,6 +11,7 @@ ledger, which is the job's audit record.
 
 import io
 import json
+import math
 import struct
 from typing import Any
 
@@ -35,7 +36,7 @@ class ObjectArea:
     def __init__(self, initial_size: int, weights: dict[str, Any], reserve_bytes: int) -> None:
         # Rounding keeps the size equal in processes whose values differ slightly.
         self._capacity = _SPARE_BYTES * (1 + round(_GROWTH_FACTOR * initial_size / _SPARE_BYTES))
-        self._capacity += -(-reserve_bytes // 4) * 4
+        self._capacity += 4 * math.ceil(reserve_bytes / 4)
         text = json.dumps(weights).encode()
         text += b" " * (-len(text) % 4)
         self._trailers = text + struct.pack("<I", len(text)) + b"weights\x01" + bytes(_ORDER_BYTES)

@@ -29,7 +29,7 @@ ELEMENTWISE = (
 
 
 class Slot(NamedTuple):
-    """A tensor that an optimizer keeps for a parameter."""
+    """A tensor that an optimizer keeps for a parameter, such as Adam's ``exp_avg``."""
 
     parameter: Tensor
     key: str
@@ -41,23 +41,8 @@ class Slot(NamedTuple):
 def find_slots(optimizer: optim.Optimizer, trained: Collection[int], added: Sequence[Tensor] = ()) -> list[Slot]:
     """Return the slots of the parameters whose ``id`` is in ``trained``. ``added`` is treated as an extra group."""
     is_tiny = type(optimizer) in ELEMENTWISE
-    parameters = [*(parameter for group in optimizer.param_groups for parameter in group["params"]), *added]
-    # Stand-ins for the original objects in the deep copy, keyed by the `id` of the original.
-    proxies: dict[int, Any] = {}
-    # Device memory is scarce, so parameters there share a stand-in if they have the same group and shape and no state.
-    shared: dict[tuple[Any, ...], Tensor] = {}
-    groups = {id(member): number for number, group in enumerate(optimizer.param_groups) for member in group["params"]}
-    for parameter in parameters:
-        is_trained = id(parameter) in trained
-        key: tuple[Any, ...] = (id(parameter),)
-        if is_on_device(parameter.device) and not optimizer.state.get(parameter):
-            key = (groups.get(id(parameter)), is_trained, parameter.device, parameter.shape)
-        if key not in shared:
-            shared[key] = _create_proxy(parameter, is_trained, is_tiny)
-        proxy = proxies[id(parameter)] = shared[key]
-        for value in optimizer.state.get(parameter, {}).values() if is_tiny and parameter.dim() else ():
-            if torch.is_tensor(value) and value.shape == parameter.shape:
-                proxies[id(value)] = value.new_zeros(proxy.shape)
+    parameters = [*parameters_of(optimizer), *added]
+    proxies = _create_proxies(optimizer, parameters, trained, is_tiny)
     trial = copy.deepcopy(optimizer, proxies)
     try:
         if added:
@@ -73,14 +58,46 @@ def find_slots(optimizer: optim.Optimizer, trained: Collection[int], added: Sequ
             f"{type(optimizer).__name__} cannot step on averaged gradients ({error}); use an optimizer that"
             " needs neither a closure nor sparse gradients, such as Adam"
         ) from error
-    return [
-        Slot(parameter, key, value.device, parameter.shape if is_tiny and value.dim() else value.shape, value.dtype)
-        for parameter in parameters
+    slots = []
+    for parameter in parameters:
         # Adagrad creates state for frozen parameters too, which never changes.
-        if id(parameter) in trained
-        for key, value in sorted(trial.state[proxies[id(parameter)]].items())
-        if torch.is_tensor(value)
-    ]
+        if id(parameter) not in trained:
+            continue
+        for key, value in sorted(trial.state[proxies[id(parameter)]].items()):
+            if torch.is_tensor(value):
+                shape = parameter.shape if is_tiny and value.dim() else value.shape
+                slots.append(Slot(parameter, key, value.device, shape, value.dtype))
+    return slots
+
+
+def parameters_of(optimizer: optim.Optimizer) -> list[Tensor]:
+    """Return the parameters of all groups."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _create_proxies(
+    optimizer: optim.Optimizer, parameters: Sequence[Tensor], trained: Collection[int], is_tiny: bool
+) -> dict[int, Any]:
+    """Return the stand-ins for the parameters and their state in the copy, keyed by the ``id`` of the original."""
+    proxies: dict[int, Any] = {}
+    # Device memory is scarce, so parameters there share a stand-in if they have the same group and shape and no state.
+    shared: dict[tuple[Any, ...], Tensor] = {}
+    groups = {id(member): number for number, group in enumerate(optimizer.param_groups) for member in group["params"]}
+    for parameter in parameters:
+        is_trained = id(parameter) in trained
+        state = optimizer.state.get(parameter, {})
+        key: tuple[Any, ...] = (id(parameter),)
+        if is_on_device(parameter.device) and not state:
+            key = (groups.get(id(parameter)), is_trained, parameter.device, parameter.shape)
+        if key not in shared:
+            shared[key] = _create_proxy(parameter, is_trained, is_tiny)
+        proxy = proxies[id(parameter)] = shared[key]
+        if is_tiny and parameter.dim():
+            # Any state that the parameter already has must shrink with it.
+            for value in state.values():
+                if torch.is_tensor(value) and value.shape == parameter.shape:
+                    proxies[id(value)] = value.new_zeros(proxy.shape)
+    return proxies
 
 
 def _create_proxy(parameter: Tensor, is_trained: bool, is_tiny: bool) -> Tensor:

@@ -1,7 +1,6 @@
 """The state of an optimizer: its tensors, its scalar values and its parameter groups.
 
-The tensors are stored in shared memory, which survives a crash of this process. A slot is one tensor that the optimizer
-keeps for one parameter, such as Adam's ``exp_avg``.
+The tensors are stored in shared memory, which survives a crash of this process.
 """
 
 import gc
@@ -16,7 +15,7 @@ from torch import Tensor
 from torch.optim import Adam, AdamW, Optimizer
 
 from muster._memory import is_on_device, release_pages
-from muster._state.optimizer_slots import find_slots
+from muster._state.optimizer_slots import find_slots, parameters_of
 from muster._state.sharding import SHARDED, OptimizerShards
 from muster._state.weights import HalfWeight, Weight
 
@@ -38,7 +37,8 @@ class OptimizerState:
             raise TypeError("an optimizer has a parameter that is not in any model passed to muster.Run")
         for weight in self._half_weights():
             # Adagrad and `load_state_dict` create state in the dtype of the parameter.
-            for key, value in (state := optimizer.state.get(weight.parameter, {})).items():
+            state = optimizer.state.get(weight.parameter, {})
+            for key, value in state.items():
                 if torch.is_tensor(value) and value.dtype == weight.parameter.dtype:
                     state[key] = value.float()
         self.slots = find_slots(optimizer, self._indices)
@@ -63,8 +63,8 @@ class OptimizerState:
 
     def shard(self, shards: OptimizerShards) -> None:
         """Keep the large tensors in ``shards``. Call this before :meth:`attach`."""
-        self.shards, original = shards, self.optimizer.step
-        _replace(self.optimizer, "step", partial(shards.step, original, self._using_master_weights))
+        self.shards = shards
+        _replace(self.optimizer, "step", partial(shards.step, self.optimizer.step, self._using_master_weights))
 
     def parameter_indices(self) -> list[int]:
         """Return the indices of the stored parameters that are currently in the optimizer."""
@@ -126,7 +126,9 @@ class OptimizerState:
             if scalar_keys:
                 scalars[index] = {key: state[key] for key in sorted(scalar_keys)}
         # The order of an optimizer's own dicts depends on when each parameter first had a gradient.
-        self.is_present, self.scalars, self._is_attached = bytes(is_present), dict(sorted(scalars.items())), True
+        self.scalars = dict(sorted(scalars.items()))
+        self.is_present = bytes(is_present)
+        self._is_attached = True
 
     def copy_to_host(self) -> None:
         """Copy the tensors on a device to the shared memory. Call :meth:`save` first."""
@@ -213,15 +215,12 @@ class OptimizerState:
                     self.optimizer.state[parameter] = {key: view.zero_() for key, (_, view) in parameter_slots.items()}
 
 
-def parameters_of(optimizer: Optimizer) -> list[Tensor]:
-    """Return the parameters of all groups."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
-
-
 def require_no_optimizer(weights: Sequence[Weight]) -> None:
     """Raise an error if the program has an optimizer for ``weights``, although it passed none to the run."""
     members = {id(weight.parameter) for weight in weights}
-    for value in gc.get_objects() if members else ():
+    if not members:
+        return
+    for value in gc.get_objects():
         if issubclass(type(value), Optimizer) and members.intersection(map(id, parameters_of(value))):
             raise TypeError(
                 f"the model's {type(value).__name__} was not passed to muster.Run, so a crash would lose its state;"
@@ -241,7 +240,8 @@ def _place(view: Tensor, parameter: Tensor, device: torch.device) -> Tensor:
 def _wrap(optimizer: Optimizer, name: str, context: Callable[[], AbstractContextManager[None]]) -> None:
     """Run each call of an optimizer's method in ``context``, which replaces the context of any earlier run."""
     contexts = vars(optimizer).setdefault("_muster_contexts", {})
-    is_wrapped, contexts[name] = name in contexts, lambda: context()
+    is_wrapped = name in contexts
+    contexts[name] = lambda: context()
     if is_wrapped:
         return
     original = getattr(optimizer, name)

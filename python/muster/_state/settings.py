@@ -48,15 +48,19 @@ class InitialSettings:
             # The program has loaded a checkpoint of its own, so its values are not initial settings.
             self.serialized = saved["settings"]
             return []
-        parts = zip(self._parts, states, records, self._records, strict=False)
-        changes = [(part, apply_changes(*values)) for part, *values in parts]
-        self._rescheduled = [part for part, found in changes if found and not isinstance(part, Optimizer)]
-        return [f"{change}, which applies from this step" for _, found in changes for change in found]
+        notices = []
+        for part, state, before, now in zip(self._parts, states, records, self._records, strict=False):
+            changes = apply_changes(state, before, now)
+            if changes and not isinstance(part, Optimizer):
+                self._rescheduled.append(part)
+            notices += [f"{change}, which applies from this step" for change in changes]
+        return notices
 
     def reschedule(self) -> None:
         """Recompute the learning rates of the schedulers that :meth:`apply` changed, once they have been loaded."""
         for scheduler in self._rescheduled:
-            recompute_rates(scheduler, sum(other.optimizer is scheduler.optimizer for other in self._schedulers))
+            same_optimizer = [other for other in self._schedulers if other.optimizer is scheduler.optimizer]
+            recompute_rates(scheduler, num_schedulers=len(same_optimizer))
 
 
 def groups_of(optimizer: Optimizer) -> list[dict[str, Any]]:
@@ -69,9 +73,8 @@ def settings_of(part: Any) -> tuple[str, Settings]:
     values = groups_of(part) if isinstance(part, Optimizer) else part.state_dict()
     settings = {path: parent[path[-1]] for path, parent in _leaves(loads(dumps(values)))}
     if isinstance(part, Optimizer):
-        settings[_STEP_COUNT_PATH] = max(
-            (float(state.get("step", 1)) for state in part.state.values() if state), default=0.0
-        )
+        counts = [float(state.get("step", 1)) for state in part.state.values() if state]
+        settings[_STEP_COUNT_PATH] = max(counts, default=0.0)
     return type(part).__name__, settings
 
 
@@ -132,8 +135,9 @@ def ignored_changes(saved: Sequence[dict[str, Any]], now: tuple[str, Settings]) 
 
 def _rescale(rate: Any, path: tuple[str | int, ...], old: Settings, new: Settings) -> Any:
     """Return a scheduled learning rate, or a list of them, for the new base rate. Returns None if that is undefined."""
-    bases = [base for key in _BASE_RATES if (base := (*path[:-1], key)) in old and base in new]
-    before, after = (settings[bases[0] if bases else path] for settings in (old, new))
+    candidates = [(*path[:-1], key) for key in _BASE_RATES]
+    base_path = next((candidate for candidate in candidates if candidate in old and candidate in new), path)
+    before, after = old[base_path], new[base_path]
     is_list = isinstance(rate, list)
     columns = [item if is_list else [item] for item in (rate, before, after)]
     if any(not isinstance(column, list) or len(column) != len(columns[0]) for column in columns) or 0 in columns[1]:
@@ -146,7 +150,8 @@ def _rescale(rate: Any, path: tuple[str | int, ...], old: Settings, new: Setting
 
 def _leaves(values: Any, path: tuple[str | int, ...] = ()) -> Iterator[tuple[tuple[str | int, ...], Any]]:
     """Yield the path and the container of each value in nested dicts and lists of dicts."""
-    for key, value in list(values.items() if isinstance(values, dict) else enumerate(values)):
+    items = values.items() if isinstance(values, dict) else enumerate(values)
+    for key, value in list(items):
         is_list_of_dicts = type(value) is list and value and all(type(item) is dict for item in value)
         if type(value) is dict or is_list_of_dicts:
             yield from _leaves(value, (*path, key))

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from muster._memory import is_on_device, release_pages
-from muster._state.optimizer_slots import ELEMENTWISE, Slot
+from muster._state.optimizer_slots import ELEMENTWISE, Slot, parameters_of
 
 NUM_SEGMENTS = 32
 
@@ -75,9 +75,13 @@ def cut(sizes: Sequence[int]) -> list[list[Piece]]:
     """Return the pieces of tensors with these sizes."""
     total, offset, pieces = sum(sizes), 0, []
     for size in sizes:
-        bounds = (max(0, total * segment // NUM_SEGMENTS - offset) for segment in range(NUM_SEGMENTS + 1))
-        aligned = pairwise(size if bound >= size else bound - bound % _ALIGNMENT for bound in bounds)
-        pieces.append([Piece(segment, start, end) for segment, (start, end) in enumerate(aligned) if start < end])
+        bounds = []
+        for segment in range(NUM_SEGMENTS + 1):
+            # The start of the segment, relative to this tensor.
+            bound = max(0, total * segment // NUM_SEGMENTS - offset)
+            bounds.append(size if bound >= size else bound - bound % _ALIGNMENT)
+        ranges = enumerate(pairwise(bounds))
+        pieces.append([Piece(segment, start, end) for segment, (start, end) in ranges if start < end])
         offset += size
     return pieces
 
@@ -154,7 +158,7 @@ class OptimizerShards:
             loss = None if closure is None else closure()
         self._cut_whole_tensors()
         with as_float32(), torch.no_grad():
-            members = (parameter for group in self._optimizer.param_groups for parameter in group["params"])
+            members = parameters_of(self._optimizer)
             stepped = [parameter for parameter in members if parameter in self.keys and parameter.grad is not None]
             flat = {parameter: parameter.detach().contiguous().view(-1) for parameter in stepped}
             with self._as_pieces(flat):
@@ -173,9 +177,9 @@ class OptimizerShards:
         proxies = {parameter: self._create_proxies(parameter, values) for parameter, values in flat.items()}
         members = [group["params"] for group in groups]
         for group, parameters in zip(groups, members, strict=True):
-            group["params"] = [
-                proxy for parameter in parameters for proxy in proxies.get(parameter, {None: parameter}).values()
-            ]
+            group["params"] = []
+            for parameter in parameters:
+                group["params"] += proxies[parameter].values() if parameter in proxies else [parameter]
         try:
             yield
         finally:
@@ -212,7 +216,9 @@ class OptimizerShards:
         """Take the held pieces of tensors that the constructor or ``load_state_dict`` has created."""
         for parameter, keys in self.keys.items():
             state = self._optimizer.state.get(parameter, {})
-            for key in (key for key in keys if torch.is_tensor(state.get(key))):
+            for key in keys:
+                if not torch.is_tensor(state.get(key)):
+                    continue
                 values, state[key] = state[key].reshape(-1), SHARDED
                 for piece in filter(self._holds, self._pieces[parameter]):
                     self._tensors.setdefault((parameter, piece), {})[key] = values[piece.start : piece.end].clone()

@@ -1,7 +1,7 @@
 """Training state, stored in shared memory that survives a crash of this process.
 
-The memory holds every tensor that training changes (see ``_weights``, ``_buffers`` and ``_optimizers``), followed by
-the Python objects of optimizers, schedulers and the user (see ``_object_area``).
+The memory holds every tensor that training changes (see ``weights``, ``buffers`` and ``optimizers``), followed by the
+Python objects of optimizers, schedulers and the user (see ``object_area``).
 
 The tensors on a device are copied there after every step, unless the state is resident. Then they are copied only on
 request, and are lost in a crash.
@@ -27,7 +27,8 @@ from muster._state.buffers import Buffers
 from muster._state.export import describe_weights
 from muster._state.journal import Journal
 from muster._state.object_area import ObjectArea
-from muster._state.optimizers import UNFREEZE_ADVICE, OptimizerState, parameters_of, require_no_optimizer
+from muster._state.optimizer_slots import parameters_of
+from muster._state.optimizers import UNFREEZE_ADVICE, OptimizerState, require_no_optimizer
 from muster._state.settings import InitialSettings, groups_of
 from muster._state.sharding import Gather, OptimizerShards, cut, shardable_slots
 from muster._state.structure import FrozenParameters, ModuleMembers, probe
@@ -82,7 +83,7 @@ class State:
         self._has_host_copy = self._has_weights_on_host = False
         # The settings that determine which samples each step reads.
         self.order: dict[str, int] = {}
-        # The position in the data, and a function that describes it for the job's audit record. See `_phases`.
+        # The position in the data, and a function that describes it for the job's audit record. See `_data.phases`.
         self.position: dict[str, Any] = {}
         self.describe_order: Callable[[], bytes] = bytes
         # The user's own values.
@@ -129,7 +130,9 @@ class State:
         self._was_trainable = [parameter.requires_grad for _, parameter in self.parameters]
         self._num_lambdas = self._count_lambdas()
         description = describe_weights([*self.parameters, *self.buffers.named], self.weights())
-        self._object_area = ObjectArea(len(self._serialize()), description, 0 if self._journal else self._reserve_bytes)
+        # A journal takes all of the reserved space.
+        reserve_bytes = 0 if self._journal else self._reserve_bytes
+        self._object_area = ObjectArea(len(self._serialize()), description, reserve_bytes)
         model = [(name, tensor.shape, torch.float32) for name, tensor in [*self.parameters, *self.buffers.named]]
         slots = [
             (f"optimizer.{number}.{self._name_of(id(slot.parameter))}.{slot.key}", slot.shape, slot.dtype)
@@ -137,12 +140,11 @@ class State:
             for slot in state.slots
         ]
         self._layout = [(shape, dtype) for _, shape, dtype in [*model, *slots]]
-        self.tensors = [
-            *((name, list(shape)) for name, shape, _ in model),
-            *((name, [num_values(shape, dtype)]) for name, shape, dtype in slots),
-            *([("journal", [self._reserve_bytes // 4])] if self._journal else []),
-            ("rest", [self._object_area.num_values]),
-        ]
+        self.tensors = [(name, list(shape)) for name, shape, _ in model]
+        self.tensors += [(name, [num_values(shape, dtype)]) for name, shape, dtype in slots]
+        if self._journal:
+            self.tensors.append(("journal", [self._reserve_bytes // 4]))
+        self.tensors.append(("rest", [self._object_area.num_values]))
         self.num_model_tensors = len(model)
         self.num_elements = sum(math.prod(shape) for _, shape, _ in model)
         self.length = sum(math.prod(shape) for _, shape in self.tensors)
@@ -170,14 +172,14 @@ class State:
 
     def segment_ranges(self, segment: int) -> list[tuple[int, int]]:
         """Return the ranges of the state that a segment covers."""
-        views = (
-            view
-            for shards in self._shards()
-            for (_, piece), by_key in shards.views.items()
-            if piece.segment == segment
-            for view in by_key.values()
-        )
-        return [(start := (view.data_ptr() - self._address) // 4, start + len(view)) for view in views]
+        ranges = []
+        for shards in self._shards():
+            for (_, piece), views in shards.views.items():
+                if piece.segment == segment:
+                    for view in views.values():
+                        start = (view.data_ptr() - self._address) // 4
+                        ranges.append((start, start + len(view)))
+        return ranges
 
     def attach(self, memory: Tensor, has_state: bool) -> None:
         """Move the state into ``memory``, or load it from there if ``has_state`` is true."""
@@ -257,10 +259,9 @@ class State:
         self.position.update(saved.get("position", {}))
         self._load_parts(saved)
         toggled = set(saved["toggled"])
-        for number, ((_, parameter), was_trainable) in enumerate(
-            zip(self.parameters, self._was_trainable, strict=True)
-        ):
-            parameter.requires_grad_(was_trainable != (number in toggled))
+        for number, (_, parameter) in enumerate(self.parameters):
+            was_trainable = self._was_trainable[number]
+            parameter.requires_grad_(not was_trainable if number in toggled else was_trainable)
         # Keys that were added to the program after this state was saved keep their initial values.
         for key in saved["deleted_keys"]:
             self.values.pop(key, None)
@@ -296,9 +297,8 @@ class State:
 
     def versions(self) -> list[Any]:
         """Return values that change whenever a parameter or ``values`` is modified, or a scheduler steps."""
-        counters = [parameter._version for _, parameter in self.parameters] + [
-            getattr(part, "last_epoch", 0) for part in self.others
-        ]
+        counters = [parameter._version for _, parameter in self.parameters]
+        counters += [getattr(part, "last_epoch", 0) for part in self.others]
         try:
             return [*counters, self.values and dumps(self.values)]
         except Exception:
@@ -311,12 +311,12 @@ class State:
 
     def _named(self, per_module: list[list[tuple[str, Any]]]) -> list[tuple[str, Any]]:
         """Flatten the named tensors of all modules, prefixing names with the module index if there are several."""
-        return [
+        named = []
+        for number, pairs in enumerate(per_module):
+            prefix = f"{number}." if len(per_module) > 1 else ""
             # Strip the prefix that torch.compile adds.
-            ((f"{number}." if len(per_module) > 1 else "") + name.replace("_orig_mod.", ""), value)
-            for number, pairs in enumerate(per_module)
-            for name, value in pairs
-        ]
+            named += [(prefix + name.replace("_orig_mod.", ""), value) for name, value in pairs]
+        return named
 
     def _tensor_holders(self) -> list[Weight | OptimizerState]:
         return [*self._weights, *self.optimizer_states]
@@ -370,7 +370,7 @@ class State:
 
     def _serialize(self) -> bytes:
         """Serialize the state that has no tensor slot: learning rates, counters, scheduler state and user values."""
-        flags = zip(self.parameters, self._was_trainable, strict=True)
+        is_trainable = [parameter.requires_grad for _, parameter in self.parameters]
         fields = {
             "groups": [groups_of(optimizer) for optimizer in self.optimizers],
             "added_groups": [state.added_groups() for state in self.optimizer_states],
@@ -380,11 +380,7 @@ class State:
             "order": self.order,
             # The buffers that float32 cannot hold are added when the state is copied to the host.
             "buffers": {},
-            "toggled": [
-                number
-                for number, ((_, parameter), was_trainable) in enumerate(flags)
-                if parameter.requires_grad != was_trainable
-            ],
+            "toggled": [number for number, flag in enumerate(is_trainable) if flag != self._was_trainable[number]],
             "values": self.values,
             "deleted_keys": [key for key in self._initial_keys if key not in self.values],
             "settings": self._settings.serialized,
@@ -412,7 +408,8 @@ class State:
 def _parameters_in(unfreeze: Unfreezable | Iterable[Unfreezable]) -> dict[int, Tensor]:
     """Return the parameters that the argument ``unfreeze`` declares, by their ``id``."""
     parameters: list[Tensor] = []
-    for item in [unfreeze] if isinstance(unfreeze, Unfreezable) else unfreeze:
+    items = [unfreeze] if isinstance(unfreeze, Unfreezable) else unfreeze
+    for item in items:
         if not isinstance(item, Unfreezable):
             raise TypeError(f"unfreeze takes modules and parameters, got {type(item).__name__}")
         parameters += item.parameters() if isinstance(item, nn.Module) else [item]

@@ -27,10 +27,10 @@ class ModuleMembers:
             return
         if changed := self._identities() ^ self._expected:
             index, key, _ = min(changed)
+            name = f"{self._modules[index][0]}.{key}".lstrip(".")
             raise RuntimeError(
-                f"{f'{self._modules[index][0]}.{key}'.lstrip('.')} was added, replaced or removed after muster.Run"
-                " was created, so a crash would lose the change; build the whole model first, and change parameters"
-                " in place"
+                f"{name} was added, replaced or removed after muster.Run was created, so a crash would lose the change;"
+                " build the whole model first, and change parameters in place"
             )
         self._checked = values
 
@@ -63,9 +63,8 @@ class FrozenParameters:
 
     def check(self) -> None:
         """Raise an error if a parameter has changed."""
-        if self._addresses == self._read_addresses() and all(
-            map(torch.equal, self._read_batches(), self._expected_batches)
-        ):
+        has_moved = self._addresses != self._read_addresses()
+        if not has_moved and all(map(torch.equal, self._read_batches(), self._expected_batches)):
             return
         for (name, parameter), expected in zip(self._named, self._expected, strict=True):
             if not torch.equal(as_integers(probe(parameter).to(expected)), as_integers(expected)):
@@ -93,7 +92,10 @@ class FrozenParameters:
 def probe(tensor: Tensor) -> Tensor:
     """Return a one-dimensional view of a tensor's last few elements, as a cheap way to detect changes."""
     values = tensor.detach()
-    return values[(-1,) * (values.dim() - 1)][-4:] if values.dim() and values.numel() else values.reshape(-1)
+    if not values.dim() or not values.numel():
+        return values.reshape(-1)
+    last_row = values[(-1,) * (values.dim() - 1)]
+    return last_row[-4:]
 
 
 def _is_stateless(member: Any) -> bool:

@@ -135,13 +135,14 @@ class HalfWeight(Weight):
         """
         if self.parameter.data_ptr() != self._rounded.data_ptr():
             self.parameter.data = self._rounded.copy_(self.parameter.data)
-        blocks = (tensor.view(-1).split(_BLOCK_SIZE) for tensor in (master, self._rounded))
-        for exact, rounded in [(master, self._rounded)] if self._is_on_device else zip(*blocks, strict=True):
-            expected = exact.to(rounded.dtype)
-            # On a device, the comparison would wait for all queued work.
-            if self._is_on_device or not torch.equal(as_integers(expected), as_integers(rounded)):
-                is_unchanged = expected.view(torch.int16) == rounded.view(torch.int16)
-                exact.copy_(torch.where(is_unchanged, exact, rounded.float()))
+        if self._is_on_device:
+            # A comparison would wait for all queued work.
+            _copy_changed_elements(master, self._rounded)
+            return
+        blocks = zip(master.view(-1).split(_BLOCK_SIZE), self._rounded.view(-1).split(_BLOCK_SIZE), strict=True)
+        for exact, rounded in blocks:
+            if not torch.equal(as_integers(exact.to(rounded.dtype)), as_integers(rounded)):
+                _copy_changed_elements(exact, rounded)
 
 
 def create_weight(name: str, parameter: nn.Parameter) -> Weight:
@@ -196,6 +197,12 @@ def discarding_changes(
             f"an evaluation changed the frozen parameter {name}, which would make the ranks diverge; evaluate without"
             " changing it, for example without merging adapters into it"
         )
+
+
+def _copy_changed_elements(exact: Tensor, rounded: Tensor) -> None:
+    """Overwrite the elements of ``exact`` that no longer round to those of ``rounded``."""
+    is_unchanged = exact.to(rounded.dtype).view(torch.int16) == rounded.view(torch.int16)
+    exact.copy_(torch.where(is_unchanged, exact, rounded.float()))
 
 
 def _metadata(tensor: Tensor) -> tuple[torch.device, torch.dtype, torch.Size]:

@@ -25,7 +25,13 @@ def job_name(job: JobRef) -> str:
 def job_names(jobs: JobRef | Iterable[JobRef]) -> list[str]:
     """Return names, expanding a ``Submission`` into its jobs. An array's name would include its earlier jobs too."""
     listed = jobs if isinstance(jobs, Iterable) and not isinstance(jobs, str) else [jobs]
-    return [job_name(job) for item in listed for job in (item.jobs if isinstance(item, Submission) else [item])]
+    names = []
+    for item in listed:
+        if isinstance(item, Submission):
+            names += [job_name(job) for job in item.jobs]
+        else:
+            names.append(job_name(item))
+    return names
 
 
 def duration(time: str | timedelta | None) -> str | None:

@@ -67,8 +67,10 @@ class Snapshot:
             yield "other", path, None
             return
         for key, child in self.children.items():
-            is_removed = isinstance(contents, dict) and key not in contents
-            yield from [("other", path, None)] if is_removed else child.changes(contents[key], (*path, key))
+            if isinstance(contents, dict) and key not in contents:
+                yield "other", path, None
+            else:
+                yield from child.changes(contents[key], (*path, key))
         if size > self.size and isinstance(value, list):
             yield "append", path, value[self.size :]
         elif size > self.size:
@@ -197,7 +199,8 @@ class Attributes:
         self._is_per_sample = dict(state["is_per_sample"])
         self._saved = set(values)
         for attribute, data in values.items():
-            owner, value = self._owner(attribute[0]), unpack_list(data) if isinstance(data, list) else loads(data)
+            owner = self._owner(attribute[0])
+            value = unpack_list(data) if isinstance(data, list) else loads(data)
             current = _contents(vars(owner).get(attribute[1]))
             if isinstance(current, list) and isinstance(value, list):
                 current[:] = value
@@ -301,7 +304,10 @@ class Attributes:
 
 
 def _changes(before: dict[Path, Snapshot], attribute: Path, value: Any) -> Iterator[Change]:
-    return before[attribute].changes(value, attribute) if attribute in before else iter([("other", attribute, None)])
+    if attribute in before:
+        yield from before[attribute].changes(value, attribute)
+    else:
+        yield "other", attribute, None
 
 
 def _is_data_object(value: Any) -> bool:

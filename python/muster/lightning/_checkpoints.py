@@ -36,10 +36,12 @@ class Checkpoints:
 
     def choose_folders(self) -> None:
         """Give all ranks the same directory for each ``ModelCheckpoint``, even if its name contains a timestamp."""
+        if not is_on_rank():
+            return
         trainer, root = self._trainer, self._trainer.default_root_dir
         # With any other logger, `version` is available only on rank 0.
         has_version = trainer.logger is None or isinstance(trainer.logger, CSVLogger | TensorBoardLogger)
-        for callback in self._callbacks() if is_on_rank() else ():
+        for callback in self._callbacks():
             if callback.dirpath is None and not has_version:
                 callback.dirpath = os.path.join(root, self._record.job, "checkpoints")
             elif callback.dirpath is not None and "://" not in str(callback.dirpath):
@@ -48,10 +50,8 @@ class Checkpoints:
 
     def begin_training(self) -> None:
         """Patch the ``ModelCheckpoint`` callbacks, so that their file operations go through this object."""
-        self.is_training, self._existing = (
-            True,
-            set(self._record.get_or_choose("existing checkpoints", self._list_files)),
-        )
+        self._existing = set(self._record.get_or_choose("existing checkpoints", self._list_files))
+        self.is_training = True
         for callback in self._callbacks():
             callback.file_exists = lambda path, *_: str(path) in self._existing
             callback._link_checkpoint = lambda _, target, path: self._request("link", path, str(target))
@@ -112,7 +112,10 @@ class Checkpoints:
             return
         self.num_requested += 1
         self._pending.append((self.num_requested, kind, path, arguments))
-        (self._existing.discard if kind == "remove" else self._existing.add)(path)
+        if kind == "remove":
+            self._existing.discard(path)
+        else:
+            self._existing.add(path)
         if self._trainer.is_global_zero or not self.is_training:
             self.flush()
 
@@ -147,7 +150,8 @@ class Checkpoints:
         found = []
         for callback in self._callbacks():
             folder = str(callback.dirpath)
-            filesystem, depth = get_filesystem(folder), 1 + (callback.filename or "").count("/")
+            filesystem = get_filesystem(folder)
+            depth = 1 + (callback.filename or "").count("/")
             # The file system lists absolute paths without a protocol.
             prefix = filesystem._strip_protocol(folder)
             paths = filesystem.find(folder, maxdepth=depth) if filesystem.exists(folder) else []

@@ -1,7 +1,7 @@
 """The training data of a Lightning trainer, divided into micro-batches.
 
 A step has ``accumulate_grad_batches`` batches, and no micro-batch spans two of them. The micro-batches are distributed
-over a fixed number of shards, which are the units of work that Muster assigns to ranks.
+over the shards.
 """
 
 from collections.abc import Sequence
@@ -34,12 +34,15 @@ class Layout:
     def of(loader: DataLoader[Any], batches_per_step: int, module: nn.Module) -> "Layout":
         """Return the layout for a loader. With ``BatchNorm1d``, a micro-batch needs at least two samples."""
         needs_pairs = any(isinstance(part, nn.BatchNorm1d) for part in module.modules())
-        return Layout(batches_per_step, 1 if loader.batch_sampler is None else loader.batch_size, 1 + needs_pairs)
+        batch_size = 1 if loader.batch_sampler is None else loader.batch_size
+        return Layout(batches_per_step, batch_size, min_size=2 if needs_pairs else 1)
 
     def num_parts(self, num_shards: int) -> int:
         """Return the number of micro-batches per full batch. Splitting requires at least two shards per batch."""
         count = num_shards // self.batches_per_step
-        return max(1, min(count, self.batch_size // self.min_size) if self.batch_size else count)
+        if self.batch_size:
+            count = min(count, self.batch_size // self.min_size)
+        return max(1, count)
 
     def parts(self, batches: Sequence[range], shard: int, num_shards: int) -> list[tuple[int, range]]:
         """Return the batch number and the rows of each micro-batch of a shard."""
@@ -68,7 +71,7 @@ class IndexedData(LoaderSource):
     """A map-style loader. Each micro-batch is a pair of the batch's number in the step and the collated samples."""
 
     def __init__(self, loader: DataLoader[Any], layout: Layout, seed: int, limit: int | None) -> None:
-        super().__init__(_Plan(Batches(loader, seed, limit), layout), None, loader.num_workers)
+        super().__init__(_Plan(Batches(loader, seed, limit), layout), micro_batch_size=None, workers=loader.num_workers)
         self.layout = layout
 
     def sizes(self) -> list[int]:
@@ -92,7 +95,7 @@ class IterableData(IterableSource):
     """A loader over an ``IterableDataset``."""
 
     def __init__(self, loader: DataLoader[Any], layout: Layout, seed: int, limit: int | None) -> None:
-        super().__init__(loader, layout.batches_per_step, seed, None, limit)
+        super().__init__(loader, layout.batches_per_step, seed, micro_batch_size=None, limit=limit)
         self.layout = layout
 
     def sizes(self) -> list[int]:
@@ -122,4 +125,5 @@ class IterableData(IterableSource):
 
 def _micro_batch(loader: DataLoader[Any], number: int, batch: Any, rows: range) -> MicroBatch:
     """Return a micro-batch with its number of samples. With ``batch_size=None``, one row is a whole batch."""
-    return (number, batch), len(rows) if loader.batch_sampler is not None else count_samples(batch) or 1
+    num_samples = len(rows) if loader.batch_sampler is not None else (count_samples(batch) or 1)
+    return (number, batch), num_samples

@@ -23,7 +23,8 @@ class DatasetSettings:
         validation = trainer.fit_loop.epoch_loop.val_loop._combined_loader
         loaders = [trainer.train_dataloader, *(validation.flattened if validation is not None else ())]
         datasets = (part for loader in loaders if isinstance(loader, DataLoader) for part in unwrap_all(loader.dataset))
-        self._datasets, self._warn = [part for part in datasets if hasattr(part, "__dict__")], warn
+        self._datasets = [part for part in datasets if hasattr(part, "__dict__")]
+        self._warn = warn
         self._values: dict[AttributeKey, bytes] = {}
 
     @contextmanager

@@ -1,7 +1,7 @@
 """Implements Lightning's ``Trainer.fit`` on top of ``muster.Run``: the setup, the epochs and the teardown.
 
 Every rank runs Lightning's hooks. Only rank 0 writes logs and checkpoints, and another process takes over that role if
-it fails. A shard is a fixed slice of a step's samples.
+it fails.
 """
 
 import logging
@@ -76,7 +76,9 @@ class Fit:
                 index = batches.current.processed // trainer.accumulate_grad_batches
         self._set_epoch(epoch)
         first = trainer.global_step if self._is_stream else (self._data.num_batches(epoch) or 0) + index
-        count = first + max(0, trainer.max_steps - trainer.global_step) if trainer.max_steps >= 0 else UNKNOWN_STEPS
+        count = UNKNOWN_STEPS
+        if trainer.max_steps >= 0:
+            count = first + max(0, trainer.max_steps - trainer.global_step)
         steps = self._run.steps(self._data, epochs=trainer.max_epochs if trainer.max_epochs >= 0 else None, count=count)
         if first:
             self._run.skip_to(first, epoch, index)
@@ -109,7 +111,8 @@ class Fit:
             reserve_bytes = _RESERVE_BYTES if effects.attributes.can_grow() or effects.metrics.can_grow() else 0
         parts = [trainer.lightning_module, *trainer.optimizers, self._progress]
         parts += [config.scheduler for config in trainer.lr_scheduler_configs]
-        parts += [trainer.scaler] if trainer.scaler else []
+        if trainer.scaler:
+            parts.append(trainer.scaler)
         self._run = run = AdapterRun(
             *parts,
             advice=ADVICE,

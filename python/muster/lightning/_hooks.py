@@ -14,7 +14,15 @@ def call_hooks(trainer: Trainer, name: str, *args: Any) -> Any:
     return call._call_lightning_module_hook(trainer, name, *args)
 
 
-def any_hook_uses(trainer: Trainer, name: str, position: int) -> bool:
+def needs_outputs_and_batches(trainer: Trainer, stage: str) -> tuple[bool, bool]:
+    """Return whether a batch hook of ``"train"`` or ``"validation"`` uses the step's outputs, and the batch."""
+    start, end = f"on_{stage}_batch_start", f"on_{stage}_batch_end"
+    needs_outputs = _any_hook_uses(trainer, end, position=0)
+    needs_batches = _any_hook_uses(trainer, start, position=0) or _any_hook_uses(trainer, end, position=1)
+    return needs_outputs, needs_batches
+
+
+def _any_hook_uses(trainer: Trainer, name: str, position: int) -> bool:
     """Return whether the module or a callback uses a hook argument. ``position`` is its index in the module's hook."""
     by_callback = any(uses_argument(getattr(callback, name), position + 2) for callback in trainer.callbacks)
     return by_callback or uses_argument(getattr(trainer.lightning_module, name), position)

@@ -121,11 +121,13 @@ def merge_entries(
     groups: dict[tuple[str, str, int], list[tuple[LogEntry, float]]] = defaultdict(list)
     for calls, weight in zip(micro_batches, weights, strict=True):
         for number, fields in enumerate(calls):
-            repetition = sum(earlier[:2] == fields[:2] for earlier in calls[:number])
-            groups[fields[0], fields[1], repetition].append((LogEntry(*fields), weight))
+            hook, name = fields[:2]
+            repetition = [earlier[:2] for earlier in calls[:number]].count((hook, name))
+            groups[hook, name, repetition].append((LogEntry(*fields), weight))
     merged = []
     for group in groups.values():
-        entries, first = [entry for entry, _ in group], group[0][0]
+        entries = [entry for entry, _ in group]
+        first = entries[0]
         sizes = [entry.batch_size or 0 for entry in entries]
         if isinstance(first.value, Tensor) and len(group) > 1:
             values = [float(entry.value) for entry in entries]
@@ -145,7 +147,9 @@ def reduce(entry: LogEntry, values: Sequence[float], weights: Sequence[float]) -
     name = entry.options["reduce_fx"]
     if name == "mean":
         return weighted_mean(values, weights)
-    return sum(values) if name == "sum" else max(values) if name == "max" else min(values)
+    if name == "sum":
+        return sum(values)
+    return max(values) if name == "max" else min(values)
 
 
 def _options(meta: _Metadata) -> dict[str, Any]:

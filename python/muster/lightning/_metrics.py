@@ -1,6 +1,6 @@
 """Records a step's torchmetrics updates on one rank, and applies them on every rank in batch order."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -33,7 +33,9 @@ class Metrics:
         self.by_name: dict[str, Metric] = {}
         self.names: dict[int, str] = {}
         for prefix, root in roots:
-            for name, part in root.named_modules(prefix=prefix) if isinstance(root, nn.Module) else ():
+            if not isinstance(root, nn.Module):
+                continue
+            for name, part in root.named_modules(prefix=prefix):
                 if isinstance(part, MetricCollection):
                     _unshare_states(part)
                 elif isinstance(part, Metric) and id(part) not in self.names:
@@ -67,8 +69,12 @@ class Metrics:
         """Apply a batch's updates. The metrics in ``with_values`` also compute the value of this batch alone."""
         groups: dict[tuple[str, int], list[Update]] = defaultdict(list)
         for updates in micro_batches:
-            for number, update in enumerate(updates):
-                groups[update[0], sum(earlier[0] == update[0] for earlier in updates[:number])].append(update)
+            # The n-th updates of a metric in all micro-batches belong together.
+            counts: Counter[str] = Counter()
+            for update in updates:
+                name = update[0]
+                groups[name, counts[name]].append(update)
+                counts[name] += 1
         for (name, _), group in groups.items():
             metric = self.by_name[name]
             parts = [(kind, loads(data)) for *_, kind, data in group]
@@ -77,7 +83,8 @@ class Metrics:
                     parts = [("arguments", merger.merge([arguments for _, arguments in parts]))]
             parts = move_data_to_device(parts, metric.device)
             _apply(metric, parts)
-            if name in with_values and group[0][1]:
+            _, was_called, _, _ = group[0]
+            if name in with_values and was_called:
                 with temporarily_reset([metric]):
                     _apply(metric, parts)
                     value = metric.compute()
@@ -161,14 +168,16 @@ def _clear(metric: Metric) -> None:
 def _apply(metric: Metric, parts: Sequence[tuple[str, Any]]) -> None:
     for kind, value in parts:
         if kind == "arguments":
-            metric.update(*value[0], **value[1])
+            args, kwargs = value
+            metric.update(*args, **kwargs)
             continue
         for key, part in value.items():
             if isinstance(part, list):
                 getattr(metric, key).extend(part)
             else:
                 setattr(metric, key, _REDUCTIONS[metric._reductions[key]](getattr(metric, key), part))
-        metric._update_count, metric._computed = metric._update_count + 1, None
+        metric._update_count += 1
+        metric._computed = None
 
 
 def _is_additive(metric: Metric) -> bool:

@@ -40,13 +40,14 @@ class Outputs:
 
     def choose_folders(self) -> None:
         """Give every process of the run the same ``version_N`` directories, and append to the logs in them."""
-        trainer = self._trainer
-        for number, logger in enumerate(trainer.loggers if is_on_rank() else ()):
+        if not is_on_rank():
+            return
+        for number, logger in enumerate(self._trainer.loggers):
             if isinstance(logger, CSVLogger | TensorBoardLogger):
                 version = self._record.get_or_choose(f"version {number}", partial(getattr, logger, "version"))
                 if logger._version != version:
                     logger._version, logger._experiment = version, None
-        if is_on_rank() and trainer.is_global_zero and not self._record.claim("first rank"):
+        if self._trainer.is_global_zero and not self._record.claim("first rank"):
             self._append_to_log_files()
 
     def set_first(self, is_first: bool, is_in_epoch: bool, is_validating: bool) -> None:
@@ -54,7 +55,7 @@ class Outputs:
         trainer, bar = self._trainer, self._trainer.progress_bar_callback
         if is_first == trainer.is_global_zero:
             return
-        rank_zero_only.rank = trainer.strategy.global_rank = trainer.strategy.local_rank = int(not is_first)
+        rank_zero_only.rank = trainer.strategy.global_rank = trainer.strategy.local_rank = 0 if is_first else 1
         if not is_first:
             if bar:
                 bar.disable()

@@ -74,8 +74,8 @@ class JobRecord:
                 raise RuntimeError(f"{path} is damaged ({error}); delete it to continue in a new log folder") from None
             if not record or record["submission"] != submission:
                 is_resumed = os.environ.get("MUSTER_HAS_CHECKPOINT") == "1"
-                record = {"submission": submission, "choices": record.get("choices", {}) if is_resumed else {}}
-                record["actions"] = []
+                choices = record.get("choices", {}) if is_resumed else {}
+                record = {"submission": submission, "choices": choices, "actions": []}
             yield record
             if (changed := json.dumps(record)) != text:
                 with open(partial := path.with_suffix(".partial"), "w") as file:

@@ -20,7 +20,7 @@ from muster._serialize import dumps, loads
 from muster.lightning._attributes import Snapshot
 from muster.lightning._data import IndexedData, IterableData
 from muster.lightning._effects import Record, StepEffects
-from muster.lightning._hooks import any_hook_uses, call_hooks, to_device
+from muster.lightning._hooks import call_hooks, needs_outputs_and_batches, to_device
 from muster.lightning._logs import LogEntry
 from muster.lightning._merge import Merger, UnmergeableError, weighted_mean
 from muster.lightning._packing import pack
@@ -43,10 +43,7 @@ class TrainingStep:
         self._trainer, self._run, self._data, self._effects = trainer, run, data, effects
         self._loop = trainer.fit_loop.epoch_loop
         self._optimization = self._loop.automatic_optimization
-        self._needs_outputs = any_hook_uses(trainer, "on_train_batch_end", 0)
-        self._needs_batches = any(
-            any_hook_uses(trainer, *hook) for hook in [("on_train_batch_start", 0), ("on_train_batch_end", 1)]
-        )
+        self._needs_outputs, self._needs_batches = needs_outputs_and_batches(trainer, "train")
         self._sizes: list[int] = []
         self._batch: Any = None
 
@@ -73,8 +70,8 @@ class TrainingStep:
 
     def update(self, step: Step) -> bool:
         """Replay and end all batches, with the optimizer's step in the last one. Returns whether to validate."""
-        records, should_validate = [loads(data) for data in step.gathered["records"]], False
-        losses = []
+        records = [loads(data) for data in step.gathered["records"]]
+        losses, should_validate = [], False
         # As in Lightning, this hook runs after the forward pass. If it changed the weights any earlier, an interrupted
         # step would apply the change twice.
         self._optimization._on_before_zero_grad(self._trainer.optimizers[0])
@@ -145,7 +142,8 @@ class TrainingStep:
         """Run the rest of a batch's hooks. Returns its loss, if it has one."""
         trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector
         merger = Merger([record["size"] for record in records], self._data.layout.batch_size)
-        with_loss, output, losses = [record for record in records if record["loss"] is not None], {}, []
+        with_loss = [record for record in records if record["loss"] is not None]
+        output, losses = {}, []
         if with_loss:
             values = [float(record["loss"]) for record in with_loss]
             losses.append(weighted_mean(values, [record["weight"] for record in with_loss]))

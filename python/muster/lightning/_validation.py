@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from muster._data.loader import Batches
 from muster._serialize import loads
 from muster.lightning._effects import Record, StepEffects
-from muster.lightning._hooks import any_hook_uses, call_hooks, to_device
+from muster.lightning._hooks import call_hooks, needs_outputs_and_batches, to_device
 from muster.lightning._logs import LogEntry, reduce
 from muster.lightning._merge import Merger
 from muster.lightning._metrics import temporarily_reset
@@ -24,7 +24,7 @@ from muster.lightning._support import refuse
 
 
 class Validation:
-    """The run's evaluator. A chunk, the unit of work, is one batch, or a whole loader that cannot be indexed."""
+    """The run's evaluator. Each chunk is one batch, or a whole loader that cannot be indexed."""
 
     def __init__(
         self,
@@ -49,10 +49,7 @@ class Validation:
             self._chunks += [(number, batch) for batch in range(count)]
         self.num_chunks = len(self._chunks)
         self.num_samples = sum(loader.num_samples for loader in self._loaders if isinstance(loader, Batches))
-        self._needs_outputs = any_hook_uses(trainer, "on_validation_batch_end", 0)
-        self._needs_batches = any(
-            any_hook_uses(trainer, *hook) for hook in [("on_validation_batch_start", 0), ("on_validation_batch_end", 1)]
-        )
+        self._needs_outputs, self._needs_batches = needs_outputs_and_batches(trainer, "validation")
         # The records of all chunks, and the global step that they belong to.
         self._records: list[list[Record]] = []
         self._records_step = -1
@@ -90,7 +87,8 @@ class Validation:
 
     def _compute(self, chunk: int) -> list[Record]:
         trainer, loop = self._trainer, self._loop
-        records, (loader, first) = [], self._chunks[chunk]
+        loader, first = self._chunks[chunk]
+        records = []
         for index, batch in enumerate(self._read(chunk), first):
             with self._effects.record("validation_step") as record:
                 loop._results.batch = batch = to_device(trainer, batch, loader)
@@ -104,16 +102,19 @@ class Validation:
     def combine(self, values: list[list[Record]]) -> dict[str, float]:
         """Keep the records for :meth:`finish`, and return the values that ``validation_step`` logged."""
         self._require_started()
-        self._records, self._records_step, metrics = values, self.step, self._effects.metrics
+        self._records, self._records_step = values, self.step
+        metrics = self._effects.metrics
         entries: dict[str, list[LogEntry]] = defaultdict(list)
         with temporarily_reset(metrics.by_name.values()):
             for (loader, _), records in zip(self._chunks, values, strict=True):
                 for record in records:
-                    metrics.replay([record["metrics"]], Merger([1]), set())
+                    metrics.replay([record["metrics"]], Merger(sizes=[1]), with_values=set())
                     for entry in (LogEntry(*fields) for fields in record["logs"]):
-                        has_suffix = entry.options["add_dataloader_idx"] and len(self._loaders) > 1
+                        name = entry.name
+                        if entry.options["add_dataloader_idx"] and len(self._loaders) > 1:
+                            name += f"/dataloader_idx_{loader}"
                         if entry.options["on_epoch"]:
-                            entries[entry.name + f"/dataloader_idx_{loader}" * has_suffix].append(entry)
+                            entries[name].append(entry)
             results = {name: self._epoch_value(group) for name, group in entries.items()}
         return {name: value for name, value in results.items() if value is not None}
 
@@ -125,7 +126,9 @@ class Validation:
             # This process was restarted after `combine`, or is a standby (a spare process that replicates the state),
             # which receives only the metrics.
             self._records, self._records_step = self._compute_all(), self.step
-        position_in_epoch, loop._logged_outputs, previous_loader = connector._first_loop_iter, [], 0
+        position_in_epoch = connector._first_loop_iter
+        loop._logged_outputs = []
+        previous_loader = 0
         with torch.no_grad():
             for chunk, ((loader, first), records) in enumerate(zip(self._chunks, self._records, strict=True)):
                 if loader != previous_loader:
@@ -139,7 +142,9 @@ class Validation:
             loop._store_dataloader_outputs()
             with self._effects.datasets.watch():
                 loop.on_run_end()
-        trainer.training, connector._first_loop_iter, self.modes = True, position_in_epoch, None
+        trainer.training = True
+        connector._first_loop_iter = position_in_epoch
+        self.modes = None
         self._on_end()
 
     def _require_started(self) -> None:
@@ -156,7 +161,7 @@ class Validation:
         connector.on_batch_start(batch, self._loader_argument(loader))
         call_hooks(trainer, "on_validation_batch_start", *arguments)
         loop.batch_progress.increment_started()
-        self._effects.replay([record], [1], Merger([1]))
+        self._effects.replay([record], weights=[1], merger=Merger(sizes=[1]))
         loop.batch_progress.increment_processed()
         call_hooks(trainer, "on_validation_batch_end", loads(record["output"]), *arguments)
         connector.on_batch_end()
@@ -168,9 +173,8 @@ class Validation:
     def _epoch_value(self, entries: list[LogEntry]) -> float | None:
         first = entries[0]
         if isinstance(first.value, Tensor):
-            return reduce(
-                first, [float(entry.value) for entry in entries], [entry.batch_size or 0 for entry in entries]
-            )
+            values = [float(entry.value) for entry in entries]
+            return reduce(first, values, weights=[entry.batch_size or 0 for entry in entries])
         value = self._effects.metrics.by_name[first.value].compute()
         return float(value) if isinstance(value, Tensor) and value.numel() == 1 else None
 

@@ -6,6 +6,8 @@ For a subclass of ``transformers.Trainer``, such as TRL's, put the mixin first:
 
     class Trainer(TrainerMixin, trl.SFTTrainer):
         pass
+
+In this package, "stock" refers to the unmodified ``transformers.Trainer``.
 """
 
 import transformers

@@ -1,7 +1,4 @@
-"""The global batch, and its division into shards: the fixed slices that Muster assigns to ranks.
-
-"Stock" refers to the unmodified ``transformers.Trainer``.
-"""
+"""The global batch, and its division into shards."""
 
 import os
 from collections.abc import Mapping
@@ -61,7 +58,8 @@ class Batching:
         if num_processes is None:
             match = f"N processes, set {BATCH_VARIABLE} or global_batch_size to N x {self.stock_size}"
         elif num_processes * self.stock_size == self.size:
-            return f"{text}, as under torchrun with {num_processes} process{'es' * (num_processes > 1)}"
+            noun = "processes" if num_processes > 1 else "process"
+            return f"{text}, as under torchrun with {num_processes} {noun}"
         else:
             size = num_processes * self.stock_size
             match = f"{num_processes} processes, set {BATCH_VARIABLE}={size} or pass global_batch_size={size}"

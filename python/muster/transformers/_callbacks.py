@@ -41,9 +41,9 @@ class Callbacks(CallbackHandler):
         # A tracker's progress bar for evaluation would count only this rank's batches.
         is_open = not self._is_training or (self._are_trackers_open and event != "on_prediction_step")
         is_tracked = is_open and is_first()
-        selected = [
-            callback for callback in self.callbacks if not self._is_muted and (is_tracked or not _is_tracker(callback))
-        ]
+        selected = []
+        if not self._is_muted:
+            selected = [callback for callback in self.callbacks if is_tracked or not _is_tracker(callback)]
         return self._call(selected, event, args, state, control, **kwargs)
 
     def begin(self, args: Any, state: Any, control: TrainerControl) -> TrainerControl:
@@ -93,8 +93,9 @@ class Callbacks(CallbackHandler):
     def load_state_dict(self, saved: dict[str, bytes]) -> None:
         """Restore the state returned by :meth:`state_dict`."""
         for name, callback in self._named():
-            for key, value in loads(saved[name]).items() if name in saved else ():
-                setattr(callback, key, value)
+            if name in saved:
+                for key, value in loads(saved[name]).items():
+                    setattr(callback, key, value)
 
     def warn_about_unsaved_state(self) -> None:
         """Warn once about each callback with an attribute that has changed since training began, but is not saved."""
@@ -145,6 +146,7 @@ def _summary(value: Any, depth: int = 2) -> Any:
     if isinstance(value, torch.Tensor):
         return id(value), value._version
     if isinstance(value, list | tuple | set | deque | dict):
-        items = islice(value.values() if isinstance(value, dict) else value, _MAX_COMPARED_ITEMS if depth else 0)
-        return len(value), [_summary(item, depth - 1) for item in items]
+        items = value.values() if isinstance(value, dict) else value
+        num_compared = _MAX_COMPARED_ITEMS if depth else 0
+        return len(value), [_summary(item, depth - 1) for item in islice(items, num_compared)]
     return id(value)

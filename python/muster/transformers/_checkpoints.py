@@ -1,7 +1,6 @@
 """The ``checkpoint-N`` directories in ``output_dir``. They are created and deleted atomically.
 
-Only rank 0 writes them. If it fails, its replacement completes the write. "Stock" refers to the unmodified
-``transformers.Trainer``.
+Only rank 0 writes them. If it fails, its replacement completes the write.
 """
 
 import os
@@ -63,8 +62,11 @@ class Checkpoints:
 
     def resolve(self, resume: str | os.PathLike[str] | bool) -> str:
         """Return the directory that ``resume_from_checkpoint`` refers to."""
-        path = os.fspath(resume) if not isinstance(resume, bool) else None
-        if path is None and (not self._folder.is_dir() or (path := get_last_checkpoint(self._folder)) is None):
+        if isinstance(resume, bool):
+            path = get_last_checkpoint(self._folder) if self._folder.is_dir() else None
+        else:
+            path = os.fspath(resume)
+        if path is None:
             raise ValueError(f"resume_from_checkpoint=True, but {self._folder} has no checkpoint; pass None to start")
         if not Path(path, _TRAINER_STATE_FILE).is_file():
             raise ValueError(
@@ -82,7 +84,8 @@ class Checkpoints:
         trainer._load_optimizer_and_scheduler(path)
         if trainer.accelerator.scaler is not None:
             trainer._load_scaler(path)
-        loaded, file = TrainerState.load_from_json(os.path.join(path, _TRAINER_STATE_FILE)), Path(path, _PROGRESS_FILE)
+        loaded = TrainerState.load_from_json(os.path.join(path, _TRAINER_STATE_FILE))
+        file = Path(path, _PROGRESS_FILE)
         extra_state = loads(file.read_bytes()) if file.is_file() else {}
         self._progress.resume(loaded, extra_state)
         if not extra_state:

@@ -77,7 +77,8 @@ class TrainerEvaluator:
                 return f"{type(trainer).__name__} overrides {name}"
         if trainer.args.batch_eval_metrics:
             return "batch_eval_metrics keeps totals from batch to batch"
-        for key in trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]:
+        keys = list(trainer.eval_dataset) if isinstance(trainer.eval_dataset, dict) else [None]
+        for key in keys:
             loader = trainer.callback_handler.eval_dataloader = trainer.get_eval_dataloader(key)
             if isinstance(loader.dataset, IterableDataset):
                 return "the validation set is an IterableDataset"
@@ -88,10 +89,9 @@ class TrainerEvaluator:
             return None
         trainer.model.eval()
         with torch.no_grad():
-            size = max(len(dumps(self._predict(validation_set.batches, 0))) for validation_set in self._sets) * len(
-                self._chunks
-            )
+            chunk_size = max(len(dumps(self._predict(each.batches, index=0))) for each in self._sets)
         trainer.model.train()
+        size = chunk_size * len(self._chunks)
         if size > _MAX_ESTIMATED_BYTES:
             return (
                 f"compute_metrics needs about {size >> 20} MiB of outputs; reduce them in preprocess_logits_for_metrics"
@@ -145,7 +145,9 @@ class TrainerEvaluator:
         if losses is not None:
             losses = np.concatenate(losses) if isinstance(losses, list) else losses
             is_finite = np.isfinite(losses)
-            metrics["loss"] = (losses[is_finite] if args.logging_nan_inf_filter and is_finite.any() else losses).mean()
+            if args.logging_nan_inf_filter and is_finite.any():
+                losses = losses[is_finite]
+            metrics["loss"] = losses.mean()
         return self._numeric_metrics(metrics)
 
     def _evaluate_locally(self) -> dict[str, float]:
@@ -175,7 +177,8 @@ def _to_builtin(value: Any) -> Any:
     if isinstance(value, Mapping):
         return {key: _to_builtin(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return (list if isinstance(value, list) else tuple)(_to_builtin(item) for item in value)
+        items = [_to_builtin(item) for item in value]
+        return items if isinstance(value, list) else tuple(items)
     return value
 
 

@@ -1,7 +1,6 @@
 """The training loop, which runs a trainer's own methods and callbacks as the steps of a ``muster.Run``.
 
-"Stock" refers to the unmodified ``transformers.Trainer``. A shard is a fixed slice of a step's batch. Rank 0 prints and
-writes files, and another process takes over that role if it fails.
+Rank 0 prints and writes files, and another process takes over that role if it fails.
 """
 
 import os
@@ -65,9 +64,7 @@ class Loop:
     def train(self) -> TrainOutput:
         """Run the remaining steps."""
         trainer, batching = self._trainer, self._setup.batching
-        source = create_source(
-            self._setup.loader, self._args.seed, None, None, batching.num_batches, None, None, keep_whole=True
-        )
+        source = create_source(self._setup.loader, self._args.seed, accumulate=batching.num_batches, keep_whole=True)
         start = time.time()
         for step in self._run.steps(source, count=trainer.state.max_steps):
             if not batching.is_split(step.num_shards):
@@ -181,9 +178,9 @@ class Loop:
             self._run.record_stop()
 
     def _finish_evaluation(self, metrics: dict[str, float]) -> None:
-        self._apply_control_flags(
-            {PREFIX + name: metrics[name] for name in sorted(metrics, key=lambda name: (name != "loss", name))}
-        )
+        # The loss comes first.
+        names = sorted(metrics, key=lambda name: (name != "loss", name))
+        self._apply_control_flags({PREFIX + name: metrics[name] for name in names})
 
     def _record_evaluation(self, metrics: dict[str, float]) -> None:
         trainer = self._trainer

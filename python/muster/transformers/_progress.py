@@ -50,7 +50,8 @@ class Counters:
     def take_logs(self) -> dict[str, float]:
         """Return the values for a log entry, and start a new interval."""
         logs = {name: total / count for name, (total, count) in self.recent.items()}
-        logs, self.recent, self.latest = {**logs, **self.latest}, {}, {}
+        logs.update(self.latest)
+        self.recent, self.latest = {}, {}
         return logs
 
 

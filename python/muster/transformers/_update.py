@@ -47,7 +47,10 @@ def backward(trainer: Any, model: Any, run: AdapterRun, step: Step, batch: Any, 
         return
     # The all-reduce can overlap with the backward pass only if the weight is known by then. This is its usual value.
     is_split = batching.is_split(step.num_shards)
-    if weight := float(count) if count is not None else num_labels if is_split else batching.per_device:
+    weight: float | None = num_labels if is_split else batching.per_device
+    if count is not None:
+        weight = float(count)
+    if weight:
         step.weigh(weight)
     num_items = None if count is None else torch.as_tensor(count, device=trainer.args.device).as_subclass(_Divisor)
     num_batches = torch.ones((), dtype=torch.long, device=trainer.args.device).as_subclass(_Divisor)
@@ -76,7 +79,9 @@ def stock_scale(step: Step, batching: Batching) -> float:
     num_batches, num_losses = float(sums.get("micro_batches", 1)), float(sums.get("losses", 1))
     if batching.is_split(step.num_shards):
         num_batches = num_losses = min(batching.num_batches, math.ceil(step.batch_size / batching.per_device))
-    return (num_losses if sums.get("means") else 1) / (num_batches if sums.get("divided") else 1)
+    multiplier = num_losses if sums.get("means") else 1
+    divisor = num_batches if sums.get("divided") else 1
+    return multiplier / divisor
 
 
 def clip_gradients(trainer: Any, scale: float) -> float:

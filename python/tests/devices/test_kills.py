@@ -39,7 +39,9 @@ class KillTest(DeviceCase):
     def report(self, seed, nproc, outcome):
         done = re.findall(r"KILL \{'point': '(.*?)'(.*?'silent': True)?", outcome.output)
         print(
-            f"seed {seed}, --nproc {nproc}:", [point + " (silent)" * bool(silent) for point, silent in done], flush=True
+            f"seed {seed}, --nproc {nproc}:",
+            [f"{point} (silent)" if silent else point for point, silent in done],
+            flush=True,
         )
 
     def test_kills_in_and_after_a_collective_cost_no_step(self):
