@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use muster_client::Error;
 use muster_cluster::{error_chain, job};
+use muster_proto::JobState;
 
 use crate::render::output::eprint_line;
 
@@ -113,9 +114,9 @@ impl From<Error> for Failure {
 
 /// Returns the exit code for a job's final state.
 pub(crate) fn exit_code_for_state(state: &str) -> ExitCode {
-    match state {
-        "completed" => ExitCode::SUCCESS,
-        "interrupted" => ExitCode::from(INTERRUPTED),
+    match JobState::parse(state) {
+        Some(JobState::Completed) => ExitCode::SUCCESS,
+        Some(JobState::Interrupted) => ExitCode::from(INTERRUPTED),
         _ => ExitCode::FAILURE,
     }
 }

@@ -10,7 +10,8 @@
 //! 4. [`ledger`]: which ranks ran which steps, and which steps were rolled back. [`group`]: the
 //!    status of a coordinator group. [`curves`]: job and machine metrics over steps and time.
 //!
-//! [`v1`] contains the protobuf messages, and [`event`] the typed events.
+//! [`v1`] contains the protobuf messages, and [`event`] the typed events. [`JobState`] names the
+//! values of their `state` fields.
 //!
 //! ```no_run
 //! # async fn run() -> Result<(), muster_client::Error> {
@@ -40,7 +41,7 @@ mod user;
 
 pub use client::{Client, JobEnd, Options, Upload, random_id};
 pub use error::Error;
-pub use muster_proto::{event, v1};
+pub use muster_proto::{JobState, event, v1};
 pub use muster_security::Connector;
 pub use streams::{Events, Logs};
 pub use tonic::Code;

@@ -6,7 +6,7 @@
 
 use muster_cluster::job::variables::mask_reason;
 use muster_proto::event::EventKind;
-use muster_proto::v1;
+use muster_proto::{JobState, v1};
 
 /// Summarizes a job event for the coordinator's log. Returns `None` for routine events, such as
 /// steps.
@@ -76,23 +76,30 @@ pub(crate) fn event_summary(event: &EventKind) -> Option<String> {
 /// Returns the reply to changing a job's maximum number of ranks.
 pub(crate) fn scale_reply(job: &v1::JobView, max: u32) -> String {
     let (name, current_size) = (&job.job, format_ranks(job.world_size));
-    match job.state.as_str() {
-        "queued" => format!("job {name} will start with at most {}", format_ranks(max)),
-        "running" if job.world_size > max => {
+    match JobState::parse(&job.state) {
+        Some(JobState::Queued) => {
+            format!("job {name} will start with at most {}", format_ranks(max))
+        }
+        Some(JobState::Running) if job.world_size > max => {
             format!(
                 "job {name} has {current_size} and will continue with {max} from the next step boundary"
             )
         }
-        "running" if job.world_size < max => {
+        Some(JobState::Running) if job.world_size < max => {
             let num_added = max - job.world_size;
             format!(
                 "job {name} has {current_size} and will add {num_added} more when workers are free"
             )
         }
-        "running" => format!("job {name} already has {current_size}; nothing changes"),
-        "stopping" => format!("job {name} is stopping at the next step boundary; nothing changes"),
-        state => format!(
-            "job {name} has ended ({state}); set the number of workers when you submit it again"
+        Some(JobState::Running) => {
+            format!("job {name} already has {current_size}; nothing changes")
+        }
+        Some(JobState::Stopping) => {
+            format!("job {name} is stopping at the next step boundary; nothing changes")
+        }
+        _ => format!(
+            "job {name} has ended ({}); set the number of workers when you submit it again",
+            job.state
         ),
     }
 }
@@ -132,7 +139,7 @@ fn describe_drain(worker: &str, job: &v1::JobView) -> String {
     let elsewhere = u32::try_from(elsewhere.len()).unwrap_or(u32::MAX);
     if on_worker == 0 {
         format!("job {name} will stop its standby process there")
-    } else if job.state == "stopping" {
+    } else if job.state == JobState::Stopping {
         format!("job {name} is stopping at the next step boundary")
     } else if elsewhere >= job.workers_min {
         format!(

@@ -7,6 +7,7 @@
 use std::time::{Duration, SystemTime};
 
 use muster_coordinator_core::Coordinator;
+use muster_proto::JobState;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::v1::{JobView, LedgerView};
 use muster_telemetry::{Attribute, Span, SpanKey, Trace};
@@ -119,7 +120,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
                     ("muster.goodput", Attribute::Number(*goodput)),
                     ("muster.owner", Attribute::Text(job.owner.clone())),
                 ],
-                error: (state == "failed").then_some(reason),
+                error: (*state == JobState::Failed).then_some(reason),
                 ..instant_span(format!("job {}", event.job), SpanKey::Job)
             };
             worlds

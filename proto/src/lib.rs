@@ -13,7 +13,10 @@ pub mod address;
 pub mod convert;
 pub mod event;
 pub mod frame;
+mod job_state;
 pub mod leader;
+
+pub use job_state::JobState;
 
 /// The descriptor set of the .proto files, for gRPC server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/muster.v1.bin");

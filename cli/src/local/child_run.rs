@@ -3,6 +3,7 @@
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
+use muster_proto::JobState;
 use muster_proto::event::{Event, EventKind};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
@@ -46,12 +47,12 @@ impl ChildRun {
             )
         });
         let ((event, error), state) = tokio::select! {
-            output = &mut output => (output, "failed"),
+            output = &mut output => (output, JobState::Failed),
             () = stop => {
                 if let Some(pid) = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
                     let _ = kill_process(pid, Signal::TERM);
                 }
-                (output.await, "interrupted")
+                (output.await, JobState::Interrupted)
             }
         };
         let status = self
@@ -77,7 +78,7 @@ impl ChildRun {
                 ..RunSummary::default()
             },
             _ => RunSummary {
-                state: state.to_owned(),
+                state: state.to_string(),
                 reason: error.map_or(status, |line| line.replacen("error: ", "", 1)),
                 ..RunSummary::default()
             },

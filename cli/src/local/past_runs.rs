@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use muster_cluster::job::is_url;
 use muster_proto::event::{Event, EventKind};
-use muster_proto::v1;
+use muster_proto::{JobState, v1};
 
 use crate::arguments::state_folder;
 use crate::failure::Failure;
@@ -103,7 +103,7 @@ fn summarize(folder: &Path) -> Option<v1::JobView> {
     let modified_ms = modified.unwrap_or_default().as_millis();
     let interrupted = || {
         let reason = "not running; rerun its command to resume from its last checkpoint";
-        ("interrupted".to_owned(), reason.to_owned())
+        (JobState::Interrupted.to_string(), reason.to_owned())
     };
     let (state, reason) = interrupted();
     let mut view = v1::JobView {

@@ -11,7 +11,7 @@ use muster_client::{Client, Events, Options, json};
 use muster_program::node::Node;
 use muster_program::snapshot::ARCHIVE_INPUT;
 use muster_proto::event::{Event, EventKind};
-use muster_proto::v1;
+use muster_proto::{JobState, v1};
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -161,7 +161,7 @@ impl Run<'_> {
             // Resubmit the job, because the current run should continue. A job with a time limit
             // is always queued again, so its interruption belongs to this run.
             let has_time_limit = self.request.job.spec.queue.time_limit_ms.is_some();
-            if state == "interrupted" && !stop_requested && !has_time_limit {
+            if state == JobState::Interrupted && !stop_requested && !has_time_limit {
                 continue;
             }
             if inputs.contains_key(ARCHIVE_INPUT) {
@@ -268,12 +268,12 @@ impl Run<'_> {
                         EventKind::Unwritten { out_of_space: true, .. } => self.print_disk_space_hint(),
                         EventKind::Finished { state, path, failed_rank, exit_code, reason, .. } => {
                             let failure = JobFailure { rank: failed_rank, exit_code };
-                            self.failure = (state == "failed").then_some(failure);
+                            self.failure = (state == JobState::Failed).then_some(failure);
                             if let Some((rendezvous, _)) = self.rendezvous.zip(self.failure) {
                                 rendezvous.send_error(&reason);
                             }
                             self.remove_previous(path);
-                            if let Some(message) = shortage_message.filter(|_| state != "completed") {
+                            if let Some(message) = shortage_message.filter(|_| state != JobState::Completed) {
                                 return Err(Failure::failed(message));
                             }
                             return Ok(Some((state, followed.stop_requested)));
@@ -432,7 +432,7 @@ async fn report_queue_reason(client: Client, job: String) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         match client.job(&job).await {
-            Ok(view) if view.state != "queued" => return,
+            Ok(view) if view.state != JobState::Queued => return,
             Ok(view) if view.reason != printed => {
                 printed = view.reason;
                 eprint_line(&printed);

@@ -4,6 +4,7 @@
 use muster_cluster::policy::DEFAULT_TEAM;
 use muster_cluster::quantity::format_duration_ms;
 use muster_cluster::text::format_count;
+use muster_proto::JobState;
 use serde_json::Value;
 
 /// A column of the job list.
@@ -18,9 +19,9 @@ pub(crate) struct Column {
 /// jobs, newest first. Queued jobs without a position follow the others, oldest first.
 pub(crate) fn sort_key(job: &Value) -> (u8, u64, u64, String) {
     let submitted_ms = job["submitted_ms"].as_u64().unwrap_or_default();
-    let (group, age) = match job["state"].as_str() {
-        Some("running" | "stopping") => (0, submitted_ms),
-        Some("queued") => (1, submitted_ms),
+    let (group, age) = match job["state"].as_str().and_then(JobState::parse) {
+        Some(JobState::Running | JobState::Stopping) => (0, submitted_ms),
+        Some(JobState::Queued) => (1, submitted_ms),
         _ => (2, u64::MAX - submitted_ms),
     };
     let position = job["position"].as_u64().unwrap_or(u64::MAX);

@@ -12,6 +12,7 @@ use std::io::IsTerminal as _;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use muster_inference::Score;
+use muster_proto::JobState;
 use muster_proto::event::{Event, EventKind};
 
 use self::learning_check::LearningCheck;
@@ -338,7 +339,7 @@ impl EventFormatter {
             ));
             metrics = best;
         }
-        if state == "completed"
+        if *state == JobState::Completed
             && let Some(problem) = self.learning_check.diagnose(&metrics)
         {
             lines.push(format!("warning     {problem}"));
@@ -377,7 +378,7 @@ impl EventFormatter {
             }
             (true, true) => {}
         }
-        if state == "interrupted" {
+        if *state == JobState::Interrupted {
             lines.push("run the same command to resume".to_owned());
         }
         lines

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_inference::Score;
+use muster_proto::JobState;
 use serde::Serialize;
 
 use crate::render::output::escape_control_chars;
@@ -44,7 +45,7 @@ impl RunSummary {
     pub(crate) fn compare_quality(&self, other: &Self, metric: &str) -> Ordering {
         let key = |run: &Self| {
             (
-                run.state == "completed",
+                run.state == JobState::Completed,
                 run.metric(metric)
                     .map(|value| Score::quality(metric, value)),
                 run.metric("loss").map(|loss| -loss),

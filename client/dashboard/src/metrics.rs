@@ -6,18 +6,18 @@ mod usage;
 
 use muster_client::event::RankTime;
 use muster_client::group::GroupStatus;
-use muster_client::v1;
+use muster_client::{JobState, v1};
 
 use self::gauges::{Gauges, Metric};
 
 /// The job states that are counted.
-const STATES: [&str; 6] = [
-    "queued",
-    "running",
-    "completed",
-    "failed",
-    "cancelled",
-    "interrupted",
+const STATES: [JobState; 6] = [
+    JobState::Queued,
+    JobState::Running,
+    JobState::Completed,
+    JobState::Failed,
+    JobState::Cancelled,
+    JobState::Interrupted,
 ];
 
 /// The maximum number of jobs with per-job series.
@@ -69,8 +69,8 @@ pub fn render(
 }
 
 fn add_jobs(gauges: &mut Gauges, jobs: &[v1::JobView]) {
-    let count = |state: &str| jobs.iter().filter(|job| job.state == state).count() as f64;
-    let states = STATES.map(|state| (vec![state.to_owned()], count(state)));
+    let count = |state: JobState| jobs.iter().filter(|job| job.state == state).count() as f64;
+    let states = STATES.map(|state| (vec![state.to_string()], count(state)));
     gauges.add(
         "muster_jobs",
         "Number of jobs in each state.",
@@ -80,7 +80,7 @@ fn add_jobs(gauges: &mut Gauges, jobs: &[v1::JobView]) {
 
     let active_jobs: Vec<(String, &v1::JobView)> = jobs
         .iter()
-        .filter(|job| ["queued", "running"].contains(&job.state.as_str()))
+        .filter(|job| job.state == JobState::Queued || job.state == JobState::Running)
         .take(MAX_JOBS)
         .map(|job| (job.job.clone(), job))
         .collect();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use muster_client::group::GroupStatus;
-use muster_client::{Client, Error, json, v1};
+use muster_client::{Client, Error, JobState, json, v1};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -161,7 +161,7 @@ const MAX_TIMELINE_EVENTS: usize = 300;
 pub async fn timeline(client: &Client) -> Result<Value, Error> {
     let mut jobs = client.jobs().await?;
     let is_finished =
-        |job: &v1::JobView| !["queued", "running", "stopping"].contains(&job.state.as_str());
+        |job: &v1::JobView| JobState::parse(&job.state).is_none_or(JobState::has_ended);
     jobs.sort_by_key(|job| (is_finished(job), std::cmp::Reverse(job.submitted_ms)));
     let mut events = Vec::new();
     for job in jobs.into_iter().take(MAX_TIMELINE_JOBS) {

@@ -36,6 +36,7 @@
 
 use std::collections::BTreeMap;
 
+use muster_proto::JobState;
 use muster_proto::event::{Event, EventKind, RankTime};
 
 mod proto;
@@ -181,7 +182,7 @@ impl Goodput {
         self.discard_after(step);
         self.end = Some(JobEnd {
             time_s,
-            is_clean: state != "failed",
+            is_clean: *state != JobState::Failed,
         });
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use muster_cluster::command::{Command, QueueCommand};
 use muster_cluster::policy::Policy;
 use muster_cluster::quantity::format_duration_ms;
-use muster_proto::{convert, v1};
+use muster_proto::{JobState, convert, v1};
 use tonic::{Request, Status};
 
 use super::{ClientsService, allows_stale, invalid_argument};
@@ -70,7 +70,7 @@ impl ClientsService {
 fn update_reply(update: &v1::JobUpdate, before: &v1::JobView) -> String {
     let was_held = before.queue.as_ref().is_some_and(|queue| queue.held);
     let hold = update.held.map(|is_held| match (is_held, was_held) {
-        (true, _) if before.state == "running" => {
+        (true, _) if before.state == JobState::Running => {
             "is held; it saves a checkpoint and returns to the queue until it is released"
         }
         (true, _) => "is held until it is released",

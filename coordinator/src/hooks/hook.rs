@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use muster_proto::event::{Event, EventKind};
-use muster_proto::v1;
+use muster_proto::{JobState, v1};
 use serde_json::{Value, json};
 
 /// The conditions that a hook can subscribe to, by name.
@@ -119,7 +119,7 @@ impl Message {
         let EventKind::Finished { state, reason, .. } = &event.what else {
             return None;
         };
-        let trigger = if state == "failed" {
+        let trigger = if *state == JobState::Failed {
             Trigger::JobFailed
         } else {
             Trigger::JobEnded

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use muster_client::{Client, Error};
-use muster_proto::v1;
+use muster_proto::{JobState, v1};
 
 use crate::failure::{Failure, Outcome};
 use crate::render::output::{eprint_line, print_lines};
@@ -92,7 +92,7 @@ pub(super) async fn change_each(
         )));
     }
     // Waiting jobs go first, or they would start on the devices of the jobs that are stopped.
-    jobs.sort_by_key(|job| job.state != "queued");
+    jobs.sort_by_key(|job| job.state != JobState::Queued);
     let (mut num_changed, mut refusals) = (0, Vec::new());
     for v1::JobView { job, .. } in &jobs {
         match change(job).await {
@@ -133,5 +133,5 @@ pub(super) fn unless_refused<T>(result: Result<T, Error>) -> Result<Option<T>, E
 }
 
 fn has_ended(job: &v1::JobView) -> bool {
-    ["completed", "failed", "cancelled", "interrupted"].contains(&job.state.as_str())
+    JobState::parse(&job.state).is_some_and(JobState::has_ended)
 }

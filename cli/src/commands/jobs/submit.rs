@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::{Client, json};
-use muster_proto::v1;
+use muster_proto::{JobState, v1};
 
 use self::array::Array;
 use self::queue_flags::{QueueFlags, check_support, expand_dependencies};
@@ -199,13 +199,14 @@ async fn is_completed_script(client: &Client, request: &JobRequest) -> Result<bo
         return Ok(false);
     }
     let job = unless_refused(client.job(spec.name.as_str()).await)?;
-    Ok(job.is_some_and(|job| job.state == "completed" && job.identity == spec.work.identity))
+    Ok(job
+        .is_some_and(|job| job.state == JobState::Completed && job.identity == spec.work.identity))
 }
 
 /// Waits for the planner's first decision on a job, and prints the reason if the job must wait.
 async fn print_wait_reason(client: &Client, job: &str) {
     while let Ok(view) = client.job(job).await
-        && view.state == "queued"
+        && view.state == JobState::Queued
     {
         if !view.reason.is_empty() {
             return eprint_line(&format!("job {job} has not started: {}", view.reason));

@@ -17,6 +17,7 @@ use clap::Args;
 use muster_cluster::job::is_url;
 use muster_inference::evaluate::{Evaluation, Samples, Share, evaluate};
 use muster_inference::{Model, Objective};
+use muster_proto::JobState;
 use muster_storage::local_copy::with_origins;
 
 use self::analyses::{Analyses, Prepared};
@@ -170,9 +171,9 @@ impl Evaluate {
                 signals.next().await;
             })
             .await;
-        match summary.state.as_str() {
-            "completed" => {}
-            "interrupted" => return Ok(None),
+        match JobState::parse(&summary.state) {
+            Some(JobState::Completed) => {}
+            Some(JobState::Interrupted) => return Ok(None),
             _ => {
                 return Err(Failure::failed(format!(
                     "the ranks failed: {}",

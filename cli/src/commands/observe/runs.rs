@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_inference::Score;
-use muster_proto::v1;
+use muster_proto::{JobState, v1};
 
 use crate::failure::{Failure, Outcome};
 use crate::local::past_runs;
@@ -47,7 +47,7 @@ impl Runs {
             .filter(|view| self.matches_prefix(view))
         {
             if self.locator.is_running_locally(&view.job) {
-                (view.state, view.reason) = ("running".to_owned(), String::new());
+                (view.state, view.reason) = (JobState::Running.to_string(), String::new());
             }
             runs.push(summarize(
                 "local",

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use muster_client::Client;
 use muster_dashboard::overview::Overview;
+use muster_proto::JobState;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -121,11 +122,13 @@ fn json_array<'a>(value: &'a Value, name: &str) -> &'a [Value] {
         .unwrap_or_default()
 }
 
-/// Returns a table cell that shows the state, color-coded.
+/// Returns a table cell that shows the state of a job, worker or coordinator, color-coded.
 fn state_cell(state: &str) -> Cell<'static> {
-    let color = match state {
-        "running" | "completed" | "connected" | "leader" | "follower" => Color::Green,
-        "failed" | "gone" => Color::Red,
+    let color = match JobState::parse(state) {
+        Some(JobState::Running | JobState::Completed) => Color::Green,
+        Some(JobState::Failed) => Color::Red,
+        None if matches!(state, "connected" | "leader" | "follower") => Color::Green,
+        None if state == "gone" => Color::Red,
         _ => Color::Yellow,
     };
     Cell::from(state.to_owned()).style(Style::new().fg(color))
@@ -200,7 +203,10 @@ impl Screen {
             json_array(&self.cluster, "workers"),
             json_array(&self.cluster["group"], "members"),
         );
-        let count = |state: &str| self.jobs.iter().filter(|job| job["state"] == state).count();
+        let count = |state: JobState| {
+            let jobs = self.jobs.iter();
+            jobs.filter(|job| job["state"] == state.as_str()).count()
+        };
         let sum = |name: &str| {
             workers
                 .iter()
@@ -227,8 +233,8 @@ impl Screen {
             Span::from("muster").bold(),
             Span::from(format!(
                 "  {} running  {} queued",
-                count("running"),
-                count("queued")
+                count(JobState::Running),
+                count(JobState::Queued)
             )),
             Span::from(format!("  devices {}/{}", sum("busy"), sum("devices"))),
             count_span("workers", connected, workers.len()),

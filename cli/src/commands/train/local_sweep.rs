@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use muster_cluster::job::spec::DeviceSpec;
 use muster_cluster::job::variables;
+use muster_proto::JobState;
 use muster_worker::memory::Memory;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -21,6 +22,9 @@ use crate::local::signals::{Signals, StopRequest};
 use crate::render::output::{eprint_line, escape_control_chars};
 use crate::render::run_table::{RunSummary, differing_keys};
 use crate::run_locator::Settings;
+
+/// The state shown for a run that the sweep has not started, and that therefore has no job.
+const NOT_STARTED: &str = "waiting";
 
 impl Train {
     pub(super) async fn run_sweep(&self, num_cores: u32) -> Outcome {
@@ -40,7 +44,7 @@ impl Train {
         let (mut signals, stop) = (Signals::new()?, CancellationToken::new());
         let mut summaries = vec![
             RunSummary {
-                state: "waiting".to_owned(),
+                state: NOT_STARTED.to_owned(),
                 ..RunSummary::default()
             };
             jobs.len()
@@ -61,7 +65,7 @@ impl Train {
                 joined = running.join_next() => {
                     let Some(joined) = joined else { break };
                     let (index, summary) = joined.map_err(std::io::Error::from)?;
-                    let detail = if summary.state == "failed" { format!(": {}", escape_control_chars(&summary.reason)) } else { String::new() };
+                    let detail = if summary.state == JobState::Failed { format!(": {}", escape_control_chars(&summary.reason)) } else { String::new() };
                     eprint_line(&format!("{} {}{detail}", jobs[index].request.job.spec.name, summary.state));
                     summaries[index] = summary;
                 }
@@ -177,7 +181,7 @@ impl Train {
         runs::print(&summaries, self.local.is_json());
         if summaries
             .iter()
-            .any(|summary| matches!(summary.state.as_str(), "waiting" | "interrupted"))
+            .any(|summary| summary.state == NOT_STARTED || summary.state == JobState::Interrupted)
         {
             eprint_line(if self.job.fresh {
                 "run the same command without --fresh to resume"
@@ -187,7 +191,7 @@ impl Train {
             return Ok(ExitCode::from(INTERRUPTED));
         }
         match &summaries[0] {
-            best if best.state == "completed" => Ok(ExitCode::SUCCESS),
+            best if best.state == JobState::Completed => Ok(ExitCode::SUCCESS),
             first => Err(Failure::failed(format!(
                 "all {} runs failed; {}: {}",
                 summaries.len(),
