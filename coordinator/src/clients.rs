@@ -15,14 +15,14 @@ use muster_cluster::apply::{Effect, Refusal};
 use muster_cluster::command::{Command, ResolveJob, SUBMISSION_RULES_VERSION, Submission};
 use muster_cluster::ids::JobId;
 use muster_proto::v1::clients_server::Clients;
-use muster_proto::{convert, leader, v1};
+use muster_proto::{convert, v1};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::access::{Gate, Principal, secrets};
-use crate::driver_handle::{Call, Handle};
+use crate::driver_handle::{Call, Consistency, Handle};
 use crate::event_files::EventFiles;
 use crate::files::Records;
 use crate::hooks::DeliveredUntil;
@@ -64,21 +64,21 @@ impl ClientsService {
     async fn existing_job(
         &self,
         caller: &Principal,
-        allow_stale: bool,
+        consistency: Consistency,
         job: &str,
     ) -> Result<v1::JobView, Status> {
-        Ok(self.find_job(caller, allow_stale, job).await?.0)
+        Ok(self.find_job(caller, consistency, job).await?.0)
     }
 
     /// Like [`Self::existing_job`], and also returns the key of the job's files.
     async fn find_job(
         &self,
         caller: &Principal,
-        allow_stale: bool,
+        consistency: Consistency,
         job: &str,
     ) -> Result<(v1::JobView, String), Status> {
         let name = job.to_owned();
-        let found = self.driver.read(allow_stale, move |coordinator, _| {
+        let found = self.driver.read(consistency, move |coordinator, _| {
             let key = coordinator.job_key(&convert::job_name(&name).ok()?)?;
             Some((coordinator.job_view(&name)?, key.to_string()))
         });
@@ -206,7 +206,9 @@ impl Clients for ClientsService {
             Command::Scale { job: name, max },
         )
         .await?;
-        let view = self.existing_job(&caller, true, &scale.job).await?;
+        let view = self
+            .existing_job(&caller, Consistency::Local, &scale.job)
+            .await?;
         Ok(Response::new(v1::ScaleReply {
             message: replies::scale_reply(&view, max),
             workers_min: view.workers_min,
@@ -233,7 +235,7 @@ impl Clients for ClientsService {
         self.apply(&caller, &request.request_id, command).await?;
         let reply = self
             .driver
-            .read(true, move |coordinator, _| {
+            .read_local(move |coordinator, _| {
                 let jobs = coordinator.jobs_on(&worker);
                 let views = jobs.iter().filter_map(|job| coordinator.job_view(job));
                 let views: Vec<v1::JobView> = views.collect();
@@ -256,7 +258,9 @@ impl Clients for ClientsService {
             .abandon
             .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
         let job = convert::job_name(&abandon.job).map_err(invalid_argument)?;
-        let view_before = self.existing_job(&caller, false, &abandon.job).await?;
+        let view_before = self
+            .existing_job(&caller, Consistency::Linearizable, &abandon.job)
+            .await?;
         self.apply(&caller, &request.request_id, Command::AbandonState { job })
             .await?;
         let committed_step = view_before.manifests.last().map_or(0, |last| last.step);
@@ -272,12 +276,12 @@ impl Clients for ClientsService {
         request: Request<v1::ShowLedgerRequest>,
     ) -> Result<Response<v1::LedgerReply>, Status> {
         let caller = Principal::of(&request)?;
-        let allow_stale = allows_stale(&request);
+        let consistency = Consistency::of(&request);
         let job = request.into_inner().job;
-        self.existing_job(&caller, allow_stale, &job).await?;
+        self.existing_job(&caller, consistency, &job).await?;
         let ledger = self
             .driver
-            .read(true, move |coordinator, _| coordinator.ledger(&job))
+            .read_local(move |coordinator, _| coordinator.ledger(&job))
             .await?;
         let ledger = ledger.ok_or_else(|| Status::internal("the job has no ledger"))?;
         Ok(Response::new(ledger))
@@ -288,10 +292,10 @@ impl Clients for ClientsService {
         request: Request<v1::ListJobsRequest>,
     ) -> Result<Response<v1::ListJobsReply>, Status> {
         let caller = Principal::of(&request)?;
-        let allow_stale = allows_stale(&request);
+        let consistency = Consistency::of(&request);
         let request = request.into_inner();
         Ok(Response::new(
-            lists::jobs(&self.driver, &caller, allow_stale, request).await?,
+            lists::jobs(&self.driver, &caller, consistency, request).await?,
         ))
     }
 
@@ -300,10 +304,10 @@ impl Clients for ClientsService {
         request: Request<v1::ShowJobRequest>,
     ) -> Result<Response<v1::JobView>, Status> {
         let caller = Principal::of(&request)?;
-        let allow_stale = allows_stale(&request);
+        let consistency = Consistency::of(&request);
         let job = request.into_inner().job;
         Ok(Response::new(
-            self.existing_job(&caller, allow_stale, &job).await?,
+            self.existing_job(&caller, consistency, &job).await?,
         ))
     }
 
@@ -315,7 +319,7 @@ impl Clients for ClientsService {
         let sees_all_jobs = caller.can_access_job_of("");
         let (mut nodes, bucket) = self
             .driver
-            .read(allows_stale(&request), move |coordinator, now| {
+            .read(Consistency::of(&request), move |coordinator, now| {
                 let mut nodes = coordinator.node_views(now);
                 let draining = nodes.iter_mut().filter(|node| node.draining);
                 for node in draining.filter(|node| node.drain_reason.is_empty()) {
@@ -349,7 +353,8 @@ impl Clients for ClientsService {
     ) -> Result<Response<v1::DumpStacksReply>, Status> {
         let caller = Principal::of(&request)?;
         let job = request.into_inner().job;
-        self.existing_job(&caller, false, &job).await?;
+        self.existing_job(&caller, Consistency::Linearizable, &job)
+            .await?;
         caller.audit(&self.driver, "stacks", job.clone()).await?;
         let call = |responder| Call::DumpStacks {
             job: job.clone(),
@@ -368,10 +373,10 @@ impl Clients for ClientsService {
         request: Request<v1::CurvesRequest>,
     ) -> Result<Response<v1::CurvesReply>, Status> {
         let caller = Principal::of(&request)?;
-        let allow_stale = allows_stale(&request);
+        let consistency = Consistency::of(&request);
         let request = request.into_inner();
         Ok(Response::new(
-            self.read_curves(&caller, request, allow_stale).await?,
+            self.read_curves(&caller, request, consistency).await?,
         ))
     }
 
@@ -393,7 +398,7 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::ShowPolicyRequest>,
     ) -> Result<Response<v1::Policy>, Status> {
-        let policy = self.read_policy(allows_stale(&request)).await;
+        let policy = self.read_policy(Consistency::of(&request)).await;
         policy.map(Response::new)
     }
 
@@ -409,10 +414,10 @@ impl Clients for ClientsService {
         request: Request<v1::EventsRequest>,
     ) -> Result<Response<Self::EventsStream>, Status> {
         let caller = Principal::of(&request)?;
-        let allow_stale = allows_stale(&request);
+        let consistency = Consistency::of(&request);
         let epoch = self.driver.leadership().borrow().epoch;
         let request = request.into_inner();
-        let (_, key) = self.find_job(&caller, allow_stale, &request.job).await?;
+        let (_, key) = self.find_job(&caller, consistency, &request.job).await?;
         // Wait until the file contains the events of all applied entries.
         self.event_files.wait_written().await;
         let (path, length) = self.event_files.stream(&key);
@@ -421,7 +426,7 @@ impl Clients for ClientsService {
         tokio::spawn(async move {
             let sent = tokio::select! {
                 sent = follow::send_events(path, length, &request, &sender) => sent,
-                status = driver.leadership_lost(epoch), if !allow_stale => Err(status),
+                status = driver.leadership_lost(epoch), if consistency == Consistency::Linearizable => Err(status),
             };
             if let Err(status) = sent {
                 // The client may have disconnected.
@@ -437,11 +442,6 @@ impl Clients for ClientsService {
     ) -> Result<Response<Self::LogsStream>, Status> {
         self.stream_logs(request).await
     }
-}
-
-/// Whether the client accepts a stale read, which is served from this coordinator's local state.
-pub(crate) fn allows_stale<T>(request: &Request<T>) -> bool {
-    request.metadata().contains_key(leader::ALLOW_STALE_KEY)
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]

@@ -19,7 +19,8 @@ use tokio_util::sync::CancellationToken;
 use crate::background_report::{BackgroundReport, PeerRefusal};
 use crate::cleanup::Cleanup;
 use crate::driver_handle::{
-    AccessView, Call, CallResult, DirectiveSender, Handle, Leadership, PeerCall, StateRead,
+    AccessView, Call, CallResult, Consistency, DirectiveSender, Handle, Leadership, PeerCall,
+    StateRead,
 };
 use crate::event_files::{EventFiles, EventFilesError};
 use crate::leader_change::LeaderChange;
@@ -411,13 +412,10 @@ impl Driver {
                 });
             }
             Call::Transfer(to) => self.inputs.push(Input::Transfer(to)),
-            Call::Read { read, allow_stale } => {
-                if allow_stale {
-                    read(Ok((&self.components.coordinator, self.now())));
-                } else {
-                    self.waiting_reads.push(read);
-                }
-            }
+            Call::Read { read, consistency } => match consistency {
+                Consistency::Local => read(Ok((&self.components.coordinator, self.now()))),
+                Consistency::Linearizable => self.waiting_reads.push(read),
+            },
             Call::DumpStacks { job, responder } => {
                 let reachable = self.components.coordinator.reachable_ranks(&job);
                 let reply = reachable.map(|(sessions, reply)| {

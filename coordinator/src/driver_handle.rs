@@ -14,7 +14,7 @@ use muster_coordinator_core::{Coordinator, Input, Members, Now, Reply, Session, 
 use muster_proto::{leader, v1};
 use muster_security::Digest;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
-use tonic::Status;
+use tonic::{Request, Status};
 
 use crate::leader_change::LeaderChange;
 use crate::system::wall_ms;
@@ -39,6 +39,26 @@ pub(crate) type CallResult = Result<Reply, Status>;
 /// A callback that reads the coordinator's state and forwards the result. It receives an error if
 /// the state cannot be read.
 pub(crate) type StateRead = Box<dyn FnOnce(Result<(&Coordinator, Now), Status>) + Send>;
+
+/// The guarantee that a read of the state gives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Consistency {
+    /// The member answers at once from its own state, which may be stale.
+    Local,
+    /// The leader answers once a majority has confirmed that it is still the leader.
+    Linearizable,
+}
+
+impl Consistency {
+    /// Returns the consistency that a client asks for.
+    pub(crate) fn of<T>(request: &Request<T>) -> Self {
+        if request.metadata().contains_key(leader::ALLOW_STALE_KEY) {
+            Self::Local
+        } else {
+            Self::Linearizable
+        }
+    }
+}
 
 /// A call from a service to the driver.
 pub(crate) enum Call {
@@ -73,9 +93,11 @@ pub(crate) enum Call {
     },
     /// An operator's request to transfer leadership to the given member, or to any other member.
     Transfer(Option<ReplicaId>),
-    /// Reads the state. A stale read uses this member's local state and does not wait for a
-    /// majority.
-    Read { read: StateRead, allow_stale: bool },
+    /// Reads the state.
+    Read {
+        read: StateRead,
+        consistency: Consistency,
+    },
     /// Asks a job's processes to dump their stacks to the job log. The reply is `None` if the job
     /// has no processes.
     DumpStacks {
@@ -264,11 +286,26 @@ impl Handle {
         Arc::clone(&self.access.borrow())
     }
 
-    /// Reads the coordinator's state. The read is linearizable, which requires a leader with a
-    /// majority, unless `allow_stale` selects this member's local state.
+    /// Reads this member's own state, which may be stale.
+    pub(crate) async fn read_local<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Coordinator, Now) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        self.read(Consistency::Local, read).await
+    }
+
+    /// Reads a state that includes every acknowledged write. Requires a leader with a majority.
+    pub(crate) async fn read_linearizable<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Coordinator, Now) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        self.read(Consistency::Linearizable, read).await
+    }
+
+    /// Reads the state with a consistency that is chosen at run time, usually by a client.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
-        allow_stale: bool,
+        consistency: Consistency,
         read: impl FnOnce(&Coordinator, Now) -> T + Send + 'static,
     ) -> Result<T, Status> {
         let (sender, receiver) = oneshot::channel();
@@ -276,7 +313,7 @@ impl Handle {
             // The caller may have stopped waiting.
             let _ = sender.send(state.map(|(coordinator, now)| read(coordinator, now)));
         });
-        self.call(Call::Read { read, allow_stale }).await?;
+        self.call(Call::Read { read, consistency }).await?;
         receiver.await.map_err(|_| DriverStopped)?
     }
 

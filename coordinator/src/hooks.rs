@@ -136,7 +136,7 @@ pub(crate) async fn watch(
             queues.iter().for_each(|queue| queue.push(&message));
             continue;
         }
-        let snapshot = driver.read(true, |coordinator, now| {
+        let snapshot = driver.read_local(|coordinator, now| {
             let status = coordinator.status();
             let voters = status.membership.voters;
             let reachable = status

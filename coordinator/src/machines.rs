@@ -59,7 +59,7 @@ async fn sample_once(
     let driver = &members.driver;
     let leadership = driver.leadership().borrow().clone();
     let samples = if leadership.is_leader {
-        let nodes = driver.read(true, Coordinator::node_views);
+        let nodes = driver.read_local(Coordinator::node_views);
         let samples = recent_samples(nodes.await?, crate::system::wall_ms());
         for address in members.addresses(Reach::Active).await {
             if let Ok(mut member) = members.connect(&address).await {

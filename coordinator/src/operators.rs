@@ -123,7 +123,7 @@ impl Operators for OperatorsService {
         let pin = self.event_files.pin();
         let snapshot_with_meta = self
             .driver
-            .read(false, |coordinator, _| coordinator.snapshot_with_meta());
+            .read_linearizable(|coordinator, _| coordinator.snapshot_with_meta());
         let snapshot_with_meta = snapshot_with_meta.await?;
         self.event_files.wait_written().await;
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
@@ -141,7 +141,7 @@ impl Operators for OperatorsService {
 
 /// Returns this coordinator's local view of the group, and its disk usage.
 async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupReply, Status> {
-    let state = driver.read(true, |coordinator, _| {
+    let state = driver.read_local(|coordinator, _| {
         let options = coordinator.options();
         let (status, members) = (coordinator.status(), coordinator.members().clone());
         let stranded = coordinator.stranded_workers();
@@ -308,7 +308,7 @@ async fn transfer_leadership(driver: &Handle, to: u64) -> Result<v1::TransferRep
     leadership.require_leader()?;
     let to = (to != 0).then_some(ReplicaId(to));
     if let Some(to) = to {
-        let status = driver.read(true, |coordinator, _| coordinator.status());
+        let status = driver.read_local(|coordinator, _| coordinator.status());
         check_transfer_target(to, &status.await?).map_err(Status::failed_precondition)?;
     }
     driver.call(Call::Transfer(to)).await?;
@@ -325,7 +325,7 @@ async fn transfer_leadership(driver: &Handle, to: u64) -> Result<v1::TransferRep
             TRANSFER_TIMEOUT.as_millis()
         )));
     }
-    let leader = driver.read(true, |coordinator, _| coordinator.leader());
+    let leader = driver.read_local(|coordinator, _| coordinator.leader());
     let leader = leader.await?.map_or_else(
         || "another member".to_owned(),
         |id| format!("member {}", id.0),

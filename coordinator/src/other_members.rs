@@ -36,7 +36,7 @@ pub(crate) enum Reach {
 
 impl OtherMembers {
     pub(crate) async fn addresses(&self, reach: Reach) -> Vec<String> {
-        let addresses = self.driver.read(true, move |coordinator, _| {
+        let addresses = self.driver.read_local(move |coordinator, _| {
             let peers = coordinator.status().peers;
             let is_active = |id| peers.iter().any(|peer| peer.id == id && peer.is_active);
             let members = coordinator.members().iter();

@@ -246,7 +246,7 @@ impl Connection {
         let to = self.to;
         let Ok(hello) = self
             .handle
-            .read(true, move |coordinator, _| coordinator.hello_to(to))
+            .read_local(move |coordinator, _| coordinator.hello_to(to))
             .await
         else {
             return Ok(());

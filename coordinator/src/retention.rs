@@ -67,7 +67,7 @@ impl Enforcer {
     /// Returns the jobs to remove. `num_exempt` is the last logged number of exempt jobs.
     async fn plan(&self, num_exempt: &mut usize) -> Result<Vec<Removal>, Status> {
         let notified_ms = self.delivered.as_ref().map(DeliveredUntil::get);
-        let read = self.driver.read(true, move |coordinator, now| {
+        let read = self.driver.read_local(move |coordinator, now| {
             let state = coordinator.state();
             let limits = state.policy.retention;
             let notified_ms = notified_ms.map_or(u64::MAX, |ms| state.wall_clock.to_stamp_ms(ms));
@@ -115,7 +115,7 @@ impl Enforcer {
                 };
                 batch.into_iter().map(with_folder).collect()
             };
-            let mut batch = self.driver.read(true, with_folders).await?;
+            let mut batch = self.driver.read_local(with_folders).await?;
             self.driver.apply(None, None, command).await?;
             let removed = move |coordinator: &Coordinator, _| {
                 batch.retain(|(Removal { job, .. }, _)| {
@@ -123,7 +123,7 @@ impl Enforcer {
                 });
                 batch
             };
-            for (Removal { job, reason }, folder) in self.driver.read(true, removed).await? {
+            for (Removal { job, reason }, folder) in self.driver.read_local(removed).await? {
                 let note = folder.map(|folder| format!("; its checkpoints remain in {folder:?}"));
                 let (name, note) = (job.key.name, note.unwrap_or_default());
                 tracing::info!("job {name}: removed, because {reason}{note}");

@@ -29,9 +29,8 @@ impl Rotation {
         actor: Option<Actor>,
     ) -> Result<v1::RotateCaReply, Status> {
         let driver = &gate.driver;
-        let voters = driver.read(false, |coordinator, _| {
-            coordinator.status().membership.voters
-        });
+        let voters =
+            driver.read_linearizable(|coordinator, _| coordinator.status().membership.voters);
         let voters = voters.await?;
         let root = gate.keyring.add_root().map_err(internal)?;
         let apply = |command| driver.apply(None, actor.clone(), Command::Access(command));

@@ -12,7 +12,8 @@ use super::gate::Gate;
 use super::join::{self, internal};
 use super::principal::Principal;
 use super::rotation::Rotation;
-use crate::clients::{allows_stale, invalid_argument};
+use crate::clients::invalid_argument;
+use crate::driver_handle::Consistency;
 use crate::http2_guard::RefusalCounter;
 
 /// The maximum number of audit records in one reply.
@@ -125,7 +126,7 @@ impl Access for AccessService {
         request: Request<v1::ListTokensRequest>,
     ) -> Result<Response<v1::AccessState>, Status> {
         let driver = &self.gate()?.driver;
-        let access = driver.read(allows_stale(&request), |coordinator, _| {
+        let access = driver.read(Consistency::of(&request), |coordinator, _| {
             coordinator.state().access.clone()
         });
         let access = access.await?;
@@ -148,7 +149,7 @@ impl Access for AccessService {
         let request = request.into_inner();
         let keeps_credentials = request.keep_credentials;
         let target = convert::revoke_target(request).map_err(invalid_argument)?;
-        let access = driver.read(false, |coordinator, _| coordinator.state().access.clone());
+        let access = driver.read_linearizable(|coordinator, _| coordinator.state().access.clone());
         let access = access.await?;
         let selected = access.select(&target, keeps_credentials);
         let (tokens, credentials) = selected.map_err(Status::failed_precondition)?;
@@ -189,7 +190,7 @@ impl Access for AccessService {
         request: Request<v1::AuditRequest>,
     ) -> Result<Response<v1::AuditReply>, Status> {
         let (driver, after) = (&self.gate()?.driver, request.get_ref().after);
-        let reply = driver.read(allows_stale(&request), move |coordinator, _| {
+        let reply = driver.read(Consistency::of(&request), move |coordinator, _| {
             let mut records = coordinator.state().audit.after(after);
             let page = records.by_ref().take(AUDIT_PAGE_LEN);
             v1::AuditReply {

@@ -8,19 +8,20 @@ use tonic::Status;
 
 use super::ClientsService;
 use crate::access::Principal;
+use crate::driver_handle::Consistency;
 
 impl ClientsService {
     pub(super) async fn read_curves(
         &self,
         caller: &Principal,
         request: v1::CurvesRequest,
-        allow_stale: bool,
+        consistency: Consistency,
     ) -> Result<v1::CurvesReply, Status> {
         let metrics_store = self.metrics_store.get()?;
         let read: Box<dyn FnOnce() -> Result<v1::CurvesReply, Error> + Send> =
             match (request.job.as_str(), request.worker.as_str()) {
                 (job, "") => {
-                    let (_, key) = self.find_job(caller, allow_stale, job).await?;
+                    let (_, key) = self.find_job(caller, consistency, job).await?;
                     // Wait until the file contains the events of all applied entries.
                     self.event_files.wait_written().await;
                     let (path, length) = self.event_files.stream(&key);
@@ -29,7 +30,7 @@ impl ClientsService {
                 }
                 ("", worker) => {
                     let name = worker.to_owned();
-                    let is_known = self.driver.read(allow_stale, move |coordinator, now| {
+                    let is_known = self.driver.read(consistency, move |coordinator, now| {
                         let nodes = coordinator.node_views(now);
                         nodes.iter().any(|node| node.worker == name)
                     });

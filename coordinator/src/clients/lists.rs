@@ -9,7 +9,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::access::Principal;
-use crate::driver_handle::Handle;
+use crate::driver_handle::{Consistency, Handle};
 
 /// Maximum number of jobs read at a time, so that a long list does not delay the state machine's
 /// timer ticks.
@@ -26,7 +26,7 @@ const MAX_LEGACY_REPLY_BYTES: usize = 60 << 20;
 pub(super) async fn jobs(
     driver: &Handle,
     caller: &Principal,
-    allow_stale: bool,
+    consistency: Consistency,
     request: v1::ListJobsRequest,
 ) -> Result<v1::ListJobsReply, Status> {
     let is_legacy = request.limit == 0;
@@ -41,7 +41,7 @@ pub(super) async fn jobs(
     } else {
         usize::MAX
     };
-    let names = driver.read(allow_stale, move |coordinator, _| {
+    let names = driver.read(consistency, move |coordinator, _| {
         coordinator.jobs_after(&after, num_names)
     });
     let (names, mut more) = names.await?;
@@ -53,7 +53,7 @@ pub(super) async fn jobs(
             let views = batch.iter().filter_map(|job| coordinator.job_view(job));
             views.collect()
         };
-        for job in driver.read(true, views).await? {
+        for job in driver.read_local(views).await? {
             if !caller.can_access_job_of(&job.owner) {
                 continue;
             }

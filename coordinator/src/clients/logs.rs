@@ -6,8 +6,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{ClientsService, MAX_QUEUED_RECORDS, ReplyStream, allows_stale};
+use super::{ClientsService, MAX_QUEUED_RECORDS, ReplyStream};
 use crate::access::Principal;
+use crate::driver_handle::Consistency;
 use crate::logs::member_request_key;
 
 impl ClientsService {
@@ -16,11 +17,11 @@ impl ClientsService {
         request: Request<v1::LogsRequest>,
     ) -> Result<Response<ReplyStream<v1::LogRecord>>, Status> {
         let caller = Principal::of(&request)?;
-        let allow_stale = allows_stale(&request);
+        let consistency = Consistency::of(&request);
         let epoch = self.driver.leadership().borrow().epoch;
         let member_key = member_request_key(&request);
         let request = request.into_inner();
-        let (_, key) = self.find_job(&caller, allow_stale, &request.job).await?;
+        let (_, key) = self.find_job(&caller, consistency, &request.job).await?;
         let driver = self.driver.clone();
         let read_error = |error| {
             Status::internal(format!(
@@ -58,7 +59,7 @@ impl ClientsService {
             loop {
                 let (job, record) = tokio::select! {
                     () = sender.closed() => return,
-                    status = &mut leadership_lost, if !allow_stale => {
+                    status = &mut leadership_lost, if consistency == Consistency::Linearizable => {
                         let _ = sender.send(Err(status)).await;
                         return;
                     }

@@ -8,8 +8,9 @@ use muster_cluster::quantity::format_duration_ms;
 use muster_proto::{JobState, convert, v1};
 use tonic::{Request, Status};
 
-use super::{ClientsService, allows_stale, invalid_argument};
+use super::{ClientsService, invalid_argument};
 use crate::access::Principal;
+use crate::driver_handle::Consistency;
 
 impl ClientsService {
     pub(super) async fn change_job(
@@ -21,7 +22,9 @@ impl ClientsService {
         let update = (request.update)
             .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
         let command = Command::Queue(convert::job_update(&update).map_err(invalid_argument)?);
-        let before = self.existing_job(&caller, false, &update.job).await?;
+        let before = self
+            .existing_job(&caller, Consistency::Linearizable, &update.job)
+            .await?;
         self.apply(&caller, &request.request_id, command).await?;
         let message = update_reply(&update, &before);
         Ok(v1::UpdateJobReply { message })
@@ -40,13 +43,13 @@ impl ClientsService {
             policy.unwrap_or_default(),
         )));
         self.apply(&caller, &request.request_id, command).await?;
-        let notes = (self.driver).read(true, |coordinator, _| coordinator.policy_notes());
+        let notes = (self.driver).read_local(|coordinator, _| coordinator.policy_notes());
         let notes = notes.await?;
         Ok(v1::SetPolicyReply { notes })
     }
 
-    pub(super) async fn read_policy(&self, allow_stale: bool) -> Result<v1::Policy, Status> {
-        let policy = self.driver.read(allow_stale, |coordinator, _| {
+    pub(super) async fn read_policy(&self, consistency: Consistency) -> Result<v1::Policy, Status> {
+        let policy = self.driver.read(consistency, |coordinator, _| {
             Arc::clone(&coordinator.state().policy)
         });
         Ok(policy.await?.as_ref().into())
@@ -59,7 +62,7 @@ impl ClientsService {
         let caller = Principal::of(&request)?;
         let usage = self
             .driver
-            .read(allows_stale(&request), move |coordinator, now| {
+            .read(Consistency::of(&request), move |coordinator, now| {
                 coordinator.usage_view(now, |user| caller.can_access_job_of(user))
             });
         usage.await

@@ -65,7 +65,7 @@ impl Mirror {
     }
 
     async fn other_members(&self) -> Result<Vec<FilesClient<Channel>>, Status> {
-        let addresses = self.driver.read(true, |coordinator, _| {
+        let addresses = self.driver.read_local(|coordinator, _| {
             let others = coordinator.members().iter();
             let others = others.filter(|(id, _)| *id != coordinator.options().id);
             others
@@ -205,7 +205,7 @@ impl Mirror {
         if missing.is_empty() {
             return Ok(());
         }
-        let needed = self.driver.read(true, |coordinator, _| {
+        let needed = self.driver.read_local(|coordinator, _| {
             let (inputs, mut jobs) = (open_inputs(coordinator), Jobs::default());
             missing.retain(|key| match jobs.of(coordinator, &key.folder) {
                 Some(job) => copies::checkpoint_files(job)
@@ -234,7 +234,7 @@ impl Mirror {
         }
         let unused = self
             .driver
-            .read(true, |coordinator, _| unused(coordinator, files));
+            .read_local(|coordinator, _| unused(coordinator, files));
         let (unused, store) = (unused.await?, self.store.clone());
         let removed = on_thread(move || unused.iter().try_for_each(|key| store.remove(key)));
         removed.await.map_err(to_status)

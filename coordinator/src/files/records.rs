@@ -82,7 +82,7 @@ impl Records {
         let steps: BTreeSet<_> = all.keys().map(|(_, record, _)| record.step).collect();
         let job = job.clone();
         let read = move |it: &muster_coordinator_core::Coordinator, _| it.commits(&job, &steps);
-        let commits = self.driver.read(false, read).await?;
+        let commits = self.driver.read_linearizable(read).await?;
         let mut newest = BTreeMap::new();
         for ((folder, name, file), workers) in all {
             if !name.is_seen(&commits) {
@@ -101,7 +101,7 @@ impl Records {
         owner: &str,
     ) -> Result<Option<FoundCheckpoints>, Status> {
         let (mut workers, user) = (candidate.workers.clone(), owner.to_owned());
-        let workers = self.driver.read(true, move |coordinator, _| {
+        let workers = self.driver.read_local(move |coordinator, _| {
             let node = |name: &str| coordinator.state().nodes.get(&WorkerName::new(name).ok()?);
             let is_registered = workers.iter().all(|name| node(name).is_some());
             workers.retain(|name| node(name).is_some_and(|node| node.accepts_jobs_of(&user)));
@@ -142,7 +142,7 @@ impl Records {
             return Ok(());
         };
         let name = job.name.clone();
-        let command = self.driver.read(false, move |coordinator, _| {
+        let command = self.driver.read_linearizable(move |coordinator, _| {
             let job = coordinator.job(&name);
             let has_lost = job.is_some_and(|job| coordinator.has_lost(&job, &found));
             has_lost.then(|| RecoveryCommand::AdoptCheckpoints {

@@ -21,7 +21,7 @@ use super::directory::{Directory, Worker};
 use super::mirror::Mirror;
 use super::plans::{self, Plans};
 use super::records::{self, Records};
-use crate::driver_handle::Handle;
+use crate::driver_handle::{Consistency, Handle};
 use crate::logs::Logs;
 
 /// The bounds of the time between two passes.
@@ -141,7 +141,7 @@ impl Repair {
             self.online.clear();
             return Ok(());
         }
-        self.update_online(&self.driver.read(true, |it, _| it.online_workers()).await?);
+        self.update_online(&self.driver.read_local(|it, _| it.online_workers()).await?);
         // The files are listed before the jobs are read. A job's state is then never older than a
         // file, which could make the file look retired.
         let (listings, probed) = (
@@ -163,7 +163,12 @@ impl Repair {
         }
         if !jobs.is_empty() {
             let read = |coordinator: &Coordinator, _| Cluster::read(coordinator, jobs);
-            let cluster = self.driver.read(listings.is_empty(), read).await?;
+            let consistency = if listings.is_empty() {
+                Consistency::Local
+            } else {
+                Consistency::Linearizable
+            };
+            let cluster = self.driver.read(consistency, read).await?;
             for (name, workers) in &probed {
                 let Some(KnownJob { job, folder, .. }) = cluster.jobs.get(name) else {
                     continue;

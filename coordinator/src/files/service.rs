@@ -71,7 +71,7 @@ impl FilesService {
         request: &v1::FileRequest,
     ) -> Result<AllowedJob, Status> {
         let (name, worker) = (request.job.clone(), request.worker.clone());
-        let found = self.driver.read(false, move |coordinator, _| {
+        let found = self.driver.read_linearizable(move |coordinator, _| {
             let job = coordinator.job(&JobName::new(&name).ok()?)?;
             let allowed = AllowedJob {
                 folder: names::job_folder(&name, coordinator.storage_ids(&job).folder),

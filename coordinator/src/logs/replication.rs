@@ -233,7 +233,7 @@ async fn committed_count(members: &OtherMembers, job: &str) -> u64 {
     let Some(key) = JobKey::parse(job) else {
         return 0;
     };
-    let count = (members.driver).read(true, move |state, _| state.num_output_lines(&key));
+    let count = (members.driver).read_local(move |state, _| state.num_output_lines(&key));
     // The read fails only while the coordinator shuts down.
     count.await.unwrap_or_default()
 }

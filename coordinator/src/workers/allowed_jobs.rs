@@ -39,9 +39,8 @@ impl AllowedJobs {
             return true;
         }
         let (name, worker) = (job.clone(), worker.clone());
-        let is_placed = driver.read(true, move |coordinator, _| {
-            coordinator.was_placed_on(&name, &worker)
-        });
+        let is_placed =
+            driver.read_local(move |coordinator, _| coordinator.was_placed_on(&name, &worker));
         matches!(is_placed.await, Ok(true)) && self.confirmed.insert(job.clone())
     }
 }
