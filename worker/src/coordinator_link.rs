@@ -70,7 +70,7 @@ pub(crate) async fn maintain_connection(
         resolver.set_addresses(members.candidates());
         let status = match outcome {
             // The worker was connected, so retry soon.
-            Ok(status) => {
+            Ok(Closed(status)) => {
                 // A coordinator that closes every stream immediately either is not the leader or is
                 // rejecting this worker.
                 if start.elapsed() > MIN_BACKOFF {
@@ -85,9 +85,11 @@ pub(crate) async fn maintain_connection(
             Err(status) => status,
         };
         if status::is_stale(&status) {
-            // The delay below keeps a coordinator whose clock is wrong from causing a busy loop.
-            if connector.renew(&address).await.is_ok() && !std::mem::replace(&mut has_renewed, true)
-            {
+            let is_renewed = connector.renew(&address).await.is_ok();
+            // Retry at once, but not twice in a row: a coordinator whose clock is wrong rejects
+            // every new certificate, which would cause a busy loop.
+            if is_renewed && !has_renewed {
+                has_renewed = true;
                 continue;
             }
         } else if status::is_revoked(&status) {
@@ -128,15 +130,18 @@ pub(crate) async fn maintain_connection(
     }
 }
 
-/// Opens both connections and returns when one of them closes. Returns `Err` if they could not be
-/// opened. In both cases the status contains the reason.
+/// The end of a connection that a coordinator had accepted, with the reason.
+struct Closed(Status);
+
+/// Opens both connections and returns when one of them closes. Returns an error if they cannot be
+/// opened.
 async fn connect(
     resolver: &LeaderResolver,
     connector: &Connector,
     host: &HostOptions,
     events: &EventSender,
     on_welcome: &OnWelcome<'_>,
-) -> Result<Status, Status> {
+) -> Result<Closed, Status> {
     let clients = Clients {
         control: client(resolver, connector).await?,
         bulk: client(resolver, connector).await?,
@@ -220,7 +225,7 @@ async fn run_streams(
     control: mpsc::UnboundedReceiver<v1::from_worker::Message>,
     records: mpsc::UnboundedReceiver<v1::StepRecord>,
     is_closed_by_worker: impl Fn() -> bool,
-) -> Result<Status, Status> {
+) -> Result<Closed, Status> {
     let timeout = clients.accept_timeout;
     let messages = UnboundedReceiverStream::new(control).map(|message| v1::FromWorker {
         message: Some(message),
@@ -242,7 +247,8 @@ async fn run_streams(
         read_directives(directives, events, on_welcome),
         read_acks(acks, events),
     );
-    Ok(wait_for_close(control, bulk, is_closed_by_worker).await)
+    let status = wait_for_close(control, bulk, is_closed_by_worker).await;
+    Ok(Closed(status))
 }
 
 /// Waits until one stream ends, and returns its status. If the worker closed the streams, also
