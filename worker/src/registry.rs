@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use muster_proto::{convert, v1};
 use muster_worker_core::agent::{ProcessKey, process_key};
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
 use crate::process_handle::{ProcessHandle, ProcessIdentity};
 use crate::state_folder::replace_file;
@@ -53,6 +53,26 @@ pub(crate) struct Exit {
     pub(crate) permanent_failure_reason: String,
 }
 
+/// An [`Entry`] as it is stored. The field names are the keys of the file, which daemons of other
+/// releases read too.
+#[derive(Serialize, Deserialize)]
+struct Record {
+    boot_id: Option<String>,
+    exit_code: Option<u32>,
+    exited: Option<String>,
+    generation: u64,
+    history: u64,
+    job: String,
+    log_tail: Option<String>,
+    pid: Option<u32>,
+    process: u64,
+    rank: u32,
+    repeats: Option<String>,
+    signal: Option<u32>,
+    started: Option<u64>,
+    token: String,
+}
+
 /// Compares two tokens in constant time. Every local user can reach the rank listener.
 pub(crate) fn is_same_token(expected: &[u8], token: &[u8]) -> bool {
     let differences = expected.iter().zip(token).map(|(a, b)| a ^ b);
@@ -83,52 +103,47 @@ impl Entry {
 
     fn encode(&self) -> Vec<u8> {
         let exit = self.exit.as_ref();
-        let record = json!({
-            "job": self.key.job,
-            "history": self.key.history,
-            "generation": self.key.generation,
-            "rank": self.key.rank,
-            "process": self.key.process,
-            "token": self.token,
-            "pid": self.process.map(|process| process.pid),
-            "started": self.process.map(|process| process.start_time),
-            "boot_id": self.boot_id,
-            "exited": exit.map(|exit| &exit.reason),
-            "signal": exit.and_then(|exit| exit.signal),
-            "exit_code": exit.and_then(|exit| exit.exit_code),
-            "log_tail": exit.map(|exit| &exit.log_tail),
-            "repeats": exit.map(|exit| &exit.permanent_failure_reason),
-        });
-        format!("{record}\n").into_bytes()
+        let record = Record {
+            job: self.key.job.clone(),
+            history: self.key.history,
+            generation: self.key.generation,
+            rank: self.key.rank,
+            process: self.key.process,
+            token: self.token.clone(),
+            pid: self.process.map(|process| process.pid),
+            started: self.process.map(|process| process.start_time),
+            boot_id: self.boot_id.clone(),
+            exited: exit.map(|exit| exit.reason.clone()),
+            signal: exit.and_then(|exit| exit.signal),
+            exit_code: exit.and_then(|exit| exit.exit_code),
+            log_tail: exit.map(|exit| exit.log_tail.clone()),
+            repeats: exit.map(|exit| exit.permanent_failure_reason.clone()),
+        };
+        let json = serde_json::to_string(&record).expect("a record has only strings and integers");
+        format!("{json}\n").into_bytes()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let record: Value = serde_json::from_slice(bytes).ok()?;
-        let get_string = |name: &str| record[name].as_str().map(str::to_owned);
-        let get_u32 = |name: &str| {
-            record[name]
-                .as_u64()
-                .and_then(|number| number.try_into().ok())
-        };
-        let process = get_u32("pid").zip(record["started"].as_u64());
-        let exit = get_string("exited").map(|reason| Exit {
+        let record: Record = serde_json::from_slice(bytes).ok()?;
+        let process = record.pid.zip(record.started);
+        let exit = record.exited.map(|reason| Exit {
             reason,
-            signal: get_u32("signal"),
-            exit_code: get_u32("exit_code"),
-            log_tail: get_string("log_tail").unwrap_or_default(),
-            permanent_failure_reason: get_string("repeats").unwrap_or_default(),
+            signal: record.signal,
+            exit_code: record.exit_code,
+            log_tail: record.log_tail.unwrap_or_default(),
+            permanent_failure_reason: record.repeats.unwrap_or_default(),
         });
         Some(Self {
             key: v1::RankKey {
-                job: get_string("job")?,
-                history: record["history"].as_u64()?,
-                generation: record["generation"].as_u64()?,
-                rank: get_u32("rank")?,
-                process: record["process"].as_u64()?,
+                job: record.job,
+                history: record.history,
+                generation: record.generation,
+                rank: record.rank,
+                process: record.process,
             },
-            token: get_string("token")?,
+            token: record.token,
             process: process.map(|(pid, start_time)| ProcessIdentity { pid, start_time }),
-            boot_id: get_string("boot_id"),
+            boot_id: record.boot_id,
             exit,
         })
     }
@@ -342,6 +357,23 @@ mod tests {
             [running_entry]
         );
         fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[test]
+    fn stored_format_is_stable() {
+        let stored = concat!(
+            r#"{"boot_id":"b","exit_code":null,"exited":"signal 9","generation":2,"history":1,"#,
+            r#""job":"job","log_tail":"a","pid":77,"process":7,"rank":3,"repeats":"","signal":9,"#,
+            r#""started":4711,"token":"t"}"#,
+            "\n"
+        );
+        let entry = Entry::decode(stored.as_bytes()).unwrap();
+        assert_eq!(entry.encode(), stored.as_bytes());
+
+        // Other releases write fewer keys, or more.
+        let other =
+            br#"{"job":"job","history":1,"generation":2,"rank":3,"process":7,"token":"t","new":1}"#;
+        assert_eq!(Entry::decode(other).unwrap().key, key("job", 7));
     }
 
     #[test]
