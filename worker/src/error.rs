@@ -1,7 +1,7 @@
 //! The worker's error type.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The reason a worker cannot start or continue.
 #[derive(Debug, thiserror::Error)]
@@ -52,4 +52,19 @@ pub enum Error {
         /// The underlying error.
         source: io::Error,
     },
+}
+
+impl Error {
+    /// Returns a function that adds `context` to an IO error.
+    pub(crate) fn io(context: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Io {
+            context: context.into(),
+            source,
+        }
+    }
+
+    /// Returns a function that attributes an IO error to the state directory.
+    pub(crate) fn state_folder(folder: &Path) -> impl FnOnce(io::Error) -> Self {
+        Self::io(format!("cannot use {}", folder.display()))
+    }
 }

@@ -292,34 +292,8 @@ impl EventLoop {
                     self.rejection_reason = Some(reason);
                 }
             }
-            TaskEvent::FromCoordinator(FromCoordinator::Refused(refused))
-                if self.processes.is_empty() && self.registration.bump_incarnation(&refused) =>
-            {
-                // The stream closes next, and the worker opens a new one.
-            }
-            TaskEvent::FromCoordinator(FromCoordinator::Stacks(directive)) => {
-                self.send_stacks(&directive.job);
-            }
-            TaskEvent::FromCoordinator(FromCoordinator::ClearGpuFaults(_)) => {
-                self.clear_gpu_faults();
-            }
-            TaskEvent::FromCoordinator(FromCoordinator::LogRetention(limits)) => {
-                self.log_sweeper.set_limits(limits);
-            }
             TaskEvent::GpuFault { index, fault } => self.on_gpu_fault(index, fault),
-            TaskEvent::FromCoordinator(message) => {
-                if let FromCoordinator::Welcome(welcome) = &message {
-                    self.heartbeat_interval = Duration::from_millis(welcome.heartbeat_ms.max(1));
-                    (self.launch.cluster_id).send_replace(welcome.cluster_id.clone());
-                }
-                if let FromCoordinator::Assignment(assignment) = &message
-                    && muster_telemetry::is_enabled()
-                    && let Some(trace) = Trace::from_id(&assignment.trace)
-                {
-                    self.traces.insert(assignment.job.clone(), trace);
-                }
-                self.handle_input(Input::FromCoordinator(message));
-            }
+            TaskEvent::FromCoordinator(message) => self.on_coordinator_message(message),
             TaskEvent::Ack(ack) => self.on_ack(&ack),
             TaskEvent::RankHello {
                 key,
@@ -360,31 +334,59 @@ impl EventLoop {
                 }
                 self.handle_input(Input::Started { key, pid });
             }
-            TaskEvent::Exited(mut exited) => {
-                self.attribute_to_gpu(&mut exited);
-                let exited_key = exited.key.as_ref().map(process_key);
-                if let Some(process) = exited_key.and_then(|key| self.processes.remove(&key)) {
-                    let key = process.key.borrow();
-                    let v1::RankKey { job, process, .. } = &*key;
-                    tracing::info!(
-                        "process {process} of job {job}, {}, exited: {}",
-                        describe_role(&key),
-                        exited.reason
-                    );
-                    let exit = Exit {
-                        signal: Some(exited.signal).filter(|signal| *signal > 0),
-                        exit_code: Some(exited.exit_code).filter(|code| *code > 0),
-                        reason: exited.reason.clone(),
-                        log_tail: exited.log_tail.clone(),
-                        permanent_failure_reason: exited.permanent_failure_reason.clone(),
-                    };
-                    self.launch
-                        .registry
-                        .record_exit(&(key.job.clone(), key.process), exit);
+            TaskEvent::Exited(exited) => self.on_exited(exited),
+        }
+    }
+
+    fn on_coordinator_message(&mut self, message: FromCoordinator) {
+        match message {
+            FromCoordinator::Refused(refused)
+                if self.processes.is_empty() && self.registration.bump_incarnation(&refused) =>
+            {
+                // The stream closes next, and the worker opens a new one.
+            }
+            FromCoordinator::Stacks(directive) => self.send_stacks(&directive.job),
+            FromCoordinator::ClearGpuFaults(_) => self.clear_gpu_faults(),
+            FromCoordinator::LogRetention(limits) => self.log_sweeper.set_limits(limits),
+            message => {
+                if let FromCoordinator::Welcome(welcome) = &message {
+                    self.heartbeat_interval = Duration::from_millis(welcome.heartbeat_ms.max(1));
+                    (self.launch.cluster_id).send_replace(welcome.cluster_id.clone());
                 }
-                self.handle_input(Input::Exited(exited));
+                if let FromCoordinator::Assignment(assignment) = &message
+                    && muster_telemetry::is_enabled()
+                    && let Some(trace) = Trace::from_id(&assignment.trace)
+                {
+                    self.traces.insert(assignment.job.clone(), trace);
+                }
+                self.handle_input(Input::FromCoordinator(message));
             }
         }
+    }
+
+    fn on_exited(&mut self, mut exited: v1::RankExited) {
+        self.attribute_to_gpu(&mut exited);
+        let exited_key = exited.key.as_ref().map(process_key);
+        if let Some(process) = exited_key.and_then(|key| self.processes.remove(&key)) {
+            let key = process.key.borrow();
+            let v1::RankKey { job, process, .. } = &*key;
+            tracing::info!(
+                "process {process} of job {job}, {}, exited: {}",
+                describe_role(&key),
+                exited.reason
+            );
+            let exit = Exit {
+                signal: Some(exited.signal).filter(|signal| *signal > 0),
+                exit_code: Some(exited.exit_code).filter(|code| *code > 0),
+                reason: exited.reason.clone(),
+                log_tail: exited.log_tail.clone(),
+                permanent_failure_reason: exited.permanent_failure_reason.clone(),
+            };
+            self.launch
+                .registry
+                .record_exit(&(key.job.clone(), key.process), exit);
+        }
+        self.handle_input(Input::Exited(exited));
     }
 
     fn handle_input(&mut self, mut input: Input) {

@@ -3,7 +3,8 @@
 //! daemon adopts them. The agent in `muster-worker-core` makes the decisions. This crate does not
 //! depend on any model.
 //!
-//! 1. [`Options`]: the worker's configuration; [`run()`]: its entry point.
+//! 1. [`Options`]: the worker's configuration; [`run()`]: its entry point; `startup`: the
+//!    steps before it starts its tasks.
 //! 2. Internals: `event_loop` owns the agent and receives events (`task_event`) from the other
 //!    tasks; `coordinator_link` connects to the coordinator, with the certificate
 //!    from `identity` and the addresses from `members`; `rank_listener` accepts connections
@@ -59,6 +60,7 @@ mod secrets;
 mod shared_work;
 mod shutdown;
 mod stacks;
+mod startup;
 mod state_folder;
 mod tail;
 mod takeover;
