@@ -32,6 +32,7 @@ mod cleanup;
 mod clients;
 mod driver;
 mod driver_handle;
+mod error;
 mod event_files;
 mod files;
 mod hooks;
@@ -59,13 +60,14 @@ pub use access::{PresharedTokens, Security, admin_marker, last_listen_address, l
 pub use backup::{BackupError, Restored, receive as receive_backup, restore};
 pub use bootstrap::{BootstrapError, stored_listen_address};
 pub use driver::DriverError;
+pub use error::Error;
 pub use event_files::EventFilesError;
 pub use hooks::{Hook, Trigger};
 pub use http2_guard::{AllowedUsers, check_user};
 pub use identity::IdentityError;
 pub use options::{Group, Options};
 pub use permissions::allow_traversal;
-pub use serve::{Error, serve, serve_users, serve_with};
+pub use serve::{serve, serve_users, serve_with};
 pub use snapshots::SnapshotError;
 
 /// Deprecated name of [`Trigger`].

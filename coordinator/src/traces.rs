@@ -53,19 +53,6 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
     let current_parent = worlds
         .last()
         .map_or(SpanKey::Job, |world| SpanKey::World(world.generation));
-    let world_span = |world: &LedgerView| Span {
-        key: SpanKey::World(world.generation),
-        parent: SpanKey::Job,
-        name: format!("world {}", world.generation),
-        begin: ms_to_time(world.stamp_ms),
-        end: now,
-        attributes: vec![
-            ("muster.ranks", Attribute::Integer(world.world_size.into())),
-            ("muster.first_step", Attribute::Integer(world.first_step)),
-            ("muster.reason", Attribute::Text(world.reason.clone())),
-        ],
-        error: None,
-    };
     match &event.what {
         EventKind::Generation { generation, .. } => {
             let previous = worlds
@@ -77,7 +64,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
                     begin: submitted,
                     ..instant_span("queued".to_owned(), SpanKey::Job)
                 },
-                |world| world_span(world),
+                |world| world_span(world, now),
             )]
         }
         EventKind::Checkpoint { step, bytes, .. } => vec![Span {
@@ -125,7 +112,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
             };
             worlds
                 .last()
-                .map(|world| world_span(world))
+                .map(|world| world_span(world, now))
                 .into_iter()
                 .chain([job_span])
                 .collect()
@@ -134,6 +121,23 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
         | EventKind::Step { .. }
         | EventKind::Evaluated { .. }
         | EventKind::Rank { .. } => Vec::new(),
+    }
+}
+
+/// Returns the span of a world that has ended.
+fn world_span(world: &LedgerView, end: SystemTime) -> Span<'static> {
+    Span {
+        key: SpanKey::World(world.generation),
+        parent: SpanKey::Job,
+        name: format!("world {}", world.generation),
+        begin: ms_to_time(world.stamp_ms),
+        end,
+        attributes: vec![
+            ("muster.ranks", Attribute::Integer(world.world_size.into())),
+            ("muster.first_step", Attribute::Integer(world.first_step)),
+            ("muster.reason", Attribute::Text(world.reason.clone())),
+        ],
+        error: None,
     }
 }
 

@@ -41,6 +41,7 @@ mod options;
 mod output_counts;
 mod pending;
 mod process_role;
+mod rank_reports;
 mod reconciler;
 mod records;
 mod recovery;

@@ -27,7 +27,6 @@ use super::sync;
 use crate::bootstrap::initial_identity;
 use crate::identity::Identity;
 use crate::options::{Group, Options};
-use crate::serve;
 
 /// The exchange that shows that a member is running, and has neither a CA nor a log.
 const QUESTION: [u8; 24] = *b"MUSTER: ARE YOU EMPTY?\r\n";
@@ -50,7 +49,7 @@ pub(crate) async fn form(
     tokens: &PresharedTokens,
     listener: &TcpListener,
     listen_address: SocketAddr,
-) -> Result<(), serve::Error> {
+) -> Result<(), crate::Error> {
     let (data, group) = (&options.data, &options.group);
     let Some(admin) = tokens.of(Role::Admin).filter(|_| group.join.is_empty()) else {
         return Ok(());

@@ -15,7 +15,6 @@ use super::sync;
 use crate::bootstrap::{initial_identity, query_group};
 use crate::identity::Identity;
 use crate::options::Options;
-use crate::serve;
 
 /// The total time that a member tries to join with its token, and the time per address.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -84,7 +83,7 @@ pub(crate) async fn prepare(
     options: &Options,
     security: &Security,
     address: SocketAddr,
-) -> Result<Option<Arc<Keyring>>, serve::Error> {
+) -> Result<Option<Arc<Keyring>>, crate::Error> {
     let data = &options.data;
     let has_folder = Keyring::folder_in(data).exists();
     if !security.is_requested && !has_folder {

@@ -1,6 +1,6 @@
 //! Executes the state machine's outputs: disk writes, outgoing messages, replies and log lines.
 
-use muster_coordinator_core::{Input, Output, Reply, ReplyTo, Session};
+use muster_coordinator_core::{Input, Output, Reply, ReplyTo, Session, Snapshot};
 use muster_proto::event::{Event, EventKind};
 use muster_proto::{leader, v1};
 use tonic::Status;
@@ -83,33 +83,8 @@ impl Driver {
                 Output::Restored {
                     snapshot_meta,
                     snapshot,
-                } => {
-                    let lengths = event_lengths(&snapshot);
-                    self.components
-                        .event_files
-                        .install(snapshot_meta.index, lengths);
-                    self.components
-                        .snapshotter
-                        .remove_below(snapshot_meta.index);
-                    for (key, _) in snapshot.event_bytes() {
-                        self.components.logs.set_key(&key);
-                    }
-                    self.components.cleanup.start(snapshot.removed_jobs());
-                }
-                Output::LeadershipChanged(is_leader) => {
-                    self.epoch += 1;
-                    let transition = if is_leader {
-                        "is now the leader"
-                    } else {
-                        "is no longer the leader"
-                    };
-                    tracing::info!("this coordinator {transition}");
-                    if !is_leader {
-                        // Each stream closes with a status that names the new leader; see
-                        // `workers`.
-                        self.sessions.clear();
-                    }
-                }
+                } => self.on_restored(snapshot_meta.index, &snapshot),
+                Output::LeadershipChanged(is_leader) => self.on_leadership_changed(is_leader),
                 Output::Members(members) => {
                     let local_id = self.components.coordinator.options().id;
                     self.components.peers.set_members(local_id, &members);
@@ -126,6 +101,31 @@ impl Driver {
             read(Ok((&self.components.coordinator, now)));
         }
         Ok(())
+    }
+
+    /// Brings the jobs' files in line with a snapshot from the leader, which covers entry `index`.
+    fn on_restored(&mut self, index: u64, snapshot: &Snapshot) {
+        let lengths = event_lengths(snapshot);
+        self.components.event_files.install(index, lengths);
+        self.components.snapshotter.remove_below(index);
+        for (key, _) in snapshot.event_bytes() {
+            self.components.logs.set_key(&key);
+        }
+        self.components.cleanup.start(snapshot.removed_jobs());
+    }
+
+    fn on_leadership_changed(&mut self, is_leader: bool) {
+        self.epoch += 1;
+        let transition = if is_leader {
+            "is now the leader"
+        } else {
+            "is no longer the leader"
+        };
+        tracing::info!("this coordinator {transition}");
+        if !is_leader {
+            // Each stream closes with a status that names the new leader; see `workers`.
+            self.sessions.clear();
+        }
     }
 
     fn reply(&mut self, reply_to: ReplyTo, reply: Reply) {

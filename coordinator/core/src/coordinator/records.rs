@@ -168,97 +168,17 @@ impl Coordinator {
             self.needs_decision |= !records.observed.iter().all(is_routine) || self.is_deferred;
         }
         for observation in records.observed {
-            let Some(payload) = observation.kind else {
-                continue;
-            };
-            let event_parts = match payload {
-                Observed::Record(record) => {
-                    self.apply_record(&record, outputs);
-                    None
+            match observation.kind {
+                Some(Observed::Record(record)) => self.apply_record(&record, outputs),
+                Some(Observed::Output(count)) => self.apply_output_count(count, outputs),
+                Some(observed) => {
+                    if let Some((key, event)) = observed_event(observed)
+                        && self.is_current(&key, &event.what)
+                    {
+                        self.publish(event, outputs);
+                    }
                 }
-                Observed::Output(count) => {
-                    self.apply_output_count(count, outputs);
-                    None
-                }
-                Observed::Running(v1::RankRunning {
-                    key,
-                    time,
-                    worker,
-                    pid,
-                }) => key.map(|key| {
-                    let (rank, generation) = (key.rank, key.generation);
-                    let payload = EventKind::Rank {
-                        rank,
-                        worker,
-                        pid,
-                        generation,
-                    };
-                    (key, time, payload)
-                }),
-                Observed::Lost(v1::RankLost {
-                    key,
-                    time,
-                    worker,
-                    reason,
-                }) => key.map(|key| {
-                    let rank = key.rank;
-                    let payload = EventKind::Lost {
-                        rank,
-                        worker,
-                        reason,
-                    };
-                    (key, time, payload)
-                }),
-                Observed::Arrangement(v1::ArrangementChosen {
-                    key,
-                    time,
-                    arrangement,
-                }) => key.zip(arrangement).map(|(key, arrangement)| {
-                    let payload = EventKind::Partition {
-                        generation: key.generation,
-                        name: arrangement.name,
-                        reason: arrangement.reason,
-                        step_ms: arrangement.step_ms,
-                        need_bytes: arrangement
-                            .fields
-                            .iter()
-                            .map(|workload| workload.need_bytes)
-                            .collect(),
-                    };
-                    (key, time, payload)
-                }),
-                Observed::Stalled(stalled) => stalled.key.map(|key| {
-                    let payload = EventKind::Stalled {
-                        step: stalled.step,
-                        stalled_s: stalled.duration_ms / 1000,
-                        reason: stalled.reason,
-                    };
-                    (key, stalled.time, payload)
-                }),
-                Observed::WriteFailure(v1::CheckpointWriteFailure {
-                    key,
-                    time,
-                    worker,
-                    step,
-                    reason,
-                    out_of_space,
-                }) => key.map(|key| {
-                    let rank = key.rank;
-                    let payload = EventKind::Unwritten {
-                        step,
-                        rank,
-                        worker,
-                        reason,
-                        out_of_space,
-                    };
-                    (key, time, payload)
-                }),
-            };
-            if let Some((key, time, payload)) = event_parts
-                && self.is_current(&key, &payload)
-            {
-                let event = rank_event(&key, time, payload);
-                self.publish(event, outputs);
+                None => {}
             }
         }
     }
@@ -350,6 +270,66 @@ fn record_ack(record: &v1::StepRecord) -> Option<v1::RecordAck> {
         step,
         evaluated,
     })
+}
+
+/// Returns the event for an observation of a rank, with the rank's key. Returns `None` for step
+/// records, output counts and incomplete messages.
+fn observed_event(observed: Observed) -> Option<(v1::RankKey, Event)> {
+    let (key, time, payload) = match observed {
+        Observed::Record(_) | Observed::Output(_) => return None,
+        Observed::Running(running) => {
+            let key = running.key?;
+            let payload = EventKind::Rank {
+                rank: key.rank,
+                worker: running.worker,
+                pid: running.pid,
+                generation: key.generation,
+            };
+            (key, running.time, payload)
+        }
+        Observed::Lost(lost) => {
+            let key = lost.key?;
+            let payload = EventKind::Lost {
+                rank: key.rank,
+                worker: lost.worker,
+                reason: lost.reason,
+            };
+            (key, lost.time, payload)
+        }
+        Observed::Arrangement(chosen) => {
+            let (key, arrangement) = (chosen.key?, chosen.arrangement?);
+            let workloads = arrangement.fields.iter();
+            let payload = EventKind::Partition {
+                generation: key.generation,
+                name: arrangement.name,
+                reason: arrangement.reason,
+                step_ms: arrangement.step_ms,
+                need_bytes: workloads.map(|workload| workload.need_bytes).collect(),
+            };
+            (key, chosen.time, payload)
+        }
+        Observed::Stalled(stalled) => {
+            let payload = EventKind::Stalled {
+                step: stalled.step,
+                stalled_s: stalled.duration_ms / 1000,
+                reason: stalled.reason,
+            };
+            (stalled.key?, stalled.time, payload)
+        }
+        Observed::WriteFailure(failure) => {
+            let key = failure.key?;
+            let payload = EventKind::Unwritten {
+                step: failure.step,
+                rank: key.rank,
+                worker: failure.worker,
+                reason: failure.reason,
+                out_of_space: failure.out_of_space,
+            };
+            (key, failure.time, payload)
+        }
+    };
+    let event = rank_event(&key, time, payload);
+    Some((key, event))
 }
 
 fn rank_event(key: &v1::RankKey, time: f64, payload: EventKind) -> Event {

@@ -1,5 +1,5 @@
-//! The leader's handling of worker messages, including the reports that workers forward from ranks
-//! and standbys.
+//! The leader's handling of worker messages. The reports that workers forward from ranks and
+//! standbys are handled in `rank_reports`.
 //!
 //! A report is counted as stale and ignored if it comes from the wrong worker. Reports from an
 //! earlier world (process group, numbered by its generation) are also ignored. A few kinds of
@@ -7,13 +7,11 @@
 //! rollback.
 
 use muster_cluster::apply::Refusal;
-use muster_cluster::ids::{Generation, History, JobName, ProcessId, RankId, Step, WorkerName};
-use muster_cluster::plan::SuspectSamples;
+use muster_cluster::ids::{Generation, JobName, ProcessId, RankId, Step, WorkerName};
 use muster_cluster::policy::Retention;
 use muster_cluster::state::ProgramFailure;
 use muster_proto::{convert, v1};
 use v1::from_worker::Message as FromWorker;
-use v1::rank_report::Report;
 use v1::to_worker::Message as ToWorker;
 
 use super::process_role::ProcessRole;
@@ -210,114 +208,8 @@ impl Coordinator {
         }
     }
 
-    fn on_process_report(
-        &mut self,
-        session: Session,
-        report: v1::RankReport,
-        now: Now,
-        outputs: &mut Vec<Output>,
-    ) {
-        let (Some(key), Some(report)) = (report.key, report.report) else {
-            return;
-        };
-        let Some((job, worker, role)) = self.resolve_role(session, &key) else {
-            return;
-        };
-        if let (ProcessRole::Rank(rank), Report::CheckpointWriteFailed(write_failure)) =
-            (role, &report)
-        {
-            let key = v1::RankKey {
-                rank: rank.0,
-                ..key
-            };
-            return self.observe_write_failure(key, worker.to_string(), write_failure.clone());
-        }
-        let process = ProcessId(key.process);
-        let is_current = Generation(key.generation) == self.state.jobs[&job].generation;
-        if let Report::HostUnusable(failure) = report {
-            return self.on_host_failure(&job, &worker, role, key, failure.reason, now);
-        }
-        let workers = match &report {
-            Report::Failed(failed) => self.describe_workers(&job, &failed.ranks),
-            _ => String::new(),
-        };
-        let tracker = self.tracker_mut(&job);
-        let rank = match role {
-            ProcessRole::Rank(rank) => rank,
-            ProcessRole::Standby => {
-                match report {
-                    Report::Ready(ready) => tracker.record_ready(process, ready, true),
-                    Report::Following(following) => tracker.record_following(process, following),
-                    Report::Failed(failed) => {
-                        self.on_standby_lost(&job, process, failed.message, now);
-                    }
-                    _ => self.num_stale_reports += 1,
-                }
-                return;
-            }
-        };
-        match report {
-            Report::Ready(ready) => tracker.record_ready(process, ready, false),
-            // A checkpoint file stays valid even if an earlier world wrote it.
-            Report::CheckpointPart(part) => {
-                if let Err(disagreement) = tracker.record_part(part) {
-                    tracker.failure_reason.get_or_insert(disagreement);
-                }
-            }
-            // A fatal error fails the job even if an earlier world reported it.
-            Report::Failed(failed) => {
-                if tracker.failure_reason.is_none() {
-                    tracker.failure_reason = Some(format!(
-                        "rank {rank} on {worker}: {}{workers}",
-                        failed.message
-                    ));
-                    tracker.program_failure = ProgramFailure::new(rank, failed.program_exit_code);
-                }
-            }
-            Report::Exiting(exiting) => self.on_rank_lost(&job, &worker, rank, key, exiting.reason),
-            _ if !is_current => self.num_stale_reports += 1,
-            Report::SuspectSamples(samples) => {
-                let shards = samples.shards.into_iter();
-                tracker.observed.suspect_samples = Some(SuspectSamples {
-                    step: Step(samples.step),
-                    rows: shards.map(|shard| (shard.shard, shard.rows)).collect(),
-                });
-            }
-            Report::Closed(closed) => {
-                if tracker
-                    .record_closed(rank, &worker, closed, now.monotonic_ms)
-                    .is_err()
-                {
-                    self.num_stale_reports += 1;
-                }
-            }
-            Report::CheckpointDamaged(damaged) => {
-                let history = History(damaged.history);
-                tracker.damaged_checkpoint.get_or_insert((
-                    history,
-                    Step(damaged.step),
-                    with_worker(&damaged.reason, &worker),
-                ));
-            }
-            Report::Done(done) => {
-                tracker.final_reports.insert(process, done);
-            }
-            Report::Arrangement(arrangement) => {
-                if tracker.record_arrangement(&arrangement) {
-                    self.observe_arrangement(key, arrangement);
-                }
-            }
-            Report::NewerCheckpoints(found) => self.on_newer_checkpoints(&job, found.into()),
-            Report::Busy(busy) => self.on_busy(session, &job, key, busy, outputs),
-            // The process sent this before it learned that it had become a rank.
-            Report::Following(_) | Report::CheckpointWriteFailed(_) | Report::HostUnusable(_) => {
-                self.num_stale_reports += 1;
-            }
-        }
-    }
-
     /// Marks a process as gone because its machine cannot run any process of this job.
-    fn on_host_failure(
+    pub(super) fn on_host_failure(
         &mut self,
         job: &JobName,
         worker: &WorkerName,
@@ -341,21 +233,6 @@ impl Coordinator {
             ProcessRole::Rank(rank) => self.on_rank_lost(job, worker, rank, key, reason),
             ProcessRole::Standby => self.on_standby_lost(job, ProcessId(key.process), reason, now),
         }
-    }
-
-    /// Formats the workers of the given ranks as a parenthesized message suffix. Returns an empty
-    /// string if there are no ranks.
-    fn describe_workers(&self, job: &JobName, ranks: &[u32]) -> String {
-        let world = self.state.jobs.get(job).and_then(|job| job.world.as_ref());
-        let location = |rank: &u32| {
-            let placement = world?.ranks.get(*rank as usize)?;
-            Some(format!("rank {rank} on {}", placement.location.worker))
-        };
-        let locations: Vec<String> = ranks.iter().filter_map(location).collect();
-        if locations.is_empty() {
-            return String::new();
-        }
-        format!(" ({})", locations.join(", "))
     }
 
     fn on_process_exited(
@@ -409,7 +286,7 @@ impl Coordinator {
     }
 
     /// Records that a rank of a job's latest world is gone.
-    fn on_rank_lost(
+    pub(super) fn on_rank_lost(
         &mut self,
         job: &JobName,
         worker: &WorkerName,
@@ -449,7 +326,13 @@ impl Coordinator {
     }
 
     /// Records that one of a job's standbys is gone.
-    fn on_standby_lost(&mut self, job: &JobName, process: ProcessId, reason: String, now: Now) {
+    pub(super) fn on_standby_lost(
+        &mut self,
+        job: &JobName,
+        process: ProcessId,
+        reason: String,
+        now: Now,
+    ) {
         let locations = self.state.jobs.get(job).map(|job| &job.standbys);
         if let Some(location) = locations
             .and_then(|locations| locations.get(&process))
@@ -508,7 +391,7 @@ impl Coordinator {
 }
 
 /// Adds a worker's name to a reason that may concern only its machine, such as a missing file.
-fn with_worker(reason: &str, worker: &WorkerName) -> String {
+pub(super) fn with_worker(reason: &str, worker: &WorkerName) -> String {
     format!("{reason} (worker {worker})")
 }
 
