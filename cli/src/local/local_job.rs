@@ -185,49 +185,7 @@ impl LocalJob<'_> {
             is_force_stopped: false,
         };
         let outcome = run.run_to_completion(&mut supervisor, &mut signals).await;
-        if run.is_force_stopped {
-            // After a second stop request, do not wait. The children are killed when this process
-            // exits.
-            return outcome;
-        }
-        if let Some(rendezvous) = self.rendezvous {
-            // Stop remote workers before the coordinators, so that their final reports are
-            // recorded.
-            tokio::select! {
-                () = rendezvous.finish(&outcome) => {}
-                () = signals.wait_for_immediate() => return outcome,
-            }
-        }
-        if let Some(output) = run.output.take() {
-            // Once all workers have exited, the coordinator has every line of rank output.
-            tokio::select! {
-                () = supervisor.shutdown_workers() => output.finish(run.failure).await,
-                () = signals.wait_for_immediate() => return outcome,
-            }
-            if let Some((event, json)) = run.final_event.take() {
-                run.reporter.event(&event, &json);
-            }
-        }
-        tokio::select! {
-            () = supervisor.shutdown() => {}
-            () = signals.wait_for_immediate() => return outcome,
-        }
-        if let Some(cleanup_task) = run.cleanup_task.take() {
-            // The task logs its own errors, and the next run removes any leftovers.
-            tokio::select! {
-                _ = cleanup_task => {}
-                () = signals.wait_for_immediate() => {}
-            }
-        }
-        if let Some(previous) = run
-            .previous
-            .take_if(|_| request.is_fresh && !run.has_completed_step)
-        {
-            previous.restore()?;
-            run.reporter
-                .print_message("no step was completed; restored the previous run");
-        }
-        outcome
+        tear_down(supervisor, run, &mut signals, outcome).await
     }
 
     fn reporter(&self) -> Reporter {
@@ -266,4 +224,55 @@ impl LocalJob<'_> {
         let previous = PreviousRun::load_backup(folder)?;
         Ok((previous_group_size(folder), previous))
     }
+}
+
+/// Stops the children of a run that ended with `outcome`. A second stop request cuts this short.
+async fn tear_down(
+    mut supervisor: Supervisor,
+    mut run: Run<'_>,
+    signals: &mut Signals,
+    outcome: Outcome,
+) -> Outcome {
+    if run.is_force_stopped {
+        // After a second stop request, do not wait. The children are killed when this process
+        // exits.
+        return outcome;
+    }
+    if let Some(rendezvous) = run.rendezvous {
+        // Stop remote workers before the coordinators, so that their final reports are recorded.
+        tokio::select! {
+            () = rendezvous.finish(&outcome) => {}
+            () = signals.wait_for_immediate() => return outcome,
+        }
+    }
+    if let Some(output) = run.output.take() {
+        // Once all workers have exited, the coordinator has every line of rank output.
+        tokio::select! {
+            () = supervisor.shutdown_workers() => output.finish(run.failure).await,
+            () = signals.wait_for_immediate() => return outcome,
+        }
+        if let Some((event, json)) = run.final_event.take() {
+            run.reporter.event(&event, &json);
+        }
+    }
+    tokio::select! {
+        () = supervisor.shutdown() => {}
+        () = signals.wait_for_immediate() => return outcome,
+    }
+    if let Some(cleanup_task) = run.cleanup_task.take() {
+        // The task logs its own errors, and the next run removes any leftovers.
+        tokio::select! {
+            _ = cleanup_task => {}
+            () = signals.wait_for_immediate() => {}
+        }
+    }
+    if let Some(previous) = run
+        .previous
+        .take_if(|_| run.request.is_fresh && !run.has_completed_step)
+    {
+        previous.restore()?;
+        run.reporter
+            .print_message("no step was completed; restored the previous run");
+    }
+    outcome
 }

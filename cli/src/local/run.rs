@@ -166,13 +166,7 @@ impl Run<'_> {
             }
             if inputs.contains_key(ARCHIVE_INPUT) {
                 // The hosts' workers exit with this run.
-                tokio::select! {
-                    () = download_from_hosts(&client, &job) => {}
-                    _ = signals.next() => {
-                        eprint_line("warning: the download of the hosts' outputs was interrupted");
-                        print_location_on_hosts(&job);
-                    }
-                }
+                download_unless_interrupted(&client, &job, signals).await;
             }
             return Ok(self.exit_code(&state));
         }
@@ -470,5 +464,16 @@ impl FollowedJob<'_> {
                 tracing::warn!("{error}");
             }
         });
+    }
+}
+
+/// Downloads the job's outputs from the hosts. If a signal arrives first, prints where they are.
+async fn download_unless_interrupted(client: &Client, job: &str, signals: &mut Signals) {
+    tokio::select! {
+        () = download_from_hosts(client, job) => {}
+        _ = signals.next() => {
+            eprint_line("warning: the download of the hosts' outputs was interrupted");
+            print_location_on_hosts(job);
+        }
     }
 }

@@ -194,93 +194,97 @@ pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
         text += &format!("\nworker {worker} is excluded from the job: {reason}");
     }
     if !job.ranks.is_empty() {
-        let row = |rank: &v1::RankView| {
-            vec![
-                rank.rank.to_string(),
-                worker_with_device(&rank.worker, &rank.device),
-                rank.pid.to_string(),
-                rank.state.clone(),
-                format!("{}..{}", rank.shards_start, rank.shards_end),
-                millis(
-                    rank.shard_us
-                        .saturating_mul(rank.shards_end - rank.shards_start),
-                ),
-                millis(rank.awaited_us),
-            ]
-        };
-        let rows: Vec<Vec<String>> = job.ranks.iter().map(row).collect();
-        text += &format!(
-            "\n\n{}",
-            table(
-                &[
-                    "RANK",
-                    "WORKER",
-                    "PID",
-                    "STATE",
-                    "SHARDS",
-                    "COMPUTE",
-                    "BLOCKING OTHERS"
-                ],
-                &rows
-            )
-        );
+        text += &format!("\n\n{}", rank_table(&job.ranks));
         text.extend(job.ranks.iter().filter_map(straggler_line));
     }
     if let Some(partition) = &job.arrangement {
         text += &format!("\n\n{}", arrangement(partition));
     }
     if !job.standbys.is_empty() {
-        let row = |standby: &v1::StandbyView| {
-            vec![
-                standby.process.to_string(),
-                worker_with_device(&standby.worker, &standby.device),
-                standby.pid.to_string(),
-                standby_state(standby),
-                standby.reason.clone(),
-            ]
-        };
-        let rows: Vec<Vec<String>> = job.standbys.iter().map(row).collect();
-        text += &format!(
-            "\n\n{}",
-            table(&["STANDBY", "WORKER", "PID", "STATE", "REASON"], &rows)
-        );
+        text += &format!("\n\n{}", standby_table(&job.standbys));
     }
     if !job.manifests.is_empty() {
-        let row = |manifest: &v1::Manifest| {
-            let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
-            vec![
-                manifest.step.to_string(),
-                bytes.to_string(),
-                short_hash(&manifest.arena_hash),
-                checkpoint_place(manifest),
-            ]
-        };
-        let rows: Vec<Vec<String>> = job.manifests.iter().map(row).collect();
-        text += &format!(
-            "\n\n{}",
-            table(&["CHECKPOINT", "BYTES", "PARAMS HASH", "FOLDER"], &rows)
-        );
+        text += &format!("\n\n{}", checkpoint_table(&job.manifests));
     }
     if !job.ledger.is_empty() {
-        let row = |entry: &v1::LedgerView| {
-            vec![
-                entry.generation.to_string(),
-                entry.history.to_string(),
-                entry.first_step.to_string(),
-                entry.world_size.to_string(),
-                entry.reason.clone(),
-            ]
-        };
-        let rows: Vec<Vec<String>> = job.ledger.iter().map(row).collect();
-        text += &format!(
-            "\n\n{}",
-            table(
-                &["GENERATION", "HISTORY", "FROM STEP", "RANKS", "REASON"],
-                &rows
-            )
-        );
+        text += &format!("\n\n{}", ledger_table(&job.ledger));
     }
     text
+}
+
+fn rank_table(ranks: &[v1::RankView]) -> String {
+    let row = |rank: &v1::RankView| {
+        vec![
+            rank.rank.to_string(),
+            worker_with_device(&rank.worker, &rank.device),
+            rank.pid.to_string(),
+            rank.state.clone(),
+            format!("{}..{}", rank.shards_start, rank.shards_end),
+            millis(
+                rank.shard_us
+                    .saturating_mul(rank.shards_end - rank.shards_start),
+            ),
+            millis(rank.awaited_us),
+        ]
+    };
+    let rows: Vec<Vec<String>> = ranks.iter().map(row).collect();
+    table(
+        &[
+            "RANK",
+            "WORKER",
+            "PID",
+            "STATE",
+            "SHARDS",
+            "COMPUTE",
+            "BLOCKING OTHERS",
+        ],
+        &rows,
+    )
+}
+
+fn standby_table(standbys: &[v1::StandbyView]) -> String {
+    let row = |standby: &v1::StandbyView| {
+        vec![
+            standby.process.to_string(),
+            worker_with_device(&standby.worker, &standby.device),
+            standby.pid.to_string(),
+            standby_state(standby),
+            standby.reason.clone(),
+        ]
+    };
+    let rows: Vec<Vec<String>> = standbys.iter().map(row).collect();
+    table(&["STANDBY", "WORKER", "PID", "STATE", "REASON"], &rows)
+}
+
+fn checkpoint_table(manifests: &[v1::Manifest]) -> String {
+    let row = |manifest: &v1::Manifest| {
+        let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
+        vec![
+            manifest.step.to_string(),
+            bytes.to_string(),
+            short_hash(&manifest.arena_hash),
+            checkpoint_place(manifest),
+        ]
+    };
+    let rows: Vec<Vec<String>> = manifests.iter().map(row).collect();
+    table(&["CHECKPOINT", "BYTES", "PARAMS HASH", "FOLDER"], &rows)
+}
+
+fn ledger_table(ledger: &[v1::LedgerView]) -> String {
+    let row = |entry: &v1::LedgerView| {
+        vec![
+            entry.generation.to_string(),
+            entry.history.to_string(),
+            entry.first_step.to_string(),
+            entry.world_size.to_string(),
+            entry.reason.clone(),
+        ]
+    };
+    let rows: Vec<Vec<String>> = ledger.iter().map(row).collect();
+    table(
+        &["GENERATION", "HISTORY", "FROM STEP", "RANKS", "REASON"],
+        &rows,
+    )
 }
 
 /// Formats the parallel layout of a partitioned model: the sections (groups of layers) on each

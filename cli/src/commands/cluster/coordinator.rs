@@ -145,69 +145,14 @@ impl Coordinator {
         if self.tree {
             muster_rank::exit_with_tree_root()?;
         }
-        if self.fallback_after_ms < 2 * self.detect_ms {
-            let (fallback_ms, detect_ms) = (self.fallback_after_ms, self.detect_ms);
-            return Err(Failure::bad_input(format!(
-                "--fallback-after-ms {fallback_ms}: expected at least twice --detect-ms {detect_ms}, \
-                 because a machine must miss its heartbeats before it is considered dead"
-            )));
-        }
-        let mut checkpoints = self.checkpoints;
-        if let Some(url) = checkpoints
-            .as_deref()
-            .and_then(Path::to_str)
-            .filter(|text| is_url(text))
-        {
-            let checked = muster_storage::check_location(url);
-            checked.map_err(|error| Failure::bad_input(format!("--checkpoints: {error}")))?;
-            checkpoints = Some(resolve_path(Path::new(""), url));
-        }
-        let ready_json = self.ready_json;
+        let options = self.options().await?;
+        let security = self.security(token)?;
+        let checkpoints = options.checkpoints.clone();
+        let is_single = options.group.peers.len() <= 1 && options.group.join.is_empty();
         let users = if self.open {
             AllowedUsers::All
         } else {
             AllowedUsers::CurrentUser
-        };
-        let peers = peer_map(self.peers)?;
-        let peer_address = self.id.and_then(|id| peers.get(&id).cloned());
-        let stored_address = || muster_coordinator::stored_listen_address(&self.data);
-        let listen = match self.listen.or(peer_address).or_else(stored_address) {
-            Some(address) => startup::resolve_listen_address(&address)
-                .await
-                .map_err(Failure::bad_input)?,
-            None => SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT)),
-        };
-        let preshared = self.preshared_tokens.as_deref().map(PresharedTokens::read);
-        let preshared = preshared.transpose()?;
-        let is_requested = self.secure || token.is_given() || preshared.is_some();
-        let security = Security {
-            is_requested,
-            token: token.read(is_requested && !self.tree)?,
-            preshared: preshared.unwrap_or_default(),
-            allows_plaintext: self.allow_plaintext,
-            certificate_lifetime: self.certificate_lifetime,
-            hosts: std::iter::once(startup::machine_name())
-                .chain(dashboard::host(self.dashboard.as_deref()))
-                .collect(),
-        };
-        let is_single = peers.len() <= 1 && self.join.is_empty();
-        let options = muster_coordinator::Options {
-            data: self.data.clone(),
-            listen,
-            group: muster_coordinator::Group {
-                id: self.id,
-                peers,
-                join: self.join,
-                replaces_addresses: self.moved,
-            },
-            checkpoints: checkpoints.clone(),
-            timeouts: Timeouts {
-                detect_ms: self.detect_ms,
-                gather_ms: self.gather_ms,
-                fallback_after_ms: self.fallback_after_ms,
-            },
-            hooks: self.hook,
-            resolve_job: muster_job::resolver(),
         };
         let dashboard = Dashboard::listen(self.dashboard.as_deref(), self.tree).await?;
         // The announcement lets local commands discover this coordinator without `--coordinator`.
@@ -235,7 +180,7 @@ impl Coordinator {
                 allows_plaintext: self.allow_plaintext,
                 is_supervised: self.tree,
             });
-            let line = match (ready_json, url) {
+            let line = match (self.ready_json, url) {
                 (true, url) => {
                     let (address, pid) = (address.to_string(), std::process::id());
                     serde_json::json!({ "event": "ready", "addr": address, "pid": pid, "dashboard": url }).to_string()
@@ -278,6 +223,70 @@ impl Coordinator {
                 }
                 _ => Failure::bad_input(error_chain(&error)),
             })
+    }
+
+    /// Checks the flags and converts them to the coordinator's options.
+    async fn options(&self) -> Result<muster_coordinator::Options, Failure> {
+        if self.fallback_after_ms < 2 * self.detect_ms {
+            let (fallback_ms, detect_ms) = (self.fallback_after_ms, self.detect_ms);
+            return Err(Failure::bad_input(format!(
+                "--fallback-after-ms {fallback_ms}: expected at least twice --detect-ms {detect_ms}, \
+                 because a machine must miss its heartbeats before it is considered dead"
+            )));
+        }
+        let mut checkpoints = self.checkpoints.clone();
+        if let Some(url) = checkpoints
+            .as_deref()
+            .and_then(Path::to_str)
+            .filter(|text| is_url(text))
+        {
+            let checked = muster_storage::check_location(url);
+            checked.map_err(|error| Failure::bad_input(format!("--checkpoints: {error}")))?;
+            checkpoints = Some(resolve_path(Path::new(""), url));
+        }
+        let peers = peer_map(self.peers.clone())?;
+        let peer_address = self.id.and_then(|id| peers.get(&id).cloned());
+        let stored_address = || muster_coordinator::stored_listen_address(&self.data);
+        let listen = match self.listen.clone().or(peer_address).or_else(stored_address) {
+            Some(address) => startup::resolve_listen_address(&address)
+                .await
+                .map_err(Failure::bad_input)?,
+            None => SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT)),
+        };
+        Ok(muster_coordinator::Options {
+            data: self.data.clone(),
+            listen,
+            group: muster_coordinator::Group {
+                id: self.id,
+                peers,
+                join: self.join.clone(),
+                replaces_addresses: self.moved,
+            },
+            checkpoints,
+            timeouts: Timeouts {
+                detect_ms: self.detect_ms,
+                gather_ms: self.gather_ms,
+                fallback_after_ms: self.fallback_after_ms,
+            },
+            hooks: self.hook.clone(),
+            resolve_job: muster_job::resolver(),
+        })
+    }
+
+    fn security(&self, token: &TokenArguments) -> Result<Security, Failure> {
+        let preshared = self.preshared_tokens.as_deref().map(PresharedTokens::read);
+        let preshared = preshared.transpose()?;
+        let is_requested = self.secure || token.is_given() || preshared.is_some();
+        Ok(Security {
+            is_requested,
+            token: token.read(is_requested && !self.tree)?,
+            preshared: preshared.unwrap_or_default(),
+            allows_plaintext: self.allow_plaintext,
+            certificate_lifetime: self.certificate_lifetime,
+            hosts: std::iter::once(startup::machine_name())
+                .chain(dashboard::host(self.dashboard.as_deref()))
+                .collect(),
+        })
     }
 }
 

@@ -162,39 +162,9 @@ impl DraftOptions<'_> {
         }
         let report = report.into_usable(self.data)?;
         let image = pixel_layout(&report);
-        data += &match image {
-            Some((shape, brightest)) => with_comment(
-                &format!(
-                    "Rows look like images with pixel values from 0 to {brightest}. The \
-                     shape is [channels, height, width]."
-                ),
-                &format!("shape = {shape:?}\nscale = {brightest}"),
-            ),
-            None => with_comment(
-                "Scale each feature to mean 0 and standard deviation 1, so that none dominates.",
-                "standardize = true",
-            ),
-        };
+        data += &scale_settings(image);
         data += &missing_value_setting(&report, image.is_some());
-        let model = match (self.family, image) {
-            (Some(family), _) => format!("family = {family:?}\n"),
-            (None, _) if report.objective == Objective::Unsupervised => with_comment(
-                "An autoencoder, which learns a compact code and scores anomalies.",
-                "family = \"autoencoder\"",
-            ),
-            (None, _) if report.series.is_some() => with_comment(
-                "A recurrent network, which reads the rows of a window in order.",
-                "family = \"gru\"",
-            ),
-            (None, Some(_)) => with_comment(
-                "A convolutional network for images.",
-                "family = \"cnn\"\nchannels = [16, 32]\nhidden = 64",
-            ),
-            (None, None) => with_comment(
-                "A multilayer perceptron for tabular data, with these hidden layer widths.",
-                "family = \"mlp\"\nhidden = [64]",
-            ),
-        };
+        let model = model_settings(self.family, &report, image.is_some());
         Ok((self.render(&report, &model, &data), warnings))
     }
 
@@ -218,6 +188,47 @@ impl DraftOptions<'_> {
             training.lines("data"),
             training.sections()
         )
+    }
+}
+
+/// Returns the lines that choose the model. `family` is the flag's value.
+fn model_settings(family: Option<&str>, report: &Inspection, is_image: bool) -> String {
+    match family {
+        Some(family) => format!("family = {family:?}\n"),
+        None if report.objective == Objective::Unsupervised => with_comment(
+            "An autoencoder, which learns a compact code and scores anomalies.",
+            "family = \"autoencoder\"",
+        ),
+        None if report.series.is_some() => with_comment(
+            "A recurrent network, which reads the rows of a window in order.",
+            "family = \"gru\"",
+        ),
+        None if is_image => with_comment(
+            "A convolutional network for images.",
+            "family = \"cnn\"\nchannels = [16, 32]\nhidden = 64",
+        ),
+        None => with_comment(
+            "A multilayer perceptron for tabular data, with these hidden layer widths.",
+            "family = \"mlp\"\nhidden = [64]",
+        ),
+    }
+}
+
+/// Returns the lines that scale the features. `image` is the shape and the highest pixel value, if
+/// the rows are images.
+fn scale_settings(image: Option<([usize; 3], u8)>) -> String {
+    match image {
+        Some((shape, brightest)) => with_comment(
+            &format!(
+                "Rows look like images with pixel values from 0 to {brightest}. The \
+                 shape is [channels, height, width]."
+            ),
+            &format!("shape = {shape:?}\nscale = {brightest}"),
+        ),
+        None => with_comment(
+            "Scale each feature to mean 0 and standard deviation 1, so that none dominates.",
+            "standardize = true",
+        ),
     }
 }
 
