@@ -2,7 +2,9 @@
 //! for the listed registries.
 //!
 //! A file imports another if its non-test code refers to an item that the other file defines.
-//! Re-exports are resolved to the defining file, and `mod` declarations do not count.
+//! Re-exports are resolved to the defining file, and `mod` declarations do not count. In a crate
+//! with a registry, the re-exporting file counts too. Otherwise shared code could import an item
+//! from one of the registry's members, and tie everything that they use into one cycle.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
@@ -20,6 +22,13 @@ const REGISTRIES: [&str; 1] = ["ml/data/src/formats.rs"];
 
 /// A path such as `crate::plan::Wait`, or a module's position in its crate.
 type Segments = Vec<String>;
+
+/// Whether using an item also imports the files that re-export it along the way.
+#[derive(Clone, Copy)]
+enum Reexports {
+    Counted,
+    Skipped,
+}
 
 #[derive(Default)]
 struct Module {
@@ -125,9 +134,13 @@ impl Crate {
         Self(modules)
     }
 
-    /// Returns the module that defines the item at `path`, or `None` if the path is a module or
-    /// leaves the crate.
-    fn resolve(&self, from: &[String], path: &[String]) -> Option<Segments> {
+    fn has_file(&self, file: &str) -> bool {
+        self.0.values().any(|module| module.file.ends_with(file))
+    }
+
+    /// Returns the module that defines the item at `path`, followed by the modules that re-export
+    /// it along the way. Returns `None` if the path is a module or leaves the crate.
+    fn resolve(&self, from: &[String], path: &[String]) -> Option<Vec<Segments>> {
         let mut module_path = from.to_vec();
         for (index, segment) in path.iter().enumerate() {
             let child = [&module_path[..], std::slice::from_ref(segment)].concat();
@@ -138,22 +151,32 @@ impl Crate {
                 ("self", _) => {}
                 _ if self.0.contains_key(&child) => module_path = child,
                 (_, Some(alias)) if alias[0] != *segment => {
-                    return self.resolve(&module_path, &[alias, &path[index + 1..]].concat());
+                    let target = [alias, &path[index + 1..]].concat();
+                    let mut modules = self.resolve(&module_path, &target)?;
+                    modules.push(module_path);
+                    return Some(modules);
                 }
-                _ => return (index > 0).then_some(module_path),
+                _ => return (index > 0).then(|| vec![module_path]),
             }
         }
         None
     }
 
     /// Returns the sets of files that all import each other, directly or indirectly.
-    fn cycles(&self) -> BTreeSet<Vec<&Path>> {
+    fn cycles(&self, reexports: Reexports) -> BTreeSet<Vec<&Path>> {
         let imports = |(from, module): (&Segments, &Module)| {
-            let targets = module
+            let mut targets = BTreeSet::new();
+            for modules in module
                 .paths
                 .iter()
-                .filter_map(|path| self.resolve(from, path));
-            (from.clone(), targets.collect::<BTreeSet<_>>())
+                .filter_map(|path| self.resolve(from, path))
+            {
+                match reexports {
+                    Reexports::Counted => targets.extend(modules),
+                    Reexports::Skipped => targets.extend(modules.into_iter().take(1)),
+                }
+            }
+            (from.clone(), targets)
         };
         let mut reach: BTreeMap<_, _> = self.0.iter().map(imports).collect();
         // Warshall's transitive closure.
@@ -189,7 +212,12 @@ fn import_cycles_are_small() {
     let targets = packages.iter().flat_map(|package| &package.targets);
     let mut large = Vec::new();
     for target in targets.filter(|target| target.is_lib() || target.is_bin()) {
-        for files in Crate::read(target.src_path.as_std_path()).cycles() {
+        let modules = Crate::read(target.src_path.as_std_path());
+        let reexports = match REGISTRIES.iter().any(|registry| modules.has_file(registry)) {
+            true => Reexports::Counted,
+            false => Reexports::Skipped,
+        };
+        for files in modules.cycles(reexports) {
             let is_registry = |registry: &&str| {
                 // The cycle may contain only the registry and its direct submodules.
                 let members = Path::new(registry).with_extension("");
@@ -226,5 +254,22 @@ fn cycle_through_a_reexport_is_found() {
     }
     let expected = ["a.rs", "b.rs"].map(|name| folder.path().join(name));
     let found = Crate::read(&folder.path().join("lib.rs"));
-    assert_eq!(Vec::from_iter(found.cycles()), [expected]);
+    assert_eq!(Vec::from_iter(found.cycles(Reexports::Skipped)), [expected]);
+}
+
+#[test]
+fn reexporting_file_is_in_a_cycle_only_if_reexports_are_counted() {
+    let folder = tempfile::tempdir().unwrap();
+    for (name, text) in [
+        ("lib.rs", "mod a; mod b; mod c;"),
+        ("a.rs", "pub struct A(crate::b::C);"),
+        ("b.rs", "pub use crate::c::C; pub struct B(crate::a::A);"),
+        ("c.rs", "pub struct C;"),
+    ] {
+        std::fs::write(folder.path().join(name), text).unwrap();
+    }
+    let expected = ["a.rs", "b.rs"].map(|name| folder.path().join(name));
+    let found = Crate::read(&folder.path().join("lib.rs"));
+    assert_eq!(Vec::from_iter(found.cycles(Reexports::Counted)), [expected]);
+    assert!(found.cycles(Reexports::Skipped).is_empty());
 }

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::formats::csv::Preprocessing;
 use crate::objective::Objective;
+use crate::preprocessing::Preprocessing;
 use crate::series::Series;
 use crate::table::TableStats;
 

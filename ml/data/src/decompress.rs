@@ -2,9 +2,7 @@
 //! file's first bytes, not from its name.
 
 use std::fs::File;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{self, BufRead, BufReader, Read, Seek as _, SeekFrom};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -16,7 +14,6 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use zip::CompressionMethod;
 
 use crate::error::DataError;
-use crate::formats::images::Listing;
 
 /// The read buffer size in bytes.
 const BUFFER_BYTES: usize = 1 << 18;
@@ -33,7 +30,7 @@ pub fn set_progress_listener(listener: ProgressListener) {
 }
 
 /// A file reader that reports its progress to the listener.
-struct ProgressReader {
+pub(crate) struct ProgressReader {
     file: File,
     path: PathBuf,
     bytes_read: u64,
@@ -44,7 +41,7 @@ impl ProgressReader {
     /// The number of bytes between two progress reports.
     const REPORT_BYTES: u64 = 1 << 24;
 
-    fn open(path: &Path) -> Result<Self, DataError> {
+    pub(crate) fn open(path: &Path) -> Result<Self, DataError> {
         let file = open_file(path)?;
         let metadata = file
             .metadata()
@@ -93,45 +90,6 @@ fn open_file(path: &Path) -> Result<File, DataError> {
         return Err(DataError::unsuitable(path, problem));
     }
     File::open(path).map_err(io_error)
-}
-
-/// The inode, size and modification time of a file, used to detect modification. The stamp of a
-/// folder combines those of its images.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct FileStamp(u64, u64, i64, i64);
-
-impl FileStamp {
-    pub(crate) fn read(path: &Path) -> Result<Self, DataError> {
-        let metadata = std::fs::metadata(path).map_err(|error| DataError::io(path, error))?;
-        if metadata.is_dir() {
-            let mut hasher = DefaultHasher::new();
-            for image in Listing::read(path)?.paths() {
-                (Self::read(&image)?, image).hash(&mut hasher);
-            }
-            return Ok(Self(hasher.finish(), 0, 0, 0));
-        }
-        Ok(Self(
-            metadata.ino(),
-            metadata.len(),
-            metadata.mtime(),
-            metadata.mtime_nsec(),
-        ))
-    }
-}
-
-/// Computes the BLAKE3 digest of a file as stored on disk, in hex. A job's spec records this
-/// digest. The digest of a folder covers the relative paths and contents of its images.
-///
-/// # Errors
-/// Returns an error if the file cannot be read.
-pub fn digest_file(path: &Path) -> Result<String, DataError> {
-    if path.is_dir() {
-        return Listing::read(path)?.digest();
-    }
-    let mut hasher = blake3::Hasher::new();
-    let read = hasher.update_reader(ProgressReader::open(path)?);
-    read.map_err(|error| DataError::io(path, error))?;
-    Ok(hasher.finalize().to_hex().to_string())
 }
 
 /// A stream of a file's decompressed contents.

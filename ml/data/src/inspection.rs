@@ -9,7 +9,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use crate::cache::Cache;
-use crate::decompress::digest_file;
+use crate::digest::digest_file;
 use crate::encoding::detect_encoding;
 use crate::error::DataError;
 use crate::formats::{DataHints, FORMATS, Format, images};

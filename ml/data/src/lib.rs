@@ -5,14 +5,14 @@
 //!    [`Objective`]: the kind of target that samples have.
 //! 2. [`formats`]: the supported data formats, one module each.
 //! 3. [`inspection`]: inspects a file once before a job starts. `head` reads the file's first
-//!    bytes, and `findings` defines the results.
+//!    bytes, and `findings` defines the results. `digest` detects later changes to the file.
 //! 4. [`samples`]: the samples that ranks read from the [`cache`], with their `holdout` (validation
 //!    set). [`Series`]: windows over a time series.
 //! 5. [`permutation`]: the sample order, generated with [`philox`].
-//! 6. Code shared by formats: `conversion` (input and result of writing samples), [`table`]
-//!    (statistics over converted rows), `settings` (serialized parse settings), `encoding` (text
-//!    decoding and lines), `decompress`, `file_type` (detection of unsupported files)
-//!    and `humanize`.
+//! 6. Code shared by formats, which imports none of them: `conversion` (input and result of writing
+//!    samples), [`table`] (statistics over converted rows), `preprocessing` (from fields to
+//!    features), `settings` (serialized parse settings), `encoding` (text decoding and lines),
+//!    `decompress`, `file_type` (detection of unsupported files) and `humanize`.
 //! 7. [`SampleReader`]: streams new data as inputs to a trained model.
 //! 8. `csv_output`: quoting for the CSV files that other crates write.
 //!
@@ -29,6 +29,7 @@ pub mod cache;
 mod conversion;
 mod csv_output;
 mod decompress;
+mod digest;
 mod encoding;
 mod error;
 mod file_type;
@@ -42,6 +43,7 @@ pub mod inspection;
 mod objective;
 pub mod permutation;
 pub mod philox;
+mod preprocessing;
 mod reader;
 pub mod samples;
 mod series;
@@ -52,12 +54,13 @@ pub mod table;
 mod testing;
 
 pub use csv_output::CsvQuoter;
-pub use decompress::{ProgressListener, digest_file, set_progress_listener};
+pub use decompress::{ProgressListener, set_progress_listener};
+pub use digest::digest_file;
 pub use encoding::decode_text;
 pub use error::{DataError, quoted_list};
 pub use formats::{DataHints, FORMATS, Format};
 pub use objective::{MAX_TARGETS, Objective};
-pub use reader::{Input, SampleReader};
+pub use reader::{Input, Row, SampleReader};
 pub use samples::{Samples, check_file};
 pub use series::{MAX_WINDOW, Series};
 pub use spec::DataSpec;

@@ -1,7 +1,6 @@
 //! [`SampleReader`], the interface for streaming new data as inputs to a trained model.
 
 use crate::error::DataError;
-use crate::formats::csv::Row;
 
 /// A stream of model inputs: table rows, windows over a time series, or images.
 ///
@@ -55,6 +54,17 @@ pub trait SampleReader {
     /// Returns `(factor, offset)` for each feature, such that `feature * factor + offset` is in the
     /// units of the data.
     fn feature_units(&self) -> Vec<(f64, f64)>;
+}
+
+/// The outcome of reading a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Row {
+    /// The row's features were appended.
+    Read,
+    /// The row has no features, because it is empty or because the model drops rows with missing
+    /// values. Training skipped such rows too. In a time series, the rows before the first complete
+    /// window have no features either.
+    Dropped,
 }
 
 /// One input of a model: a column, or a region of an image.

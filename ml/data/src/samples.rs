@@ -16,13 +16,12 @@ use std::sync::Arc;
 
 use crate::cache::{Cache, Entry};
 use crate::conversion::{Conversion, Metadata};
-use crate::decompress::FileStamp;
-use crate::digest_file;
+use crate::digest::{FileStamp, digest_file};
 use crate::error::{DataError, MapWriteError};
-use crate::formats::csv::Preprocessing;
 use crate::formats::images;
 use crate::holdout::Holdout;
 use crate::objective::Objective;
+use crate::preprocessing::Preprocessing;
 use crate::spec::DataSpec;
 use crate::table::TableStats;
 

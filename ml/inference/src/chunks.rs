@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use muster_data::formats::csv::Row;
+use muster_data::Row;
 use muster_data::{DataError, SampleReader};
 use muster_trainer::trainer::SAMPLES_PER_EVAL_CHUNK;
 use muster_trainer::{Batch, Dataset, Inputs};

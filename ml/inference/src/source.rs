@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use muster_data::formats::csv::{Row, count_dropped_rows};
-use muster_data::{DataError, DataHints, DataSpec, SampleReader, digest_file, inspection};
+use muster_data::formats::csv::count_dropped_rows;
+use muster_data::{DataError, DataHints, DataSpec, Row, SampleReader, digest_file, inspection};
 use muster_trainer::{Dataset, LearnerError};
 
 use crate::chunks::{self, Chunk};

@@ -3,6 +3,7 @@
 use std::io::Write as _;
 
 use super::*;
+use crate::digest::digest_file;
 
 const TEXT: &[u8] = b"a,b\n1,2\n";
 

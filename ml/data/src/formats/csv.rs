@@ -3,18 +3,18 @@
 //! `inspect` detects the table's dialect and column types, and records them as parse settings
 //! (`settings`). `write` converts `rows` to samples using only those settings. Both split rows with
 //! `records`, and parse fields with `cell`, `decimals` and `names`. A trained model stores its
-//! `preprocessing`, which `inference_rows` applies to new tables at inference time. `time` checks
-//! the order of a time series.
+//! [`Preprocessing`], which `inference_rows` applies to new tables at inference time, and
+//! `fine_tuning` to a job that starts from the model. `time` checks the order of a time series.
 //!
 //! A *hint* is an optional job key that guides the inspection, such as `data.label`.
 
 mod cell;
 mod decimals;
+mod fine_tuning;
 mod inference_rows;
 mod inspect;
 mod names;
 mod options;
-mod preprocessing;
 mod records;
 mod rows;
 mod settings;
@@ -30,12 +30,12 @@ use crate::objective::{MAX_TARGETS, Objective};
 use crate::series::MAX_WINDOW;
 
 pub use self::cell::{is_missing, parse_unambiguous_number};
+pub use self::inference_rows::InferenceRows;
 pub use self::inference_rows::windows::open_samples;
-pub use self::inference_rows::{InferenceRows, Row};
 pub use self::inspect::is_single_column;
-pub use self::options::{Label, MissingValues, ParserVersion};
-pub use self::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, Preprocessing};
+pub use self::options::{Label, ParserVersion};
 pub use self::write::count_dropped_rows;
+pub use crate::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, MissingValues, Preprocessing};
 
 /// The registry entry for this format.
 pub static FORMAT: Format = Format {

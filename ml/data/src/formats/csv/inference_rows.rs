@@ -12,14 +12,14 @@ use self::positions::{OpenTable, Positions};
 use super::cell::{Cell, may_be_thousands, parse_cell, parse_number};
 use super::decimals::DecimalSeparators;
 use super::names::NameIndex;
-use super::options::MissingValues;
-use super::preprocessing::{Field, Preprocessing};
 use super::records::{Record, Records};
 use super::settings::Separator;
 use super::time::BLANK_LINE_PROBLEM;
 use crate::error::{DataError, quoted, quoted_list};
 use crate::humanize::format_count;
 use crate::objective::Objective;
+use crate::preprocessing::{Field, MissingValues, Preprocessing};
+use crate::reader::Row;
 use crate::table::preprocess_feature;
 
 /// A reader that converts table rows to model inputs.
@@ -43,17 +43,6 @@ pub struct InferenceRows<'a> {
     num_empty: u64,
     /// The number of blank lines that precede a row.
     num_blank: u64,
-}
-
-/// The outcome of reading a row.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Row {
-    /// The row's features were appended.
-    Read,
-    /// The row has no features, because it is empty or because the model drops rows with missing
-    /// values. Training skipped such rows too. In a time series, the rows before the first complete
-    /// window have no features either.
-    Dropped,
 }
 
 /// Returns the index of a class or category, or `None` for a missing value.

@@ -26,7 +26,7 @@ use self::problems::{feature_count_problem, feature_problem, label_problem, widt
 use self::series::Timeline;
 use self::task::{Evidence, Task};
 use super::cell::parse_any_number;
-use super::options::{MissingValues, Options, ParserVersion};
+use super::options::{Options, ParserVersion};
 use super::records::MAX_FIELDS;
 use super::settings::{MAX_SETTINGS_BYTES, ParseSettings};
 use super::write::count_rows;
@@ -37,6 +37,7 @@ use crate::findings::Inspection;
 use crate::head::FileHead;
 use crate::humanize::format_count;
 use crate::objective::Objective;
+use crate::preprocessing::MissingValues;
 
 /// Whether a file is a single column of numbers. Format detection reports such a file as text, but
 /// it can also be read as a time series.

@@ -1,8 +1,9 @@
 //! The job settings that guide the inspection of a table.
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::objective::Objective;
+use crate::preprocessing::MissingValues;
 
 /// The optional settings that apply to a table. See [`crate::DataHints`] for the fields.
 #[derive(Default)]
@@ -92,16 +93,4 @@ pub enum Label {
     Number(usize),
     /// The column with this name.
     Name(String),
-}
-
-/// The handling of missing values.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum MissingValues {
-    /// Uses the feature's mean over the training set.
-    Mean,
-    /// Uses this constant.
-    Value(f64),
-    /// Drops rows that have any missing value.
-    Drop,
 }

@@ -5,8 +5,6 @@ use std::path::Path;
 
 use super::cell::{Cell, parse_cell};
 use super::names::NameIndex;
-use super::options::MissingValues;
-use super::preprocessing::{Field, Preprocessing};
 use super::records::{Record, Records};
 use super::settings::{ParseSettings, Separator};
 use crate::conversion::Conversion;
@@ -14,6 +12,7 @@ use crate::decompress;
 use crate::encoding::{self, Lines, TextDecoder};
 use crate::error::{DataError, quoted};
 use crate::objective::Objective;
+use crate::preprocessing::{Field, MissingValues, Preprocessing};
 
 /// Opens a table and skips to its first row.
 pub(super) fn open_records(path: &Path, settings: &ParseSettings) -> Result<Records, DataError> {

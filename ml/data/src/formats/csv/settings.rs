@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::options::MissingValues;
+use crate::preprocessing::MissingValues;
 use crate::series::Series;
 
 /// The maximum length of `data.reading` in bytes. This is half of the 1 MiB limit on a job file,

@@ -7,8 +7,6 @@ use std::io::{BufWriter, Write as _};
 use std::path::Path;
 
 use super::inspect::dialect;
-use super::options::MissingValues;
-use super::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, Preprocessing};
 use super::records::{MAX_FIELDS, Record};
 use super::rows::{RowReader, open_records};
 use super::settings::ParseSettings;
@@ -17,6 +15,7 @@ use crate::encoding;
 use crate::error::{DataError, MapWriteError};
 use crate::holdout::Holdout;
 use crate::objective::Objective;
+use crate::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, MissingValues, Preprocessing};
 use crate::table::{RowFile, TableStats};
 
 /// Writes the samples of a table to `out`.

@@ -8,8 +8,7 @@ use super::listing::{Listing, display_name, top_folder};
 use super::parallel;
 use super::preprocessing::{ImagePreprocessing, PIXEL_SCALE, append_features};
 use crate::error::{DataError, quoted, quoted_list};
-use crate::formats::csv::Row;
-use crate::reader::{Input, SampleReader};
+use crate::reader::{Input, Row, SampleReader};
 
 /// The columns of a sample: its direct subfolder of the root, and its relative path.
 const COLUMNS: [&str; 2] = ["folder", "file"];

@@ -10,12 +10,12 @@ use crate::formats::csv::cell::{Cell, fold_case, normalize_nfc, parse_cell, pars
 use crate::formats::csv::inspect::dialect::{self, MAX_COLUMNS};
 use crate::formats::csv::inspect::unsupported;
 use crate::formats::csv::names::NameIndex;
-use crate::formats::csv::preprocessing::{Field, Preprocessing};
 use crate::formats::csv::records::{Record, Records};
 use crate::formats::csv::rows::open_records;
 use crate::formats::csv::settings::{ParseSettings, Separator};
 use crate::humanize::format_count;
 use crate::objective::Objective;
+use crate::preprocessing::{Field, Preprocessing};
 
 /// The number of leading rows searched for a header.
 const MAX_HEADER_SEARCH_ROWS: usize = 20;

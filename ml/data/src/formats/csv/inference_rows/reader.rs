@@ -1,10 +1,10 @@
 //! Implements [`SampleReader`] for tables.
 
-use super::{InferenceRows, Row};
+use super::InferenceRows;
 use crate::error::DataError;
 use crate::formats::csv::inspect::label::find_column;
 use crate::objective::Objective;
-use crate::reader::{Input, SampleReader};
+use crate::reader::{Input, Row, SampleReader};
 
 impl SampleReader for InferenceRows<'_> {
     fn read(&mut self, features: &mut Vec<f32>) -> Result<Option<Row>, DataError> {

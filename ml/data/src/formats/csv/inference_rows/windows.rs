@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 use std::path::Path;
 
-use super::{InferenceRows, Row};
+use super::InferenceRows;
 use crate::error::DataError;
-use crate::formats::csv::preprocessing::Preprocessing;
 use crate::formats::csv::time::{
     SUBDIVISION_NAMES, TIME_NAMES, TimeOrder, WEAK_TIME_NAMES, invalid_time_problem, is_date,
 };
 use crate::humanize::format_count;
-use crate::reader::{Input, SampleReader};
+use crate::preprocessing::Preprocessing;
+use crate::reader::{Input, Row, SampleReader};
 use crate::series::Series;
 
 /// Opens a table as inputs to a model: its rows, or windows over them for a forecasting model.

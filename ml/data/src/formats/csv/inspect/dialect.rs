@@ -11,10 +11,10 @@ use crate::decompress;
 use crate::encoding::{Lines, TextDecoder};
 use crate::error::{DataError, quoted};
 use crate::formats::csv::cell::{Cell, normalize_nfc, parse_cell};
-use crate::formats::csv::preprocessing::MAX_PREPROCESSED_FEATURES;
 use crate::formats::csv::records::{Record, Records, text_error};
 use crate::formats::csv::settings::Separator;
 use crate::humanize::format_integer;
+use crate::preprocessing::MAX_PREPROCESSED_FEATURES;
 
 /// Limits on the file prefix used to detect the dialect.
 const MAX_LINES: usize = 1000;

@@ -9,8 +9,9 @@ use super::label::find_column;
 use super::problems::{feature_problem, is_index};
 use super::task::{Evidence, Task};
 use crate::error::DataError;
-use crate::formats::csv::options::{MissingValues, Options};
+use crate::formats::csv::options::Options;
 use crate::objective::Objective;
+use crate::preprocessing::MissingValues;
 
 /// The feature columns of a table.
 pub(super) struct Selection {

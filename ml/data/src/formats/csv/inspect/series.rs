@@ -6,7 +6,7 @@ use super::columns::{MAX_DISTINCT_STRINGS, Table};
 use super::dialect::Dialect;
 use super::problems::is_index;
 use crate::error::DataError;
-use crate::formats::csv::options::{MissingValues, Options};
+use crate::formats::csv::options::Options;
 use crate::formats::csv::records::Record;
 use crate::formats::csv::rows::open_records;
 use crate::formats::csv::settings::ParseSettings;
@@ -15,6 +15,7 @@ use crate::formats::csv::time::{
     invalid_time_problem, is_date,
 };
 use crate::humanize::{format_count, format_integer};
+use crate::preprocessing::MissingValues;
 use crate::series::Series;
 
 /// A shorter table with several features is not detected as a series.

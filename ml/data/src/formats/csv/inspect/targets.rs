@@ -7,9 +7,10 @@ use super::header::LABEL_NAMES;
 use super::label::find_column;
 use super::series::find_time_column;
 use crate::error::quoted;
-use crate::formats::csv::options::{MissingValues, Options};
+use crate::formats::csv::options::Options;
 use crate::formats::csv::settings::Separator;
 use crate::humanize::format_rounded;
+use crate::preprocessing::MissingValues;
 
 /// Common names for a quantity that is predicted, most reliable first.
 const TARGET_NAMES: [&str; 12] = [

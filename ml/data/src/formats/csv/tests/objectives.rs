@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cache::Cache;
-use crate::{DataSpec, Samples, digest_file};
+use crate::{DataSpec, Row, Samples, digest_file};
 
 pub(super) fn allowing(objectives: &[Objective]) -> DataHints {
     DataHints {

@@ -1,0 +1,48 @@
+//! Digests and modification stamps, which detect changes to a data file or an image folder.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use crate::decompress::ProgressReader;
+use crate::error::DataError;
+use crate::formats::images::Listing;
+
+/// The inode, size and modification time of a file, used to detect modification. The stamp of a
+/// folder combines those of its images.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct FileStamp(u64, u64, i64, i64);
+
+impl FileStamp {
+    pub(crate) fn read(path: &Path) -> Result<Self, DataError> {
+        let metadata = std::fs::metadata(path).map_err(|error| DataError::io(path, error))?;
+        if metadata.is_dir() {
+            let mut hasher = DefaultHasher::new();
+            for image in Listing::read(path)?.paths() {
+                (Self::read(&image)?, image).hash(&mut hasher);
+            }
+            return Ok(Self(hasher.finish(), 0, 0, 0));
+        }
+        Ok(Self(
+            metadata.ino(),
+            metadata.len(),
+            metadata.mtime(),
+            metadata.mtime_nsec(),
+        ))
+    }
+}
+
+/// Computes the BLAKE3 digest of a file as stored on disk, in hex. A job's spec records this
+/// digest. The digest of a folder covers the relative paths and contents of its images.
+///
+/// # Errors
+/// Returns an error if the file cannot be read.
+pub fn digest_file(path: &Path) -> Result<String, DataError> {
+    if path.is_dir() {
+        return Listing::read(path)?.digest();
+    }
+    let mut hasher = blake3::Hasher::new();
+    let read = hasher.update_reader(ProgressReader::open(path)?);
+    read.map_err(|error| DataError::io(path, error))?;
+    Ok(hasher.finalize().to_hex().to_string())
+}

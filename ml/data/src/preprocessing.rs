@@ -1,0 +1,159 @@
+//! The preprocessing that turns table rows into model inputs. A model stores it so that new rows
+//! are processed identically.
+
+use std::collections::HashSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::quoted;
+use crate::objective::Objective;
+use crate::series::Series;
+
+/// The maximum feature count for which preprocessing is stored, because a model file's header has
+/// limited size.
+pub const MAX_PREPROCESSED_FEATURES: usize = 1 << 18;
+
+/// The conversion of fields to features: `(number / scale - mean) / deviation`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Preprocessing {
+    /// The feature columns, in feature order.
+    pub columns: Vec<Field>,
+    /// The objective of the model.
+    #[serde(default, skip_serializing_if = "is_classification")]
+    pub objective: Objective,
+    /// The class column, or the label column that unsupervised learning left out.
+    pub label: Option<Field>,
+    /// The regression targets, in output order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub targets: Vec<Field>,
+    /// The windows, if the rows form a time series.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub series: Option<Series>,
+    /// The time column of a series.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<Field>,
+    /// The number of columns in the table, including unused ones.
+    pub width: usize,
+    /// The divisor applied to numbers.
+    pub scale: f64,
+    /// The handling of missing values.
+    pub missing: Option<MissingValues>,
+    /// The mean of each feature. Empty if no means were needed.
+    pub means: Vec<f64>,
+    /// The standard deviation of each feature. Empty if features are not standardized, in which
+    /// case the mean is not subtracted either.
+    pub deviations: Vec<f64>,
+}
+
+fn is_classification(objective: &Objective) -> bool {
+    *objective == Objective::Classification
+}
+
+/// A column of the table that a model was trained on.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Field {
+    /// The name in the header. Empty if there is no header.
+    pub name: String,
+    /// The 0-based column index.
+    #[serde(rename = "place")]
+    pub index: usize,
+    /// The categories, each of which is a one-hot feature. Empty for a numeric column.
+    #[serde(rename = "texts")]
+    pub categories: Vec<String>,
+    /// A number that is subtracted from both the values and their mean before they are rounded to
+    /// f32. It affects only the precision of the result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offset: Option<f64>,
+}
+
+/// The handling of missing values.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MissingValues {
+    /// Uses the feature's mean over the training set.
+    Mean,
+    /// Uses this constant.
+    Value(f64),
+    /// Drops rows that have any missing value.
+    Drop,
+}
+
+impl Field {
+    /// Returns the feature for a number, before standardization.
+    pub(crate) fn feature(&self, value: f64, scale: f64) -> f32 {
+        ((value - self.offset.unwrap_or(0.0)) / scale) as f32
+    }
+
+    pub(crate) fn display_name(&self) -> String {
+        match self.name.as_str() {
+            "" => format!("column {}", self.index.saturating_add(1)),
+            name => quoted(name),
+        }
+    }
+}
+
+impl Preprocessing {
+    /// Returns the number of features per row.
+    #[must_use]
+    pub fn num_features(&self) -> usize {
+        self.columns
+            .iter()
+            .map(|column| column.categories.len().max(1))
+            .sum()
+    }
+
+    /// Returns the label column or the target columns.
+    pub(crate) fn label_fields(&self) -> impl Iterator<Item = &Field> {
+        self.label.iter().chain(&self.targets)
+    }
+
+    /// Returns the scaled offset of each feature.
+    pub(crate) fn offsets(&self) -> impl Iterator<Item = f64> {
+        self.columns.iter().flat_map(|column| {
+            let offset = column.offset.map_or(0.0, |offset| offset / self.scale);
+            std::iter::repeat_n(offset, column.categories.len().max(1))
+        })
+    }
+
+    /// Returns the means of the values that [`Field::feature`] produces.
+    pub(crate) fn centered_means(&self) -> Vec<f64> {
+        let means = self.means.iter().zip(self.offsets());
+        means.map(|(mean, offset)| mean - offset).collect()
+    }
+
+    /// Whether the struct's fields are consistent. It is loaded from a file, so it must be checked.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        let is_feature = |label: &Field| {
+            self.columns
+                .iter()
+                .any(|column| column.index == label.index)
+        };
+        let mut fields = self
+            .columns
+            .iter()
+            .chain(self.label_fields())
+            .chain(&self.time);
+        let has_labels = match self.objective {
+            Objective::Classification => self.label.is_some() && self.targets.is_empty(),
+            Objective::Regression => self.label.is_none() && !self.targets.is_empty(),
+            Objective::Unsupervised => self.targets.is_empty(),
+        };
+        [0, self.num_features()].contains(&self.means.len())
+            && [0, self.means.len()].contains(&self.deviations.len())
+            && has_labels
+            && fields.all(|field| field.index < self.width)
+            && self.series.is_none_or(Series::is_valid)
+            && self
+                .label_fields()
+                .all(|label| is_feature(label) == self.series.is_some())
+    }
+
+    /// Whether every column has a unique name.
+    pub(crate) fn has_names(&self) -> bool {
+        let mut seen = HashSet::new();
+        self.columns
+            .iter()
+            .all(|column| !column.name.is_empty() && seen.insert(&column.name))
+    }
+}
