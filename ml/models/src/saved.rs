@@ -50,26 +50,7 @@ impl MatchedTensors {
         renames: &[(String, String)],
         optional: &[String],
     ) -> Result<Self, SavedError> {
-        let mut tensors: BTreeMap<_, _> = saved
-            .tensors
-            .iter()
-            .map(|(name, tensor)| (apply_renames(name, renames), tensor.clone()))
-            .collect();
-        let layer_exists = |pair: &(String, String)| {
-            saved.tensors.keys().any(|name| {
-                strip_layer_prefix(&apply_renames(name, &[]), &pair.0)
-                    .or(strip_layer_prefix(name, &pair.0))
-                    .is_some()
-            })
-        };
-        if !renames.iter().all(layer_exists) || tensors.len() < saved.tensors.len() {
-            let names: Vec<String> = saved.tensors.keys().cloned().collect();
-            return Err(saved.error(format!(
-                "model.rename refers to a layer that does not exist, or maps two layers to \
-                 the same name; the file has {}",
-                quoted_list(&names)
-            )));
-        }
+        let mut tensors = renamed_tensors(saved, renames)?;
         let expected = layout.entries().iter().map(|entry| match saved.is_pytorch {
             true => (entry, family.in_pytorch(entry)),
             false => (
@@ -82,19 +63,7 @@ impl MatchedTensors {
             ),
         });
         let expected: Vec<_> = expected.collect();
-        // The published GPT-2 weights are `[inputs, outputs]` like Muster's, so they must not be
-        // transposed. Detect this from the non-square matrices.
-        let non_square = expected.iter().filter(|(entry, stored_as)| {
-            stored_as.is_transposed && entry.shape[0] != entry.shape[1]
-        });
-        let shapes_match: Vec<bool> = non_square
-            .map(|(entry, stored_as)| {
-                tensors
-                    .get(&stored_as.name)
-                    .is_some_and(|tensor| tensor.shape == entry.shape)
-            })
-            .collect();
-        let is_muster_order = shapes_match.len() > 2 && !shapes_match.contains(&false);
+        let is_muster_order = has_muster_order(&tensors, &expected);
         let (mut sources, mut missing) = (BTreeMap::new(), Vec::new());
         for (entry, stored_as) in expected {
             let is_transposed = stored_as.is_transposed && !is_muster_order;
@@ -217,6 +186,53 @@ pub fn for_pytorch(
 pub(crate) fn strip_layer_prefix<'a>(name: &'a str, layer: &str) -> Option<&'a str> {
     name.strip_prefix(layer)
         .filter(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// Returns the tensors of a model file, keyed by their names after `renames`.
+fn renamed_tensors(
+    saved: &SavedModel,
+    renames: &[(String, String)],
+) -> Result<BTreeMap<String, StoredTensor>, SavedError> {
+    let tensors: BTreeMap<_, _> = saved
+        .tensors
+        .iter()
+        .map(|(name, tensor)| (apply_renames(name, renames), tensor.clone()))
+        .collect();
+    let layer_exists = |pair: &(String, String)| {
+        saved.tensors.keys().any(|name| {
+            strip_layer_prefix(&apply_renames(name, &[]), &pair.0)
+                .or(strip_layer_prefix(name, &pair.0))
+                .is_some()
+        })
+    };
+    if !renames.iter().all(layer_exists) || tensors.len() < saved.tensors.len() {
+        let names: Vec<String> = saved.tensors.keys().cloned().collect();
+        return Err(saved.error(format!(
+            "model.rename refers to a layer that does not exist, or maps two layers to \
+             the same name; the file has {}",
+            quoted_list(&names)
+        )));
+    }
+    Ok(tensors)
+}
+
+/// Whether the matrices that PyTorch would transpose are stored as `[inputs, outputs]`, like
+/// Muster's. The published GPT-2 weights are. Only non-square matrices show the order.
+fn has_muster_order(
+    tensors: &BTreeMap<String, StoredTensor>,
+    expected: &[(&Entry, PytorchMapping)],
+) -> bool {
+    let non_square = expected
+        .iter()
+        .filter(|(entry, stored_as)| stored_as.is_transposed && entry.shape[0] != entry.shape[1]);
+    let shapes_match: Vec<bool> = non_square
+        .map(|(entry, stored_as)| {
+            tensors
+                .get(&stored_as.name)
+                .is_some_and(|tensor| tensor.shape == entry.shape)
+        })
+        .collect();
+    shapes_match.len() > 2 && !shapes_match.contains(&false)
 }
 
 fn apply_renames(name: &str, renames: &[(String, String)]) -> String {

@@ -153,6 +153,12 @@ pub(in crate::formats::csv) fn detect(
             .find(|(_, fields)| fields.len() > max_columns);
         return Err(too_wide(row.map_or(1, |(line, _)| *line)));
     }
+    Ok(find_title_and_header(&split, text_start))
+}
+
+/// Completes the dialect of split rows, by finding where the title ends and the data starts. Lines
+/// before `text_start` are ignored.
+fn find_title_and_header(split: &SplitRows, text_start: u64) -> Dialect {
     let rows = split.rows.iter().filter(|(line, _)| *line >= text_start);
     let rows: Vec<_> = rows.collect();
     // Lines before the first complete row are a title, unless one of them is a data row with the
@@ -212,18 +218,18 @@ pub(in crate::formats::csv) fn detect(
             .collect()
     };
     if body.len() > 1 && is_header(body[0], &body[1..]) {
-        return Ok(dialect(first + 1, Some(normalize(body[0])), first));
+        return dialect(first + 1, Some(normalize(body[0])), first);
     }
     if let Some(names) = header_above {
-        return Ok(dialect(first, Some(normalize(&names)), first - 1));
+        return dialect(first, Some(normalize(&names)), first - 1);
     }
     let has_likely_header = body.len() > 1
         && rows[first].1.len() == split.width
         && is_likely_header(body[0], &body[1..]);
-    Ok(Dialect {
+    Dialect {
         likely_header: has_likely_header.then(|| (normalize(body[0]), rows[first + 1].0)),
         ..dialect(first, None, first)
-    })
+    }
 }
 
 /// Like [`detect`], but also accepts a single column of numbers.

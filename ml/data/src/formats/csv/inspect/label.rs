@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use super::columns::{ColumnProfile, MAX_CLASSES, Table};
+use super::columns::{ColumnProfile, MAX_CLASSES, Table, ValueStats};
 use super::dialect::Dialect;
 use super::header::LABEL_NAMES;
 use crate::error::{DataError, quoted};
@@ -318,34 +318,11 @@ pub(super) fn extract_classes(
             value.num_rows
         )));
     }
-    let row_counts = |values: &[(&str, super::columns::ValueStats)]| -> Vec<(String, u64)> {
-        values
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), value.num_rows))
-            .collect()
-    };
     let as_number = |name: &str| cell::parse_any_number(name).unwrap_or(f64::MAX);
     if column.num_strings == 0 {
         // Numeric classes are ordered by value rather than by first appearance.
         values.sort_by(|(a, _), (b, _)| as_number(a).total_cmp(&as_number(b)));
-        let is_zero_based = values.len() as f64 == column.max + 1.0 && column.min == 0.0;
-        // Class indices are printed as plain integers, so classes with another spelling, such as
-        // `1.0`, are stored by name. If some classes have no rows, their names are unknown, so
-        // indices are used anyway.
-        let is_plain = |name: &str| {
-            name.parse()
-                .is_ok_and(|index: u32| index.to_string() == name)
-        };
-        let are_plain = values.iter().all(|(name, _)| is_plain(name));
-        let num_indexed_classes = match options.num_classes {
-            Some(count) => {
-                let has_gaps = values.len() < count as usize
-                    && values.iter().all(|(name, _)| is_plain(&name_key(name)));
-                (has_class_indices(column, count) && (are_plain || has_gaps)).then_some(count)
-            }
-            None => (is_zero_based && are_plain).then_some(values.len() as u32),
-        };
-        if let Some(count) = num_indexed_classes {
+        if let Some(count) = count_indexed_classes(column, &values, options) {
             return Ok(Classes {
                 names: Vec::new(),
                 count,
@@ -353,6 +330,57 @@ pub(super) fn extract_classes(
             });
         }
     }
+    check_classes(path, column, &values, options)?;
+    let names = values.iter().map(|(name, _)| (*name).to_owned()).collect();
+    Ok(Classes {
+        names,
+        count: values.len() as u32,
+        counts: row_counts(&values),
+    })
+}
+
+type NamedValue<'a> = (&'a str, ValueStats);
+
+fn row_counts(values: &[NamedValue<'_>]) -> Vec<(String, u64)> {
+    values
+        .iter()
+        .map(|(name, value)| ((*name).to_owned(), value.num_rows))
+        .collect()
+}
+
+/// Returns the number of classes if the values of a numeric label are 0-based class indices.
+fn count_indexed_classes(
+    column: &ColumnProfile,
+    values: &[NamedValue<'_>],
+    options: &Options<'_>,
+) -> Option<u32> {
+    let is_zero_based = values.len() as f64 == column.max + 1.0 && column.min == 0.0;
+    // Class indices are printed as plain integers, so classes with another spelling, such as
+    // `1.0`, are stored by name. If some classes have no rows, their names are unknown, so
+    // indices are used anyway.
+    let is_plain = |name: &str| {
+        name.parse()
+            .is_ok_and(|index: u32| index.to_string() == name)
+    };
+    let are_plain = values.iter().all(|(name, _)| is_plain(name));
+    match options.num_classes {
+        Some(count) => {
+            let has_gaps = values.len() < count as usize
+                && values.iter().all(|(name, _)| is_plain(&name_key(name)));
+            (has_class_indices(column, count) && (are_plain || has_gaps)).then_some(count)
+        }
+        None => (is_zero_based && are_plain).then_some(values.len() as u32),
+    }
+}
+
+/// Checks the number of named classes against `data.num_classes`. If that is unset, rejects classes
+/// that look like typos.
+fn check_classes(
+    path: &Path,
+    column: &ColumnProfile,
+    values: &[NamedValue<'_>],
+    options: &Options<'_>,
+) -> Result<(), DataError> {
     let count = values.len();
     if let Some(expected) = options.num_classes
         && expected as usize != count
@@ -362,7 +390,7 @@ pub(super) fn extract_classes(
             .min_by_key(|(_, value)| value.num_rows)
             .copied()
             .expect("there are at least two classes");
-        let spelling_note = find_similar_spellings(&values).map_or_else(String::new, |(a, b)| {
+        let spelling_note = find_similar_spellings(values).map_or_else(String::new, |(a, b)| {
             format!(", and {} is spelled like {}", quoted(b.0), quoted(a.0))
         });
         let problem = format!(
@@ -374,7 +402,7 @@ pub(super) fn extract_classes(
         return Err(DataError::row(path, value.line, problem));
     }
     if options.num_classes.is_none()
-        && let Some((outlier, line, others)) = find_type_outlier(column, &values)
+        && let Some((outlier, line, others)) = find_type_outlier(column, values)
     {
         let problem = format!(
             "the label is {} here but {others} in all other rows; fix it, or set \
@@ -384,7 +412,7 @@ pub(super) fn extract_classes(
         return Err(DataError::row(path, line, problem));
     }
     if options.num_classes.is_none()
-        && let Some((a, b)) = find_similar_spellings(&values)
+        && let Some((a, b)) = find_similar_spellings(values)
     {
         let problem = format!(
             "the class {} is spelled like {} on line {}; use one spelling, or set \
@@ -395,15 +423,8 @@ pub(super) fn extract_classes(
         );
         return Err(DataError::row(path, b.1.line, problem));
     }
-    let names = values.iter().map(|(name, _)| (*name).to_owned()).collect();
-    Ok(Classes {
-        names,
-        count: count as u32,
-        counts: row_counts(&values),
-    })
+    Ok(())
 }
-
-type NamedValue<'a> = (&'a str, super::columns::ValueStats);
 
 /// Finds a single string among numbers, or a single number among strings, which is a typo or an
 /// undetected header. Returns the value, its line, and a description of the other values.

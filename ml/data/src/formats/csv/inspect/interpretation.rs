@@ -1,0 +1,299 @@
+//! Decides how a profiled table is read for training, and reports the result with its problems and
+//! warnings.
+
+use super::columns::Table;
+use super::features::{self, Selection};
+use super::problems::{feature_count_problem, feature_problem, label_problem};
+use super::series::Timeline;
+use super::task::{Evidence, Task};
+use super::{summary, targets, warnings};
+use crate::conversion::Conversion;
+use crate::error::DataError;
+use crate::findings::Inspection;
+use crate::formats::csv::cell::parse_any_number;
+use crate::formats::csv::decimals::DecimalSeparators;
+use crate::formats::csv::options::{Options, ParserVersion};
+use crate::formats::csv::settings::{MAX_SETTINGS_BYTES, ParseSettings};
+use crate::formats::csv::write::count_rows;
+use crate::humanize::format_count;
+use crate::objective::Objective;
+
+/// The reason why a table is unusable: the offending line, or 0 if there is none, and a message.
+type Problem = (u64, String);
+
+/// The objective and the column roles that were chosen for a table, and the parse settings that
+/// record them.
+pub(super) struct Interpretation<'a> {
+    evidence: &'a Evidence<'a>,
+    task: Task,
+    /// The order of the rows in time, if the table could be a time series.
+    timeline: Option<Timeline>,
+    features: Selection,
+    /// The predicted columns, except in a time series, whose targets are among its features.
+    labels: Vec<usize>,
+    /// The labels, followed by the features.
+    used_columns: Vec<usize>,
+    /// The decimal separators in the used columns.
+    decimal_separators: DecimalSeparators,
+    pub(super) settings: ParseSettings,
+}
+
+impl<'a> Interpretation<'a> {
+    /// Chooses the objective and the columns, and adds them to `settings`, which holds the dialect.
+    pub(super) fn choose(
+        evidence: &'a Evidence<'a>,
+        mut settings: ParseSettings,
+    ) -> Result<Self, DataError> {
+        let &Evidence {
+            path,
+            dialect,
+            table,
+            options,
+            ..
+        } = evidence;
+        let task = evidence.choose()?;
+        let listed = features::listed(path, dialect, options)?;
+        let mut timeline = None;
+        if task.objective == Objective::Regression && options.allows_series() {
+            let found = Timeline::read(path, dialect, table, &settings, &task.labels)?;
+            settings.series = found.series(table, task.labels.len(), options);
+            timeline = Some(found);
+        }
+        let is_series = settings.series.is_some();
+        let series_timeline = timeline.as_ref().filter(|_| is_series);
+        let time_columns = series_timeline.map(|timeline| &timeline.columns[..]);
+        settings.time = time_columns.and_then(<[usize]>::first).copied();
+        let features = features::select(evidence, &task, listed, time_columns)?;
+        let labels = match is_series {
+            true => Vec::new(),
+            false => task.predicted().to_vec(),
+        };
+        let used_columns = [&labels[..], &features.columns].concat();
+        let decimal_separators = table.decimal_separators(used_columns.iter().copied());
+        settings.decimal_comma = decimal_separators.uses_comma(path)?;
+        let has_missing = used_columns
+            .iter()
+            .any(|index| table.columns[*index].num_missing > 0);
+        settings.missing = options.missing.filter(|_| has_missing);
+        record_columns(&mut settings, table, &task, &features.columns, options);
+        Ok(Self {
+            evidence,
+            task,
+            timeline,
+            features,
+            labels,
+            used_columns,
+            decimal_separators,
+            settings,
+        })
+    }
+
+    /// Returns the number of features in a row. A text column has one for each category.
+    fn row_features(&self) -> usize {
+        let categories = &self.settings.categories;
+        let num_one_hot: usize = categories.values().map(Vec::len).sum();
+        self.features.columns.len() - categories.len() + num_one_hot
+    }
+
+    /// Returns the number of features in a sample, which is a row or a window of rows.
+    fn num_features(&self) -> usize {
+        let window = self.settings.series.map_or(1, |series| series.window);
+        self.row_features() * window as usize
+    }
+
+    /// Returns the first reason why the table is unusable for training.
+    pub(super) fn problem(&self) -> Option<Problem> {
+        self.column_problem()
+            .or_else(|| self.shape_problem())
+            .or_else(|| self.settings_size_problem())
+    }
+
+    /// Checks the predicted columns, then the time columns, then the features.
+    fn column_problem(&self) -> Option<Problem> {
+        let &Evidence {
+            dialect,
+            table,
+            options,
+            ..
+        } = self.evidence;
+        let (series, features) = (self.settings.series, &self.features.columns);
+        let in_predicted = |&index: &usize| match self.task.objective {
+            Objective::Regression => {
+                targets::problem(dialect, table, index, series.is_some(), options)
+            }
+            _ => label_problem(&table.columns[index], options),
+        };
+        let in_time = || {
+            let timeline = self.timeline.as_ref()?;
+            timeline.problem(dialect, table, series?, features, options)
+        };
+        let in_feature =
+            |&index: &usize| feature_problem(dialect, table, index, &self.labels, options);
+        (self.task.predicted().iter().find_map(in_predicted))
+            .or_else(in_time)
+            .or_else(|| features.iter().find_map(in_feature))
+    }
+
+    /// Compares the number of features with `data.shape`.
+    fn shape_problem(&self) -> Option<Problem> {
+        let (expected, actual) = (self.evidence.options.num_features?, self.num_features());
+        if expected == actual {
+            return None;
+        }
+        let message = match self.settings.series {
+            Some(series) => format!(
+                "a window has the shape [{}, {}], but data.shape has {expected} values; remove \
+                 data.shape",
+                series.window,
+                self.row_features()
+            ),
+            None => feature_count_problem(
+                self.evidence.dialect,
+                &self.features.columns,
+                actual,
+                expected,
+            ),
+        };
+        Some((0, message))
+    }
+
+    fn settings_size_problem(&self) -> Option<Problem> {
+        let message = "the class names and text values are too many or too long to store in the job; \
+             list fewer columns in data.columns, or shorten the values";
+        let is_too_large = crate::settings::serialize(&self.settings).len() > MAX_SETTINGS_BYTES;
+        is_too_large.then(|| (0, message.to_owned()))
+    }
+
+    /// Removes the dropped rows from the class counts, and returns the number of remaining rows.
+    pub(super) fn recount_rows(&mut self) -> Result<u64, DataError> {
+        let conversion = Conversion {
+            objective: self.task.objective,
+            source: self.evidence.path,
+            parse_settings: "",
+            num_features: self.num_features(),
+            num_classes: self.task.num_outputs(),
+            // This pass only counts rows. The maximum divisor keeps large values from overflowing.
+            scale: f64::MAX,
+            holdout: 0.0,
+        };
+        let counts = count_rows(&conversion, &self.settings)?;
+        let classes = &mut self.task.classes;
+        for (position, (name, rows)) in classes.counts.iter_mut().enumerate() {
+            // Without class names, the label value is the class index.
+            let index = parse_any_number(name).filter(|_| classes.names.is_empty());
+            *rows = counts[index.map_or(position, |index| index as usize)];
+        }
+        Ok(counts.iter().sum())
+    }
+
+    fn warnings(&self, num_dropped: u64) -> Vec<String> {
+        let &Evidence {
+            dialect,
+            table,
+            options,
+            ..
+        } = self.evidence;
+        let (task, features, settings) = (&self.task, &self.features.columns, &self.settings);
+        let class_column = (task.objective == Objective::Classification).then(|| task.labels[0]);
+        let label_warning = match class_column {
+            Some(label) => warnings::label(dialect, table, label, &task.classes, options),
+            None if task.replaces_classification => {
+                targets::codes_warning(dialect, table, task.labels[0])
+            }
+            None if task.labels.is_empty() && options.columns.is_empty() => {
+                warnings::label_among_features(dialect, table, features)
+            }
+            None => None,
+        };
+        let time_warning = (self.timeline.as_ref())
+            .and_then(|timeline| timeline.warning(dialect, settings.series.is_some()));
+        warnings::dropped_rows(dialect, table, &self.used_columns, num_dropped)
+            .into_iter()
+            .chain(label_warning)
+            .chain(self.features.warning.clone())
+            .chain(time_warning)
+            .chain(warnings::names(dialect, table, class_column, settings))
+            .chain(
+                self.decimal_separators
+                    .thousands_warning(settings.separator),
+            )
+            .chain(warnings::precision_loss(dialect, table, features, settings))
+            .chain(warnings::scales(dialect, table, features, options))
+            .collect()
+    }
+
+    /// Builds the result of the inspection. `num_rows` excludes the dropped rows.
+    pub(super) fn into_inspection(
+        self,
+        compression: Option<&str>,
+        num_rows: u64,
+        problem: Option<Problem>,
+    ) -> Inspection {
+        let evidence = self.evidence;
+        let (dialect, table) = (evidence.dialect, evidence.table);
+        let (task, features, settings) = (&self.task, &self.features.columns, &self.settings);
+        let num_dropped = table.num_rows - num_rows;
+        let mut notes = summary::dialect_notes(dialect, compression, settings);
+        notes.extend_from_slice(&self.features.notes);
+        if table.num_empty_rows > 0 {
+            let rows = format_count(table.num_empty_rows, "empty row");
+            notes.push(format!("ignoring {rows}"));
+        }
+        let size = (num_rows, self.row_features());
+        Inspection {
+            parse_settings: crate::settings::serialize(settings),
+            num_features: self.num_features(),
+            num_classes: task.num_outputs(),
+            objective: task.objective,
+            replaces_classification: task.replaces_classification,
+            series: settings.series,
+            summary: summary::format(evidence, task, size, settings.series, &notes),
+            warnings: self.warnings(num_dropped),
+            label_guess: summary::describe_guess(evidence, task, features),
+            num_dropped,
+            count: num_rows,
+            columns: (0..dialect.width)
+                .map(|index| {
+                    summary::describe_column(dialect, table, index, task, features, settings)
+                })
+                .collect(),
+            unsuitable_columns: features::unsuitable(dialect, table, features, &self.labels),
+            max_pixel_value: features::max_pixel_value(table, features),
+            classes: self.task.classes.counts,
+            labels: self.task.labels,
+            unusable_reason: problem,
+        }
+    }
+}
+
+/// Records the roles, categories and offsets of the columns.
+fn record_columns(
+    settings: &mut ParseSettings,
+    table: &Table,
+    task: &Task,
+    features: &[usize],
+    options: &Options<'_>,
+) {
+    settings.categories = features::categories_by_column(table, features);
+    if options.version >= ParserVersion::V2 && options.standardize {
+        let columns = features
+            .iter()
+            .map(|index| (*index, &table.columns[*index]));
+        let imprecise = columns.filter(|(_, column)| column.loses_precision());
+        settings.offsets = imprecise
+            .map(|(index, column)| (index, column.min))
+            .collect();
+    }
+    let (width, label) = (table.columns.len(), task.labels.first().copied());
+    let has_classes = task.objective == Objective::Classification;
+    if !has_classes || features.len() + 1 < width || !settings.categories.is_empty() {
+        settings.width = Some(width);
+        settings.features = features::to_ranges(features);
+    }
+    match task.objective {
+        Objective::Classification => settings.label = label.filter(|label| label + 1 != width),
+        Objective::Regression => settings.targets.clone_from(&task.labels),
+        Objective::Unsupervised => settings.label = label,
+    }
+    settings.classes.clone_from(&task.classes.names);
+}
