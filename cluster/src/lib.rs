@@ -1,10 +1,10 @@
 //! Muster's core types and scheduling decisions, as plain values and pure functions.
 //!
-//! This crate reads no clock, generates no random numbers and opens no files or sockets: the time
+//! This crate reads no clock, has no source of randomness and opens no files or sockets: the time
 //! and seeds are arguments. It knows nothing about models, optimizers or data formats. Read the
 //! modules in this order; each imports only earlier ones:
 //!
-//! 1. [`ids`]: newtypes for numbers and names.
+//! 1. [`ids`]: newtypes for numbers and names; [`splitmix`]: pseudorandom numbers from a seed.
 //! 2. [`tree`]: the canonical reduction tree over logical shards; [`segments`]: the sharding of
 //!    optimizer state across ranks.
 //! 3. [`device`]: compute devices, and which of them compute bitwise-identical results.
@@ -41,6 +41,7 @@ pub mod response;
 pub mod response_cache;
 pub mod retirement;
 pub mod segments;
+pub mod splitmix;
 pub mod state;
 pub mod text;
 pub mod tree;

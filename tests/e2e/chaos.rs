@@ -16,6 +16,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Stdio;
 use std::time::Duration;
 
+use muster_cluster::splitmix::SplitMix64;
 use muster_tests::{
     Cluster, Failpoints, PausedRank, Sandbox, Signal, TrainCommand, TrainOutcome, TrainProcess,
     baseline_hashes, eventually, list_processes,
@@ -88,23 +89,9 @@ enum Kills {
     },
 }
 
-/// SplitMix64 (Steele, Lea and Flood 2014), which has no weak seeds.
-struct Rng(u64);
-
-impl Rng {
-    /// Returns a random number below `num`.
-    fn below(&mut self, num: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % num
-    }
-}
-
 impl Plan {
     fn from_seed(seed: u64) -> Self {
-        let mut rng = Rng(seed);
+        let mut rng = SplitMix64::new(seed);
         let num_workers = 2 + u32::try_from(rng.below(3)).unwrap();
         // At most four kills: the job fails after five consecutive failures on one shard, or five
         // coordinator failures in quick succession.
@@ -123,7 +110,7 @@ impl Plan {
     }
 }
 
-fn random_kills(rng: &mut Rng, num: u64) -> Vec<Kill> {
+fn random_kills(rng: &mut SplitMix64, num: u64) -> Vec<Kill> {
     let kinds = [
         Target::Rank,
         Target::Rank,
@@ -141,7 +128,7 @@ fn random_kills(rng: &mut Rng, num: u64) -> Vec<Kill> {
     kills
 }
 
-fn random_chaos_command(rng: &mut Rng, seed: u64, num: u64) -> Kills {
+fn random_chaos_command(rng: &mut SplitMix64, seed: u64, num: u64) -> Kills {
     let step = rng.below(STEPS / 2);
     let every_ms = 20 + rng.below(150);
     let command_line = format!(

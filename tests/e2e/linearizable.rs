@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use model::{Job, JobModel, Op, Response};
+use muster_cluster::splitmix::SplitMix64;
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::{leader, v1};
 use muster_tests::{Group, Machine, Network, Operation, Signal, eventually, linearizable};
@@ -31,26 +32,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
 const OPERATION_TIMEOUT: Duration = Duration::from_millis(2500);
 const RETRY_WAIT: Duration = Duration::from_millis(20);
 
-/// A seeded random number generator (SplitMix64).
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut bits = self.0;
-        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (bits ^ (bits >> 31)) % limit
-    }
-
-    fn operation(&mut self) -> Op {
-        let max = 1 + u32::try_from(self.below(u64::from(MAX_WORKERS))).unwrap();
-        match self.below(10) {
-            0..3 => Op::Submit { max },
-            3 => Op::Cancel,
-            4..6 => Op::Scale { max },
-            _ => Op::Show,
-        }
+fn random_operation(rng: &mut SplitMix64) -> Op {
+    let max = 1 + u32::try_from(rng.below(u64::from(MAX_WORKERS))).unwrap();
+    match rng.below(10) {
+        0..3 => Op::Submit { max },
+        3 => Op::Cancel,
+        4..6 => Op::Scale { max },
+        _ => Op::Show,
     }
 }
 
@@ -154,7 +142,7 @@ struct Client {
     members: Vec<ClientsClient<Channel>>,
     /// The index of the member to contact next.
     member_index: usize,
-    rng: Rng,
+    rng: SplitMix64,
     /// Whether the client accepts stale reads from any member.
     allow_stale: bool,
     /// Whether the client tries some operations only once.
@@ -171,7 +159,7 @@ impl Client {
         Self {
             members: addresses.iter().map(connect).collect(),
             member_index: 0,
-            rng: Rng(seed),
+            rng: SplitMix64::new(seed),
             allow_stale: false,
             may_skip_retries: false,
         }
@@ -303,7 +291,7 @@ fn run_clients(
         runtime.spawn(async move {
             while !observations.shutdown.is_cancelled() {
                 let job = format!("job-{}", client.rng.below(NUM_JOBS));
-                let op = client.rng.operation();
+                let op = random_operation(&mut client.rng);
                 observations.execute_and_record(&mut client, &job, op).await;
             }
         })
@@ -326,7 +314,7 @@ fn inject_faults(
     may_cut: bool,
 ) -> impl FnOnce(&mut Group, &Observations) {
     move |group, observations| {
-        let mut rng = Rng(seed);
+        let mut rng = SplitMix64::new(seed);
         for _ in 0..num_faults {
             let kind = rng.below(if may_cut { 8 } else { 5 });
             // Target the leader two times out of three.

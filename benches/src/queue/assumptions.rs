@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use muster_cluster::splitmix::{GOLDEN_GAMMA, mix};
+
 use super::trace::TraceJob;
 
 /// Every scheduler runs at multiples of this interval. A freed GPU is idle until then.
@@ -28,11 +30,8 @@ pub(super) fn time_limit_s(job: &TraceJob, min_gpus: u32) -> u64 {
 /// `elastic_percent` of jobs that a hash selects.
 pub(super) fn min_gpus(job: &TraceJob, index: usize, elastic_percent: u64) -> u32 {
     const SEED: u64 = 1;
-    // SplitMix64.
-    let mut hash = (SEED + index as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    match (hash ^ (hash >> 31)) % 100 < elastic_percent {
+    let hash = mix((SEED + index as u64).wrapping_mul(GOLDEN_GAMMA));
+    match hash % 100 < elastic_percent {
         true => job.num_gpus.div_ceil(4),
         false => job.num_gpus,
     }

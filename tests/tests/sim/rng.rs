@@ -1,22 +1,20 @@
 //! Seeded random numbers that are identical on every machine.
 
-/// A splitmix64 generator.
+use muster_cluster::splitmix::SplitMix64;
+pub(crate) use muster_cluster::splitmix::mix;
+
+/// The simulator's generator.
 #[derive(Clone, Debug)]
-pub(crate) struct Rng(u64);
+pub(crate) struct Rng(SplitMix64);
 
 impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
-        Self(mix(seed ^ 0x6d75_7374_6572))
-    }
-
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.0)
+        Self(SplitMix64::new(mix(seed ^ 0x6d75_7374_6572)))
     }
 
     /// Returns a number below `end`, which must not be 0.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
-        self.next() % end
+        self.0.below(end)
     }
 
     /// Returns a number from `low` to `high`, inclusive.
@@ -34,11 +32,4 @@ impl Rng {
         let index = usize::try_from(self.below(len)).ok()?;
         items.get(index).cloned()
     }
-}
-
-/// Hashes a number. Every output bit depends on all bits of `number`.
-pub(crate) fn mix(number: u64) -> u64 {
-    let z = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }

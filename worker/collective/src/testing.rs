@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use muster_cluster::splitmix::{GOLDEN_GAMMA, SplitMix64};
 use muster_cluster::tree::{self, IndexRange};
 use muster_cluster::{Generation, History, RankId};
 use proptest::prelude::*;
@@ -34,15 +35,7 @@ pub(crate) fn topologies(hosts: &[usize], radix: usize) -> Vec<Arc<Topology>> {
 /// different summation order changes the result in almost every element.
 pub(crate) fn shard_values(shard: u32, num_elements: usize) -> Vec<f32> {
     let magnitudes: [f32; 13] = std::array::from_fn(|index| 10f32.powi(index as i32 - 6));
-    let mut state = u64::from(shard).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678;
-    let mut next = move || {
-        // splitmix64
-        state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = state;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    };
+    let mut rng = SplitMix64::new(u64::from(shard).wrapping_mul(GOLDEN_GAMMA) ^ 0x1234_5678);
     let value = |bits: u64| {
         if bits.is_multiple_of(97) {
             return -0.0;
@@ -50,7 +43,7 @@ pub(crate) fn shard_values(shard: u32, num_elements: usize) -> Vec<f32> {
         let fraction = (bits >> 40) as f32 / (1u32 << 24) as f32 - 0.5;
         fraction * magnitudes[(bits % 13) as usize]
     };
-    (0..num_elements).map(|_| value(next())).collect()
+    (0..num_elements).map(|_| value(rng.next_u64())).collect()
 }
 
 /// Computes the reference sum of the shards in `node` on one thread, in the fixed tree order.

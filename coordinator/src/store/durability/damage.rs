@@ -149,7 +149,7 @@ fn damage(written: &WrittenStore, per_file: u64, random: &mut Random) -> BTreeMa
 }
 
 fn damage_stores(per_file: u64, seed: u64) -> BTreeMap<Outcome, u64> {
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     let mut counts = BTreeMap::new();
     for (num_ops, is_closed) in [(300, true), (300, false)] {
         let written = write_store(random.next_u64(), num_ops, is_closed);

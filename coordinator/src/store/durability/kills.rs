@@ -85,7 +85,7 @@ fn kill_once(
 }
 
 fn kill(num_kills: u64, seed: u64) {
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     let mut stats = KillStats::default();
     while stats.num_kills < num_kills {
         let folder = tempfile::tempdir().unwrap().keep();

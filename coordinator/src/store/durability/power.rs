@@ -88,7 +88,7 @@ fn check(run: &WriterRun, acknowledged: u64, image: &Image) -> Result<(Recovered
 
 /// Simulates many power losses. The error identifies the one that lost data.
 fn simulate_power_loss(plan: Plan, library: &Path) -> Result<PowerStats, String> {
-    let mut random = Random(plan.seed);
+    let mut random = Random::new(plan.seed);
     let mut stats = PowerStats::default();
     let mut initial = (Image::new(), Recovered::default());
     for round in 0..plan.num_rounds {

@@ -1,28 +1,29 @@
 //! Generates the operations that the durability tests apply to a store. A seed and the initial
 //! contents determine the sequence, so the writer only has to report its progress.
 
+use muster_cluster::splitmix::SplitMix64;
 use muster_coordinator_core::consensus::{
     Entry, EntryKind, HardState, Membership, Recovered, ReplicaId, SnapshotMeta,
 };
 
 use crate::store::{Store, StoreError};
 
-/// Pseudo-random numbers (SplitMix64, Steele et al. 2014).
+/// Seeded pseudorandom numbers.
 #[derive(Debug)]
-pub(super) struct Random(pub(super) u64);
+pub(super) struct Random(SplitMix64);
 
 impl Random {
+    pub(super) fn new(seed: u64) -> Self {
+        Self(SplitMix64::new(seed))
+    }
+
     pub(super) fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        self.0.next_u64()
     }
 
     /// Returns a number in `0..bound`.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
-        self.next_u64() % bound
+        self.0.below(bound)
     }
 
     /// Returns true with probability `1 / times`.
@@ -90,7 +91,7 @@ pub(super) struct Workload {
 
 impl Workload {
     pub(super) fn new(seed: u64, content: Recovered) -> Self {
-        let random = Random(seed);
+        let random = Random::new(seed);
         Self {
             only_batches: false,
             random,

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use muster_cluster::splitmix::SplitMix64;
 use muster_cluster::tree::IndexRange;
 use muster_trainer::{DeviceError, ShardMetadata, Vector};
 
@@ -126,15 +127,9 @@ enum RandomStream {
     Rank = 2,
 }
 
-/// Derives a pseudorandom number from the arguments by applying the SplitMix64 finalizer (Steele,
-/// Lea and Flood 2014) to each in turn.
+/// Derives a pseudorandom number from the arguments, by mixing in each in turn.
 fn derive_random(seed: u64, step: u64, stream: RandomStream) -> u64 {
-    let mix = |state: u64, part: u64| {
-        let mut z = (state ^ part).wrapping_add(0x9e37_79b9_7f4a_7c15);
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    };
+    let mix = |state: u64, part: u64| SplitMix64::new(state ^ part).next_u64();
     [seed, step, stream as u64].into_iter().fold(0, mix)
 }
 

@@ -2,29 +2,23 @@
 
 use std::time::Duration;
 
+use muster_cluster::splitmix::SplitMix64;
+
 use super::victims::{ProcessKind, Victim};
 
-/// SplitMix64 (Steele, Lea and Flood 2014), which has no weak seeds.
+/// A generator of random delays and victims.
 #[derive(Debug)]
-pub(super) struct Rng(u64);
+pub(super) struct Rng(SplitMix64);
 
 impl Rng {
     pub(super) fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        Self(SplitMix64::new(seed))
     }
 
     /// Returns a uniform sample from `[0, 1)`.
     #[expect(clippy::cast_precision_loss, reason = "53 bits fit")]
     fn next_f64(&mut self) -> f64 {
-        (self.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
+        (self.0.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
     /// Samples a delay from an exponential distribution with this mean.
@@ -40,8 +34,7 @@ impl Rng {
     }
 
     fn random_index(&mut self, len: usize) -> usize {
-        // The modulo bias is below 2^-50 for lengths this small.
-        usize::try_from(self.next_u64() % len.max(1) as u64).unwrap_or_default()
+        usize::try_from(self.0.below(len.max(1) as u64)).unwrap_or_default()
     }
 
     /// Picks a process kind uniformly, then a process of that kind. Otherwise the single
