@@ -1,6 +1,6 @@
 //! Determinism: a job gives bitwise-identical results for any number of workers and threads, and a
 //! different seed gives different results. The examples' accuracy is tested with their models
-//! (`ml/models/tests/digits.rs`), and by a full run in `released.rs`.
+//! (`ml/models/tests/models/digits.rs`), and by a full run in `released.rs`.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

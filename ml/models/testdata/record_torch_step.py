@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Records PyTorch training steps as reference data for tests/torch_step.rs.
+"""Records PyTorch training steps as reference data for tests/models/torch_step.rs.
 
 usage: record_torch_step.py digits.csv.gz torch_step.safetensors
 

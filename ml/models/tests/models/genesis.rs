@@ -1,9 +1,7 @@
 //! Trains the job in `examples/gpt2` on real text (the Book of Genesis) in one process, and checks
 //! the losses reported in docs/performance.md.
 
-mod common;
-
-use common::training::{evaluate, job, mean_loss, step, train, trainer};
+use crate::common::training::{evaluate, job, mean_loss, step, train, trainer};
 
 const EXAMPLE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/gpt2");
 

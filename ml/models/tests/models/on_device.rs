@@ -3,16 +3,13 @@
 //! CPU runtime, which runs the same kernels as a GPU. `muster doctor` checks the kernels on a real
 //! GPU.
 
-#![cfg(feature = "cube-cpu")]
-
-mod common;
-
-use common::training;
 use muster_models::{ComputeOptions, SampleShape, build_model};
 use muster_tensor::Device;
 use muster_trainer::recipe::Recipe;
 use muster_trainer::tree::{self, IndexRange};
 use muster_trainer::{Dataset, ShardId, Trainer, Vector};
+
+use crate::common::training;
 
 const EXAMPLE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/digits");
 

@@ -1,7 +1,5 @@
 //! Deterministic batches, models and helpers shared by this crate's tests.
 
-#![allow(dead_code, reason = "each test binary uses only some of the helpers")]
-
 pub(crate) mod reference;
 pub(crate) mod training;
 

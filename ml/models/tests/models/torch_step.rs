@@ -1,11 +1,8 @@
 //! Compares training steps with steps recorded from PyTorch. `testdata/record_torch_step.py`
 //! records them and documents the file's contents.
 
-mod common;
-
 use std::sync::Arc;
 
-use common::{cnn, learner, mlp};
 use muster_trainer::optimizers::adam::{Adam, Moments};
 use muster_trainer::optimizers::adamw::AdamW;
 use muster_trainer::optimizers::sgd::Sgd;
@@ -14,7 +11,9 @@ use muster_trainer::rng::ShardRng;
 use muster_trainer::{Batch, Entry, FlatParams, Inputs, Layout, Learner, Optimizer};
 use safetensors::SafeTensors;
 
-const RECORDING: &[u8] = include_bytes!("../testdata/torch_step.safetensors");
+use crate::common::{cnn, learner, mlp};
+
+const RECORDING: &[u8] = include_bytes!("../../testdata/torch_step.safetensors");
 
 fn recorded(recording: &SafeTensors<'_>, name: &str) -> Vec<f32> {
     let tensor = recording.tensor(name).expect("the tensor was recorded");

@@ -6,17 +6,16 @@
 //! Each stage has only its own part of the flat parameter buffer. Activations are copied between
 //! stages as they would be between machines.
 
-mod common;
-
 use std::ops::Range;
 
-use common::{batch, cnn, gpt, mlp, resnet, windows};
 use muster_models::{ComputeOptions, SampleShape, build_model, options};
 use muster_tensor::{Device, Tensor};
 use muster_trainer::job::Table;
 use muster_trainer::rng::ShardRng;
 use muster_trainer::sequential::{self, Contributions, Parameters, SequentialModel, Shard};
 use muster_trainer::{Batch, FlatParams, Learner, Metrics};
+
+use crate::common::{all_cases, batch, cnn, gpt, mlp, resnet, windows};
 
 /// Returns only the parameters of the sections in `range`, as a rank would hold them.
 fn parameters(
@@ -211,7 +210,7 @@ fn assert_learner_splits_match(learner: &mut dyn Learner, batch: &Batch, rng: &S
 
 #[test]
 fn every_family_can_be_split_between_any_two_sections() {
-    for mut built in common::all_cases() {
+    for mut built in all_cases() {
         assert_learner_splits_match(&mut *built.learner, &built.batch, &ShardRng::new(1, 2, 3));
     }
 }

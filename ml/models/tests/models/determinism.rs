@@ -6,14 +6,13 @@
 //! The thread count is fixed per process, so the test runs its own binary with different thread
 //! counts and compares the output of the child processes.
 
-mod common;
-
 use std::process::Command;
 
-use common::{batch, cnn, gpt, hash, learner, mlp, resnet, windows};
 use muster_tensor::{Convolution, Device, Tape, Tensor, Var};
 use muster_trainer::rng::{ParamRng, ShardRng};
 use muster_trainer::{Batch, FlatParams, Learner};
+
+use crate::common::{batch, cnn, gpt, hash, learner, mlp, resnet, windows};
 
 /// Environment variable that makes a child process print its hashes. Its value selects whether the
 /// child does unrelated work first.
@@ -265,7 +264,7 @@ fn child_report(threads: usize, other_work_first: bool) -> String {
     let output = Command::new(program)
         .args([
             "--exact",
-            "child_prints_its_hashes",
+            "determinism::child_prints_its_hashes",
             "--nocapture",
             "--test-threads=1",
         ])

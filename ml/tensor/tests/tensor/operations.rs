@@ -1,11 +1,6 @@
 //! Compares host operations with naive reference loops. The inputs are small integers, whose sums
 //! and products are exact, so results can be compared exactly regardless of the summation order.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a failed unwrap fails the test and reports its location"
-)]
-
 use muster_tensor::{Convolution, Device, Indices, Tape, Tensor, Var};
 use proptest::prelude::*;
 

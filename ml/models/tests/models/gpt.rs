@@ -2,14 +2,13 @@
 //! initialization, per-token metrics, causality, bf16 accuracy, and errors instead of panics for
 //! invalid batches.
 
-mod common;
-
-use common::{build_error, gpt, hash, learner, samples, windows};
 use muster_models::{ComputeOptions, build_model};
 use muster_trainer::job::Table;
 use muster_trainer::recipe::{Precision, Recompute};
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Batch, FlatParams, Group, Inputs, Learner, Metrics};
+
+use crate::common::{build_error, gpt, hash, learner, samples, windows};
 
 const VOCABULARY: u32 = 31;
 

@@ -1,12 +1,12 @@
 //! Loading model files that use PyTorch's tensor names.
 
-mod common;
-
 use muster_models::saved::MatchedTensors;
 use muster_models::{FAMILIES, options};
 use muster_trainer::checkpoint::{ParameterChoice, SavedModel};
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
+
+use crate::common::learner;
 
 #[test]
 fn lstm_file_with_a_missing_or_misshapen_second_bias_is_rejected() {
@@ -14,7 +14,7 @@ fn lstm_file_with_a_missing_or_misshapen_second_bias_is_rejected() {
         .iter()
         .find(|family| family.name() == "lstm")
         .unwrap();
-    let layout = common::learner(&options("lstm", &["hidden=3"]).unwrap(), &[4, 2], 2).layout();
+    let layout = learner(&options("lstm", &["hidden=3"]).unwrap(), &[4, 2], 2).layout();
     let load = |bias_len: Option<usize>| {
         let tensors = [
             ("lstm.weight_ih_l0", Some(vec![12, 2])),

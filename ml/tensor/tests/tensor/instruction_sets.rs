@@ -1,11 +1,6 @@
 //! Checks that `MUSTER_CPU_FEATURES` and the number of threads change no result. Both are fixed when
 //! a process starts, so each setting runs in a child process.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a failed unwrap fails the test and reports its location"
-)]
-
 use std::hash::{DefaultHasher, Hasher as _};
 use std::process::Command;
 
@@ -71,7 +66,11 @@ fn child_prints_its_hashes() {
 
 fn child_hashes(features: &str, num_threads: usize) -> Vec<String> {
     let output = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "child_prints_its_hashes", "--nocapture"])
+        .args([
+            "--exact",
+            "instruction_sets::child_prints_its_hashes",
+            "--nocapture",
+        ])
         .env(CHILD_ENV_VAR, "1")
         .env("MUSTER_CPU_FEATURES", features)
         .env("RAYON_NUM_THREADS", num_threads.to_string())

@@ -1,15 +1,14 @@
 //! Checks the gradient of every layer that the built-in models use against central finite
 //! differences of the f64 reference implementations. `families` checks every family in f32.
 
-mod common;
-#[path = "gradients/families.rs"]
 mod families;
 
-use common::reference::{Classifier, Gpt, Reference};
-use common::{batch, cnn, gpt, learner, mlp, resnet, windows};
 use muster_trainer::job::Table;
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Batch, FlatParams, Group};
+
+use crate::common::reference::{Classifier, Gpt, Reference};
+use crate::common::{batch, cnn, gpt, learner, mlp, resnet, windows};
 
 /// The step on each side of a central difference. It gives a truncation error of about
 /// `1e-12 * f'''/6` and a rounding error of about `2e-16 * |loss| / 1e-6`, roughly 1e-9.

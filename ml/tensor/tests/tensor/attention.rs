@@ -1,11 +1,6 @@
 //! Compares fused causal attention with the textbook formula in f64, and its gradient with finite
 //! differences of that formula.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a failed unwrap fails the test and reports its location"
-)]
-
 use muster_tensor::{CausalAttention, Device, Tensor};
 
 /// Returns values in `[-1, 1]` that f32 represents exactly.

@@ -2,12 +2,11 @@
 //! initialization, deterministic dropout, metrics, and errors instead of panics for invalid
 //! batches.
 
-mod common;
-
-use common::{batch, build_error, cnn, hash, learner, mlp};
 use muster_tensor::{Device, Tensor};
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Batch, FlatParams, Group, Inputs, Learner};
+
+use crate::common::{batch, build_error, cnn, hash, learner, mlp};
 
 /// Returns the gradient for one shard, a fixed slice of the global batch.
 fn gradient(

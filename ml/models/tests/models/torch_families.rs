@@ -1,14 +1,13 @@
 //! Compares one training step each of `gpt` and `resnet` with steps recorded from PyTorch.
 //! `testdata/record_torch_families.py` records them and documents the file's contents.
 
-mod common;
-
-use common::{gpt, learner, resnet};
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Batch, FlatParams, Inputs, Layout, Learner};
 use safetensors::SafeTensors;
 
-const RECORDING: &[u8] = include_bytes!("../testdata/torch_families.safetensors");
+use crate::common::{gpt, learner, resnet};
+
+const RECORDING: &[u8] = include_bytes!("../../testdata/torch_families.safetensors");
 
 fn recorded(name: &str) -> Vec<f32> {
     let recording = SafeTensors::deserialize(RECORDING).expect("a valid safetensors file");

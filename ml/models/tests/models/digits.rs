@@ -1,10 +1,9 @@
 //! Trains the jobs in `examples/digits` in one process, with the real data and job files, and
 //! checks the accuracy stated in each file's header comment.
 
-mod common;
-
-use common::training::{self, mean_loss, train};
 use muster_trainer::recipe::Recipe;
+
+use crate::common::training::{self, mean_loss, train};
 
 const EXAMPLE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/digits");
 
