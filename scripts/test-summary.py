@@ -22,8 +22,11 @@ def print_skipped(tests: list[ElementTree.Element]) -> None:
         output = "\n".join(test.itertext())
         notices = [line for line in output.splitlines() if "SKIPPED" in line]
         if notices:
+            name = test.attrib["name"]
             reason = notices[0].partition("SKIPPED")[2].lstrip(":, ")
-            print(f"SKIPPED: {test.attrib['name']}: {reason}")
+            # Some notices begin with the test's name.
+            reason = reason.removeprefix(name.rpartition("::")[2] + ": ")
+            print(f"SKIPPED: {name}: {reason}")
 
 
 def main() -> None:
