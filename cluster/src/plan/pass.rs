@@ -94,6 +94,13 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
     plan.waits.append(&mut BTreeMap::from_iter(waits));
     plan.queue = BTreeMap::from_iter(queue);
     let class_change = class_change.filter(|_| is_settled(state, &plan));
+    // A suspension makes it pointless to pause a healthy world for other ranks.
+    if let Some(Command::Queue(QueueCommand::Evict { job, .. })) = &class_change
+        && matches!(plan.closing.get(job), Some(CloseDirective::AfterStep(_)))
+        && !plan.waits.contains_key(job)
+    {
+        plan.closing.remove(job);
+    }
     plan.commands.extend(class_change);
     plan
 }

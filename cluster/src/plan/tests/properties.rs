@@ -6,6 +6,7 @@
 mod devices;
 mod interrupted_step;
 mod joining;
+mod regressions;
 
 use std::collections::BTreeSet;
 
