@@ -1,0 +1,52 @@
+"""The part of the training state that may differ between ranks. The state's checksum and hashes leave it out.
+
+    appendix = b"apx1", length of the records: u32, records
+    record   = length: u32, CRC-32: u32, bytes
+
+A process may fetch the state in parts from several ranks. If a part ends among records that differ, the later records
+are unreadable. Records that are known to differ therefore come last.
+"""
+
+import struct
+import zlib
+from collections.abc import Callable
+
+_MAGIC = b"apx1"
+_HEADER, _RECORD_HEADER = struct.Struct("<4sI"), struct.Struct("<II")
+
+RECORD_OVERHEAD_BYTES = _RECORD_HEADER.size
+
+
+class Appendix:
+    """A list of records. An object passed to ``muster.Run`` may have one as ``appendix``.
+
+    Args:
+        collect: Returns the records to save, given the number of free bytes. They must be equal on all ranks at step 0.
+        reserve_bytes: The space to add to the state for them.
+    """
+
+    def __init__(self, collect: Callable[[int], list[bytes]], reserve_bytes: int) -> None:
+        self._collect, self.reserve_bytes = collect, reserve_bytes
+        # The intact records of the state that was loaded last, for the owner's `load_state_dict`.
+        self.records: list[bytes] = []
+
+    def encode(self, free_bytes: int) -> bytes:
+        """Collect and serialize the records."""
+        parts = []
+        for record in self._collect(free_bytes - _HEADER.size):
+            parts += [_RECORD_HEADER.pack(len(record), zlib.crc32(record)), record]
+        return b"".join([_HEADER.pack(_MAGIC, sum(map(len, parts))), *parts])
+
+    def decode(self, data: memoryview) -> None:
+        """Set ``records`` from the start of ``data``. The states of earlier releases have no appendix."""
+        self.records = []
+        if data[: len(_MAGIC)] != _MAGIC:
+            return
+        data = data[_HEADER.size : _HEADER.size + _HEADER.unpack_from(data)[1]]
+        while len(data) > _RECORD_HEADER.size:
+            length, checksum = _RECORD_HEADER.unpack_from(data)
+            record = data[_RECORD_HEADER.size : _RECORD_HEADER.size + length]
+            if not length or zlib.crc32(record) != checksum:
+                return
+            self.records.append(bytes(record))
+            data = data[_RECORD_HEADER.size + length :]
