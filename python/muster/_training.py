@@ -3,6 +3,7 @@
 import os
 
 from muster._data.stream import Stream
+from muster._host.console import separate_log_from_progress_bars
 from muster._host.local_rank import hide_local_rank_from_accelerate
 from muster._host.signals import install_handlers
 from muster._loop.step import Step
@@ -15,4 +16,5 @@ __all__ = ["Run", "Step", "Stream"]
 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
 seed_if_unseeded()
 install_handlers()
+separate_log_from_progress_bars()
 hide_local_rank_from_accelerate()

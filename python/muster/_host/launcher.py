@@ -29,6 +29,11 @@ def submission_id() -> str | None:
     return os.environ.get("MUSTER_SUBMISSION")
 
 
+def check_plan() -> str | None:
+    """Return the plan for this run if ``muster check`` has started it."""
+    return os.environ.get("MUSTER_CHECK")
+
+
 def has_process_group() -> bool:
     """Return whether the program has called ``init_process_group``."""
     return torch.distributed.is_available() and torch.distributed.is_initialized()

@@ -6,7 +6,7 @@ import signal
 from collections.abc import Callable, Generator
 from contextlib import nullcontext, suppress
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -14,6 +14,8 @@ from muster._checks.variables import LoopVariables
 from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import DatasetSource
+from muster._host.console import claim_progress_display, has_progress_bar
+from muster._host.launcher import check_plan
 from muster._host.numerics import numerics
 from muster._host.rank import (
     COMBINE,
@@ -40,6 +42,9 @@ from muster._reduction.exchange import Exchange, GroupExchange, HostExchange
 from muster._reduction.resident import Resident, resident_problem
 from muster._state.state import State
 
+if TYPE_CHECKING:
+    from muster._probe.probe import Probe
+
 # Values in place of a shard number, which seed the code outside the inner loop.
 _BEFORE_INNER_LOOP, _BETWEEN_PHASES, _AFTER_EVALUATION = -1, -2, -3
 
@@ -53,6 +58,7 @@ class OuterLoop:
         self._run_seed, self._shards, self._not_finite = seed, shards, not_finite
         self._host: Host | None = None
         self._resident: Resident | None = None
+        self._probe: Probe | None = None
         self._reads = HostReads()
         self._current: Step | None = None
         self._warnings = Warnings()
@@ -119,6 +125,10 @@ class OuterLoop:
         self._attach(has_state=host.step is not None)
         self.step = host.step or 0
         schedule.check_position(self.step)
+        if plan := check_plan():
+            from muster._probe import probe
+
+            self._probe = probe.Probe(plan, state, schedule, host.num_shards, has_evaluation=bool(self._evaluation))
         context = StepContext(
             state,
             host,
@@ -130,6 +140,7 @@ class OuterLoop:
             seed=self._seed,
             request=self._report_shard,
             stop=self._request_stop,
+            probe=self._probe,
         )
         self._current = Step(context, self._create_exchange())
 
@@ -180,6 +191,8 @@ class OuterLoop:
                 self._print_notices()
                 if first_step is None:
                     first_step = self.step
+                if self._probe:
+                    self._probe.begin_step(self.step)
                 step._begin(reply)
                 step._monitor.watch()
                 self._is_counted = False
@@ -190,6 +203,8 @@ class OuterLoop:
                     raise RuntimeError("the inner loop must run to completion, but this step still has samples left")
                 if self._num_entered > number + 1:
                     raise RuntimeError(f"phase {number + 1} cannot continue, because a later phase has begun")
+                if self.step == first_step and has_progress_bar():
+                    claim_progress_display()
                 self._complete_step(step)
                 step._gradients.end_step(keep_unused=len(phase.rounds) == 1)
                 if first_step:
@@ -253,6 +268,8 @@ class OuterLoop:
     def _finish(self) -> None:
         assert self._host is not None
         self._has_finished = True
+        if self._probe:
+            self._probe.record_state(self.step)
         if self._resident:
             self._resident.close()
         self._detach()
@@ -397,6 +414,8 @@ class OuterLoop:
         assert self._evaluation is not None
         position = self._state.position
         self._state.evaluation = metrics
+        if self._probe:
+            self._probe.record_evaluation(self.step, metrics)
         # After a failure, the ranks that have already finished an evaluation repeat it with those that have not.
         if self._evaluation.every == ON_REQUEST and position.get("evaluated") != self.step:
             position["evaluated"] = self.step

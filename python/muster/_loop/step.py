@@ -5,7 +5,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
@@ -21,6 +21,9 @@ from muster._reduction.gradients import Gradients
 from muster._reduction.tied_weights import find_tied_layers, summing_in_place
 from muster._results import Results, add, concatenate, means, sums, to_transferable
 from muster._state.state import State
+
+if TYPE_CHECKING:
+    from muster._probe.probe import Probe
 
 # The maximum serialized size of the values of `add` and `gather` for all shards of a step.
 _MAX_EXCHANGED_BYTES = 32 << 20
@@ -43,6 +46,8 @@ class StepContext:
     # Reports a shard, and returns the next action.
     request: Callable[[ShardResult], Reply]
     stop: Callable[[], None]
+    # Set only under `muster check`.
+    probe: "Probe | None"
 
 
 class Step:
@@ -181,6 +186,8 @@ class Step:
         context, state = self._context, self._context.state
         before, versions = state.buffers.snapshot(), self._versions()
         data, all_results = self._phase.source.read(shard), []
+        if context.probe:
+            context.probe.record_read()
         factor = self._current_factor if len(data.micro_batches) == 1 else None
         area = self._exchange.begin_shard(shard, self._reply.details, factor)
         for number, (batch, num_samples) in enumerate(data.micro_batches):
@@ -190,7 +197,8 @@ class Step:
             self._monitor.begin_micro_batch(context.step(), num_samples, batch_size)
             # For later micro-batches, the area holds the sum so far.
             moving_gradients = area.moving_gradients() if number == 0 else nullcontext()
-            with moving_gradients, summing_in_place(self._tied_layers):
+            probing = context.probe.micro_batch(shard, number, batch, num_samples) if context.probe else nullcontext()
+            with probing, moving_gradients, summing_in_place(self._tied_layers):
                 yield batch
             self._results = None
             if self._versions() != versions:
@@ -272,6 +280,8 @@ class Step:
         self._sums, self._gathered = sums(results), concatenate(result.gathered for result in results)
         if any(result.stop for result in results):
             context.stop()
+        if context.probe:
+            context.probe.record_gradient(ends_epoch and self._is_last_round())
         context.seed(self.num_shards, 0)
 
     def _begin(self, reply: Reply) -> None:

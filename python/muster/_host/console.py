@@ -1,0 +1,47 @@
+"""Keeps Muster's output apart from a program's own progress display."""
+
+import logging
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+
+def print_line(text: str) -> None:
+    """Print a message to standard error, on a line of its own."""
+    _clear_progress_bars()
+    print(text, file=sys.stderr, flush=True)
+
+
+def separate_log_from_progress_bars() -> None:
+    """Start each message of the ``muster`` logger on an empty line, whichever handler prints it."""
+
+    def clear(record: logging.LogRecord) -> bool:
+        _clear_progress_bars()
+        return True
+
+    logging.getLogger("muster").addFilter(clear)
+
+
+def has_progress_bar() -> bool:
+    """Return whether a tqdm bar is being displayed."""
+    return bool(_progress_bars())
+
+
+def claim_progress_display() -> None:
+    """Tell ``muster run`` that this program shows its own progress, so that it prints no progress lines."""
+    if path := os.environ.get("MUSTER_PROGRESS_FILE"):
+        with suppress(OSError):
+            Path(path).touch()
+
+
+def _clear_progress_bars() -> None:
+    """Erase the bars. Each one is drawn again at its next update."""
+    for bar in _progress_bars():
+        bar.clear()
+
+
+def _progress_bars() -> list[Any]:
+    tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
+    return [bar for bar in list(getattr(tqdm, "_instances", ())) if not getattr(bar, "disable", True)]
