@@ -3,5 +3,6 @@
 - ``phases``: the calls of ``Run.steps``, and the run's position in them. Each phase has one source.
 - ``sources``: one class for each kind of data, with a common interface.
 - ``samples``, ``loader`` and ``stream``: the sample order of a dataset, of a ``DataLoader`` and of sequential data.
+- ``generators`` and ``generator_search``: the random generators that the data owns.
 - ``prefetch``: the processes that read ahead.
 """

@@ -3,7 +3,7 @@
 import hashlib
 import math
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice, pairwise
 from typing import Any
@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
+from muster._data.generators import OwnedGenerators
 from muster._data.samples import (
     BatchPosition,
     even_slice,
@@ -26,26 +27,39 @@ from muster._random import seed_for
 class Epoch:
     """The indices that a loader's sampler yields in one epoch."""
 
-    def __init__(self, batches: Iterator[list[Any]]) -> None:
+    def __init__(self, batches: Iterator[list[Any]], limit: int | None) -> None:
         self.indices: list[Any] = []
         # The position in `indices` at which each batch starts, followed by the number of indices.
         self.starts = array("q", [0])
-        for batch in batches:
+        for batch in islice(batches, limit):
             self.indices += batch
             self.starts.append(len(self.indices))
-        self.digest = hashlib.sha256(repr(self.indices).encode() + self.starts.tobytes()).digest()[:8]
+        self.num_batches = len(self.starts) - 1
+        self._hash = hashlib.sha256(repr(self.indices).encode())
+        self.digest = self.digest_with(self.starts)
+        # Whether the sampler yielded more batches than its length.
+        self.is_truncated = False
+
+    def digest_with(self, starts: Sequence[int]) -> bytes:
+        """Return the digest that the epoch would have if these were its ``starts``."""
+        is_whole = starts[-1] == len(self.indices)
+        digest = self._hash.copy() if is_whole else hashlib.sha256(repr(self.indices[: starts[-1]]).encode())
+        digest.update(array("q", starts).tobytes())
+        return digest.digest()[:8]
 
 
 class Batches:
     """The batches of a map-style loader. Their order and contents depend only on the seed and the epoch."""
 
-    def __init__(self, loader: DataLoader[Any], seed: int, limit: int | None = None) -> None:
+    def __init__(self, loader: DataLoader[Any], seed: int, limit: int | None = None, reads_all: bool = False) -> None:
+        """A sampler's length may be an estimate. As in trainers, an epoch ends there, unless ``reads_all`` is set."""
         if isinstance(loader.dataset, IterableDataset):
             raise TypeError(
                 f"{type(loader.dataset).__name__} is an IterableDataset, whose batches cannot be divided among ranks by"
                 " index; pass a dataset with __len__ and __getitem__"
             )
         self.loader, self.seed = loader, seed
+        self._reads_all, self._owned = reads_all, OwnedGenerators(loader.dataset, loader.collate_fn)
         self._is_batched = loader.batch_sampler is not None
         self._sampler: Any = loader.batch_sampler if self._is_batched else loader.sampler
         self._samplers = unwrap_all(self._sampler)
@@ -63,8 +77,8 @@ class Batches:
                 f"{type(self._sampler).__name__} has no length, so the number of steps in an epoch is unknown; give it"
                 " a __len__, or pass batches_per_epoch to run.steps"
             )
-        self._num_batches = min(limits)
-        if not self._num_batches:
+        self.max_batches = min(limits)
+        if not self.max_batches:
             raise ValueError("the DataLoader has no batches; check that its dataset found its files, and drop_last")
         self._epochs: dict[int, Epoch] = {}
         first = self.epoch(0)
@@ -75,9 +89,10 @@ class Batches:
                 " shuffle a copy of its indices, with the global generators of torch, random or numpy, or with a seed"
                 " from set_epoch(epoch)"
             )
-        self.num_samples = len(first.indices)
+        self.num_samples, self._num_batches = len(first.indices), first.num_batches
 
     def __len__(self) -> int:
+        """Return the number of batches in the first epoch."""
         return self._num_batches
 
     def epoch(self, number: int) -> Epoch:
@@ -95,21 +110,27 @@ class Batches:
 
     def read_at(self, positions: list[tuple[int, int]]) -> Any:
         """Collate the samples at ``(epoch, offset)`` pairs of one epoch, identically in every process."""
+        return self._owned.read(positions[0][0], lambda: self._read_at(positions))
+
+    def _read_at(self, positions: list[tuple[int, int]]) -> Any:
         dataset, indices, samples = self.loader.dataset, self.epoch(positions[0][0]).indices, []
         with single_threaded():
             if self._is_batched and getattr(dataset, "__getitems__", None):
-                seed_for(self.seed, *positions[0])
+                self._owned.seed(self.seed, *positions[0])
                 samples = _read_batch(dataset, [indices[offset] for _, offset in positions])
             else:
                 for epoch, offset in positions:
-                    seed_for(self.seed, epoch, offset)
+                    self._owned.seed(self.seed, epoch, offset)
                     samples.append(read_sample(dataset, indices[offset]))
             return self.loader.collate_fn(samples if self._is_batched else samples[0])
 
     def check_length(self) -> None:
-        """Raise an error if the dataset has grown or shrunk. A sampler's length is checked once per epoch."""
+        """Raise an error if the dataset has grown or shrunk."""
         if (length := _length(self.loader.dataset)) != self._dataset_length:
-            raise _length_error(f"{self._dataset_length} samples", length)
+            raise RuntimeError(
+                f"the DataLoader's length changed from {self._dataset_length} samples to {length}, so steps no longer"
+                " identify their samples; keep it constant, or use one phase (run.steps call) for each length"
+            )
 
     def _sample_epoch(self, number: int) -> Epoch:
         with torch.random.fork_rng([]):
@@ -117,35 +138,43 @@ class Batches:
             for generator, initial_seed in self._generators:
                 generator.manual_seed(initial_seed ^ torch.initial_seed())
             set_epoch(self._sampler, number)
-            num_to_read = self._num_batches
-            if num_to_read == self._sampler_length:
-                # Read one extra batch, to detect a sampler that yields more than its `len()`.
-                num_to_read += 1
-            batches: Iterator[Any] = islice(self._sampler, num_to_read)
+            batches: Iterator[Any] = iter(self._sampler)
             if not self._is_batched:
                 batches = ([index] for index in batches)
-            epoch = Epoch([_to_builtin(index) for index in batch] for batch in batches)
-        if (found := len(epoch.starts) - 1) != self._num_batches:
-            count = found if found < self._num_batches else "more"
-            raise _length_error(f"{self._num_batches} batches", f"{count} in epoch {number + 1}")
+            batches = ([_to_builtin(index) for index in batch] for batch in batches)
+            epoch = Epoch(batches, None if self._reads_all else self.max_batches)
+            epoch.is_truncated = self.max_batches == self._sampler_length and next(batches, None) is not None
+        if not epoch.num_batches:
+            raise RuntimeError(
+                f"{type(self._sampler).__name__} yields no batch in epoch {number + 1}; it must start over each time"
+                " that it is iterated"
+            )
         return epoch
 
 
 class LoaderPlan:
-    """The assignment of a loader's samples to steps and shards. A step takes ``accumulate`` consecutive batches."""
+    """The assignment of a loader's samples to steps and shards. A step takes ``accumulate`` consecutive batches.
+
+    Each epoch has ``steps_per_epoch`` step numbers. If its sampler ends early, the last ones are unused.
+    """
 
     def __init__(self, batches: Batches, accumulate: int, keep_whole: bool = False) -> None:
         """With ``keep_whole``, batches are split only if there are more shards than ``accumulate``."""
         self.batches, self._accumulate, self._keep_whole = batches, accumulate, keep_whole
-        self.steps_per_epoch = math.ceil(len(batches) / accumulate)
+        self.steps_per_epoch = math.ceil(batches.max_batches / accumulate)
         self.read_at = batches.read_at
         self._epoch: int | None = None
+        self._order_digest: tuple[Epoch | None, bytes] = None, b""
 
     def batch_position(self, step: int) -> BatchPosition:
         """Return the position of a step in its epoch."""
         epoch, index = divmod(step, self.steps_per_epoch)
         batch_size = sum(map(len, self.offsets(step)))
-        return BatchPosition(epoch, index, ends_epoch=index + 1 == self.steps_per_epoch, batch_size=batch_size)
+        return BatchPosition(epoch, index, ends_epoch=index + 1 == self.num_steps(epoch), batch_size=batch_size)
+
+    def num_steps(self, epoch: int) -> int:
+        """Return the number of steps that an epoch uses."""
+        return math.ceil(self.batches.epoch(epoch).num_batches / self._accumulate)
 
     def select(self, step: int) -> None:
         """Prepare the dataset for reading a step."""
@@ -156,8 +185,32 @@ class LoaderPlan:
         self.batches.check_length()
 
     def order_digest(self, step: int) -> bytes:
-        """Return a digest of the sample order in a step's epoch."""
-        return self._epoch_of(step).digest
+        """Return a digest of the samples of each step in a step's epoch, however they are divided into batches."""
+        epoch = self._epoch_of(step)
+        if self._order_digest[0] is not epoch:
+            starts = epoch.starts[:: self._accumulate]
+            # With `drop_last`, the samples of an incomplete step depend on the batch size.
+            if starts[-1] != epoch.starts[-1] and not getattr(self.batches.loader.batch_sampler, "drop_last", False):
+                starts.append(epoch.starts[-1])
+            self._order_digest = epoch, epoch.digest_with(starts)
+        return self._order_digest[1]
+
+    def batch_digests(self, step: int) -> list[bytes]:
+        """Return the values of ``Epoch.digest`` for all batch sizes that give the same steps."""
+        epoch = self._epoch_of(step)
+        length, step_size = len(epoch.indices), self._accumulate * epoch.starts[1]
+        if list(epoch.starts[: -1 : self._accumulate]) != list(range(0, length, step_size)):
+            return [epoch.digest]
+        return [epoch.digest, *(epoch.digest_with([*range(0, length, size), length]) for size in _divisors(step_size))]
+
+    def lengths_with_other_batches(self) -> list[tuple[int, int]]:
+        """Return the numbers of samples and steps that ``drop_last`` leaves if a step has batches of another size."""
+        batcher = self.batches.loader.batch_sampler
+        if not (type(batcher) is BatchSampler and batcher.drop_last and (length := _length(batcher.sampler))):
+            return []
+        step_size = self._accumulate * batcher.batch_size
+        counts = (length - length % size for size in _divisors(step_size))
+        return [(count, math.ceil(count / step_size)) for count in counts]
 
     def offsets(self, step: int) -> list[range]:
         """Return, for each batch of a step, the offsets of its samples in their epoch."""
@@ -221,6 +274,10 @@ def _read_batch(dataset: Any, indices: list[Any]) -> Any:
         raise RuntimeError(f"cannot read samples {indices} of {name}: {type(error).__name__}: {error}") from error
 
 
+def _divisors(number: int) -> list[int]:
+    return [divisor for divisor in range(1, number + 1) if number % divisor == 0]
+
+
 def _length(value: Any) -> int | None:
     try:
         return len(value)
@@ -231,10 +288,3 @@ def _length(value: Any) -> int | None:
 def _to_builtin(index: Any) -> Any:
     """Convert an index from a tensor or NumPy type, whose ``repr`` is abbreviated and differs between versions."""
     return index.tolist() if hasattr(index, "tolist") else index
-
-
-def _length_error(before: str, now: object) -> RuntimeError:
-    return RuntimeError(
-        f"the DataLoader's length changed from {before} to {now}, so steps no longer identify their samples; keep it"
-        " constant, or use one phase (run.steps call) for each length"
-    )

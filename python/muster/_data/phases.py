@@ -72,7 +72,7 @@ class Phase:
 
     source: Source
     epochs: float | None
-    # The number of batches, or None if it is unknown.
+    # The maximum number of batches, or None if it is unknown.
     num_batches: int | None
     # The name of each round.
     rounds: Sequence[Any]
@@ -143,7 +143,10 @@ class PhaseSchedule:
             raise RuntimeError(f"this run is in phase {self.number + 1}, which the program no longer has; {advice}")
         phase, saved = self.phases[self.number], self._position.get("source")
         is_plain = isinstance(phase.source, DatasetSource) and len(phase.rounds) == 1
-        if step > self._start and saved != phase.description and not (saved is None and is_plain):
+        is_same = saved == phase.description or (
+            len(phase.rounds) == 1 and phase.source.can_continue(saved, self._cursor)
+        )
+        if step > self._start and not is_same and not (saved is None and is_plain):
             raise RuntimeError(
                 f"this run started with {saved or 'a dataset'}, but now has {phase.description}, so steps would read"
                 f" different samples; {advice}"
@@ -154,7 +157,7 @@ class PhaseSchedule:
     def is_phase_complete(self, step: int) -> bool:
         """Return whether the current phase has no steps left after ``step`` completed steps."""
         phase = self.phases[self.number]
-        has_all_epochs = phase.epochs is not None and phase.source.num_epochs(self._cursor) >= phase.epochs
+        has_all_epochs = phase.epochs is not None and phase.source.has_read(phase.epochs, self._cursor)
         return step - self._start >= phase.num_steps or has_all_epochs
 
     def is_complete(self, step: int) -> bool:

@@ -12,6 +12,7 @@ import pickle
 import signal
 import sys
 import traceback
+import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -59,7 +60,10 @@ class _Reader:
         arguments = samples, num_shards, child_end, os.getpid(), [*inherited, self.connection], self._initialize
         # Fork, because spawning would import the script and rerun its training loop.
         self.process = get_context("fork").Process(target=_serve, args=arguments, daemon=True)
-        self.process.start()
+        with warnings.catch_warnings():
+            # Python warns about any other thread, such as that of a progress bar. A DataLoader forks in the same way.
+            warnings.filterwarnings("ignore", ".*is multi-threaded", DeprecationWarning)
+            self.process.start()
         child_end.close()
         for key in self.keys:
             self._send(key)

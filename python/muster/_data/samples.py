@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset, Subset, TensorDataset, default_collate
 
-from muster._random import seed_for
+from muster._data.generators import OwnedGenerators
 
 # The attributes through which PyTorch and Hugging Face Datasets wrap samplers and datasets.
 _WRAPPED = ("batch_sampler", "sampler", "dataset", "_ex_iterable", "ex_iterable")
@@ -44,7 +44,7 @@ class IndexedDataset:
         self.length = len(dataset)
         if not self.length:
             raise ValueError(f"{name} is empty: its length is 0; check that it found its files")
-        self._seed = seed
+        self._seed, self._generators = seed, OwnedGenerators(dataset)
 
     def read_at(self, positions: list[tuple[int, int]]) -> Any:
         """Collate the samples at ``(epoch, index)`` pairs as a ``DataLoader`` would, identically in every process."""
@@ -54,11 +54,14 @@ class IndexedDataset:
             dataset, inner = dataset.dataset, [dataset.indices[index] for index in inner]
         if type(dataset) is TensorDataset:
             return [tensor[inner] for tensor in dataset.tensors]
+        return self._generators.read(positions[0][0], lambda: self._read(dataset, inner, positions))
+
+    def _read(self, dataset: Any, inner: list[int], positions: list[tuple[int, int]]) -> Any:
         samples = []
         with single_threaded():
             for index, position in zip(inner, positions, strict=True):
                 # A sample's randomness depends only on the run's seed, the epoch and the index.
-                seed_for(self._seed, *position)
+                self._generators.seed(self._seed, *position)
                 samples.append(read_sample(dataset, index))
             return _collate(dataset, inner, samples)
 

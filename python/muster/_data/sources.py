@@ -9,11 +9,11 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from muster._data.generators import OwnedGenerators
 from muster._data.loader import LoaderPlan, initialize_worker, single_worker_info
 from muster._data.prefetch import Prefetcher
 from muster._data.samples import BatchPosition, Samples, count_samples, digest, even_slice, shard_slice, single_threaded
 from muster._data.stream import START, Cursor, Reader, Stream, copy_of, digest_of
-from muster._random import seed_for
 
 # A collated micro-batch, and its number of samples.
 MicroBatch = tuple[Any, int]
@@ -45,7 +45,7 @@ class Source:
         self._number = 0
 
     def num_batches(self, epochs: float) -> int | None:
-        """Return the number of batches in ``epochs`` epochs, or None if it is not known in advance."""
+        """Return the maximum number of batches in ``epochs`` epochs, or None if it is not known in advance."""
         raise TypeError("epochs needs a dataset; without one, pass the number of steps: run.steps(count=1000)")
 
     def check_shards(self, num_shards: int) -> None:
@@ -83,9 +83,13 @@ class Source:
         """Return the cursor before a batch, without reading the earlier ones."""
         raise TypeError("only a DataLoader can skip to a batch")
 
-    def num_epochs(self, cursor: Any) -> int:
-        """Return the number of completed epochs, for a source whose :meth:`num_batches` is unknown."""
-        return 0
+    def has_read(self, epochs: float, cursor: Any) -> bool:
+        """Return whether ``epochs`` epochs are complete, for a source that can end before :meth:`num_batches`."""
+        return False
+
+    def can_continue(self, description: str | None, cursor: Any) -> bool:
+        """Return whether this source can continue from the cursor of a source with this description."""
+        return description == self.description
 
 
 class _MicroBatches:
@@ -139,9 +143,13 @@ class IndexedSource(Source):
         batches = self._worker_batch_range()
         if self._prefetcher is None or batches != self._prefetched_batches:
             self.close()
-            end = min(batches.stop, self._num_batches)
             self._prefetcher = Prefetcher(
-                self._micro_batches, self._workers, self.num_shards, end, self._sockets, self._initialize_worker
+                self._micro_batches,
+                self._workers,
+                self.num_shards,
+                batches.stop,
+                self._sockets,
+                self._initialize_worker,
             )
             self._prefetched_batches = batches
         return self._prefetcher
@@ -181,28 +189,41 @@ class DatasetSource(IndexedSource):
 
 
 class LoaderSource(IndexedSource):
-    """A map-style ``DataLoader``, with its sampler and ``collate_fn``."""
+    """A map-style ``DataLoader``, with its sampler and ``collate_fn``.
+
+    Its cursor is a digest of the sample order, and the epoch and index of the next step. States from earlier releases
+    have only ``Epoch.digest``.
+    """
 
     def __init__(self, plan: LoaderPlan, micro_batch_size: int | None, workers: int) -> None:
         self._loader_plan = plan
-        batches, seed = plan.batches, plan.batches.seed
+        batches = plan.batches
         super().__init__(plan, micro_batch_size, workers)
         self._is_batched = batches.loader.batch_sampler is not None
         self._micro_batches = _MicroBatches(plan, micro_batch_size, self._is_batched)
         self._initialize_worker = partial(initialize_worker, batches.loader)
         self.num_samples = batches.num_samples
-        self.description = f"a DataLoader with {self.num_samples} samples in {plan.steps_per_epoch} steps, seed={seed}"
+        self.description = self._describe(self.num_samples, plan.steps_per_epoch)
+        # Called with the number of an epoch whose sampler yields more batches than its length.
+        self.on_truncated: Callable[[int], None] = lambda epoch: None
+        # The number of the plan's steps that short epochs have left unused.
+        self._num_unused = 0
 
     def num_batches(self, epochs: float) -> int:
         return math.ceil(epochs * self._loader_plan.steps_per_epoch)
 
     def seek(self, number: int, cursor: Any) -> BatchPosition:
-        self._loader_plan.select(number)
-        position = super().seek(number, cursor)
-        if position.index and cursor != self._report():
+        plan = self._loader_plan
+        self._num_unused = self._step_at(cursor) - number if isinstance(cursor, tuple) else 0
+        plan.select(number + self._num_unused)
+        position = super().seek(number + self._num_unused, cursor)
+        if plan.batches.epoch(position.epoch).is_truncated:
+            self.on_truncated(position.epoch)
+        if position.index and not self._has_order(cursor):
             raise RuntimeError(
                 f"the DataLoader's order in epoch {position.epoch + 1} differs from the one that this run has started,"
-                " so samples would be repeated or skipped; restore the sampler and its seed, or start over with --fresh"
+                " so samples would be repeated or skipped; restore the sampler, its seed and the batch size, or start"
+                " over with --fresh"
             )
         return position if self._is_batched else replace(position, batch_size=None)
 
@@ -212,18 +233,46 @@ class LoaderSource(IndexedSource):
                 f"the ranks disagree on the DataLoader's order in epoch {position.epoch + 1}; its sampler must not"
                 " depend on the rank, the time, or the order of a set or a directory listing"
             )
-        return self._report(), bool(position.ends_epoch)
+        following = (position.epoch + 1, 0) if position.ends_epoch else (position.epoch, position.index + 1)
+        return (self._loader_plan.order_digest(self._number), *following), bool(position.ends_epoch)
 
     def cursor_at(self, number: int, epoch: int, index: int) -> Any:
-        return self._loader_plan.order_digest(number)
+        plan = self._loader_plan
+        step = epoch * plan.steps_per_epoch + index
+        if not plan.offsets(step):
+            return b"", epoch + 1, 0
+        return plan.order_digest(step), epoch, index
+
+    def has_read(self, epochs: float, cursor: Any) -> bool:
+        return isinstance(cursor, tuple) and self._step_at(cursor) >= self.num_batches(epochs)
+
+    def can_continue(self, description: str | None, cursor: Any) -> bool:
+        plan = self._loader_plan
+        lengths = plan.lengths_with_other_batches() if isinstance(cursor, tuple) else []
+        # If epochs had more steps before, the run would reach its number of steps before the end of its last epoch.
+        others = [self._describe(samples, steps) for samples, steps in lengths if steps <= plan.steps_per_epoch]
+        return description in (self.description, *others)
+
+    def _describe(self, num_samples: int, num_steps: int) -> str:
+        return f"a DataLoader with {num_samples} samples in {num_steps} steps, seed={self._loader_plan.batches.seed}"
+
+    def _step_at(self, cursor: tuple[Any, ...]) -> int:
+        _, epoch, index = cursor
+        return epoch * self._loader_plan.steps_per_epoch + index
+
+    def _has_order(self, cursor: Any) -> bool:
+        if isinstance(cursor, tuple):
+            return cursor[0] == self._loader_plan.order_digest(self._number)
+        return cursor in self._loader_plan.batch_digests(self._number)
 
     def _worker_batch_range(self) -> range:
         # As with a DataLoader, each epoch has new workers, which see the changes that the loop has made to the dataset.
         first = self._number - self._number % self._loader_plan.steps_per_epoch
-        return range(first, first + self._loader_plan.steps_per_epoch)
+        end = first + self._loader_plan.num_steps(self._number // self._loader_plan.steps_per_epoch)
+        return range(first, min(end, self._num_batches + self._num_unused))
 
     def _report(self) -> bytes:
-        return self._loader_plan.order_digest(self._number)
+        return self._loader_plan.batches.epoch(self._number // self._loader_plan.steps_per_epoch).digest
 
 
 class _SequentialSource(Source):
@@ -236,8 +285,8 @@ class _SequentialSource(Source):
         if epochs != int(epochs):
             raise ValueError(f"epochs={epochs} must be a whole number, because a stream's length is unknown")
 
-    def num_epochs(self, cursor: Any) -> int:
-        return cursor[0] if cursor else 0
+    def has_read(self, epochs: float, cursor: Any) -> bool:
+        return (cursor[0] if cursor else 0) >= epochs
 
     def seek(self, number: int, cursor: Any) -> BatchPosition:
         self._epoch, index, self._cursors = cursor or (0, 0, None)
@@ -269,6 +318,7 @@ class IterableSource(_SequentialSource):
         self._loader, self._seed, self._accumulate, self._keep_whole = loader, seed, accumulate, keep_whole
         self._micro_batch_size = micro_batch_size if loader.batch_size else 1
         self.description = f"an IterableDataset in batches of {self.batch_size}, seed={seed}"
+        self._generators = OwnedGenerators(loader.collate_fn)
         # With drop_last, an epoch ends before the first incomplete batch of the loader.
         multiple = size if loader.drop_last else 1
         self._reader = Reader(
@@ -278,6 +328,7 @@ class IterableSource(_SequentialSource):
             keys=(seed,),
             multiple=multiple,
             context=partial(single_worker_info, loader),
+            owner=loader.dataset,
         )
 
     def seek(self, number: int, cursor: Any) -> BatchPosition:
@@ -291,7 +342,7 @@ class IterableSource(_SequentialSource):
         return BatchPosition(self._epoch, index, ends_epoch=not next_digest, batch_size=batch_size)
 
     def read(self, shard: int) -> ShardData:
-        size, micro_batches = self._loader.batch_size, []
+        size = self._loader.batch_size
         if size and self._keep_whole and self.num_shards <= self._accumulate:
             batches = [self._samples[start : start + size] for start in range(0, len(self._samples), size)]
             parts = batches[even_slice(len(batches), shard, self.num_shards)]
@@ -300,16 +351,21 @@ class IterableSource(_SequentialSource):
             full_length = self.batch_size if size else None
             samples = self._samples[shard_slice(len(self._samples), shard, self.num_shards, full_length)]
             parts = _split(samples, self._micro_batch_size)
-        seed_for(self._seed, self._epoch, self._index, shard)
-        with single_threaded():
-            # A shard may be computed again, after the program has changed its samples in place.
-            for part in copy_of(parts):
-                if size:
-                    micro_batches.append(_with_sample_count(self._loader.collate_fn(part), len(part)))
-                else:
-                    # Each element of the dataset is already a batch.
-                    micro_batches.append(_with_sample_count(self._loader.collate_fn(part[0]), None))
+        pairs = zip(self._collate_all(parts, shard), parts, strict=True)
+        micro_batches = [_with_sample_count(batch, len(part) if size else None) for batch, part in pairs]
         return ShardData(micro_batches, digest_of(samples), self._report(shard))
+
+    def _collate_all(self, parts: list[list[Any]], key: int) -> list[Any]:
+        """Collate groups of the selected batch's samples, with random numbers that depend on ``key``."""
+
+        def collate() -> list[Any]:
+            self._generators.seed(self._seed, self._epoch, self._index, key)
+            # A shard may be computed again, after the program has changed its samples in place. Without a batch size,
+            # each element of the dataset is already a batch.
+            return [self._loader.collate_fn(part if self._loader.batch_size else part[0]) for part in copy_of(parts)]
+
+        with single_threaded():
+            return self._generators.read(self._epoch, collate)
 
     def _report(self, shard: int) -> Any:
         # The stream's `state_dict` may differ between ranks at the same position, so all ranks adopt the first shard's

@@ -11,6 +11,7 @@ from typing import Any
 
 from torch import Tensor
 
+from muster._data.generators import OwnedGenerators
 from muster._data.samples import set_epoch, single_threaded, unwrap_all
 from muster._random import seed_for
 from muster._serialize import dumps, loads
@@ -49,12 +50,18 @@ class Reader:
         keys: tuple[int, ...],
         multiple: int = 1,
         context: Callable[[], AbstractContextManager[None]] = nullcontext,
+        owner: Any = None,
     ) -> None:
         """An epoch has at most ``limit`` elements, rounded down to ``multiple``.
 
         ``keys`` seed the stream; only the first key seeds ``open_stream``. All reads happen inside ``context``.
+        ``owner`` is a stream that all epochs share. Its own generators are seeded for each epoch after the first.
         """
         self._multiple, self._context = multiple, context
+        self._generators = OwnedGenerators(owner)
+        self._initial_generators = self._generators.states()
+        # The initial states of the generators that the stream draws from, once those are known.
+        self._drawn: dict[str, bytes] | None = None
         # The epoch and digest of the first group that this process read from the start of an epoch.
         self._first_group: tuple[int, bytes | None] | None = None
         self._is_repeatable = False
@@ -137,7 +144,27 @@ class Reader:
             )
         self._is_repeatable = True
 
+    def _reset_generators(self, epoch: int) -> None:
+        """Make the stream's own generators independent of what this process has read before."""
+        if self._stream is None and not epoch:
+            return
+        if self._drawn is None:
+            self._drawn = {}
+            # A generator that the stream only copies must keep its seed, as in Hugging Face Datasets.
+            if initial := self._initial_generators:
+                current = self._generators.states()
+                self._generators.restore(initial)
+                self._open(0, None)
+                self._next_group(keep=False)
+                after = self._generators.states()
+                self._drawn = {path: state for path, state in initial.items() if state != after[path]}
+                self._generators.restore(current)
+        self._generators.restore(self._drawn)
+        if epoch:
+            self._generators.seed_only(self._drawn, *self._seed_keys, epoch)
+
     def _open(self, epoch: int, state: bytes | None) -> None:
+        self._reset_generators(epoch)
         seed_for(self._seed_keys[0], epoch)
         previous, self._stream = self._stream, self._open_stream()
         if self._stream is not previous:

@@ -49,7 +49,7 @@ class DatasetEvaluator:
 
     def __init__(self, data: Any, measure: Measure, batch_size: int, compute_metrics: ComputeMetrics | None) -> None:
         self._measure, self.compute_metrics = measure, compute_metrics
-        self._samples = Batches(data, 0) if isinstance(data, DataLoader) else IndexedDataset(data, 0)
+        self._samples = Batches(data, 0, reads_all=True) if isinstance(data, DataLoader) else IndexedDataset(data, 0)
         if isinstance(self._samples, Batches):
             self._starts = list(self._samples.epoch(0).starts)
         else:

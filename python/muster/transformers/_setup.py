@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 from transformers import TrainerControl, TrainerState
 from transformers.trainer_utils import has_length
 
@@ -25,6 +25,12 @@ class Setup:
     steps_per_epoch: int | None
     # The model with mixed precision and compilation applied.
     model: Any
+
+    def max_epochs(self, max_steps: int) -> int | None:
+        """Return the number of epochs after which training ends, even if a sampler has overestimated its length."""
+        if self.steps_per_epoch is None or isinstance(self.loader.dataset, IterableDataset):
+            return None
+        return math.ceil(max_steps / self.steps_per_epoch)
 
     def epoch_at(self, epoch: int, index: int, max_steps: int) -> float:
         """Return ``TrainerState.epoch`` after ``index`` steps of an epoch."""

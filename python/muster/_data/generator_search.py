@@ -1,0 +1,116 @@
+"""Finds the random generators that an object, such as a dataset, can draw from."""
+
+import dis
+import os
+import random
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache, partial
+from itertools import islice
+from logging import Logger
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+
+_GENERATORS = (random.Random, np.random.RandomState, np.random.Generator, torch.Generator)
+DATA_TYPES = frozenset({type(None), bool, int, float, str, bytes, np.ndarray, torch.Tensor})
+
+# A container is searched beyond this many items only if they have a generator. Most long containers hold samples.
+_NUM_PROBED_ITEMS = 32
+_MAX_DEPTH = 16
+
+
+class GeneratorSearch:
+    """A search through attributes, containers, closures, and the global variables of the program's own code."""
+
+    def __init__(self, owners: tuple[Any, ...]) -> None:
+        self.generators: dict[str, Any] = {}
+        # The depth and the attributes of each object.
+        self.objects: list[tuple[int, dict[str, Any]]] = []
+        shared = (vars(random)["_inst"], np.random.mtrand._rand, torch.default_generator)
+        self._seen: dict[int, Any] = {id(generator): generator for generator in shared}
+        self._visit(owners, "", depth=0)
+
+    def _visit(self, value: Any, path: str, depth: int) -> None:
+        if type(value) in DATA_TYPES or id(value) in self._seen or depth > _MAX_DEPTH:
+            return
+        self._seen[id(value)] = value
+        if not issubclass(type(value), _GENERATORS):
+            for name, member in self._members(value, depth):
+                if type(member) not in DATA_TYPES:
+                    self._visit(member, f"{path}.{name}", depth + 1)
+        elif not isinstance(value, random.SystemRandom):
+            self.generators[path] = value
+
+    def _members(self, value: Any, depth: int) -> Iterator[tuple[Any, Any]]:
+        kind = type(value)
+        if issubclass(kind, ModuleType | Logger) or str(kind.__module__).startswith("muster."):
+            return
+        if kind is FunctionType:
+            yield from _variables(value)
+        elif kind in (MethodType, BuiltinMethodType, staticmethod, classmethod, property, partial):
+            names = ("__self__", "__func__", "fget", "func", "args", "keywords")
+            yield from ((name, getattr(value, name, None)) for name in names)
+        elif issubclass(kind, type):
+            for base in value.__mro__:
+                if not _is_library(base.__module__):
+                    yield from ((f"{base.__name__}.{name}", item) for name, item in list(vars(base).items()))
+        else:
+            yield from self._items(value)
+            # `getattr` could run the `__getattr__` of a proxy.
+            with suppress(AttributeError, TypeError):
+                fields = object.__getattribute__(value, "__dict__")
+                self.objects.append((depth, fields))
+                yield from list(fields.items())
+            for name in getattr(kind, "__slots__", ()):
+                with suppress(AttributeError):
+                    yield name, object.__getattribute__(value, name)
+            yield "__class__", kind
+
+    def _items(self, value: Any) -> Iterator[tuple[Any, Any]]:
+        """Yield the items of a built-in container, without calling the methods of a subclass."""
+        items: Iterator[tuple[Any, Any]]
+        if issubclass(type(value), dict):
+            pairs = enumerate(dict.items(value))
+            items = ((key if type(key) in (str, int) else number, item) for number, (key, item) in pairs)
+        elif issubclass(type(value), list):
+            items = enumerate(list.__iter__(value))
+        elif issubclass(type(value), tuple):
+            items = enumerate(tuple.__iter__(value))
+        else:
+            return
+        num_found = len(self.generators)
+        yield from list(islice(items, _NUM_PROBED_ITEMS))
+        if len(self.generators) > num_found:
+            yield from list(items)
+
+
+def _variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
+    """Yield the values that a function can use besides its arguments."""
+    yield "__defaults__", function.__defaults__
+    yield "__kwdefaults__", function.__kwdefaults__
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        # A cell is empty until its variable is assigned.
+        with suppress(ValueError):
+            yield name, cell.cell_contents
+    if not _is_library(function.__globals__.get("__name__", "")):
+        yield from ((name, function.__globals__.get(name)) for name in _global_names(function.__code__))
+
+
+@cache
+def _global_names(code: CodeType) -> list[str]:
+    names = [each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_GLOBAL"]
+    nested = (constant for constant in code.co_consts if isinstance(constant, CodeType))
+    return names + [name for inner in nested for name in _global_names(inner)]
+
+
+@cache
+def _is_library(module: str) -> bool:
+    """Return whether a module is installed. Following its global variables would lead through the whole library."""
+    if str(module).partition(".")[0] in {"muster", *sys.builtin_module_names}:
+        return True
+    file = getattr(sys.modules.get(module), "__file__", None) or ""
+    return "-packages/" in file or file.startswith(os.path.dirname(os.__file__))

@@ -1,0 +1,129 @@
+"""Seeds the random generators that datasets, transforms and collators own.
+
+Left alone, such a generator would depend on the samples that its process happened to read before, and would start over
+in each new worker process.
+"""
+
+import operator
+import os
+import pickle
+import random
+from collections.abc import Callable, Iterable
+from hashlib import sha256
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+
+from muster._data.generator_search import DATA_TYPES, GeneratorSearch
+from muster._random import seed_for
+
+Value = TypeVar("Value")
+
+# The number of objects, nearest first, whose attributes are checked for replacements around every read.
+_NUM_WATCHED = 32
+
+
+class OwnedGenerators:
+    """The generators that can be reached from some objects. Only those that reading draws from are seeded."""
+
+    def __init__(self, *owners: Any) -> None:
+        self._owners = owners
+        self._search()
+        # Generators that start alike stay alike, because they may transform an image and its mask.
+        first: dict[bytes, str] = {}
+        self._seed_names = {path: first.setdefault(state, path) for path, state in self.states().items()}
+        self._drawn: set[str] = set()
+        self._process_and_epoch = (os.getpid(), 0)
+
+    def read(self, epoch: int, function: Callable[[], Value]) -> Value:
+        """Return the result of ``function``, which calls :meth:`seed` before it draws.
+
+        The call is repeated if it turns out to draw from a generator that was not seeded, or to create one.
+        """
+        if self._process_and_epoch != (os.getpid(), epoch):
+            self._process_and_epoch, self._drawn = (os.getpid(), epoch), set()
+            self._search()
+        self._search_if_changed()
+        while True:
+            generators, before = self._generators, self.states()
+            value = function()
+            self._search_if_changed()
+            drawn = {
+                path
+                for path, generator in self._generators.items()
+                if path not in self._drawn
+                and (generator is not generators.get(path) or _state(generator) != before[path])
+            }
+            self._drawn |= drawn
+            # The training loop may share a generator, and must not see which samples this process has read.
+            for path in self._drawn & before.keys():
+                _set_state(generators[path], before[path])
+            if not drawn:
+                return value
+
+    def seed(self, *keys: int) -> None:
+        """Seed the global generators and the owned ones."""
+        seed_for(*keys)
+        if self._drawn:
+            self.seed_only(self._drawn & self._generators.keys(), *keys)
+
+    def seed_only(self, paths: Iterable[str], *keys: int) -> None:
+        """Seed some of the owned generators."""
+        for path in paths:
+            digest = sha256(repr((self._seed_names.get(path, path), keys)).encode()).digest()
+            _seed(self._generators[path], int.from_bytes(digest[:7], "little"))
+
+    def states(self) -> dict[str, bytes]:
+        """Return the state of each generator, by the path of attributes that leads to it."""
+        return {path: _state(generator) for path, generator in self._generators.items()}
+
+    def restore(self, states: dict[str, bytes]) -> None:
+        """Restore the result of :meth:`states`."""
+        for path, state in states.items():
+            _set_state(self._generators[path], state)
+
+    def _search(self) -> None:
+        search = GeneratorSearch(self._owners)
+        self._generators = search.generators
+        self._watched = [fields for _, fields in sorted(search.objects, key=operator.itemgetter(0))[:_NUM_WATCHED]]
+        self._members = self._current_members()
+
+    def _search_if_changed(self) -> None:
+        previous, self._members = self._members, self._current_members()
+        added = self._members.keys() - previous.keys()
+        if any(GeneratorSearch((self._members[identity],)).generators for identity in added):
+            self._search()
+
+    def _current_members(self) -> dict[int, Any]:
+        return {
+            id(value): value for fields in self._watched for value in fields.values() if type(value) not in DATA_TYPES
+        }
+
+
+def _state(generator: Any) -> bytes:
+    if isinstance(generator, torch.Generator):
+        return generator.get_state().numpy().tobytes()
+    if isinstance(generator, np.random.Generator):
+        return pickle.dumps(generator.bit_generator.state)
+    return pickle.dumps(generator.getstate() if isinstance(generator, random.Random) else generator.get_state(False))
+
+
+def _set_state(generator: Any, state: bytes) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = pickle.loads(state)
+    elif isinstance(generator, random.Random):
+        generator.setstate(pickle.loads(state))
+    else:
+        generator.set_state(pickle.loads(state))
+
+
+def _seed(generator: Any, key: int) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(key)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(key).state
+    else:
+        generator.seed(key % (1 << 32))
