@@ -12,10 +12,13 @@ from typing import Any
 import torch
 
 from muster._data.phases import Phase, Steps, create_source
+from muster._data.sources import LoaderSource
 from muster._loop.evaluation import AT_END, ComputeMetrics, DatasetEvaluator, Measure
 from muster._loop.outer import OuterLoop
 from muster._loop.step import Step
 from muster._memory import is_on_device
+from muster._state.moving_average import protect_from_swaps
+from muster._state.optimizers import reject_wrappers
 from muster._state.state import State, Unfreezable
 
 
@@ -50,7 +53,9 @@ class Run(OuterLoop):
             raise ValueError(f'not_finite must be "stop" or "skip", got {not_finite!r}')
         require_at_least(1, shards=shards)
         require_at_least(0, reserve_bytes=reserve_bytes)
+        reject_wrappers(parts)
         state = State(parts, reserve_bytes, unfreeze)
+        protect_from_swaps(state._weights)
         if deterministic and any(is_on_device(parameter.device) for _, parameter in state.parameters):
             # Some GPU reductions are nondeterministic by default. The program may have chosen `warn_only` itself.
             if not torch.are_deterministic_algorithms_enabled():
@@ -204,10 +209,20 @@ class Run(OuterLoop):
         # Each phase gets its own seed, so that phases on the same data are shuffled differently.
         seed = self._run_seed + (number << 20)
         source = create_source(dataset, seed, batch_size=batch_size, workers=workers, keep_whole=False, **sizes)
+        # An adapter passes a source, and its stock trainer leaves out the same batches.
+        if isinstance(source, LoaderSource) and source is not dataset:
+            source.on_truncated = self._warn_about_truncation
         limits = [count, None if epochs is None else source.num_batches(epochs)]
         num_batches = min((limit for limit in limits if limit is not None), default=None)
         self._schedule.phases.append(Phase(source, epochs, num_batches, rounds, begin))
         return Steps(self._steps(number, sys._getframe(1)), self._on_early_exit)
+
+    def _warn_about_truncation(self, epoch: int) -> None:
+        self._warnings.warn(
+            "truncated",
+            f"the DataLoader's sampler yields more batches than its length in epoch {epoch + 1}, and those are left"
+            " out; to read them all, return an upper bound from its __len__",
+        )
 
 
 def require_at_least(minimum: int, **values: float | None) -> None:

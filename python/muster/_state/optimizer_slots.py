@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn, optim
 
 from muster._memory import is_on_device
+from muster._state.optimizer_modes import find_modes
 
 # These optimizers are elementwise, so the trial step can use tiny stand-ins for the real parameters.
 ELEMENTWISE = (
@@ -47,7 +48,9 @@ def find_slots(optimizer: optim.Optimizer, trained: Collection[int], added: Sequ
     try:
         if added:
             trial.add_param_group({"params": list(dict.fromkeys(proxies[id(parameter)] for parameter in added))})
+        training_flags = find_modes(optimizer).get("train", {})
         for group in trial.param_groups:
+            group.update(training_flags)
             if len(unique := list(dict.fromkeys(group["params"]))) < len(group["params"]):
                 group["params"] = unique
         # Call the class's method: a scheduler may have patched the instance's `step` with a wrapper that steps the

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.optim import Adam, AdamW, Optimizer
 
 from muster._memory import is_on_device, release_pages
+from muster._state.optimizer_modes import NUM_SWITCHES, find_modes, switching
 from muster._state.optimizer_slots import find_slots, parameters_of
 from muster._state.sharding import SHARDED, OptimizerShards
 from muster._state.weights import HalfWeight, Weight
@@ -60,6 +61,14 @@ class OptimizerState:
         if type(optimizer) in (Adam, AdamW) or any(isinstance(weight, HalfWeight) for weight in weights):
             _wrap(optimizer, "step", self._step_context)
             _wrap(optimizer, "load_state_dict", self._using_master_weights)
+        self._modes = find_modes(optimizer)
+        for name, flags in self._modes.items():
+            _wrap(optimizer, name, partial(switching, optimizer, weights, flags))
+
+    def enter_training_mode(self) -> None:
+        """Call the optimizer's ``train()``, if it has modes. A rank may have missed the program's own call."""
+        if self._modes:
+            vars(self.optimizer)["train"]()
 
     def shard(self, shards: OptimizerShards) -> None:
         """Keep the large tensors in ``shards``. Call this before :meth:`attach`."""
@@ -154,6 +163,7 @@ class OptimizerState:
         optimizer = self.optimizer
         # The loaded state may be older and have fewer entries. Do not keep any from this process.
         optimizer.state.clear()
+        optimizer.param_groups[0].pop(NUM_SWITCHES, None)
         for (parameter, key, device, *_), has_value in zip(self.slots, is_present, strict=True):
             if has_value and self.shards and key in self.shards.keys.get(parameter, ()):
                 optimizer.state[parameter][key] = SHARDED
@@ -213,6 +223,19 @@ class OptimizerState:
                 is_free = not any(self.is_present[position] for position, _ in parameter_slots.values())
                 if parameter_slots and is_free and bool(group["amsgrad"]) == ("max_exp_avg_sq" in parameter_slots):
                     self.optimizer.state[parameter] = {key: view.zero_() for key, (_, view) in parameter_slots.items()}
+
+
+def reject_wrappers(parts: Sequence[Any]) -> None:
+    """Raise an error for a part that stands in for an optimizer, and whose state could not be restored."""
+    has_optimizer = any(isinstance(part, Optimizer) for part in parts)
+    for part in parts:
+        is_wrapper = hasattr(part, "param_groups") and not isinstance(part, Optimizer | torch.nn.Module)
+        wraps_optimizer = is_wrapper and any(isinstance(value, Optimizer) for value in vars(part).values())
+        if wraps_optimizer and (not has_optimizer or hasattr(part, "eval")):
+            raise TypeError(
+                f"{type(part).__name__} wraps an optimizer, but is not a torch.optim.Optimizer, so a crash would lose"
+                " its state; use an optimizer class that has the same feature built in"
+            )
 
 
 def require_no_optimizer(weights: Sequence[Weight]) -> None:

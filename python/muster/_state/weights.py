@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from muster._memory import as_integers, is_on_device, release_pages
 
@@ -26,6 +27,9 @@ class Weight:
     def __init__(self, name: str, parameter: nn.Parameter) -> None:
         self.name, self.parameter = name, parameter
         self._is_on_device = is_on_device(parameter.device)
+        self._address: int | None = None
+        # The values of the last save, while the parameter has provisional ones.
+        self._saved: Tensor | None = None
 
     def attach(self, view: Tensor) -> None:
         """Store the parameter in ``view``. Call :meth:`save` or :meth:`load` next."""
@@ -34,13 +38,14 @@ class Weight:
     def save(self) -> None:
         """Move the values to the shared memory, unless they are already there or on a device."""
         self._check_shape()
+        self._saved = None
         if not self._is_on_device and self.parameter.data_ptr() != self._address:
             self.parameter.data = self._view.copy_(self.parameter.data)
 
     def copy_to_host(self) -> None:
         """Copy the values to the shared memory if they are on a device. Call :meth:`save` first."""
         if self._is_on_device:
-            self._view.copy_(self.parameter.data)
+            self._view.copy_(self.parameter.data if self._saved is None else self._saved)
 
     def release_host_copy(self) -> None:
         """Free the memory that :meth:`copy_to_host` has written."""
@@ -49,6 +54,7 @@ class Weight:
 
     def load(self) -> None:
         """Load the values from the shared memory."""
+        self._saved = None
         if self._is_on_device:
             self.parameter.data.copy_(self._view)
         else:
@@ -62,6 +68,24 @@ class Weight:
     def is_in_shared_memory(self) -> bool:
         """Return whether the model computes directly with the values in the shared memory."""
         return not self._is_on_device
+
+    @property
+    def is_provisional(self) -> bool:
+        """Whether :meth:`make_provisional` has set the saved values aside."""
+        return self._saved is not None
+
+    def make_provisional(self) -> None:
+        """Keep changes to the parameter out of the saved state until the next :meth:`save`."""
+        if self._is_on_device and self._saved is None:
+            self._saved = self.parameter.data.clone()
+        elif self.parameter.data_ptr() == self._address:
+            self._saved, self.parameter.data = self._view, self._view.clone()
+
+    @contextmanager
+    def changing_provisionally(self) -> Iterator[Tensor]:
+        """Yield provisional float32 values to change in place. The parameter's version counter stays the same."""
+        self.make_provisional()
+        yield self.parameter.data
 
     def _check_shape(self) -> None:
         if self.parameter.shape != self._view.shape:
@@ -85,6 +109,7 @@ class HalfWeight(Weight):
 
     def save(self) -> None:
         self._check_shape()
+        self._saved = None
         if self._master is None:
             self._master = self._rounded.float() if self._is_on_device else self._view.copy_(self._rounded)
         self._copy_changes_to_master(self._master)
@@ -93,9 +118,10 @@ class HalfWeight(Weight):
 
     def copy_to_host(self) -> None:
         if self._is_on_device and self._master is not None:
-            self._view.copy_(self._master)
+            self._view.copy_(self._master if self._saved is None else self._saved)
 
     def load(self) -> None:
+        self._saved = None
         self._master = self._view.to(self._rounded.device, copy=True) if self._is_on_device else self._view
         self.parameter.data = self._rounded.copy_(self._master)
 
@@ -105,6 +131,16 @@ class HalfWeight(Weight):
 
     def is_in_shared_memory(self) -> bool:
         return False
+
+    def make_provisional(self) -> None:
+        if self._master is not None and self._saved is None:
+            self._saved, self._master = self._master, self._master.clone()
+
+    @contextmanager
+    def changing_provisionally(self) -> Iterator[Tensor]:
+        self.make_provisional()
+        with self.as_master():
+            yield self.parameter.data
 
     @contextmanager
     def as_master(self) -> Iterator[None]:
@@ -169,12 +205,22 @@ def set_gradient(parameter: Tensor, gradient: Tensor) -> None:
 
 @contextmanager
 def discarding_changes(
-    weights: Sequence[Weight], private: Sequence[Tensor], frozen: Sequence[tuple[str, Tensor]]
+    weights: Sequence[Weight],
+    private: Sequence[Tensor],
+    frozen: Sequence[tuple[str, Tensor]],
+    optimizers: Sequence[Optimizer] = (),
 ) -> Iterator[None]:
     """Undo any change to the saved ``weights``, and raise an error if a ``frozen`` parameter is changed.
 
-    ``private`` is a copy-on-write mapping of the weights, so the shared memory is unchanged even after a crash.
+    ``private`` is a copy-on-write mapping of the weights, so the shared memory is unchanged even after a crash. The
+    settings of ``optimizers`` are restored too, because they may record which form the weights have.
     """
+    groups = [(group, dict(group)) for optimizer in optimizers for group in optimizer.param_groups]
+    provisional = {}
+    for weight in weights:
+        if weight.is_provisional:
+            with weight.changing_provisionally() as values:
+                provisional[weight] = values.clone()
     external = [weight for weight in weights if not weight.is_in_shared_memory()]
     parameters = [*(weight.parameter for weight in external), *(parameter for _, parameter in frozen)]
     originals = [parameter.data for parameter in parameters]
@@ -190,8 +236,14 @@ def discarding_changes(
         pairs = zip(parameters, before, _fingerprints(parameters), strict=True)
         changed = {id(tensor) for tensor, old, new in pairs if old != new}
         for weight in weights:
-            if weight.is_in_shared_memory() or id(weight.parameter) in changed:
+            if weight.is_in_shared_memory() or weight.is_provisional or id(weight.parameter) in changed:
                 weight.load()
+        for weight, original in provisional.items():
+            with weight.changing_provisionally() as values:
+                values.copy_(original)
+        for group, settings in groups:
+            group.clear()
+            group.update(settings)
     if name := next((name for name, parameter in frozen if id(parameter) in changed), None):
         raise RuntimeError(
             f"an evaluation changed the frozen parameter {name}, which would make the ranks diverge; evaluate without"

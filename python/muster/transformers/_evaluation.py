@@ -42,7 +42,7 @@ class TrainerEvaluator:
     """
 
     def __init__(self, trainer: Any, ignore_keys: list[str] | None, finish: Callable[[dict[str, float]], None]) -> None:
-        self._trainer, self._ignore_keys, self.finish = trainer, ignore_keys, finish
+        self._trainer, self._ignore_keys, self._finish = trainer, ignore_keys, finish
         self._sets: list[_ValidationSet] = []
         self._chunks: list[tuple[Batches, int]] = []
         self._dropped: set[str] = set()
@@ -56,6 +56,7 @@ class TrainerEvaluator:
     def compute(self, chunk: int) -> Any:
         if not self._chunks:
             return self._evaluate_locally()
+        self._use_evaluation_weights()
         trainer, output = self._trainer, self._predict(*self._chunks[chunk])
         trainer.callback_handler.on_prediction_step(trainer.args, trainer.state, transformers.TrainerControl())
         return output
@@ -68,6 +69,16 @@ class TrainerEvaluator:
             found = self._metrics([next(outputs) for _ in range(len(validation_set.batches))])
             metrics.update({validation_set.prefix + name: value for name, value in found.items()})
         return metrics
+
+    def finish(self, metrics: dict[str, float]) -> None:
+        # The stock trainer keeps these weights until the next step, so a checkpoint of this step has them.
+        self._use_evaluation_weights()
+        self._finish(metrics)
+
+    def _use_evaluation_weights(self) -> None:
+        """Have a schedule-free optimizer put its averaged weights into the model."""
+        if callable(switch := getattr(self._trainer.optimizer, "eval", None)):
+            switch()
 
     def _plan_chunks(self) -> str | None:
         """Split the validation sets into chunks, or return the reason why they cannot be split."""
@@ -82,7 +93,7 @@ class TrainerEvaluator:
             loader = trainer.callback_handler.eval_dataloader = trainer.get_eval_dataloader(key)
             if isinstance(loader.dataset, IterableDataset):
                 return "the validation set is an IterableDataset"
-            batches = Batches(plain_loader(loader), trainer.args.seed)
+            batches = Batches(plain_loader(loader), trainer.args.seed, reads_all=True)
             self._sets.append(_ValidationSet("" if key is None else f"{key}_", batches))
             self._chunks += [(batches, index) for index in range(len(batches))]
         if trainer.compute_metrics is None or getattr(trainer.args, "predict_with_generate", False):

@@ -23,8 +23,18 @@ _UNSUPPORTED_ARGUMENTS = (
 
 _UNSUPPORTED_VARIABLES = ("ACCELERATE_USE_DEEPSPEED", "ACCELERATE_USE_FSDP", "ACCELERATE_USE_MEGATRON_LM")
 
-# Other optimizers update during the backward pass, keep non-tensor state, or change the weights for evaluation.
-_OPTIMIZERS = ("adamw_torch", "adamw_torch_fused", "adafactor", "adagrad", "rmsprop", "sgd")
+# Other optimizers update during the backward pass, or keep non-tensor state.
+_OPTIMIZERS = (
+    "adamw_torch",
+    "adamw_torch_fused",
+    "adafactor",
+    "adagrad",
+    "rmsprop",
+    "sgd",
+    "schedule_free_adamw",
+    "schedule_free_radam",
+    "schedule_free_sgd",
+)
 
 # Parts of the stock training loop, which the adapter does not call.
 _REPLACED_METHODS = (

@@ -1,0 +1,46 @@
+"""Support for ``torch_ema``, which swaps its averages into the model for evaluating or saving it."""
+
+import sys
+from collections.abc import Iterable
+from functools import cache, wraps
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+from muster._state.weights import Weight
+
+_weights: WeakSet[Weight] = WeakSet()
+
+
+def protect_from_swaps(weights: Iterable[Weight]) -> None:
+    """Keep a swap out of the saved state, so that it can be interrupted, and can happen on only some ranks."""
+    if average := getattr(sys.modules.get("torch_ema"), "ExponentialMovingAverage", None):
+        _weights.update(weights)
+        _patch(average)
+
+
+@cache
+def _patch(average: Any) -> None:
+    original_copy_to, original_restore = average.copy_to, average.restore
+    # The copies from `store` that have been restored. The original leaves them in its `state_dict`.
+    restored: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+
+    @wraps(original_copy_to)
+    def copy_to(self: Any, parameters: Any = None) -> None:
+        original_copy_to(self, _make_provisional(self._get_parameters(parameters)))
+
+    @wraps(original_restore)
+    def restore(self: Any, parameters: Any = None) -> None:
+        if self.collected_params is None:
+            self.collected_params = restored.get(self)
+        original_restore(self, _make_provisional(self._get_parameters(parameters)))
+        restored[self], self.collected_params = self.collected_params, None
+
+    average.copy_to, average.restore = copy_to, restore
+
+
+def _make_provisional(parameters: list[Any]) -> list[Any]:
+    members = set(map(id, parameters))
+    for weight in _weights:
+        if id(weight.parameter) in members and weight.is_in_shared_memory():
+            weight.make_provisional()
+    return parameters
