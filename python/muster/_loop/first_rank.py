@@ -9,6 +9,7 @@ from collections.abc import Callable
 from muster._checks.warnings import Warnings
 from muster._host.launcher import starts_as_first_rank
 from muster._host.rank import FINISH, LOAD_STATE, UPDATE, Reply
+from muster._loop.barrier import BARRIER
 from muster._state.export import write
 from muster._state.state import State
 
@@ -23,6 +24,8 @@ class FirstRank:
         self._has_run_callbacks = False
         # The files that rank 0 exported since the last update, with the parameters' version counters at that time.
         self._exports: dict[str, list[int]] = {}
+        # The handshake with the host follows.
+        self.on_request(step=0)
 
     def export(self, path: str | os.PathLike[str]) -> None:
         """Save the weights on rank 0. Other ranks remember the request, in case they take over."""
@@ -31,9 +34,14 @@ class FirstRank:
         else:
             self._exports[os.path.abspath(path)] = self._versions()
 
+    def on_request(self, step: int) -> None:
+        """Release the ranks that wait for this process. Call this before waiting for the host."""
+        BARRIER.on_request(step)
+
     def on_reply(self, reply: Reply) -> None:
         """Take over as rank 0 if the reply assigns that role. Call this before executing the reply's action."""
         self.is_first = self._warnings.is_printing = reply.is_first
+        BARRIER.on_reply(reply.action, reply.is_first)
         is_active = reply.is_first and reply.action != LOAD_STATE
         if is_active:
             self._repeat_exports()

@@ -18,7 +18,8 @@ from transformers import TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
 from muster._adapter.run import AdapterRun
-from muster._host.launcher import has_process_group, is_on_rank, require_ranks, starts_as_first_rank
+from muster._host.launcher import has_process_group, is_on_rank, require_ranks, starts_as_first_rank, submission_id
+from muster._loop.barrier import BARRIER
 
 # A file in `output_dir` with the name of the job that writes there.
 _JOB_FILE = ".muster-job"
@@ -74,6 +75,10 @@ def follow_first_rank() -> None:
     TrainingArguments.main_process_first = _with_lock(TrainingArguments.main_process_first)
     PartialState.main_process_first = _with_lock(PartialState.main_process_first)
     PartialState.local_main_process_first = _with_lock(PartialState.local_main_process_first)
+    launch = submission_id() if is_on_rank() else Path(os.environ.get("MUSTER_SHARDS_FILE", "")).stem
+    if launch:
+        BARRIER.open(launch, is_first())
+        PartialState.wait_for_everyone = _with_barrier(PartialState.wait_for_everyone)
     if hasattr(TrainingArguments, "overwrite_output_dir"):
         TrainingArguments.__post_init__ = _allow_own_output_files(TrainingArguments.__post_init__)
 
@@ -82,8 +87,20 @@ def _override_on_other_ranks(original: property, value: int) -> property:
     return property(lambda self: original.__get__(self) if is_first() or has_process_group() else value)
 
 
+def _with_barrier(original: Callable[[Any], None]) -> Callable[[Any], None]:
+    @wraps(original)
+    def wait_for_everyone(state: Any) -> None:
+        # Inside `main_process_first`, rank 0 may be waiting for this process's lock.
+        if has_process_group() or _has_lock:
+            original(state)
+        else:
+            BARRIER.wait("wait_for_everyone")
+
+    return wait_for_everyone
+
+
 def _with_lock(original: Callable[..., AbstractContextManager[None]]) -> Callable[..., Any]:
-    """Replace a barrier with a lock. A rank may start at any time, so it cannot wait at a barrier for rank 0."""
+    """Replace a barrier with a lock, which also works on the machines that do not have rank 0."""
 
     @contextmanager
     def locked(*args: Any, **kwargs: Any) -> Iterator[None]:

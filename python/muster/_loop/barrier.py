@@ -1,0 +1,153 @@
+"""A barrier at which the other ranks wait for rank 0. Rank 0 waits for none, because ranks come and go at any time.
+
+Programs have no connection to each other before and after their loop. Rank 0 therefore records its position in a file
+in the user's state directory, and locks that file to show that it is alive.
+"""
+
+import logging
+import os
+import struct
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOAD_STATE, UPDATE
+
+# The host's actions, in the order in which they occur between two updates.
+_STAGES = (LOAD_STATE, EVALUATE, COMBINE, EVALUATED, COMPUTE, UPDATE, FINISH)
+_BEFORE_LOOP = -1
+_RECORD = struct.Struct("<qqq?")
+
+# How long to wait while rank 0 is not running the program's code. It may be waiting for this rank, or have failed.
+_PATIENCE_S = 10
+# The same, if rank 0 may still be starting, or saving the last checkpoint.
+_LONG_PATIENCE_S = 60
+_POLL_INTERVAL_S = 0.005
+_RETENTION_S = 30 * 24 * 3600
+
+
+class _Position(NamedTuple):
+    step: int
+    stage: int
+    # The number of barriers that the program has reached in this stage.
+    num_calls: int = 0
+    # Whether the program has finished this stage, and waits for its host.
+    is_idle: bool = False
+
+    def has_passed(self, other: "_Position") -> bool:
+        return self[:2] >= other[:2] if self.is_idle else self[:3] >= other[:3]
+
+
+class Barrier:
+    """One process's view of the barrier. It does nothing until :meth:`open` is called."""
+
+    def __init__(self) -> None:
+        self._path: Path | None = None
+        self._is_first = True
+        self._locked_file: int | None = None
+        self._position = _Position(_BEFORE_LOOP, stage=0)
+        self._step = 0
+        # The records of rank 0 at which a wait has timed out.
+        self._abandoned: set[_Position | None] = set()
+
+    def open(self, launch: str, is_first: bool) -> None:
+        """Join the processes that pass the same ``launch``."""
+        base = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+        folder = Path(os.environ.get("MUSTER_STATE") or Path(base, "muster"), ".barriers").absolute()
+        self._path, self._is_first = folder / launch, is_first
+        with suppress(OSError):
+            folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            folder.mkdir(exist_ok=True)
+            for path in folder.iterdir():
+                if is_first and path.stat().st_mtime < time.time() - _RETENTION_S:
+                    path.unlink()
+        self._publish()
+
+    def on_request(self, step: int) -> None:
+        """Record that the program waits for its host, after ``step`` completed steps."""
+        if self._path:
+            self._step, self._position = step, self._position._replace(is_idle=True)
+            self._publish()
+
+    def on_reply(self, action: int, is_first: bool) -> None:
+        """Record that the program begins an action of its host."""
+        if self._path:
+            self._is_first, self._position = is_first, _Position(self._step, _STAGES.index(action))
+            self._publish()
+
+    def wait(self, name: str) -> None:
+        """Return once rank 0 has reached the same call. ``name`` is the function that the program called."""
+        self._position = self._position._replace(num_calls=self._position.num_calls + 1)
+        action = _STAGES[self._position.stage]
+        if self._is_first:
+            self._publish()
+            if self._locked_file is not None:
+                # Other machines see the record only once it is flushed.
+                os.fdatasync(self._locked_file)
+        elif action != EVALUATE and not self._wait_for_first_rank():
+            outcome = "leaves the rest of the script to the first rank" if action == FINISH else "continues without it"
+            logging.getLogger("muster").warning(
+                "warning: %s cannot wait for the first rank, which was interrupted or does not share %s, so this rank"
+                " %s; on several machines, set MUSTER_STATE to a folder on a shared file system",
+                name,
+                self._path and self._path.parent,
+                outcome,
+            )
+            if action == FINISH:
+                # The rank that replaces rank 0 runs the code after the loop again.
+                raise SystemExit(0)
+
+    def _wait_for_first_rank(self) -> bool:
+        """Return False if the wait times out. A timeout is not repeated, or reported again, until rank 0 moves on."""
+        own, last_active = self._position, time.monotonic()
+        is_before, is_after = own.step == _BEFORE_LOOP, _STAGES[own.stage] == FINISH
+        while True:
+            first, is_alive = self._read()
+            if first and first.has_passed(own):
+                return True
+            if first and is_alive and not first.is_idle and (is_before or first.step != _BEFORE_LOOP):
+                last_active = time.monotonic()
+            elif first in self._abandoned and not is_after:
+                return True
+            patience_s = _LONG_PATIENCE_S if is_before or (is_after and is_alive) else _PATIENCE_S
+            if time.monotonic() - last_active > patience_s:
+                self._abandoned.add(first)
+                return False
+            time.sleep(_POLL_INTERVAL_S)
+
+    def _read(self) -> tuple[_Position | None, bool]:
+        """Return the position of rank 0, if it has recorded one, and whether it is alive."""
+        assert self._path is not None
+        try:
+            # Opening the file again bypasses the cache of a network file system.
+            with open(self._path, "rb") as file:
+                position = _Position(*_RECORD.unpack(file.read()))
+                try:
+                    os.lockf(file.fileno(), os.F_TEST, 0)
+                except (BlockingIOError, PermissionError):
+                    return position, True
+                return position, False
+        except (OSError, struct.error):
+            return None, False
+
+    def _publish(self) -> None:
+        if not (self._path and self._is_first):
+            self._release()
+            return
+        try:
+            if self._locked_file is None:
+                self._locked_file = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
+                os.lockf(self._locked_file, os.F_TLOCK, 0)
+            os.pwrite(self._locked_file, _RECORD.pack(*self._position), 0)
+        except OSError:
+            # The previous rank 0 may still have the lock. Other errors matter only to ranks that wait, which warn.
+            self._release()
+
+    def _release(self) -> None:
+        if self._locked_file is not None:
+            os.close(self._locked_file)
+            self._locked_file = None
+
+
+BARRIER = Barrier()
