@@ -39,18 +39,19 @@ def has_process_group() -> bool:
     return torch.distributed.is_available() and torch.distributed.is_initialized()
 
 
-def require_ranks(num_shards: int) -> None:
+def require_ranks(num_shards: int, is_default: bool = False) -> None:
     """Ensure that this process is not one of several that would each run the whole loop.
 
     Returns in a plain single process. Under ``muster run`` without ``--shards``, asks the launcher to start the program
     again with ``num_shards``, and does not return. Under any other launcher of several processes, exits with advice.
+    ``is_default`` means that the user has not chosen the number.
     """
     text = os.environ.get("WORLD_SIZE", "")
     world_size = int(text) if text.isdecimal() else 1
     report = os.environ.get("MUSTER_SHARDS_FILE")
     # A program with a process group cannot start without torchrun's variables, so it trains in this process.
     if report and (world_size > 1 or not has_process_group()):
-        _request_relaunch(report, num_shards)
+        _request_relaunch(report, num_shards, is_default)
     if world_size <= 1:
         return
     if "MUSTER_RANK_JOB" in os.environ:
@@ -62,13 +63,14 @@ def require_ranks(num_shards: int) -> None:
     raise SystemExit(f"each of the {world_size} processes (WORLD_SIZE) would train its muster.Run alone; {advice}")
 
 
-def _request_relaunch(report: str, num_shards: int) -> None:
+def _request_relaunch(report: str, num_shards: int, is_default: bool) -> None:
     """Write the report that `muster run` polls for, and wait to be killed."""
     reason = "no rank on the first node called run.steps"
     partial = f"{report}.{os.environ.get('RANK', '')}"
     try:
         with open(partial, "w") as file:
-            json.dump({"num_shards": num_shards, "has_process_group": has_process_group()}, file)
+            fields = {"num_shards": num_shards, "is_default": is_default, "has_process_group": has_process_group()}
+            json.dump(fields, file)
         os.replace(partial, report)
     except OSError as error:
         # The directory exists only on the first node, whose ranks write the same report.

@@ -42,6 +42,7 @@ class Probe:
         self._write(
             "program",
             num_shards=num_shards,
+            has_default_shards="MUSTER_DEFAULT_SHARDS" in os.environ,
             num_phases=len(sources),
             has_evaluation=has_evaluation,
             has_batches=isinstance(sources[0], IndexedSource | IterableSource),
