@@ -5,6 +5,8 @@
                a JSON description of the state_dict, its length: u32, b"weights\\x01", the sample order
     version 1: length: u32, one pickle, free space, the sample order
 
+The free space may begin with an ``appendix``, at the next multiple of 4 bytes.
+
 Muster reads the JSON description to export weights without running the program. It reads the sample order to verify the
 ledger, which is the job's audit record.
 """
@@ -40,6 +42,7 @@ class ObjectArea:
         text = json.dumps(weights).encode()
         text += b" " * (-len(text) % 4)
         self._trailers = text + struct.pack("<I", len(text)) + b"weights\x01" + bytes(_ORDER_BYTES)
+        self._used_bytes = 0
         self.num_values = (_HEADER.size + self._capacity + len(self._trailers)) // 4
 
     def attach(self, memory: Tensor) -> None:
@@ -52,15 +55,24 @@ class ObjectArea:
         self._bytes[start:] = self._trailers.rjust(len(self._bytes) - start, b"\0")
         struct.pack_into("<I", self._bytes, 4, 0)
 
-    def write(self, pickles: bytes, order: bytes) -> None:
-        """Replace the pickles and the description of the sample order."""
-        if len(pickles) > self._capacity:
+    def free_bytes(self, pickles_length: int) -> int:
+        """Return the space that is left for an appendix."""
+        return self._capacity - _aligned(pickles_length)
+
+    def after_pickles(self) -> memoryview:
+        """Return the bytes from the position of the appendix."""
+        return self._bytes[_HEADER.size + _aligned(_HEADER.unpack_from(self._bytes)[1]) :]
+
+    def write(self, pickles: bytes, order: bytes, appendix: bytes) -> None:
+        """Replace the pickles, the description of the sample order and the appendix."""
+        contents = pickles.ljust(_aligned(len(pickles)), b"\0") + appendix
+        if len(contents) > self._capacity:
             raise RuntimeError(
-                f"run.state, the metrics and the state of schedulers and streams grew to {len(pickles)} bytes, but only"
-                f" {self._capacity} are reserved; pass a larger reserve_bytes, or keep less"
+                f"run.state, the metrics and the state of schedulers and streams grew to {len(contents)} bytes, but"
+                f" only {self._capacity} are reserved; pass a larger reserve_bytes, or keep less"
             )
         # Zero the leftover bytes of a longer previous value, so that equal states are bytewise equal.
-        padded = pickles.ljust(_HEADER.unpack_from(self._bytes)[1], b"\0")
+        padded, self._used_bytes = contents.ljust(self._used_bytes, b"\0"), len(contents)
         self._bytes[_HEADER.size : _HEADER.size + len(padded)] = padded
         struct.pack_into("<I", self._bytes, 4, len(pickles))
         self._bytes[-_ORDER_BYTES:] = order.ljust(_ORDER_BYTES, b"\0")
@@ -76,3 +88,7 @@ class ObjectArea:
         fields = dict(zip(("groups", "optimizer_state", "others", "has_state", "order"), values, strict=False))
         fields.update(buffers={}, toggled=[], values={}, deleted_keys=[], settings=None)
         return fields, (values[5], values[6])
+
+
+def _aligned(length: int) -> int:
+    return length + -length % 4

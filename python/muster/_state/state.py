@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 
 from muster._memory import map_file, num_values, release_freed_memory, reserve_heap, split
 from muster._serialize import dumps, dumps_loadable, loads, require_serializable
+from muster._state.appendix import Appendix
 from muster._state.buffers import Buffers
 from muster._state.export import describe_weights
 from muster._state.journal import Journal
@@ -66,6 +67,8 @@ class State:
             raise TypeError("muster.Run needs a model and its optimizer: muster.Run(model, optimizer)")
         journals = (getattr(part, "journal", None) for part in self.others)
         self._journal = next((journal for journal in journals if isinstance(journal, Journal)), None)
+        appendices = (getattr(part, "appendix", None) for part in self.others)
+        self._appendix = next((appendix for appendix in appendices if isinstance(appendix, Appendix)), None)
         device = next(
             (parameter.device for module in self.modules for parameter in module.parameters()), torch.device("cpu")
         )
@@ -132,6 +135,8 @@ class State:
         description = describe_weights([*self.parameters, *self.buffers.named], self.weights())
         # A journal takes all of the reserved space.
         reserve_bytes = 0 if self._journal else self._reserve_bytes
+        if self._appendix:
+            reserve_bytes += self._appendix.reserve_bytes
         self._object_area = ObjectArea(len(self._serialize()), description, reserve_bytes)
         model = [(name, tensor.shape, torch.float32) for name, tensor in [*self.parameters, *self.buffers.named]]
         slots = [
@@ -213,11 +218,13 @@ class State:
             state.save()
         self._fields, self._metrics = self._serialize(), dumps((self.means, self.evaluation))
         self._order, self.checksum = self.describe_order(), zlib.crc32(self._fields)
+        free_bytes = self._object_area.free_bytes(len(self._fields) + len(self._metrics))
+        self._appendix_bytes = self._appendix.encode(free_bytes) if self._appendix else b""
         self._has_weights_on_host = False
         if self.is_resident:
             # The next step changes the buffers before its update.
             self._buffer_snapshot = self.buffers.snapshot()
-            self._object_area.write(self._fields + self._metrics, self._order)
+            self._object_area.write(self._fields + self._metrics, self._order, self._appendix_bytes)
         else:
             self._write_to_host(None)
 
@@ -240,7 +247,7 @@ class State:
         fields = self._fields
         if exact_buffers := self.buffers.save(self._buffer_views, buffers):
             fields = dumps({**loads(fields), "buffers": exact_buffers})
-        self._object_area.write(fields + self._metrics, self._order)
+        self._object_area.write(fields + self._metrics, self._order, self._appendix_bytes)
 
     def load(self) -> None:
         """Load the state from the memory."""
@@ -257,6 +264,8 @@ class State:
                 )
         self.position.clear()
         self.position.update(saved.get("position", {}))
+        if self._appendix:
+            self._appendix.decode(self._object_area.after_pickles())
         self._load_parts(saved)
         toggled = set(saved["toggled"])
         for number, (_, parameter) in enumerate(self.parameters):
