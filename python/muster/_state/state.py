@@ -302,7 +302,7 @@ class State:
                 weight.copy_to_host()
             self._has_host_copy = self._has_weights_on_host = True
         private = split(map_file(memory_file, is_shared=False)[self._offset :], self._layout[: len(self._weights)])
-        return discarding_changes(self._weights, private, self._frozen)
+        return discarding_changes(self._weights, private, self._frozen, self.optimizers)
 
     def versions(self) -> list[Any]:
         """Return values that change whenever a parameter or ``values`` is modified, or a scheduler steps."""

@@ -66,7 +66,8 @@ class Loop:
         trainer, batching = self._trainer, self._setup.batching
         source = create_source(self._setup.loader, self._args.seed, accumulate=batching.num_batches, keep_whole=True)
         start = time.time()
-        for step in self._run.steps(source, count=trainer.state.max_steps):
+        epochs = self._setup.max_epochs(trainer.state.max_steps)
+        for step in self._run.steps(source, epochs=epochs, count=trainer.state.max_steps):
             if not batching.is_split(step.num_shards):
                 self._run.suppress_split_warnings()
             self._compute(step)
