@@ -4,7 +4,6 @@ Rank 0 prints and writes files, and another process takes over that role if it f
 """
 
 import os
-import sys
 import time
 from typing import Any
 
@@ -15,6 +14,7 @@ from transformers.trainer_utils import TrainOutput, speed_metrics
 from muster._adapter.run import AdapterRun
 from muster._checks.warnings import SPLIT_TOPICS
 from muster._data.phases import create_source
+from muster._host.console import claim_progress_display, print_line
 from muster._loop.step import Step
 from muster.transformers import _history, _trl, _update
 from muster.transformers._checkpoints import Checkpoints
@@ -40,6 +40,8 @@ class Loop:
         self.checkpoints = Checkpoints(trainer, self._progress)
         if resume and self._args.ignore_data_skip:
             raise ValueError("muster.transformers does not support ignore_data_skip; remove it to resume")
+        if self._args.logging_strategy != "no":
+            claim_progress_display()
         if is_first():
             claim_output_dir(self._args.output_dir)
         trainer.control = trainer.callback_handler.begin(self._args, trainer.state, trainer.control)
@@ -201,7 +203,7 @@ class Loop:
         is_from_this_launch = self.checkpoints.load(path, self._setup.steps_per_epoch)
         self._run.skip_to(trainer.state.global_step, *self._progress.counters.position)
         if self._run.is_first:
-            print(f"resuming from {path} at step {trainer.state.global_step}", file=sys.stderr, flush=True)
+            print_line(f"resuming from {path} at step {trainer.state.global_step}")
         if is_from_this_launch:
             # All ranks failed, and the restarted script found this run's checkpoint. Finish the step that saved it.
             self._apply_control_flags(None)
@@ -230,7 +232,7 @@ class Loop:
         text = self._setup.batching.describe(step.num_shards, None if None in ranks else len(ranks))
         if self._resume and self._run.step:
             text += "; the job's own state is used instead of resume_from_checkpoint, unless you pass --fresh"
-        print(text, file=sys.stderr, flush=True)
+        print_line(text)
 
     def _finish(self, metrics: dict[str, float]) -> TrainOutput:
         trainer, state, counters = self._trainer, self._trainer.state, self._progress.counters

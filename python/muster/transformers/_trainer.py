@@ -8,6 +8,7 @@ import torch
 import transformers
 from transformers.trainer_utils import TrainOutput
 
+from muster._host.launcher import check_plan
 from muster._host.rank import Rank
 from muster._run import require_at_least
 from muster._state.state import Unfreezable
@@ -59,8 +60,8 @@ class TrainerMixin(transformers.Trainer):
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> TrainOutput:
         """Train, as the stock trainer does. ``resume_from_checkpoint`` applies only if the job has no state yet."""
         # The stock method would load the checkpoint immediately, even on a restarted rank that already has the job's
-        # state.
-        self._resume_from_checkpoint = resume_from_checkpoint
+        # state. Each run of `muster check` must start from the beginning, not from a checkpoint of the previous one.
+        self._resume_from_checkpoint = None if check_plan() else resume_from_checkpoint
         return super().train(None, *args, **kwargs)
 
     def _inner_training_loop(
