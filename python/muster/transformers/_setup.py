@@ -56,8 +56,9 @@ def prepare(trainer: Any, batching: Batching, num_shards: int, not_finite: str, 
         raise ValueError("the training set has no batches; check that it found its files, and dataloader_drop_last")
     max_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * (steps_per_epoch or 0))
 
-    # Transformers 5 has already enabled gradient checkpointing in `train`.
-    if args.gradient_checkpointing and not getattr(trainer.model, "is_gradient_checkpointing", True):
+    # Transformers 5 has already enabled gradient checkpointing in `train`. Its newer versions warn about the old name.
+    flag = "is_activation_checkpointing" if hasattr(args, "activation_checkpointing") else "is_gradient_checkpointing"
+    if args.gradient_checkpointing and not getattr(trainer.model, flag, True):
         trainer.model.gradient_checkpointing_enable(gradient_checkpointing_kwargs=args.gradient_checkpointing_kwargs)
     if trainer._created_lr_scheduler and trainer.lr_scheduler is not None:
         # Detach the old scheduler, because `Run` warns about schedulers of its optimizer that it does not save.
