@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from muster._host.launcher import is_on_rank, starts_as_first_rank, submission_id
 from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOAD_STATE, UPDATE
 
 # The host's actions, in the order in which they occur between two updates.
@@ -51,8 +52,15 @@ class Barrier:
         # The records of rank 0 at which a wait has timed out.
         self._abandoned: set[_Position | None] = set()
 
-    def open(self, launch: str, is_first: bool) -> None:
-        """Join the processes that pass the same ``launch``."""
+    def open(self) -> bool:
+        """Join the other processes of this launch. Returns False if Muster has not started this one."""
+        if is_on_rank():
+            launch, is_first = submission_id(), starts_as_first_rank()
+        else:
+            # The launch that finds the number of shards runs the code before the loop too.
+            launch, is_first = Path(os.environ.get("MUSTER_SHARDS_FILE", "")).stem, os.environ.get("RANK", "0") == "0"
+        if self._path or not launch:
+            return bool(launch)
         base = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
         folder = Path(os.environ.get("MUSTER_STATE") or Path(base, "muster"), ".barriers").absolute()
         self._path, self._is_first = folder / launch, is_first
@@ -63,6 +71,7 @@ class Barrier:
                 if is_first and path.stat().st_mtime < time.time() - _RETENTION_S:
                     path.unlink()
         self._publish()
+        return True
 
     def on_request(self, step: int) -> None:
         """Record that the program waits for its host, after ``step`` completed steps."""
@@ -78,6 +87,8 @@ class Barrier:
 
     def wait(self, name: str) -> None:
         """Return once rank 0 has reached the same call. ``name`` is the function that the program called."""
+        if self._path is None:
+            return
         self._position = self._position._replace(num_calls=self._position.num_calls + 1)
         action = _STAGES[self._position.stage]
         if self._is_first:
@@ -91,7 +102,7 @@ class Barrier:
                 "warning: %s cannot wait for the first rank, which was interrupted or does not share %s, so this rank"
                 " %s; on several machines, set MUSTER_STATE to a folder on a shared file system",
                 name,
-                self._path and self._path.parent,
+                self._path.parent,
                 outcome,
             )
             if action == FINISH:

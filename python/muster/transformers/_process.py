@@ -18,7 +18,7 @@ from transformers import TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
 from muster._adapter.run import AdapterRun
-from muster._host.launcher import has_process_group, is_on_rank, require_ranks, starts_as_first_rank, submission_id
+from muster._host.launcher import has_process_group, is_on_rank, require_ranks, starts_as_first_rank
 from muster._loop.barrier import BARRIER
 
 # A file in `output_dir` with the name of the job that writes there.
@@ -75,9 +75,7 @@ def follow_first_rank() -> None:
     TrainingArguments.main_process_first = _with_lock(TrainingArguments.main_process_first)
     PartialState.main_process_first = _with_lock(PartialState.main_process_first)
     PartialState.local_main_process_first = _with_lock(PartialState.local_main_process_first)
-    launch = submission_id() if is_on_rank() else Path(os.environ.get("MUSTER_SHARDS_FILE", "")).stem
-    if launch:
-        BARRIER.open(launch, is_first())
+    if BARRIER.open():
         PartialState.wait_for_everyone = _with_barrier(PartialState.wait_for_everyone)
     if hasattr(TrainingArguments, "overwrite_output_dir"):
         TrainingArguments.__post_init__ = _allow_own_output_files(TrainingArguments.__post_init__)
