@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/tutorial.md`, and compares their output with the page.
+//! Runs the commands of `docs/getting-started/tutorial.md`, and compares their output with it.
 //!
 //! Each `sh` block is one step, and the `text` block after it lists lines that the step must print
 //! in order. A comment before the block marks a step that keeps running (`test: background`), or
@@ -15,7 +15,7 @@ use std::time::Duration;
 use muster_tests::{Sandbox, eventually};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
-const TUTORIAL: &str = include_str!("../../docs/tutorial.md");
+const TUTORIAL: &str = include_str!("../../docs/getting-started/tutorial.md");
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The tutorial's coordinator address. The test uses a free port instead.

@@ -1,5 +1,5 @@
-//! Runs the `sh` blocks of `docs/disaster-recovery.md`, each after the loss that its section is
-//! about. A comment before a block marks a daemon (`test: background`).
+//! Runs the `sh` blocks of `docs/guides/disaster-recovery.md`, each after the loss that its section
+//! is about. A comment before a block marks a daemon (`test: background`).
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use muster_tests::{Cluster, Group, Signal, baseline_hashes, eventually};
 
 use super::{BINARY, TIMEOUT};
 
-const GUIDE: &str = include_str!("../../../docs/disaster-recovery.md");
+const GUIDE: &str = include_str!("../../../docs/guides/disaster-recovery.md");
 
 const TITLE: &str = "Disaster recovery";
 const WORKER: &str = "A worker is lost";
