@@ -1,0 +1,56 @@
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  packages:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - name: Install Rust
+        run: |
+          rustup toolchain install 1.95 --profile minimal
+          rustup default 1.95
+      - name: Check that the tag matches the version
+        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - run: scripts/build-wheel.sh
+      - run: scripts/test-wheel.sh target/dist-wheel/*.whl
+      - name: Build the sdist
+        working-directory: python
+        run: ../target/wheel-tools/bin/maturin sdist --out ../target/dist-wheel
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages
+          path: target/dist-wheel
+          if-no-files-found: error
+
+  image:
+    needs: packages
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v5
+        with:
+          name: packages
+          path: target/dist-wheel
+      - name: Build the image from the wheel
+        run: |
+          image="muster:${GITHUB_REF_NAME#v}"
+          docker build -f deploy/Dockerfile --build-context wheel=target/dist-wheel -t "$image" .
+          docker run --rm "$image" --version
+          docker save --output muster-image.tar "$image"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: image
+          path: muster-image.tar
+          if-no-files-found: error
