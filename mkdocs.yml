@@ -17,6 +17,7 @@ theme:
 extra_css: [stylesheets/extra.css]
 
 plugins:
+  - meta
   - search:
       # Also split at punctuation, so that "FSDP" finds "ZeRO-3/FSDP".
       separator: '[\s\-,:;=/.()\[\]"]+'

@@ -24,7 +24,7 @@ run_mkdocs() {
 
 references() {
     [ -n "${MUSTER:-}" ] || cargo build --package muster --locked
-    python3 scripts/docs/references.py "${MUSTER:-$target/debug/muster}" "$@"
+    python3 scripts/docs/generate.py "${MUSTER:-$target/debug/muster}" "$@"
 }
 
 case ${1:-check} in

@@ -1,0 +1,3 @@
+# Rank the decision records below the manual in search results.
+search:
+  boost: 0.2
