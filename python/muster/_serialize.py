@@ -32,7 +32,14 @@ class UnserializableError(TypeError, pickle.UnpicklingError):
     """A value in the training state that could not be restored after a failure."""
 
 
-class _Pickler(pickle.Pickler):
+class Pickler(pickle.Pickler):
+    """Writes tensors as their bytes."""
+
+    def __init__(self, output: io.BytesIO) -> None:
+        super().__init__(output, protocol=4)
+        # Disable the pickle memo, so that the bytes do not depend on object identity.
+        self.fast = True
+
     def persistent_id(self, obj: Any) -> Any:
         if not isinstance(obj, Tensor):
             return None
@@ -42,7 +49,9 @@ class _Pickler(pickle.Pickler):
         return str(obj.dtype).removeprefix("torch."), tuple(obj.shape), data
 
 
-class _Unpickler(pickle.Unpickler):
+class Unpickler(pickle.Unpickler):
+    """Loads only tensors and the allowed types."""
+
     def persistent_load(self, pid: Any) -> Tensor:
         dtype, shape, values = pid
         if not values:
@@ -60,16 +69,13 @@ class _Unpickler(pickle.Unpickler):
 def dumps(value: Any) -> bytes:
     """Serialize a value."""
     out = io.BytesIO()
-    pickler = _Pickler(out, protocol=4)
-    # Disable the pickle memo, so that the bytes do not depend on object identity.
-    pickler.fast = True
-    pickler.dump(value)
+    Pickler(out).dump(value)
     return out.getvalue()
 
 
 def load(stream: io.BytesIO) -> Any:
     """Deserialize the next value of a stream. Tensors are placed on the CPU."""
-    return _Unpickler(stream).load()
+    return Unpickler(stream).load()
 
 
 def loads(data: bytes) -> Any:

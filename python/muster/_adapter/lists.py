@@ -1,0 +1,37 @@
+"""Serializes a list that grows during training, without serializing its older items again in every step."""
+
+import operator
+from collections.abc import Callable
+from typing import Any
+
+_BLOCK_LENGTH = 64
+
+
+class ListPacker:
+    """The serialized blocks of one list."""
+
+    def __init__(self) -> None:
+        self._blocks: dict[int, tuple[list[Any], bytes]] = {}
+        self._length = self._num_growths = 0
+
+    def pack(self, items: list[Any], encode: Callable[[list[Any]], bytes]) -> list[bytes]:
+        """Return the serialized blocks of the list. A full block is reused while it has the same objects."""
+        known, self._blocks, packed = self._blocks, {}, []
+        if len(items) > self._length:
+            self._num_growths += 1
+        self._length = len(items)
+        for start in range(0, len(items), _BLOCK_LENGTH):
+            block = items[start : start + _BLOCK_LENGTH]
+            old, data = known.get(start, ([], b""))
+            if len(old) != len(block) or not all(map(operator.is_, old, block)):
+                data = encode(block)
+            # A list that was filled at once, such as with moving averages, may have items that change in place.
+            if len(block) == _BLOCK_LENGTH and self._num_growths > 1:
+                self._blocks[start] = block, data
+            packed.append(data)
+        return packed
+
+
+def unpack_list(blocks: list[bytes], decode: Callable[[bytes], list[Any]]) -> list[Any]:
+    """Deserialize the blocks returned by :meth:`ListPacker.pack`."""
+    return [item for block in blocks for item in decode(block)]
