@@ -3,18 +3,21 @@
 All other names come from the ``lightning`` package, so ``import muster.lightning as L`` works too.
 """
 
+import sys
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
-
-import lightning
-
-from muster._adapter.versions import warn_if_untested
-from muster.lightning._outputs import adopt_initial_rank
-from muster.lightning._trainer import Trainer
 
 __all__ = ["Trainer"]
 
-warn_if_untested("lightning", lightning.__version__, "2.2.5", "2.6.6")
-adopt_initial_rank()
+_spec = find_spec("lightning")
+# A folder of that name in the script's directory has no origin.
+if not (_spec and _spec.origin) and find_spec("pytorch_lightning"):
+    sys.modules[__name__] = import_module("muster.pytorch_lightning")
+else:
+    import lightning
+
+    from muster.lightning._trainer import Trainer
 
 
 def __getattr__(name: str) -> Any:
@@ -23,6 +26,6 @@ def __getattr__(name: str) -> Any:
         from muster.lightning._cli import LightningCLI
 
         return LightningCLI
-    if name.startswith("__") and name != "__version__":
+    if name.startswith("_") and name != "__version__":
         raise AttributeError(name)
     return getattr(lightning, name)

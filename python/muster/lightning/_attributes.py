@@ -1,40 +1,35 @@
-"""Tracks the plain Python attributes of the ``LightningModule`` and the callbacks.
+"""Shares what steps add to the attributes of the ``LightningModule`` and the callbacks.
 
 Each rank runs ``training_step`` and ``validation_step`` on only some of the samples. This module records the items that
-those methods add to lists and dicts, so that every rank can replay them. It also saves the attributes that change
-during training, so that a restarted process can restore them.
+those methods add to lists and dicts, so that every rank can replay them.
 """
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import islice
 from typing import Any
 
-import torch
-from lightning.fabric.utilities.data import AttributeDict
 from lightning.pytorch import LightningDataModule, LightningModule, Trainer
 from lightning.pytorch.callbacks import ProgressBar
 from torch import Tensor, nn
 from torch.utils.data import Dataset
-from torchmetrics import Metric, MetricCollection
+from torchmetrics import Metric
 
-from muster._serialize import dumps, loads
-from muster._state.structure import probe
-from muster.lightning._code import is_library, is_rank_local_attribute, reads_collection, references_name
+from muster._adapter.owners import Attribute, local_keys
+from muster._checks.clocks import clock_of
+from muster._serialize import loads
+from muster.lightning._code import is_library, reads_collection
 from muster.lightning._merge import Merger, UnmergeableError
-from muster.lightning._packing import ListPacker, pack, unpack_list
+from muster.lightning._packing import pack
 
 # Containers are compared by their length and their first `_MAX_ITEMS` items, up to `_MAX_DEPTH` levels deep.
 _MAX_ITEMS, _MAX_DEPTH = 64, 4
 
-# To detect in-place changes, tensors are sampled from both ends of each container, up to a total per attribute.
-_NUM_END_ITEMS, _MAX_SAMPLED_TENSORS = 8, 32
-
 _SCALARS = (type(None), bool, int, float, str, bytes)
 
 # The attributes that Lightning and PyTorch manage.
-_MANAGED = {*vars(LightningModule()), *vars(LightningDataModule()), "_hparams_name", "log", "log_dict"}
+MANAGED = {*vars(LightningModule()), *vars(LightningDataModule()), "_hparams_name", "log", "log_dict"}
 
 # The owner's name, the attribute's name, and keys within its value.
 Path = tuple[Any, ...]
@@ -80,9 +75,8 @@ class Snapshot:
 class Attributes:
     """The attributes of the module, of its submodules that collect outputs, and of the user's callbacks."""
 
-    def __init__(self, trainer: Trainer, warn: Callable[[str, str], None]) -> None:
+    def __init__(self, trainer: Trainer) -> None:
         self._module = module = trainer.lightning_module
-        self._warn = warn
         others = [part for part in (trainer.datamodule, *trainer.callbacks) if not isinstance(part, ProgressBar)]
         self.owners: dict[str, Any] = {}
         for owner in (module, *(part for part in others if not is_library(type(part)))):
@@ -97,25 +91,18 @@ class Attributes:
             if name and not isinstance(part, Metric)
             if (keys := [key for key, value in vars(part).items() if type(value) is list and not value])
         }
-        # `Run` already saves the model's modules and tensors, and restores them in place.
-        self._model_ids = set(map(id, chain(module.modules(), module.parameters(), module.buffers())))
-        self._baseline = self.snapshot()
-        self._tensor_samples = {attribute: self._sample_tensors(value) for attribute, value in self._attributes()}
-        self._saved: set[Path] = set()
-        self._unsaved: set[Path] = set()
-        self._packers: dict[Path, ListPacker] = defaultdict(ListPacker)
+        self._local = {
+            (name, key) for name in (*self.owners, *self._submodule_lists) for key in local_keys(self._owner(name))
+        }
+        # The attributes to which steps have added.
+        self.collections: set[Attribute] = set()
         # Whether each list receives items per sample, rather than per batch.
         self._is_per_sample: dict[str, bool] = {}
-
-    @property
-    def saved_names(self) -> list[str]:
-        """The names of the attributes that are saved in the training state."""
-        return sorted(map(_describe, self._saved))
 
     def can_grow(self) -> bool:
         """Return whether any attribute may collect outputs or hold a copy of the model."""
         return any(
-            isinstance(value, list | dict | nn.Module)
+            isinstance(value, list | dict) or hasattr(type(value), "state_dict")
             for attribute, value in self._attributes()
             if attribute[1] != "_hparams"
         )
@@ -133,6 +120,7 @@ class Attributes:
     def additions(self, before: dict[Path, Snapshot], hook: str) -> list[Change]:
         """Return what a hook has added to lists and dicts. Raises an error for any other change."""
         found = [change for attribute, value in self._attributes() for change in _changes(before, attribute, value)]
+        found = [change for change in found if not clock_of(self._find(change[1][:2]))]
         for kind, path, _ in found:
             if kind == "other":
                 raise _step_error(f"{hook} changed {_describe(path)}")
@@ -166,7 +154,7 @@ class Attributes:
         appended: dict[Path, list[list[Any]]] = defaultdict(lambda: [[] for _ in micro_batches])
         for number, changes in enumerate(micro_batches):
             for kind, path, data in changes:
-                self._saved.add(path[:2])
+                self.collections.add((path[0], path[1]))
                 if kind == "append":
                     appended[path][number] = loads(data)
                 elif path[-1] in self._find(path[:-1]):
@@ -177,86 +165,12 @@ class Attributes:
             self._find(path, create=True).extend(self._merge_items(path, lists, merger))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the attributes that have changed since training began."""
-        values: dict[Path, bytes | list[bytes]] = {}
-        for attribute, value in self._attributes():
-            if attribute not in self._saved and attribute not in self._unsaved and self._has_changed(attribute, value):
-                self._start_saving(attribute, value)
-            if attribute not in self._saved:
-                continue
-            was_empty = attribute not in self._baseline or not self._baseline[attribute].size
-            if type(value) is list and was_empty:
-                values[attribute] = self._packers[attribute].pack(_describe(attribute), value)
-            else:
-                values[attribute] = pack(_describe(attribute), _saved_form(value))
-        return {"values": sorted(values.items()), "is_per_sample": sorted(self._is_per_sample.items())}
+        """Return how the items of each list are merged."""
+        return {"is_per_sample": sorted(self._is_per_sample.items())}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore attributes. Containers are filled in place, because other objects may refer to them."""
-        # A resumed program may have dropped a callback.
-        owners = {*self.owners, *self._submodule_lists}
-        values = {attribute: data for attribute, data in state["values"] if attribute[0] in owners}
+        """Restore the state returned by :meth:`state_dict`."""
         self._is_per_sample = dict(state["is_per_sample"])
-        self._saved = set(values)
-        for attribute, data in values.items():
-            owner = self._owner(attribute[0])
-            value = unpack_list(data) if isinstance(data, list) else loads(data)
-            current = _contents(vars(owner).get(attribute[1]))
-            if isinstance(current, list) and isinstance(value, list):
-                current[:] = value
-            elif isinstance(current, dict) and isinstance(value, dict):
-                current.clear()
-                current.update(value)
-            elif isinstance(current, nn.Module):
-                current.load_state_dict(value)
-            elif isinstance(current, Tensor) and isinstance(value, Tensor):
-                vars(owner)[attribute[1]] = value.to(current.device)
-            else:
-                vars(owner)[attribute[1]] = value
-
-    def _has_changed(self, attribute: Path, value: Any) -> bool:
-        return (
-            any(_changes(self._baseline, attribute, value))
-            or self._sample_tensors(value) != self._tensor_samples[attribute]
-        )
-
-    def _sample_tensors(self, value: Any) -> bytes:
-        """Return a few elements of each tensor in a value, to detect changes through ``.data``."""
-        tensors = (tensor for tensor in _tensors(value) if id(tensor) not in self._model_ids)
-        readable = (tensor for tensor in tensors if tensor.layout is torch.strided and not tensor.is_meta)
-        return dumps([probe(tensor) for tensor in islice(readable, _MAX_SAMPLED_TENSORS)])
-
-    def _start_saving(self, attribute: Path, value: Any) -> None:
-        belongs_to_model = [id(tensor) in self._model_ids for tensor in _tensors(value)]
-        # Loading would replace references to the model's tensors with copies.
-        if self._is_in_own_state(attribute) or (belongs_to_model and all(belongs_to_model)):
-            self._unsaved.add(attribute)
-        elif isinstance(value, nn.Module) and (
-            attribute not in self._baseline or self._baseline[attribute].value is not value
-        ):
-            self._warn_unsaved(attribute, "it is a model that was created after on_train_start")
-        elif any(belongs_to_model) and not isinstance(value, nn.Module):
-            self._warn_unsaved(attribute, "it holds both the model's tensors and others")
-        elif is_rank_local_attribute(type(self._owner(attribute[0])), attribute[1]):
-            self._warn_unsaved(attribute, "it seems to depend on the clock or the rank")
-        else:
-            try:
-                pack(_describe(attribute), _saved_form(value))
-                self._saved.add(attribute)
-            except TypeError:
-                self._warn_unsaved(attribute, "it holds more than numbers, strings, tensors, lists and dicts")
-
-    def _is_in_own_state(self, attribute: Path) -> bool:
-        owner = self._owner(attribute[0])
-        return not isinstance(owner, nn.Module) and references_name(owner.state_dict, attribute[1])
-
-    def _warn_unsaved(self, attribute: Path, reason: str) -> None:
-        self._unsaved.add(attribute)
-        self._warn(
-            _describe(attribute),
-            f"{_describe(attribute)} is not saved, because {reason}; it starts over in a restarted process. If training"
-            " depends on it, return it from a callback's state_dict",
-        )
 
     def _merge_items(self, path: Path, lists: list[list[Any]], merger: Merger) -> list[Any]:
         """Return the items that the whole batch would have appended."""
@@ -285,9 +199,13 @@ class Attributes:
 
     def _attributes(self) -> Iterator[tuple[Path, Any]]:
         for name, owner in self.owners.items():
-            yield from (((name, key), value) for key, value in vars(owner).items() if key not in _MANAGED)
+            yield from (
+                ((name, key), value)
+                for key, value in vars(owner).items()
+                if key not in MANAGED and (name, key) not in self._local
+            )
         for name, (part, keys) in self._submodule_lists.items():
-            yield from (((name, key), vars(part).get(key)) for key in keys)
+            yield from (((name, key), vars(part).get(key)) for key in keys if (name, key) not in self._local)
 
     def _owner(self, name: str) -> Any:
         return self.owners[name] if name in self.owners else self._submodule_lists[name][0]
@@ -321,25 +239,6 @@ def _contents(value: Any) -> Any:
     return vars(value) if not isinstance(value, (*_SCALARS, list, dict)) and _is_data_object(value) else value
 
 
-def _saved_form(value: Any) -> Any:
-    contents = value.state_dict() if isinstance(value, nn.Module) else _contents(value)
-    # Convert to a plain dict, because a defaultdict's factory is often a lambda, which cannot be serialized.
-    has_factory = isinstance(contents, defaultdict) and contents.default_factory is not list
-    return dict(contents) if has_factory or isinstance(contents, AttributeDict) else contents
-
-
-def _tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
-    """Yield the tensors near both ends of a model or a container."""
-    if isinstance(value, Tensor):
-        yield value
-    elif depth < _MAX_DEPTH and not isinstance(value, Metric | MetricCollection):
-        contents = [*value.parameters(), *value.buffers()] if isinstance(value, nn.Module) else _contents(value)
-        if isinstance(contents, dict | list | tuple | deque):
-            items: Any = contents.values() if isinstance(contents, dict) else contents
-            for item in chain(islice(items, _NUM_END_ITEMS), islice(reversed(items), _NUM_END_ITEMS)):
-                yield from _tensors(item, depth + 1)
-
-
 def _items(value: Any) -> Iterator[tuple[Any, Any]]:
     contents = _contents(value)
     if isinstance(contents, dict):
@@ -361,5 +260,6 @@ def _describe(path: Path) -> str:
 def _step_error(problem: str) -> RuntimeError:
     return RuntimeError(
         f"{problem}, but each rank runs it on only some of the samples; append to a list, update a torchmetrics metric"
-        ' or use self.log(..., reduce_fx="sum") instead. For a cache, use a buffer with persistent=False'
+        ' or use self.log(..., reduce_fx="sum") instead. For a cache or a timing, declare the attribute local:'
+        ' muster_local = ["name"] in its class'
     )

@@ -13,8 +13,8 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
+from muster._adapter.folders import portable
 from muster._host.launcher import is_on_rank
-from muster.lightning._code import is_caller_rank_local
 from muster.lightning._record import JobRecord
 
 # The attributes that `ModelCheckpoint` needs in order to resume, but does not save or restore through `state_dict`.
@@ -27,9 +27,12 @@ class Checkpoints:
     def __init__(self, trainer: Trainer, record: JobRecord) -> None:
         self._trainer, self._record = trainer, record
         self.is_training = False
-        self.num_requested = 0
-        # The sequence number, kind, path and arguments of each operation that rank 0 may not have completed yet.
-        self._pending: list[tuple[int, str, str, Any]] = []
+        # The number of requests for each step and path. A request that only one rank makes renumbers no others.
+        self._counts: dict[tuple[int, str], int] = {}
+        # The label, kind, path and arguments of each operation that rank 0 may not have completed yet.
+        self._pending: list[tuple[str, str, str, Any]] = []
+        # The path whose existence a `ModelCheckpoint` has checked last.
+        self._checked_path: str | None = None
         # The paths of the existing checkpoints. They are tracked in memory, because ranks that checked the disk could
         # get different answers while rank 0 is writing.
         self._existing: set[str] = set()
@@ -45,7 +48,7 @@ class Checkpoints:
             if callback.dirpath is None and not has_version:
                 callback.dirpath = os.path.join(root, self._record.job, "checkpoints")
             elif callback.dirpath is not None and "://" not in str(callback.dirpath):
-                folder = self._record.get_or_choose(callback.state_key, partial(os.path.relpath, callback.dirpath))
+                folder = self._record.get_or_choose(callback.state_key, partial(portable, callback.dirpath))
                 callback.dirpath = os.path.realpath(folder)
 
     def begin_training(self) -> None:
@@ -53,7 +56,7 @@ class Checkpoints:
         self._existing = set(self._record.get_or_choose("existing checkpoints", self._list_files))
         self.is_training = True
         for callback in self._callbacks():
-            callback.file_exists = lambda path, *_: str(path) in self._existing
+            callback.file_exists = self._file_exists
             callback._link_checkpoint = lambda _, target, path: self._request("link", path, str(target))
 
     def end_training(self) -> None:
@@ -80,42 +83,57 @@ class Checkpoints:
 
     def flush(self) -> None:
         """Run the pending operations that no rank has completed yet."""
-        for number, kind, path, arguments in self._pending:
-            self._record.run_once(f"checkpoint {number} {path}", partial(self._execute, kind, path, arguments))
+        for label, kind, path, arguments in self._pending:
+            self._record.run_once(f"checkpoint {label} {path}", partial(self._execute, kind, path, arguments))
         if not self.is_training or not is_on_rank():
             self._pending = []
 
-    def discard_completed(self, num_requested: int) -> None:
-        """Drop the operations with sequence numbers up to ``num_requested``, which rank 0 has completed."""
-        self._pending = [operation for operation in self._pending if operation[0] > num_requested]
+    def pending_keys(self) -> list[tuple[str, str, str]]:
+        """Return the identities of the pending operations."""
+        return [operation[:3] for operation in self._pending]
+
+    def discard_completed(self, keys: list[tuple[str, str, str]]) -> None:
+        """Drop operations that rank 0 has completed."""
+        self._pending = [operation for operation in self._pending if operation[:3] not in keys]
+
+    def requests(self) -> tuple[Any, Any]:
+        """Return the pending operations. They differ between ranks if a hook saves by the rank or the clock."""
+        return self._counts, self._pending
+
+    def load_requests(self, requests: tuple[Any, Any]) -> None:
+        """Restore the state returned by :meth:`requests`."""
+        self._counts, self._pending = requests
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the pending operations, and the private state of the callbacks."""
+        """Return the callbacks' files and private state."""
         fields = [
             {key: vars(callback)[key] for key in _FIELDS if key in vars(callback)} for callback in self._callbacks()
         ]
-        return {"count": self.num_requested, "due": self._pending, "existing": sorted(self._existing), "fields": fields}
+        return {"existing": sorted(self._existing), "fields": fields}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state returned by :meth:`state_dict`."""
-        self.num_requested, self._pending, self._existing = state["count"], state["due"], set(state["existing"])
+        self._existing = set(state["existing"])
+        # Earlier releases saved the pending operations here.
+        self._pending = state.get("due", self._pending)
         for callback, fields in zip(self._callbacks(), state["fields"], strict=False):
             vars(callback).update(fields)
 
+    def _file_exists(self, path: Any, *_: Any, **__: Any) -> bool:
+        self._checked_path = str(path)
+        return str(path) in self._existing
+
     def _request(self, kind: str, path: Any, arguments: Any) -> None:
-        path = str(path)
-        if self.is_training and is_caller_rank_local():
-            # The caller depends on the rank or the clock, so other ranks may not make this call. Keep it out of the
-            # training state, which must be identical on all ranks.
-            if self._trainer.is_global_zero:
-                self._execute(kind, path, arguments)
-            return
-        self.num_requested += 1
-        self._pending.append((self.num_requested, kind, path, arguments))
+        path, step = str(path), self._trainer.global_step
+        if self.is_training:
+            self._counts = {key: count for key, count in self._counts.items() if key[0] == step}
+        self._counts[step, path] = count = self._counts.get((step, path), 0) + 1
+        self._pending.append((f"{step}.{count}", kind, path, arguments))
         if kind == "remove":
             self._existing.discard(path)
-        else:
+        elif path == self._checked_path:
             self._existing.add(path)
+        self._checked_path = None
         if self._trainer.is_global_zero or not self.is_training:
             self.flush()
 

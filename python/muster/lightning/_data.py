@@ -13,10 +13,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from muster._data.loader import Batches, LoaderPlan
-from muster._data.samples import count_samples, even_slice, shard_slice, single_threaded
+from muster._data.samples import count_samples, even_slice, shard_slice
 from muster._data.sources import IterableSource, LoaderSource, MicroBatch, ShardData
-from muster._data.stream import copy_of, digest_of
-from muster._random import seed_for
+from muster._data.stream import digest_of
 
 
 @dataclass(frozen=True)
@@ -117,10 +116,7 @@ class IterableData(IterableSource):
         return [range(start, end) for start, end in pairwise(accumulate(self.sizes(), initial=0))]
 
     def _collate(self, rows: range) -> Any:
-        seed_for(self._seed, self._epoch, self._index, rows.start)
-        samples = copy_of(self._samples[rows.start : rows.stop])
-        with single_threaded():
-            return self._loader.collate_fn(samples if self._loader.batch_size else samples[0])
+        return self._collate_all([self._samples[rows.start : rows.stop]], rows.start)[0]
 
 
 def _micro_batch(loader: DataLoader[Any], number: int, batch: Any, rows: range) -> MicroBatch:

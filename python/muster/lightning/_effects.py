@@ -9,10 +9,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from lightning.pytorch import Trainer
+from lightning.pytorch import Callback, Trainer
+from lightning.pytorch.loggers import Logger
+from torchmetrics import Metric, MetricCollection
 
-from muster.lightning._attributes import Attributes
-from muster.lightning._datasets import DatasetSettings
+from muster._adapter.attributes import AttributeTracker
+from muster._adapter.owners import Roots
+from muster.lightning._attributes import MANAGED, Attributes
+from muster.lightning._datasets import collators_of, datasets_of
 from muster.lightning._logs import LogEntry, Logs, merge_entries
 from muster.lightning._merge import Merger
 from muster.lightning._metrics import Metrics
@@ -20,20 +24,40 @@ from muster.lightning._metrics import Metrics
 # The serializable side effects of one `training_step` or `validation_step` call.
 Record = dict[str, Any]
 
+# The default space for outputs and metric states that grow during an epoch.
+_RESERVE_BYTES = 16 << 20
+
 
 class StepEffects:
     """Records and replays the effects of steps."""
 
-    def __init__(self, trainer: Trainer, warn: Callable[[str, str], None]) -> None:
+    def __init__(self, trainer: Trainer, warn: Callable[[str, str], None], notes: Callable[[], dict[str, Any]]) -> None:
+        """``warn`` and ``notes`` are the arguments of :class:`AttributeTracker`."""
         self._trainer, module = trainer, trainer.lightning_module
-        self.attributes = Attributes(trainer, warn)
-        self.datasets = DatasetSettings(trainer, warn)
+        self.attributes = Attributes(trainer)
         self.metrics = Metrics([(type(module).__name__, module), *self.attributes.values()])
-        # The names of logged values that differ between ranks, such as timings.
-        self.rank_local_names: set[str] = set()
+        reserve_bytes = trainer._reserve_bytes
+        if reserve_bytes is None:
+            reserve_bytes = _RESERVE_BYTES if self.attributes.can_grow() or self.metrics.can_grow() else 0
+        others = {name: part for name, part in self.attributes.owners.items() if part is not module}
+        schedulers = [type(config.scheduler) for config in trainer.lr_scheduler_configs]
+        roots = Roots(
+            module,
+            others,
+            data=[*datasets_of(trainer), *collators_of(trainer)],
+            ignored_types=(Trainer, Callback, Logger, Metric, MetricCollection, *schedulers),
+            ignored_keys=MANAGED,
+            has_workers=trainer.train_dataloader.num_workers > 0,
+        )
+        self.tracker = AttributeTracker(
+            roots, warn, reserve_bytes, notes, exported=lambda: [part.state_dict() for part in others.values()]
+        )
+        self.tracker.required = self.attributes.collections
+        # The names of the values that hooks have logged. They may differ between ranks, as timings do.
+        self.logged_by_hooks: set[str] = set()
         epoch_loop = trainer.fit_loop.epoch_loop
         for loop in (epoch_loop, epoch_loop.val_loop):
-            loop._results = Logs(loop is epoch_loop, self.metrics, self.rank_local_names)
+            loop._results = Logs(loop is epoch_loop, self.metrics, self.logged_by_hooks)
 
     @contextmanager
     def record(self, hook: str) -> Iterator[Record]:

@@ -14,12 +14,12 @@ import torch
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.seed import isolate_rng
 from torch.utils.data import DataLoader, IterableDataset
-from torchmetrics import Metric, MetricCollection
 
 from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS, Steps
 from muster._loop.step import Step
 from muster._serialize import dumps
+from muster._state.optimizer_modes import NUM_SWITCHES
 from muster._state.structure import probe
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._code import may_unfreeze, may_update_moving_average, references_name
@@ -31,9 +31,6 @@ from muster.lightning._support import refuse
 from muster.lightning._training import TrainingStep
 from muster.lightning._validation import Validation
 from muster.lightning._warnings import ADVICE
-
-# The default space for outputs and metric states that grow during an epoch.
-_RESERVE_BYTES = 16 << 20
 
 
 class Fit:
@@ -101,14 +98,13 @@ class Fit:
         # The initial state must be identical on all ranks. Defer `should_stop` to the first step, which checks that the
         # ranks agree on it.
         self._stops_at_start, trainer.should_stop = trainer.should_stop, False
-        self._effects = effects = StepEffects(trainer, lambda topic, message: self._run.warnings.warn(topic, message))
+        self._effects = effects = StepEffects(
+            trainer, lambda topic, message: self._run.warnings.warn(topic, message), lambda: self._progress.notes()
+        )
         self._validation = None
         if trainer.enable_validation and not val_loop.skip:
             self._validation = Validation(trainer, effects, self._seed, self._validate_locally, self._end_step)
-        self._progress = Progress(trainer, effects, self._checkpoints, self._validation)
-        reserve_bytes = trainer._reserve_bytes
-        if reserve_bytes is None:
-            reserve_bytes = _RESERVE_BYTES if effects.attributes.can_grow() or effects.metrics.can_grow() else 0
+        self._progress: Progress = Progress(trainer, effects, self._checkpoints, self._validation)
         parts = [trainer.lightning_module, *trainer.optimizers, self._progress]
         parts += [config.scheduler for config in trainer.lr_scheduler_configs]
         if trainer.scaler:
@@ -119,7 +115,6 @@ class Fit:
             is_stop_pending=lambda: bool(trainer.should_stop),
             seed=self._seed,
             shards=trainer._num_shards,
-            reserve_bytes=reserve_bytes,
             unfreeze=self._parameters_to_unfreeze(),
         )
         # The modes of all submodules are saved.
@@ -160,7 +155,8 @@ class Fit:
         self._sync_first_rank_role()
 
     def _step(self, step: Step) -> None:
-        num_requested = self._checkpoints.num_requested
+        self._effects.tracker.begin_step()
+        requested = self._checkpoints.pending_keys()
         weights = self._sample_weights(step)
         if self._run.step == 0:
             self._trainer.should_stop |= self._stops_at_start
@@ -169,6 +165,8 @@ class Fit:
             self._trainer.should_stop = self._progress.has_stopped = False
         if not self._progress.is_in_epoch:
             self._begin_epoch(step)
+        # A run may resume within an epoch, and with another number of batches per step.
+        _set_counter(self._epoch_loop.batch_progress.current, step.index * self._trainer.accumulate_grad_batches)
         if self._should_stop():
             # The stop was requested after the run had begun this step, which therefore changes no weights.
             for _ in step:
@@ -178,7 +176,8 @@ class Fit:
             self._end_epoch()
             return
         self._training.begin(step)
-        if weights != self._sample_weights(step):
+        # A schedule-free optimizer's `train()` changes the weights too, but is safe to interrupt.
+        if weights != self._sample_weights(step) and NUM_SWITCHES not in self._trainer.optimizers[0].param_groups[0]:
             self._run.warnings.warn(
                 "early change",
                 "a hook at the start of an epoch or a batch changed parameters, which would be repeated if the step is"
@@ -188,7 +187,7 @@ class Fit:
         self._require_agreement(step, "stops")
         self._sync_first_rank_role()
         # Rank 0 has taken part in this step, so it has written the previous step's files.
-        self._checkpoints.discard_completed(num_requested)
+        self._checkpoints.discard_completed(requested)
         if self._training.update(step) and self._validation:
             self._validation.begin()
             self._run.request_evaluation()
@@ -212,12 +211,10 @@ class Fit:
     def _begin_epoch(self, step: Step) -> None:
         loop = self._epoch_loop
         self._set_epoch(step.epoch)
-        with self._effects.datasets.watch():
-            self._loop.on_advance_start()
+        self._loop.on_advance_start()
         for progress in (loop.batch_progress, loop.scheduler_progress, loop.automatic_optimization.optim_progress):
             progress.reset_on_run()
         loop.val_loop.batch_progress.total.reset()
-        _set_counter(loop.batch_progress.current, step.index * self._trainer.accumulate_grad_batches)
         self._progress.is_in_epoch = True
 
     def _validate_locally(self) -> list[Any]:
@@ -238,8 +235,7 @@ class Fit:
             self._end_epoch()
 
     def _end_epoch(self) -> None:
-        with self._effects.datasets.watch():
-            self._loop.on_advance_end()
+        self._loop.on_advance_end()
         self._progress.is_in_epoch = False
         if self._should_stop():
             self._progress.has_stopped = True
@@ -261,7 +257,7 @@ class Fit:
         num_parts = self._data.layout.num_parts(step.num_shards)
         if num_parts == 1:
             self._run.suppress_split_warnings()
-        self._run.suppress_attribute_warnings(_are_attributes_saved)
+        self._run.suppress_attribute_warnings(lambda *_: True)
         size = trainer.train_dataloader.batch_size or self._data.sizes()[0]
         split_note = f"each batch is split into {num_parts} micro-batches" if num_parts > 1 else "batches stay whole"
         if per_step * num_parts < step.num_shards:
@@ -295,11 +291,6 @@ class Fit:
                 f"validation is due every {interval} batches, which is not a multiple of accumulate_grad_batches, so it"
                 " waits for the next optimizer step",
             )
-
-
-def _are_attributes_saved(name: str, module: torch.nn.Module) -> bool:
-    """Return whether a submodule is the ``LightningModule`` itself, which has no name, or a metric."""
-    return not name or isinstance(module, Metric | MetricCollection)
 
 
 def _set_counter(counter: Any, value: int) -> None:

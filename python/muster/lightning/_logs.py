@@ -1,7 +1,7 @@
 """Records a step's ``self.log`` calls on one rank, and replays them on every rank for the whole batch."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -11,7 +11,6 @@ from lightning.pytorch.trainer.connectors.logger_connector.result import _Metada
 from lightning.pytorch.utilities.data import extract_batch_size
 from torch import Tensor
 
-from muster.lightning._code import is_caller_rank_local
 from muster.lightning._merge import Merger, weighted_mean
 from muster.lightning._metrics import Metrics
 
@@ -36,17 +35,17 @@ class Logs(_ResultCollection):
 
     batch: Any
 
-    def __init__(self, training: bool, metrics: Metrics, rank_local_names: set[str]) -> None:
+    def __init__(self, training: bool, metrics: Metrics, logged_by_hooks: set[str]) -> None:
         super().__init__(training)
-        self._metrics, self._rank_local_names = metrics, rank_local_names
+        self._metrics, self._logged_by_hooks = metrics, logged_by_hooks
         self._entries: list[tuple[Any, ...]] | None = None
         self._is_replaying = False
 
     @torch.compiler.disable
     def log(self, fx: str, name: str, value: Any, **options: Any) -> None:
         if self._entries is None:
-            if not self._is_replaying and (options.get("rank_zero_only") or is_caller_rank_local()):
-                self._rank_local_names.update([name, f"{name}_step", f"{name}_epoch"])
+            if not self._is_replaying:
+                self._logged_by_hooks.update([name, f"{name}_step", f"{name}_epoch"])
             super().log(fx, name, value, **options)
             return
         meta = _Metadata(fx, name, reduce_fx=options["reduce_fx"], **{key: options[key] for key in _OPTIONS})
@@ -88,8 +87,8 @@ class Logs(_ResultCollection):
         finally:
             module._current_fx_name, self._is_replaying = outer_hook, False
 
-    def state_dict(self, omitted: set[str]) -> list[tuple[Any, ...]]:
-        """Return the running totals of the epoch."""
+    def state_dict(self, is_selected: Callable[[str], bool]) -> list[tuple[Any, ...]]:
+        """Return the running totals of the epoch, for the selected names."""
         return [
             (
                 item.meta.fx,
@@ -99,7 +98,7 @@ class Logs(_ResultCollection):
                 {key: getattr(item, key) for key in ("_forward_cache", *item._defaults)},
             )
             for _, item in sorted(self.items())
-            if not item.has_reset and item.meta.name not in omitted
+            if not item.has_reset and is_selected(item.meta.name)
             if item.is_tensor or id(item.value) in self._metrics.names
         ]
 

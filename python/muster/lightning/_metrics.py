@@ -12,9 +12,10 @@ from torch import Tensor, nn
 from torchmetrics import Metric, MetricCollection
 from torchmetrics.utilities.data import dim_zero_cat, dim_zero_max, dim_zero_min, dim_zero_sum
 
+from muster._adapter.lists import ListPacker, unpack_list
 from muster._serialize import loads
 from muster.lightning._merge import Merger, UnmergeableError
-from muster.lightning._packing import ListPacker, pack, unpack_list
+from muster.lightning._packing import pack
 
 # Arguments with at most this many elements are always sent instead of the metric's state, so that a metric of the loss
 # is updated exactly.
@@ -105,11 +106,13 @@ class Metrics:
             if name in state:
                 metric._update_count, values = state[name]
                 for key, value in values.items():
-                    restored = unpack_list(value) if isinstance(value, list) else value
+                    restored = unpack_list(value, loads) if isinstance(value, list) else value
                     setattr(metric, key, move_data_to_device(restored, metric.device))
 
     def _pack(self, name: str, key: str, value: Any) -> Any:
-        return self._packers[name, key].pack(f"{name}.{key}", value) if isinstance(value, list) else value
+        return (
+            self._packers[name, key].pack(value, partial(pack, f"{name}.{key}")) if isinstance(value, list) else value
+        )
 
     def _intercept(
         self,

@@ -39,11 +39,12 @@ class Outputs:
         self._has_bar = bar is not None and getattr(bar, "is_enabled", True)
 
     def choose_folders(self) -> None:
-        """Give every process of the run the same ``version_N`` directories, and append to the logs in them."""
+        """Give every process of the run the same log directories, and append to the logs in them."""
         if not is_on_rank():
             return
         for number, logger in enumerate(self._trainer.loggers):
             if isinstance(logger, CSVLogger | TensorBoardLogger):
+                self._share_folder(logger, number)
                 version = self._record.get_or_choose(f"version {number}", partial(getattr, logger, "version"))
                 if logger._version != version:
                     logger._version, logger._experiment = version, None
@@ -70,6 +71,14 @@ class Outputs:
                 bar.on_train_epoch_start(trainer, trainer.lightning_module)
             if is_validating:
                 bar.on_validation_start(trainer, trainer.lightning_module)
+
+    def _share_folder(self, logger: CSVLogger | TensorBoardLogger, number: int) -> None:
+        own = str(logger.save_dir)
+        folder = self._record.shared_folder(f"logger {number}", own)
+        name = self._record.get_or_choose(f"name {number}", lambda: str(logger.name), is_kept=False)
+        if (folder, name) != (own, logger.name):
+            logger._root_dir = logger._save_dir = folder
+            logger._name, logger._experiment = name, None
 
     def _append_to_log_files(self) -> None:
         for logger in self._trainer.loggers:

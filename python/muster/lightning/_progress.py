@@ -1,20 +1,23 @@
 """The state of a Lightning trainer between two steps, which ``muster.Run`` saves along with the model.
 
-This state must be identical on all ranks. It omits rank-local values, which depend on the clock or the rank.
+This state must be identical on all ranks. Values that may depend on the clock or the rank are in its appendix.
 """
 
+import os
 import re
 from collections import defaultdict
+from collections.abc import Callable
 from typing import Any
 
 from lightning.pytorch import Trainer
-from lightning.pytorch.callbacks import ProgressBar
+from lightning.pytorch.callbacks import ModelCheckpoint, ProgressBar
 from lightning.pytorch.trainer import call
 from lightning.pytorch.utilities import move_data_to_device
 
 from muster._serialize import loads
 from muster.lightning._checkpoints import Checkpoints
-from muster.lightning._code import is_rank_local
+from muster.lightning._datasets import datasets_of
+from muster.lightning._earlier import load_attributes, timer_owners
 from muster.lightning._effects import StepEffects
 from muster.lightning._packing import pack
 from muster.lightning._validation import Validation
@@ -27,9 +30,9 @@ class Progress:
         self, trainer: Trainer, effects: StepEffects, checkpoints: Checkpoints, validation: Validation | None
     ) -> None:
         self._trainer, self._effects, self._validation = trainer, effects, validation
+        self._checkpoints, self.appendix = checkpoints, effects.tracker.appendix
         self._parts: dict[str, Any] = {
             "attributes": effects.attributes,
-            "datasets": effects.datasets,
             "metrics": effects.metrics,
             "checkpoints": checkpoints,
         }
@@ -57,14 +60,11 @@ class Progress:
     def describe(self) -> str:
         """Return the names of the user's values in the training state, for error messages."""
         stateful = [f"{type(part).__name__}.state_dict()" for part in self._stateful.values() if part.state_dict()]
-        logged = [f"self.log({name!r})" for name in self._shared_metrics(self._trainer.callback_metrics)]
-        return ", ".join(
-            ["trainer.should_stop", "the learning rate", *self._effects.attributes.saved_names, *stateful, *logged]
-        )
+        logged = [f"self.log({name!r})" for name in sorted(self._trainer.callback_metrics) if self._is_shared(name)]
+        return ", ".join(["trainer.should_stop", "the learning rate", *stateful, *logged])
 
     def state_dict(self) -> dict[str, Any]:
         trainer, loop = self._trainer, self._epoch_loop
-        callback_metrics = self._shared_metrics(trainer.callback_metrics)
         stateful = ((key, part, part.state_dict()) for key, part in self._stateful.items())
         return {
             **{name: part.state_dict() for name, part in self._parts.items()},
@@ -81,25 +81,34 @@ class Progress:
                 loop.val_loop._has_run,
                 sorted(loop.val_loop._seen_batches_per_dataloader.items()),
             ),
-            "logs": loop._results.state_dict(self._effects.rank_local_names - self._monitored),
-            "callback_metrics": callback_metrics,
-            "logged_metrics": sorted(name for name in trainer.logged_metrics if name in callback_metrics),
-            "progress_bar_metrics": self._shared_metrics(trainer.progress_bar_metrics),
+            **self._logged(self._is_shared),
             "stateful": {
                 key: pack(f"{type(part).__name__}.state_dict()", state) for key, part, state in stateful if state
             },
         }
 
+    def notes(self) -> dict[str, Any]:
+        """Return the values that may differ between ranks."""
+        return {
+            **self._logged(lambda name: not self._is_shared(name)),
+            "logged_by_hooks": sorted(self._effects.logged_by_hooks),
+            "requests": self._checkpoints.requests(),
+        }
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._load(state)
         if self.is_in_epoch:
-            # Timers and progress bars are not saved. Rerun their epoch-start hooks, which their later hooks rely on.
+            # Progress bars and open files are not saved. Rerun the epoch-start hooks that later hooks rely on.
+            parts = [part for part in self._trainer.callbacks if isinstance(part, ProgressBar)]
+            parts += self._effects.tracker.incomplete_roots()
+            if "datasets" in state:
+                parts += timer_owners([*self._trainer.callbacks, self._trainer.lightning_module])
             groups = [(group, dict(group)) for group in self._trainer.optimizers[0].param_groups]
             self._trainer.training = True
-            self._repeat_rank_local_hooks("on_train_epoch_start")
+            self._repeat_hooks(parts, "on_train_epoch_start")
             if self.is_validating:
                 self._trainer.validating = True
-                self._repeat_rank_local_hooks("on_validation_start", "on_validation_epoch_start")
+                self._repeat_hooks(parts, "on_validation_start", "on_validation_epoch_start")
             for group, settings in groups:
                 group.update(settings)
             self._load(state)
@@ -109,7 +118,13 @@ class Progress:
         module = trainer.lightning_module
         for key, data in state["stateful"].items():
             if key in self._stateful:
-                self._stateful[key].load_state_dict(loads(data))
+                _load_part(self._stateful[key], loads(data))
+        notes = self._effects.tracker.load(self.appendix.records)
+        if "datasets" in state:
+            load_attributes(state, self._effects.tracker, datasets_of(trainer))
+        if notes:
+            self._checkpoints.load_requests(notes["requests"])
+            self._effects.logged_by_hooks.update(notes["logged_by_hooks"])
         for name, part in self._parts.items():
             part.load_state_dict(state[name])
         for counter, values in zip(self._counters, state["counters"], strict=True):
@@ -123,27 +138,51 @@ class Progress:
         if self._validation:
             self._validation.step, self._validation.modes = validation_state
         setattr(trainer, "validating" if self.is_validating else "training", True)
-        loop._results.load_state_dict(state["logs"], module)
+        loop._results.load_state_dict([*state["logs"], *notes.get("logs", ())], module)
         connector._first_loop_iter = state["is_first_batch"]
-        connector._callback_metrics = metrics = move_data_to_device(dict(state["callback_metrics"]), module.device)
-        connector._logged_metrics = {name: metrics[name] for name in state["logged_metrics"]}
-        connector._progress_bar_metrics = dict(state["progress_bar_metrics"])
+        metrics = {**state["callback_metrics"], **notes.get("callback_metrics", {})}
+        connector._callback_metrics = metrics = move_data_to_device(metrics, module.device)
+        logged = [*state["logged_metrics"], *notes.get("logged_metrics", ())]
+        connector._logged_metrics = {name: metrics[name] for name in logged}
+        connector._progress_bar_metrics = {**state["progress_bar_metrics"], **notes.get("progress_bar_metrics", {})}
 
-    def _repeat_rank_local_hooks(self, *names: str) -> None:
+    def _repeat_hooks(self, parts: list[Any], *names: str) -> None:
         trainer, module = self._trainer, self._trainer.lightning_module
+        selected = set(map(id, parts))
         for name in names:
             module._current_fx_name = name
             for callback in trainer.callbacks:
-                if isinstance(callback, ProgressBar) or is_rank_local(getattr(callback, name)):
+                if id(callback) in selected:
                     getattr(callback, name)(trainer, module)
             module._current_fx_name = None
-            if is_rank_local(getattr(module, name)):
+            if id(module) in selected:
                 call._call_lightning_module_hook(trainer, name)
 
-    def _shared_metrics(self, metrics: dict[str, Any]) -> dict[str, Any]:
-        """Return the logged values that are the same on all ranks."""
-        omitted = self._effects.rank_local_names - self._monitored
-        return {name: metrics[name] for name in sorted(metrics) if name.partition("/dataloader_idx_")[0] not in omitted}
+    def _logged(self, is_selected: Callable[[str], bool]) -> dict[str, Any]:
+        """Return the logged values with the selected names."""
+        trainer = self._trainer
+        metrics, in_bar = (
+            {name: values[name] for name in sorted(values) if is_selected(name)}
+            for values in (trainer.callback_metrics, trainer.progress_bar_metrics)
+        )
+        return {
+            "logs": self._epoch_loop._results.state_dict(is_selected),
+            "callback_metrics": metrics,
+            "logged_metrics": sorted(name for name in trainer.logged_metrics if name in metrics),
+            "progress_bar_metrics": in_bar,
+        }
+
+    def _is_shared(self, name: str) -> bool:
+        """Return whether a logged value must be the same on all ranks."""
+        name = name.partition("/dataloader_idx_")[0]
+        return name in self._monitored or name not in self._effects.logged_by_hooks
+
+
+def _load_part(part: Any, state: dict[str, Any]) -> None:
+    if isinstance(part, ModelCheckpoint) and os.path.isdir(state.get("dirpath") or ""):
+        # A run that resumes in a new timestamped folder would otherwise forget its best checkpoints.
+        state["dirpath"] = part.dirpath
+    part.load_state_dict(state)
 
 
 def _monitored_names(trainer: Trainer) -> set[str]:

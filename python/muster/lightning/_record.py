@@ -13,12 +13,16 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from muster._adapter.folders import adopt, launch_folder, portable
 from muster._host.launcher import is_on_rank, submission_id
 
 Value = TypeVar("Value")
 
 # Only the last step's actions can be requested again, so older actions are dropped from the record.
 _MAX_ACTIONS = 256
+
+# Jobs of the same name can run at the same time if they have different state directories.
+_MAX_SUBMISSIONS = 32
 
 _trainer_numbers = itertools.count()
 
@@ -30,17 +34,34 @@ class JobRecord:
         # A program may have several trainers, such as one for testing, each with its own choices.
         self._number = next(_trainer_numbers)
         self.job = os.environ.get("MUSTER_RANK_JOB", "job")
-        self._folder = Path("." if "://" in root else root, ".muster").absolute()
+        self.root = self.shared_folder("root", root)
+        self._folder = Path("." if "://" in self.root else self.root, ".muster").absolute()
 
-    def get_or_choose(self, key: str, choose: Callable[[], Value]) -> Value:
-        """Return the value stored for ``key``, calling ``choose`` if there is none yet. A resumed run keeps it."""
+    def shared_folder(self, key: str, own: str) -> str:
+        """Return the folder that the first process of this submission has named, as it may contain a timestamp."""
+        if not is_on_rank() or os.path.abspath(own) == launch_folder():
+            return own
+        try:
+            with _open_json(Path(launch_folder(), ".muster"), f"{self.job}.folders") as submissions:
+                folders = submissions.setdefault(str(submission_id()), {})
+                shared = folders.setdefault(f"trainer {self._number}: {key}", portable(own))
+                for expired in list(submissions)[:-_MAX_SUBMISSIONS]:
+                    del submissions[expired]
+        except OSError:
+            # The program's folder may be read-only. If the folders then differ, the ranks fail to agree on their state.
+            return own
+        return adopt(shared, own)
+
+    def get_or_choose(self, key: str, choose: Callable[[], Value], is_kept: bool = True) -> Value:
+        """Return the value for ``key``, calling ``choose`` if there is none. With ``is_kept``, resuming keeps it."""
         if not is_on_rank():
             return choose()
         key = f"trainer {self._number}: {key}"
         with self._open() as record:
-            if key not in record["choices"]:
-                record["choices"][key] = choose()
-            return record["choices"][key]
+            choices = record["choices"] if is_kept else record.setdefault("temporary", {})
+            if key not in choices:
+                choices[key] = choose()
+            return choices[key]
 
     def claim(self, key: str) -> bool:
         """Return True only for the first call with this key across all processes of the run."""
@@ -61,25 +82,31 @@ class JobRecord:
 
     @contextmanager
     def _open(self) -> Iterator[dict[str, Any]]:
-        self._folder.mkdir(parents=True, exist_ok=True)
-        path, submission = self._folder / f"{self.job}.json", submission_id()
-        with open(self._folder / f"{self.job}.lock", "w") as lock:
-            # A POSIX record lock is released when its process exits, even if the process has forked. It also works on
-            # NFS.
-            fcntl.lockf(lock, fcntl.LOCK_EX)
-            text = path.read_text() if path.exists() else "{}"
-            try:
-                record = json.loads(text)
-            except ValueError as error:
-                raise RuntimeError(f"{path} is damaged ({error}); delete it to continue in a new log folder") from None
-            if not record or record["submission"] != submission:
+        with _open_json(self._folder, self.job) as record:
+            if not record or record["submission"] != submission_id():
                 is_resumed = os.environ.get("MUSTER_HAS_CHECKPOINT") == "1"
                 choices = record.get("choices", {}) if is_resumed else {}
-                record = {"submission": submission, "choices": choices, "actions": []}
+                record.update(submission=submission_id(), choices=choices, temporary={}, actions=[])
             yield record
-            if (changed := json.dumps(record)) != text:
-                with open(partial := path.with_suffix(".partial"), "w") as file:
-                    file.write(changed)
-                    file.flush()
-                    os.fsync(file.fileno())
-                os.replace(partial, path)
+
+
+@contextmanager
+def _open_json(folder: Path, name: str) -> Iterator[dict[str, Any]]:
+    """Lock a file, yield its contents, and write them back atomically."""
+    folder.mkdir(parents=True, exist_ok=True)
+    path = folder / f"{name}.json"
+    with open(folder / f"{name}.lock", "w") as lock:
+        # A POSIX record lock is released when its process exits, even if the process has forked. It also works on NFS.
+        fcntl.lockf(lock, fcntl.LOCK_EX)
+        text = path.read_text() if path.exists() else "{}"
+        try:
+            record = json.loads(text)
+        except ValueError as error:
+            raise RuntimeError(f"{path} is damaged ({error}); delete it to continue in a new log folder") from None
+        yield record
+        if (changed := json.dumps(record)) != text:
+            with open(partial := path.with_suffix(".partial"), "w") as file:
+                file.write(changed)
+                file.flush()
+                os.fsync(file.fileno())
+            os.replace(partial, path)

@@ -7,6 +7,8 @@ from typing import Any, NoReturn
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 
+from muster.lightning._packages import PACKAGE
+
 _TORCHRUN_MODE = "or keep Lightning's own Trainer, which `muster run` starts as torchrun would (see docs/torchrun.md)"
 
 _PRECISIONS = ("32-true", "bf16-mixed", "16-mixed", "bf16-true")
@@ -76,7 +78,7 @@ def check_fit(trainer: Trainer) -> None:
         refuse("a time as val_check_interval", f"{_CLOCK_REASON}; pass a number of batches")
     for part in (*trainer.callbacks, trainer.strategy.checkpoint_io, trainer.accelerator):
         for base in type(part).__mro__:
-            if base.__name__ in _REFUSED_CLASSES and base.__module__.startswith("lightning."):
+            if base.__name__ in _REFUSED_CLASSES and base.__module__.startswith((f"{PACKAGE}.", "lightning_fabric.")):
                 refuse(type(part).__name__, _REFUSED_CLASSES[base.__name__])
         if isinstance(part, ModelCheckpoint) and part._train_time_interval is not None:
             refuse("ModelCheckpoint(train_time_interval=...)", f"{_CLOCK_REASON}; use every_n_train_steps")

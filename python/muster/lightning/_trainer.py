@@ -1,11 +1,15 @@
 """``Trainer``: Lightning's trainer, with a single-device strategy whose ``fit`` loop is a ``Run``."""
 
 import socket
+import sys
+from abc import ABCMeta
 from collections.abc import Iterator
-from functools import partial
+from functools import partial, wraps
+from importlib import import_module
 from typing import Any
 
-import lightning.pytorch as pl
+from lightning.pytorch import LightningModule, __version__
+from lightning.pytorch import Trainer as StockTrainer
 from lightning.pytorch.loops import _FitLoop
 from lightning.pytorch.strategies import SingleDeviceStrategy
 from lightning.pytorch.trainer import call
@@ -15,19 +19,35 @@ from lightning.pytorch.utilities.argparse import _parse_env_variables
 from lightning.pytorch.utilities.combined_loader import _SUPPORTED_MODES, CombinedLoader
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
-from muster._host.launcher import is_on_rank, require_ranks
+from muster._adapter.versions import warn_if_untested
+from muster._host.launcher import check_plan, is_on_rank, require_ranks
+from muster._loop.barrier import BARRIER
 from muster._run import require_at_least
 from muster.lightning._attributes import Attributes
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._fit import Fit
-from muster.lightning._outputs import Outputs
+from muster.lightning._outputs import Outputs, adopt_initial_rank
+from muster.lightning._packages import PACKAGE, needs_standalone_trainer, package_of
 from muster.lightning._record import JobRecord
 from muster.lightning._support import check_fit, check_placement
 
 _DEFAULT_SHARDS, _MAX_DEFAULT_SHARDS = 8, 64
 
+warn_if_untested(PACKAGE, __version__, "2.2.5", "2.6.6")
+adopt_initial_rank()
+BARRIER.open()
 
-class Trainer(pl.Trainer):
+
+class _TrainerType(ABCMeta):
+    """Creates the trainer for the package that the script uses. A ``__new__`` would hide the options from a CLI."""
+
+    def __call__(cls, *args: Any, **kwargs: Any) -> Any:
+        if cls is Trainer and needs_standalone_trainer(kwargs):
+            return import_module("muster.pytorch_lightning").Trainer(*args, **kwargs)
+        return super().__call__(*args, **kwargs)
+
+
+class Trainer(StockTrainer, metaclass=_TrainerType):
     """A Lightning ``Trainer`` whose ``fit`` survives failures, with the same results on any number of ranks."""
 
     def __init__(self, *, shards: int | None = None, reserve_bytes: int | None = None, **kwargs: Any) -> None:
@@ -40,13 +60,14 @@ class Trainer(pl.Trainer):
                 default is 16 MiB if the module or a callback has a list, a dict or a large metric.
         """
         # Lightning derives the PL_TRAINER_* variable names from the constructor's signature, which `**kwargs` hides.
-        kwargs = {**vars(_parse_env_variables(pl.Trainer)), **kwargs}
+        kwargs = {**vars(_parse_env_variables(StockTrainer)), **kwargs}
         check_placement(kwargs)
         require_at_least(1, shards=shards)
         kwargs.update(devices=1, strategy="auto")
         super().__init__(**kwargs)
         self._shards, self._reserve_bytes = shards, reserve_bytes
         self._record = JobRecord(self.default_root_dir)
+        self._default_root_dir = self._record.root
         self._checkpoints = Checkpoints(self, self._record)
         self._accelerator_connector.strategy = _Strategy(self.strategy, self._checkpoints)
         self._outputs = Outputs(self, self._record)
@@ -57,6 +78,15 @@ class Trainer(pl.Trainer):
         if is_on_rank():
             # The rank handles stop signals: it finishes the step, and saves a checkpoint.
             self._signal_connector.register_signal_handlers = _do_nothing
+
+    @wraps(StockTrainer.fit)
+    def fit(self, model: Any, *args: Any, **kwargs: Any) -> None:
+        if (package := package_of(model)) not in (None, PACKAGE):
+            raise TypeError(
+                f"{type(model).__name__} is a module of {package}, but this trainer is for {PACKAGE}; import Trainer"
+                f" from muster.{package}, and all callbacks and loggers from {package}"
+            )
+        super().fit(model, *args, **kwargs)
 
     def save_checkpoint(self, filepath: Any, weights_only: bool | None = None, storage_options: Any = None) -> None:
         """Save a Lightning checkpoint. Call this on all ranks; one of them writes the file."""
@@ -69,8 +99,11 @@ class Trainer(pl.Trainer):
         per_step = self.accumulate_grad_batches
         return self._shards or (min(per_step, _MAX_DEFAULT_SHARDS) if per_step > 1 else _DEFAULT_SHARDS)
 
-    def _run(self, model: pl.LightningModule, ckpt_path: Any = None, **kwargs: Any) -> Any:
+    def _run(self, model: LightningModule, ckpt_path: Any = None, **kwargs: Any) -> Any:
         if self.state.fn == TrainerFn.FITTING:
+            if check_plan():
+                # Each run of `muster check` must start from the beginning, not from a checkpoint of the previous one.
+                ckpt_path = None
             # Store the initial `ckpt_path`, so that a restart does not pick up a checkpoint that this run has written.
             ckpt_path = self._record.get_or_choose("ckpt_path", lambda: ckpt_path and str(ckpt_path))
         return super()._run(model, ckpt_path=ckpt_path, **kwargs)
@@ -104,6 +137,11 @@ class _Strategy(SingleDeviceStrategy):
     def is_global_zero(self) -> bool:
         return self.global_rank == 0
 
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        # Lightning's own barriers guard files that the adapter coordinates itself.
+        if not sys._getframe(1).f_globals.get("__name__", "").startswith(f"{PACKAGE}."):
+            BARRIER.wait("strategy.barrier")
+
     def remove_checkpoint(self, filepath: Any) -> None:
         self._checkpoints.remove(filepath)
 
@@ -112,7 +150,7 @@ class _Strategy(SingleDeviceStrategy):
         if not trainer.sanity_checking:
             return super().validation_step(*args, **kwargs)
         # Use the sanity check to reject changes that ranks cannot share, instead of failing after the first epoch.
-        attributes = Attributes(trainer, _do_nothing)
+        attributes = Attributes(trainer)
         before = attributes.snapshot()
         output = super().validation_step(*args, **kwargs)
         attributes.pack(attributes.additions(before, "validation_step"))

@@ -62,7 +62,7 @@ class TrainingStep:
         """Compute the gradient of the step."""
         self._optimization._optimizer_zero_grad(0, self._trainer.optimizers[0])
         first_index, progress = self._loop.batch_idx, self._loop.batch_progress
-        for number, batch in step:
+        for number, batch in self._effects.tracker.micro_batches(step):
             progress.is_last_batch = self._is_last_batch(step, number)
             record = self._compute_micro_batch(step, number, first_index + number, batch)
             step.gather(records=[dumps(record)])
@@ -90,7 +90,10 @@ class TrainingStep:
     def _begin_batch(self, step: Step, number: int) -> None:
         trainer, progress = self._trainer, self._loop.batch_progress
         progress.is_last_batch = self._is_last_batch(step, number)
-        self._batch = to_device(trainer, self._data.read_batch(number)) if self._needs_batches else None
+        if self._needs_batches:
+            with self._effects.tracker.reading():
+                batch = self._data.read_batch(number)
+            self._batch = to_device(trainer, batch)
         progress.increment_ready()
         trainer._logger_connector.on_batch_start(self._batch)
         before = Snapshot.of(self._batch)

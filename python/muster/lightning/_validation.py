@@ -45,7 +45,7 @@ class Validation:
         for number, (loader, limit) in enumerate(zip(loop._combined_loader.flattened, loop.max_batches, strict=True)):
             is_indexed = limit and isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
             self._loaders.append(Batches(loader, seed, limit) if is_indexed and limit != math.inf else loader)
-            count = limit if isinstance(self._loaders[-1], Batches) else min(limit, 1)
+            count = len(self._loaders[-1]) if isinstance(self._loaders[-1], Batches) else min(limit, 1)
             self._chunks += [(number, batch) for batch in range(count)]
         self.num_chunks = len(self._chunks)
         self.num_samples = sum(loader.num_samples for loader in self._loaders if isinstance(loader, Batches))
@@ -126,6 +126,7 @@ class Validation:
             # This process was restarted after `combine`, or is a standby (a spare process that replicates the state),
             # which receives only the metrics.
             self._records, self._records_step = self._compute_all(), self.step
+        self._effects.tracker.after_batches()
         position_in_epoch = connector._first_loop_iter
         loop._logged_outputs = []
         previous_loader = 0
@@ -134,14 +135,13 @@ class Validation:
                 if loader != previous_loader:
                     loop._store_dataloader_outputs()
                 previous_loader = loader
-                read = (to_device(trainer, batch, loader) for batch in self._read(chunk))
+                read = (to_device(trainer, batch, loader) for batch in self._read_for_hooks(chunk))
                 pairs = zip(records, read if self._needs_batches else repeat(None), strict=False)
                 for index, (record, batch) in enumerate(pairs, first):
                     loop.batch_progress.is_last_batch = chunk + 1 == self.num_chunks and record is records[-1]
                     self._replay(record, batch, index, loader)
             loop._store_dataloader_outputs()
-            with self._effects.datasets.watch():
-                loop.on_run_end()
+            loop.on_run_end()
         trainer.training = True
         connector._first_loop_iter = position_in_epoch
         self.modes = None
@@ -180,6 +180,13 @@ class Validation:
 
     def _loader_argument(self, loader: int) -> int | None:
         return loader if len(self._loaders) > 1 else None
+
+    def _read_for_hooks(self, chunk: int) -> Iterator[Any]:
+        batches = self._read(chunk)
+        for _ in self._records[chunk]:
+            with self._effects.tracker.reading():
+                batch = next(batches)
+            yield batch
 
     def _read(self, chunk: int) -> Iterator[Any]:
         number, batch = self._chunks[chunk]

@@ -12,5 +12,5 @@ ADVICE = {
     "gradient": "change gradients in on_before_optimizer_step",
     "data": "change parameters in on_train_batch_end",
     "early change": "change them in on_train_batch_end or on_train_epoch_end",
-    "attribute": "unless it is a cache, make it a persistent buffer or an attribute of the LightningModule",
+    "attribute": "unless it is a cache, make it a persistent buffer",
 }

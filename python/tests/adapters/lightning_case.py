@@ -122,6 +122,8 @@ class LightningTest(unittest.TestCase):
     def setUp(self):
         self.enterContext(warnings.catch_warnings())
         warnings.simplefilter("ignore")
+        # The stock trainer causes the one about `LeafSpec` too.
+        warnings.filterwarnings("error", "(?!.*LeafSpec)", FutureWarning)
         for name in ("lightning", "lightning.pytorch", "lightning.fabric"):
             logging.getLogger(name).setLevel(logging.ERROR)
         self.messages = []

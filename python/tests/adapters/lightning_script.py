@@ -133,7 +133,7 @@ class InterruptedIO(TorchCheckpointIO):
 
 
 class Timing(L.Callback):
-    """Logs a value that differs between ranks, from an attribute that a restart loses."""
+    """Logs a value that differs between ranks, from a clock reading."""
 
     def on_train_epoch_start(self, *_):
         self.began = time.monotonic()

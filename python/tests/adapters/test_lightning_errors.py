@@ -170,13 +170,22 @@ class WarningTest(LightningTest):
         rows = Rows(sequences(20, 0))
         module = with_hook("on_train_epoch_start", lambda _: setattr(rows, "transform", lambda row: row))
         self.fit(module, DataLoader(rows, 10, collate_fn=collate))
-        self.assertRegex(self.messages[1], "a hook changed Rows.transform, which cannot be saved")
+        self.assertRegex(self.messages[1], "Rows.transform has changed to a value that cannot be saved")
 
     def test_attribute_that_cannot_be_saved_is_reported_once(self):
         class Timing(L.Callback):
             def on_train_epoch_start(self, *_):
-                self.began = time.monotonic()
+                self.began, self.lock = time.monotonic(), threading.Lock()
 
         self.fit(Tagger(), callbacks=[Timing()])
         self.assertEqual(len(self.messages), 2, self.messages)
-        self.assertIn("Timing.began is not saved", self.messages[1])
+        self.assertRegex(self.messages[1], r'Timing.lock .* cannot be saved.*muster_local = \["lock"\] in Timing')
+
+    def test_step_may_change_timers_and_local_attributes(self):
+        def measure(module, batch, _):
+            module.t0, module.width = time.time(), batch[0].shape[1]
+
+        module = with_hook("training_step", measure)
+        module.muster_local = ["width"]
+        self.fit(module, max_steps=2)
+        self.assertEqual(len(self.messages), 1, self.messages)

@@ -77,7 +77,8 @@ class Ranks(unittest.TestCase):
             self.folder(), "averages=all", "epochs=2", ranks=2, kills=[self.kill("forward", 7)]
         )
         self.assertEqual((result, outcome.num_kills), (expected, 1), outcome.output)
-        self.assertNotRegex(outcome.output, r"MovingAverages\.\w+ is not saved")
+        self.assertNotRegex(outcome.output, r"warning: (MovingAverages|Averaged|Timing)")
+        self.assertRegex(outcome.output, "Curriculum.num_reads .* depends on which batches")
         # The run resumes even though the callback whose attributes it saved has been removed.
         self.assertEqual(self.train(self.folder(), "averages=module", "epochs=3", ranks=1)[0]["step"], 15)
 

@@ -1,0 +1,60 @@
+"""Runs `hydra_script.py`, in which every process has a timestamped output folder of its own."""
+
+import json
+import re
+import tempfile
+import unittest
+from pathlib import Path
+
+import torch
+from kills import MUSTER, ForkServer
+
+SCRIPT = Path(__file__).with_name("hydra_script.py")
+
+
+def kills(*steps):
+    return [{"point": "forward", "step": step, "only_first": True, "whole_rank": False} for step in steps]
+
+
+class HydraTest(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.server = cls.enterClassContext(ForkServer("lightning.pytorch", "pytorch_lightning", "hydra"))
+        cls.root = Path(cls.enterClassContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+        cls.expected, cls.plain = cls.train("plain")
+
+    @classmethod
+    def train(cls, name, *overrides, package="lightning.pytorch", **settings):
+        folder, options = cls.root / name, ["--shards", "8", "--detect-ms", "20000"]
+        outcome = cls.server.run(folder, [SCRIPT, *overrides], options=options, PACKAGE=package, **settings)
+        assert outcome.code == 0, outcome.output
+        return json.loads((folder / "result.json").read_text()), outcome
+
+    def test_results_match_the_stock_trainer_without_further_warnings(self):
+        stock, outcome = self.train("stock", "trainer._target_=lightning.Trainer")
+        # The order of float32 sums differs in each of the 12 steps.
+        torch.testing.assert_close(self.expected, stock, atol=5e-6, rtol=5e-6)
+        ours, theirs = (set(re.findall(r"\w*[wW]arning: .*", run.output)) for run in (self.plain, outcome))
+        self.assertEqual(ours - theirs, set())
+
+    def test_pytorch_lightning_gives_the_same_results_with_or_without_lightning(self):
+        for name, variables in {"both": {}, "alone": {"WITHOUT_LIGHTNING": "1"}}.items():
+            self.assertEqual(self.train(name, package="pytorch_lightning", **variables)[0], self.expected)
+
+    @unittest.skipUnless(MUSTER, "MUSTER is not set")
+    def test_ranks_share_one_folder_and_survive_kills(self):
+        result, outcome = self.train("kills", "hydra.job.chdir=true", ranks=2, kills=kills(6))
+        self.assertEqual((result, outcome.num_kills), (self.expected, 1), outcome.output)
+        self.assertEqual(
+            set(re.findall(r"warning: (Classifier\S+ \w+)", outcome.output)), {"Classifier.exported differs"}
+        )
+        names = ("checkpoints", "csv", "exported.ckpt")
+        folders = [path.parent for name in names for path in self.root.glob(f"kills/logs/*/{name}")]
+        self.assertEqual(folders, folders[:1] * len(names))
+
+    @unittest.skipUnless(MUSTER, "MUSTER is not set")
+    def test_run_that_resumes_in_a_new_folder_keeps_its_best_checkpoint(self):
+        self.train("resumed", "trainer.max_epochs=1", ranks=2)
+        # A single rank must restart, both at the start of an epoch and within one.
+        result, outcome = self.train("resumed", ranks=1, kills=kills(8, 10))
+        self.assertEqual((result, outcome.num_kills), (self.expected, 2), outcome.output)
