@@ -1,17 +1,15 @@
 """Dispatches events to a trainer's callbacks.
 
 Trackers (logging integrations, progress bars and printers) run only on rank 0. All other callbacks run on every rank,
-and their exportable state is saved.
+and their state is saved.
 """
 
 import copy
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import islice
 from typing import Any
 
-import torch
 from transformers.trainer_callback import (
     CallbackHandler,
     ExportableState,
@@ -22,9 +20,7 @@ from transformers.trainer_callback import (
 
 from muster._serialize import loads
 from muster.transformers._history import checked_dumps
-from muster.transformers._process import is_first, warn
-
-_MAX_COMPARED_ITEMS = 16
+from muster.transformers._process import is_first
 
 
 class Callbacks(CallbackHandler):
@@ -34,8 +30,6 @@ class Callbacks(CallbackHandler):
         self.__dict__.update(vars(stock))
         self._is_training = self._is_muted = False
         self._started_as_first_rank = self._are_trackers_open = False
-        self._attributes: dict[tuple[str, str], Any] = {}
-        self._reported: set[str] = set()
 
     def call_event(self, event: str, args: Any, state: Any, control: TrainerControl, **kwargs: Any) -> TrainerControl:
         # A tracker's progress bar for evaluation would count only this rank's batches.
@@ -49,9 +43,7 @@ class Callbacks(CallbackHandler):
     def begin(self, args: Any, state: Any, control: TrainerControl) -> TrainerControl:
         """Send ``on_train_begin`` to all callbacks except trackers, before any saved state is loaded."""
         self._is_training, self._are_trackers_open, self._started_as_first_rank = True, False, is_first()
-        control = self.on_train_begin(args, state, control)
-        self._attributes = dict(self._unsaved_attributes())
-        return control
+        return self.on_train_begin(args, state, control)
 
     def become_first(self, args: Any, state: Any) -> None:
         """After this process becomes rank 0, send ``on_train_begin`` to the callbacks that did not get it as rank 0."""
@@ -59,7 +51,6 @@ class Callbacks(CallbackHandler):
             return
         selected = [callback for callback in self.callbacks if _is_tracker(callback) or not self._started_as_first_rank]
         self._call(selected, "on_train_begin", args, state, TrainerControl())
-        self._attributes = dict(self._unsaved_attributes())
         self._are_trackers_open = True
         # The previous rank 0 may have failed before it sent the latest log entries to the trackers.
         trackers = [callback for callback in self.callbacks if _is_tracker(callback)]
@@ -86,27 +77,16 @@ class Callbacks(CallbackHandler):
         """Return the serialized attributes of the callbacks that export their state."""
         return {
             name: checked_dumps(callback.state().get("attributes", {}), f"the state of the callback {name}")
-            for name, callback in self._named()
+            for name, callback in self.named()
             if isinstance(callback, ExportableState)
         }
 
     def load_state_dict(self, saved: dict[str, bytes]) -> None:
         """Restore the state returned by :meth:`state_dict`."""
-        for name, callback in self._named():
+        for name, callback in self.named():
             if name in saved:
                 for key, value in loads(saved[name]).items():
                     setattr(callback, key, value)
-
-    def warn_about_unsaved_state(self) -> None:
-        """Warn once about each callback with an attribute that has changed since training began, but is not saved."""
-        for (name, key), value in self._unsaved_attributes():
-            if name not in self._reported and self._attributes.get((name, key)) != value:
-                self._reported.add(name)
-                warn(
-                    f"the callback {name} changed its attribute {key}, which starts over when a rank restarts; if"
-                    " training or a saved model depends on it, inherit from ExportableState and return it in"
-                    ' state()["attributes"]'
-                )
 
     def _call(
         self, callbacks: list[Any], event: str, args: Any, state: Any, control: TrainerControl, **kwargs: Any
@@ -116,19 +96,14 @@ class Callbacks(CallbackHandler):
         handler.callbacks = callbacks
         return CallbackHandler.call_event(handler, event, args, state, control, **kwargs)
 
-    def _named(self) -> Iterator[tuple[str, Any]]:
+    def named(self) -> Iterator[tuple[str, Any]]:
+        """Yield the callbacks that run on every rank, with unique names."""
         counts: Counter[str] = Counter()
         for callback in self.callbacks:
             if not _is_tracker(callback):
                 name = type(callback).__name__
                 counts[name] += 1
                 yield name if counts[name] == 1 else f"{name} #{counts[name]}", callback
-
-    def _unsaved_attributes(self) -> Iterator[tuple[tuple[str, str], Any]]:
-        for name, callback in self._named():
-            if name not in self._reported:
-                saved = callback.state().get("attributes", {}) if isinstance(callback, ExportableState) else {}
-                yield from (((name, key), _summary(value)) for key, value in vars(callback).items() if key not in saved)
 
 
 def _is_tracker(callback: Any) -> bool:
@@ -137,16 +112,3 @@ def _is_tracker(callback: Any) -> bool:
         base.__module__.startswith(("transformers.integrations.", "transformers.utils.notebook"))
         for base in type(callback).__mro__
     )
-
-
-def _summary(value: Any, depth: int = 2) -> Any:
-    """Return a constant-cost fingerprint that detects most changes to an attribute."""
-    if isinstance(value, int | float | str | None):
-        return repr(value)
-    if isinstance(value, torch.Tensor):
-        return id(value), value._version
-    if isinstance(value, list | tuple | set | deque | dict):
-        items = value.values() if isinstance(value, dict) else value
-        num_compared = _MAX_COMPARED_ITEMS if depth else 0
-        return len(value), [_summary(item, depth - 1) for item in islice(items, num_compared)]
-    return id(value)

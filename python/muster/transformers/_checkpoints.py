@@ -35,7 +35,6 @@ class Checkpoints:
 
     def __init__(self, trainer: Any, progress: Progress) -> None:
         self._trainer, self._progress = trainer, progress
-        self._folder = Path(trainer.args.output_dir)
         # The directory in which the stock code writes, while a checkpoint is being saved.
         self.staging: str | None = None
 
@@ -115,6 +114,10 @@ class Checkpoints:
                     self._delete(path)
         elif not os.path.isdir(best):
             warn(f"the best checkpoint, {best}, does not exist")
+
+    @property
+    def _folder(self) -> Path:
+        return Path(self._trainer.args.output_dir)
 
     def _path(self, step: int) -> str:
         return os.path.join(self._trainer.args.output_dir, f"checkpoint-{step}")

@@ -45,10 +45,11 @@ class Loop:
         if is_first():
             claim_output_dir(self._args.output_dir)
         trainer.control = trainer.callback_handler.begin(self._args, trainer.state, trainer.control)
+        self._progress.track_attributes(setup.loader, lambda topic, text: self._run.warnings.warn(topic, text))
         scalers = [trainer.accelerator.scaler] if trainer.accelerator.scaler is not None else []
         parts = [trainer.model, trainer.optimizer, trainer.lr_scheduler, *scalers, self._progress]
         advice = f"pass shards={setup.batching.num_batches} to the trainer, so that it matches the stock one"
-        self._run = AdapterRun(
+        self._run: AdapterRun = AdapterRun(
             *parts,
             advice=dict.fromkeys(SPLIT_TOPICS, advice),
             is_stop_pending=lambda: bool(trainer.control.should_training_stop),
@@ -72,6 +73,9 @@ class Loop:
         for step in self._run.steps(source, epochs=epochs, count=trainer.state.max_steps):
             if not batching.is_split(step.num_shards):
                 self._run.suppress_split_warnings()
+            if not self._num_steps:
+                self._run.suppress_attribute_warnings(lambda *_: True)
+            self._progress.attributes.begin_step()
             self._compute(step)
             if not self._num_steps and self._run.is_first:
                 self._print_batch_size(step)
@@ -90,7 +94,7 @@ class Loop:
         if not resume:
             self._begin_step(step)
         try:
-            for batch in step:
+            for batch in self._progress.micro_batches(step):
                 if run.step == 0:
                     step.gather(ranks=[os.environ.get("MUSTER_RANK_PROCESS")], resume=[resume] if resume else [])
                 if not resume:
@@ -148,7 +152,6 @@ class Loop:
         state.epoch = self._setup.epoch_at(step.epoch, step.index + 1, state.max_steps)
         counters.ends_epoch = step.ends_epoch
         self._call_event("on_step_end")
-        trainer.callback_handler.warn_about_unsaved_state()
         self._apply_control_flags(None)
 
     def _apply_control_flags(self, metrics: dict[str, float] | None) -> None:
@@ -181,6 +184,7 @@ class Loop:
             self._run.record_stop()
 
     def _finish_evaluation(self, metrics: dict[str, float]) -> None:
+        self._progress.attributes.after_batches()
         # The loss comes first.
         names = sorted(metrics, key=lambda name: (name != "loss", name))
         self._apply_control_flags({PREFIX + name: metrics[name] for name in names})

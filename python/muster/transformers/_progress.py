@@ -1,14 +1,33 @@
 """The trainer's part of the training state. It must be identical on all ranks, so it holds no timings."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+import transformers
+from accelerate import Accelerator
+from transformers.trainer_callback import CallbackHandler, ExportableState
+
+from muster._adapter.attributes import AttributeTracker
+from muster._adapter.owners import Roots
+from muster._data.samples import unwrap_all
+from muster._loop.step import Step
 from muster._serialize import dumps, loads
 from muster._state.journal import Journal
 from muster.transformers import _trl
 from muster.transformers._history import PackedHistory
+from muster.transformers._output_dir import OutputDir
+
+_FRAMEWORK_TYPES = (
+    transformers.Trainer,
+    transformers.TrainingArguments,
+    transformers.TrainerState,
+    transformers.TrainerControl,
+    transformers.TrainerCallback,
+    CallbackHandler,
+    Accelerator,
+)
 
 _STATE_FIELDS = (
     "epoch",
@@ -62,6 +81,35 @@ class Progress:
         self._trainer, self._history = trainer, PackedHistory()
         self.journal, self.counters = Journal(), Counters()
         self.num_loads = 0
+        self._output_dir = OutputDir(trainer.args)
+
+    def track_attributes(self, loader: Any, warn: Callable[[str, str], None]) -> None:
+        """Save the attributes that change from now on. Call this after ``on_train_begin``, before creating the run."""
+        trainer, callbacks = self._trainer, dict(self._trainer.callback_handler.named())
+        validation = trainer.eval_dataset.values() if isinstance(trainer.eval_dataset, dict) else [trainer.eval_dataset]
+        datasets = [part for each in (trainer.train_dataset, loader.dataset, *validation) for part in unwrap_all(each)]
+        roots = Roots(
+            trainer.model,
+            callbacks,
+            data=[trainer.data_collator, loader.collate_fn, *datasets],
+            ignored_types=(*_FRAMEWORK_TYPES, type(trainer.lr_scheduler)),
+            has_workers=loader.num_workers > 0,
+        )
+        self.attributes = AttributeTracker(
+            roots,
+            warn,
+            trainer._reserve_bytes,
+            notes=lambda: {"output_dir": self._output_dir.choice},
+            exported=lambda: [each.state() for each in callbacks.values() if isinstance(each, ExportableState)],
+        )
+        self.appendix = self.attributes.appendix
+
+    def micro_batches(self, step: Step) -> Iterator[Any]:
+        """Run the inner loop, in which the ranks also compare their attributes and agree on ``output_dir``."""
+        for batch in self.attributes.micro_batches(step):
+            self._output_dir.propose(step)
+            yield batch
+        self._output_dir.agree(step)
 
     def state_dict(self) -> dict[str, Any]:
         trainer = self._trainer
@@ -75,6 +123,11 @@ class Progress:
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._load(state_dict)
+        self._output_dir.load(self.attributes.load(self.appendix.records).get("output_dir"))
+        self.num_loads += 1
+
+    def _load(self, state_dict: dict[str, Any]) -> None:
         trainer = self._trainer
         history = self._history.unpack(self.journal.read(state_dict["history"]))
         vars(trainer.state).update(state_dict["state"], log_history=history)
@@ -83,23 +136,25 @@ class Progress:
         self.counters = Counters(**state_dict["counters"])
         if _trl.has_metrics(trainer):
             trainer._total_train_tokens = state_dict["num_tokens"]
-        self.num_loads += 1
 
     @contextmanager
     def discarding_changes(self) -> Iterator[None]:
         """Undo the changes of code that runs on only one rank."""
-        saved, num_loads = dumps(self.state_dict()), self.num_loads
-        yield
-        self.load_state_dict(loads(saved))
-        self.num_loads = num_loads
+        saved = dumps(self.state_dict())
+        with self.attributes.repeating_hooks():
+            yield
+            self._load(loads(saved))
 
     def resume(self, loaded: Any, extra_state: dict[str, Any]) -> None:
         """Resume from a checkpoint's ``TrainerState``, and from its :meth:`extra_state` if it has one."""
-        self.load_state_dict({**self.state_dict(), **extra_state, "history": (0, 0)})
+        self._load({**self.state_dict(), **extra_state, "history": (0, 0)})
+        if "attributes" in extra_state:
+            self.attributes.load(extra_state["attributes"])
         names = (*_STATE_FIELDS, "log_history", "stateful_callbacks")
         vars(self._trainer.state).update({name: getattr(loaded, name) for name in names})
         self.counters.saved_step = None
 
     def extra_state(self) -> dict[str, Any]:
         """Return the values that a stock checkpoint lacks, and that a run needs in order to resume exactly."""
-        return {key: value for key, value in self.state_dict().items() if key not in ("state", "history")}
+        values = {key: value for key, value in self.state_dict().items() if key not in ("state", "history")}
+        return {**values, "attributes": self.attributes.records()}

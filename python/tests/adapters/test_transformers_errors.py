@@ -73,9 +73,8 @@ class BadInputTest(TransformersTest):
     def test_stopping_an_epoch_is_refused(self):
         self.assert_fails("control.should_epoch_stop in the middle of an epoch", callbacks=["StopsEpoch"])
 
-    def test_callback_with_unsaved_state_gets_one_warning(self):
-        output = self.train(callbacks=["Counts"]).output
-        self.assertEqual(output.count("the callback Counts changed its attribute count"), 1)
+    def test_callback_with_a_counter_gets_no_warning(self):
+        self.assertNotIn("warning:", self.train(callbacks=["Counts"]).output)
 
     def test_torchrun_is_refused_with_advice(self):
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", SCRIPT, "{}"]
