@@ -368,6 +368,7 @@ class OuterLoop:
         """Return the next action for the training loop. Executes evaluations, commands and `LOAD_STATE` itself."""
         assert self._host is not None
         while True:
+            self._first_rank.on_request(self.step)
             reply = self._host.request(self.step, result)
             if reply.action == COMMAND:
                 assert self._resident is not None

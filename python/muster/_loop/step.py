@@ -175,9 +175,11 @@ class Step:
             )
         self._gradients.watch_stale_gradients()
         while self._reply.action == COMPUTE:
+            self._enter_training_mode()
             result = yield from self._compute(self._reply.shard)
             self._reply = self._context.request(result)
         assert self._reply.action == UPDATE, self._reply
+        self._enter_training_mode()
         self._receive([Results.decode(payload) for payload in self._reply.payloads])
         self._is_inner_loop_pending = False
 
@@ -292,6 +294,10 @@ class Step:
     def _seek(self) -> None:
         """Select the data of the step that follows the current state."""
         self._phase, self._batch_position, self._round_number = self._context.schedule.seek(self._context.step())
+
+    def _enter_training_mode(self) -> None:
+        for optimizer in self._context.state.optimizer_states:
+            optimizer.enter_training_mode()
 
     def _is_last_round(self) -> bool:
         return self._round_number + 1 == len(self._phase.rounds)
