@@ -13,9 +13,19 @@ _weights: WeakSet[Weight] = WeakSet()
 
 def protect_from_swaps(weights: Iterable[Weight]) -> None:
     """Keep a swap out of the saved state, so that it can be interrupted, and can happen on only some ranks."""
-    if average := getattr(sys.modules.get("torch_ema"), "ExponentialMovingAverage", None):
+    if average := _average_class():
         _weights.update(weights)
         _patch(average)
+
+
+def space_for_averages(objects: Iterable[Any]) -> int:
+    """Return the bytes for the moving averages among ``objects``, and for the weights that they store during a swap."""
+    averages = [each for each in objects if isinstance(each, _average_class() or ())]
+    return 2 * sum(tensor.numel() * tensor.element_size() for each in averages for tensor in each.shadow_params)
+
+
+def _average_class() -> Any:
+    return getattr(sys.modules.get("torch_ema"), "ExponentialMovingAverage", None)
 
 
 @cache
