@@ -23,6 +23,7 @@ from muster._adapter.store import Entry, Store
 from muster._loop.step import Step
 from muster._serialize import dumps, loads
 from muster._state.appendix import RECORD_OVERHEAD_BYTES, Appendix
+from muster._state.moving_average import space_for_averages
 
 # The space that is left for the integer buffers, which the state adds later.
 _MARGIN_BYTES = 64 << 10
@@ -56,6 +57,7 @@ class AttributeTracker:
         exported: Callable[[], list[Any]] = list,
     ) -> None:
         self.owners = owners = find_owners(roots)
+        reserve_bytes += space_for_averages(owner.value for owner in owners.values())
         self.appendix = Appendix(self._collect, reserve_bytes + _MARGIN_BYTES)
         # The attributes for which a lack of space is an error.
         self.required: set[Attribute] = set()

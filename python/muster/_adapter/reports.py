@@ -60,7 +60,7 @@ class Reports:
     def add(self, attribute: Attribute, problem: tuple[str, str]) -> None:
         """Warn about an attribute once, unless it is a library's internal value."""
         name, key = attribute
-        if self._is_relevant(attribute):
+        if problem is TOO_LARGE or self._is_relevant(attribute):
             self._findings[attribute] = message = (
                 f"{name}.{key} {problem[0]}. If training depends on it, {problem[1]}; otherwise declare it local with"
                 f' {LOCAL_DECLARATION} = ["{key}"] in {type(self._owners[name].value).__name__}'

@@ -191,6 +191,16 @@ class OrdinaryTrainersTest(unittest.TestCase):
             with self.subTest(module.__name__):
                 self.compare(fit, step=8, module=module)
 
+    def test_space_is_reserved_for_a_moving_average(self):
+        class Wide(Averaged):
+            def __init__(self):
+                super().__init__()
+                self.unused = nn.Parameter(torch.zeros(1 << 18))
+                self.average = ExponentialMovingAverage(self.parameters(), 0.9)
+
+        with mock.patch("muster.lightning._effects._RESERVE_BYTES", 0):
+            self.compare(fit, module=Wide)
+
     def test_resuming_with_another_batch_size_and_the_same_global_batch(self):
         for program in partial(train, muster.transformers), partial(fit, muster.lightning):
             for before, after in (4, 2), (2, 4):
