@@ -31,6 +31,8 @@ pub struct Snapshot {
     /// `parameter_hash` holds the hash of the whole model's parameters.
     pub(crate) partitioned: BTreeMap<u32, Vec<f32>>,
     pub(crate) parameter_hash: Option<String>,
+    /// The number of values of `flat_params` that their hash covers, if not all.
+    pub(crate) hashed_len: Option<usize>,
     pub(crate) optimizer: State,
     /// The class names and the feature means and deviations, needed to preprocess new samples for
     /// the model.
@@ -67,6 +69,7 @@ impl Snapshot {
             flat_params,
             partitioned: BTreeMap::new(),
             parameter_hash: None,
+            hashed_len: None,
             optimizer: State {
                 vector_names: &[],
                 segments: segments.collect(),
@@ -82,6 +85,15 @@ impl Snapshot {
     pub fn with_parameter_hash(self, parameter_hash: Option<String>) -> Self {
         Self {
             parameter_hash,
+            ..self
+        }
+    }
+
+    /// Limits the hash to the first `len` values, because the others may differ between ranks.
+    #[must_use]
+    pub fn with_hashed_len(self, len: usize) -> Self {
+        Self {
+            hashed_len: Some(len),
             ..self
         }
     }
@@ -104,7 +116,7 @@ impl Snapshot {
     pub fn parameter_hash(&self) -> Option<String> {
         self.flat_params
             .as_deref()
-            .map(parameter_hash)
+            .map(|values| parameter_hash(&values[..self.hashed_len.unwrap_or(values.len())]))
             .or_else(|| self.parameter_hash.clone())
     }
 

@@ -48,6 +48,7 @@ fn snapshot() -> Snapshot {
     Snapshot {
         partitioned: BTreeMap::new(),
         parameter_hash: None,
+        hashed_len: None,
         step: Step(7),
         // The trace is the running hash of the samples read. Any 32 bytes work here.
         trace: *blake3::hash(b"a trace").as_bytes(),

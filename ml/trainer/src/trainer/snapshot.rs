@@ -69,6 +69,7 @@ impl Trainer {
             flat_params: flat_params.map(Cow::into_owned).map(SharedValues::new),
             partitioned,
             parameter_hash: None,
+            hashed_len: None,
             optimizer: State {
                 vector_names: self.optimizer.vector_names(),
                 segments,

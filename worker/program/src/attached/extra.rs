@@ -2,13 +2,15 @@
 //! Python objects of the state, after a header that the rank also uses.
 //!
 //! ```text
-//! version 2 = 0: u32, length: u32, end record, pickles, free space, trailers
+//! version 2 = 0: u32, length: u32, end record, pickles, [appendix], free space, trailers
 //! version 1 = length: u32, pickle, free space, trailer
 //! end record = step: u64, total steps: u64, early end: u32
+//! appendix = "apx1", length: u32, bytes
 //! ```
 //!
 //! The end record marks an early end of training. The trailers describe the sample order. The
-//! program converts version 1 when loading, and writes the trailers itself.
+//! program converts version 1 when loading, and writes the trailers itself. The appendix has
+//! values that may differ between ranks, such as the timings of a callback.
 
 use muster_trainer::EarlyEnd;
 
@@ -18,6 +20,9 @@ pub(super) const NAME: &str = "rest";
 /// The position and length of the end record, in f32 values.
 pub(super) const END_OFFSET: usize = 2;
 pub(super) const END_LEN: usize = 5;
+
+const APPENDIX_MAGIC: u32 = u32::from_le_bytes(*b"apx1");
+const APPENDIX_HEADER_LEN: usize = 2;
 
 /// Returns the record for training that ended early at `step` of `total_steps`.
 pub(super) fn end_record(step: u64, total_steps: u64, end: EarlyEnd) -> [f32; END_LEN] {
@@ -35,6 +40,12 @@ pub(super) fn recorded_end(record: &[f32], step: u64, total_steps: u64) -> Optio
     is_current.then_some(end)
 }
 
+/// Returns the position of the appendix, if the tensor has one. `value` reads a value of the tensor.
+pub(super) fn appendix_start(value: impl Fn(usize) -> Option<f32>) -> Option<usize> {
+    let start = END_OFFSET + END_LEN + num_values(value(1)?.to_bits());
+    (value(0)?.to_bits() == 0 && value(start)?.to_bits() == APPENDIX_MAGIC).then_some(start)
+}
+
 /// Returns a stored tensor resized to `len` values, without its trailers, or `None` if its contents
 /// do not fit.
 pub(super) fn resize(mut stored: Vec<f32>, len: usize) -> Option<Vec<f32>> {
@@ -42,12 +53,19 @@ pub(super) fn resize(mut stored: Vec<f32>, len: usize) -> Option<Vec<f32>> {
         0 => (END_OFFSET + END_LEN, stored.get(1)?.to_bits()),
         num_bytes => (1, num_bytes),
     };
-    let used = header_len + (num_bytes as usize).div_ceil(size_of::<f32>());
+    let used = match appendix_start(|index| stored.get(index).copied()) {
+        Some(start) => start + APPENDIX_HEADER_LEN + num_values(stored.get(start + 1)?.to_bits()),
+        None => header_len + num_values(num_bytes),
+    };
     (used <= len).then(|| {
         stored.truncate(used);
         stored.resize(len, 0.0);
         stored
     })
+}
+
+fn num_values(num_bytes: u32) -> usize {
+    (num_bytes as usize).div_ceil(size_of::<f32>())
 }
 
 #[cfg(test)]
@@ -74,5 +92,8 @@ mod tests {
         assert_eq!(resized(&new, 8), Some(new[..8].to_vec()));
         assert_eq!(resized(&new, 7), None);
         assert_eq!(resized(&[], 7), None);
+        let appended = [0, 3, 1, 1, 1, 1, 1, 2, APPENDIX_MAGIC, 5, 3, 4, 9];
+        assert_eq!(resized(&appended, 12), Some(appended[..12].to_vec()));
+        assert_eq!(resized(&appended, 11), None);
     }
 }

@@ -109,6 +109,21 @@ impl ProgramTrainer {
         }
     }
 
+    /// Returns the number of values at the start of the state that must be equal on all ranks.
+    pub(super) fn compared_len(&self) -> usize {
+        let len = self.layout.len();
+        let last = self.layout.entries().last();
+        let Some(extra) = last.filter(|_| self.hello.version > 0) else {
+            return len;
+        };
+        let value = |index: usize| {
+            let position = Some(extra.offset + index).filter(|position| *position < len)?;
+            let range = self.state_range(position..position + 1);
+            self.memory.read_range(range).first().copied()
+        };
+        extra::appendix_start(value).map_or(len, |start| extra.offset + start)
+    }
+
     /// Returns the hash of a range of the state.
     pub(super) fn hash(&self, range: Range<usize>) -> String {
         self.memory.borrow_range(self.state_range(range)).hash()

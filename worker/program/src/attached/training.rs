@@ -188,11 +188,9 @@ impl Training for ProgramTrainer {
             true => self.memory.borrow_range(range),
             false => SharedValues::new(self.memory.read_range(range)),
         };
-        Ok(Snapshot::from_shared_values(
-            self.progress,
-            self.layout.clone(),
-            Some(values),
-        ))
+        let layout = self.layout.clone();
+        let snapshot = Snapshot::from_shared_values(self.progress, layout, Some(values));
+        Ok(snapshot.with_hashed_len(self.compared_len()))
     }
 
     fn parameter_hash(&self) -> Result<String, DeviceError> {
@@ -200,7 +198,7 @@ impl Training for ProgramTrainer {
     }
 
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError> {
-        Ok(Some(self.hash(self.state_start()..self.num_state_values())))
+        Ok(Some(self.hash(self.state_start()..self.compared_len())))
     }
 
     fn as_sharded(&self) -> Option<&dyn ShardedState> {
