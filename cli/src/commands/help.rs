@@ -7,7 +7,15 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Train",
-        &["init", "train", "run", "plan", "data", "job-reference"],
+        &[
+            "init",
+            "train",
+            "run",
+            "check",
+            "plan",
+            "data",
+            "job-reference",
+        ],
     ),
     ("Models", &["predict", "evaluate", "sample", "export"]),
     (

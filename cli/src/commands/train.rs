@@ -2,6 +2,7 @@
 //! on a temporary local cluster: it starts a coordinator and workers as child processes, submits
 //! the job, reports its events, and stops every process at the end.
 
+pub(crate) mod check;
 pub(crate) mod data;
 pub(crate) mod init;
 mod local_sweep;

@@ -50,6 +50,9 @@ pub struct ShardsReport {
     pub num_shards: u32,
     /// Whether it has also called `init_process_group`.
     pub has_process_group: bool,
+    /// Whether the number is a trainer adapter's default, rather than the user's choice.
+    #[serde(default)]
+    pub is_default: bool,
 }
 
 impl Node {

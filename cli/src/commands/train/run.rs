@@ -8,7 +8,7 @@
 mod devices;
 mod flags;
 mod launch;
-mod program;
+pub(super) mod program;
 mod ranks;
 mod torchrun;
 
@@ -27,6 +27,10 @@ use flags::Flags;
 use launch::{JobOptions, Launch};
 use ranks::NumRanks;
 use torchrun::{Launchers, Torchrun};
+
+/// The variable that tells a trainer adapter that its number of shards is its own default, and not
+/// the user's choice.
+pub(super) const DEFAULT_SHARDS_ENV_VAR: &str = "MUSTER_DEFAULT_SHARDS";
 
 /// Launch a program on several ranks, as a fault-tolerant torchrun replacement
 #[derive(Debug, Args)]
@@ -58,9 +62,9 @@ pub(crate) struct Run {
     /// The job's name [default: derived from the program]
     #[arg(long)]
     name: Option<String>,
-    /// Split each step into this many logical shards, for a program that trains with muster.Run. No
-    /// step is ever lost, and results are bitwise identical for any number of ranks [default: the
-    /// shards argument of muster.Run]
+    /// Split each step into this many logical shards, for a program that trains with muster.Run.
+    /// Results are bitwise identical for any number of ranks [default: the shards argument of
+    /// muster.Run]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     shards: Option<u32>,
     /// For a program that trains with muster.Run: discard any earlier run with this name and start

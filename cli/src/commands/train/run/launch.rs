@@ -9,6 +9,7 @@ use std::time::Duration;
 use muster_program::jobs::{draft, quoted};
 use muster_program::node::{LOCAL_RANK_MACRO, Node, ShardsReport};
 
+use super::DEFAULT_SHARDS_ENV_VAR;
 use super::devices::{DeviceChoice, GpuDemand, GpuSelection, find_gpus};
 use super::program::{derive_job_name, resolve_command, sanitize_name};
 use super::ranks::{NumRanks, Ranks};
@@ -62,6 +63,8 @@ pub(super) struct Launch<'a> {
     demand: GpuDemand,
     /// The GPUs of the whole job, or of this node if each node has its own launcher.
     pool: GpuPool,
+    /// Whether the number of shards is a trainer adapter's default.
+    has_default_shards: bool,
 }
 
 impl<'a> Launch<'a> {
@@ -153,6 +156,7 @@ impl<'a> Launch<'a> {
             request,
             demand,
             pool,
+            has_default_shards: false,
         })
     }
 
@@ -218,6 +222,7 @@ impl<'a> Launch<'a> {
             self.pool = find_gpus(self.options.device, self.request, None).await;
         }
         let shards = report.num_shards;
+        self.has_default_shards = report.is_default;
         eprint_line(&format!(
             "the program trains with muster.Run; starting it again with --shards {shards}"
         ));
@@ -240,6 +245,14 @@ impl<'a> Launch<'a> {
             eprint_line("note: --log-dir, --redirects and --tee have no effect with muster.Run");
         }
         let mut ranks = self.ranks;
+        if ranks.min > shards && self.has_default_shards {
+            eprint_line(&format!(
+                "warning: using only {shards} of the {} ranks, because each needs a shard; to give \
+                 the others work, use a larger global batch with more accumulated batches",
+                ranks.min
+            ));
+            ranks.min = shards;
+        }
         if ranks.min > shards {
             return Err(Failure::bad_input(format!(
                 "{} ranks are more than the {shards} shards, and each rank needs a shard; start \
@@ -284,6 +297,10 @@ impl<'a> Launch<'a> {
                     .into_iter()
                     .filter_map(|(key, value)| Some((key, quoted(value?)))),
             );
+        }
+        if self.has_default_shards {
+            let variable = quoted(&format!("{DEFAULT_SHARDS_ENV_VAR}=1"));
+            keys.push(("program.variables", format!("[{variable}]")));
         }
         if options.is_encrypted {
             keys.push(("workers.encrypt", true.to_string()));

@@ -8,7 +8,7 @@ use crate::failure::Failure;
 
 /// The interpretation of the first word of the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ProgramKind {
+pub(crate) enum ProgramKind {
     /// A Python script if it is a `.py` file that cannot be executed, and otherwise an executable.
     Detect,
     Executable,
@@ -18,7 +18,7 @@ pub(super) enum ProgramKind {
 
 /// Returns the command to execute, after checking that its program exists. If the job
 /// `has_environment`, that provides Python, and may provide the program.
-pub(super) fn resolve_command(
+pub(crate) fn resolve_command(
     command_line: &[String],
     kind: ProgramKind,
     folder: &Path,

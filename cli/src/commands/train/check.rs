@@ -1,0 +1,80 @@
+//! `muster check`: runs the first steps of a program under several conditions, and compares each
+//! run with an undisturbed one. The package `muster._probe` records the steps inside the program.
+//!
+//! 1. `runner` and `recording`: one run, and the values that it recorded.
+//! 2. `interruptions`: the steps at which to kill and stop the program.
+//! 3. `difference` and `split`: the bitwise comparison, and the one between numbers of shards.
+//! 4. `scenarios`: the sequence of runs. `report` prints their results.
+
+mod difference;
+mod interruptions;
+mod recording;
+mod report;
+mod runner;
+mod scenarios;
+mod split;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Args, value_parser};
+
+use crate::failure::{INTERRUPTED, Outcome};
+use crate::render::output::eprint_line;
+use report::Report;
+use runner::{Abort, Runner};
+
+/// Test whether failures, ranks or shards change a program's results
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example: muster check -- python train.py --lr 0.1\n\nThe program must train with \
+     muster.Run, muster.transformers or muster.lightning. Its first steps run undisturbed, on \
+     several ranks, with kills, with a stop and resume, and with one shard. Job state goes to a \
+     temporary directory, but the program writes its own output files as usual.\n\nExit code: 0 no \
+     problem found, 1 a problem found, 2 the program could not be checked, 130 interrupted."
+)]
+pub(crate) struct Check {
+    /// Maximum number of steps per run. It should include the end of an epoch and an evaluation
+    #[arg(long, value_name = "N", default_value_t = 60, value_parser = value_parser!(u64).range(2..))]
+    steps: u64,
+    /// Number of ranks to compare with one rank; at most one per shard is started
+    #[arg(long, value_name = "N", default_value_t = 2, value_parser = value_parser!(u32).range(2..))]
+    nproc: u32,
+    /// Number of logical shards, as in muster run [default: the program's own]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+    shards: Option<u32>,
+    /// Maximum time that the program may take to start, or for one step or evaluation
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = value_parser!(u64).range(1..))]
+    timeout: u64,
+    /// Print the results as one JSON object
+    #[arg(long)]
+    json: bool,
+    /// The program and its arguments, as in muster run
+    #[arg(required = true, trailing_var_arg = true)]
+    command: Vec<String>,
+}
+
+impl Check {
+    pub(crate) async fn run(self) -> Outcome {
+        let timeout = Duration::from_secs(self.timeout);
+        let mut runner = Runner::new(self.command, self.shards, timeout)?;
+        eprint_line(&format!(
+            "running up to {} steps of the program several times, with temporary job state\n\
+             note: the program's own output files, such as logs and checkpoints, will be written, \
+             and may replace those of an earlier run",
+            self.steps
+        ));
+        let mut report = Report::new(self.json);
+        match scenarios::run_all(&mut runner, self.steps, self.nproc, &mut report).await {
+            Ok(()) => Ok(report.finish()),
+            Err(Abort::Failed(failure)) => Err(failure),
+            Err(Abort::Interrupted) => {
+                eprint_line("interrupted; the check is incomplete");
+                Ok(ExitCode::from(INTERRUPTED))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
