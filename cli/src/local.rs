@@ -5,8 +5,10 @@
 pub(crate) mod access;
 pub(crate) mod allocation;
 pub(crate) mod child_run;
+mod console;
 mod gpu_faults;
 pub(crate) mod gpu_pool;
+mod last_command;
 pub(crate) mod local_job;
 mod lock;
 pub(crate) mod memory_limit;

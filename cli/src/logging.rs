@@ -35,9 +35,16 @@ pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
     {
         filter = filter.add_directive(directive);
     }
+    let is_in_rank = std::env::var_os("MUSTER_RANK_JOB").is_some();
     let to_stderr = tracing_subscriber::fmt::layer()
         .fmt_fields(EscapedFields)
-        .with_writer(std::io::stderr)
+        .with_writer(move || {
+            // A rank shares its log with its program, which may be displaying a progress bar.
+            if is_in_rank {
+                muster_program::failure::end_log_line();
+            }
+            std::io::stderr()
+        })
         .with_ansi(std::io::stderr().is_terminal())
         // Drop lines that cannot be written. Reporting the error would also go to stderr, and
         // panic.

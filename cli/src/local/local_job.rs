@@ -10,11 +10,12 @@ use muster_data::{DataSpec, Objective};
 use muster_program::node::Node;
 
 use super::gpu_pool::GpusByTask;
+use super::last_command;
 use super::output::{Output, RankFilter};
 use super::previous_run::PreviousRun;
 use super::run::Run;
 use crate::arguments::state_folder;
-use crate::failure::{Failure, Outcome};
+use crate::failure::{Failure, Outcome, numeric_exit_code};
 use crate::jobfile::JobRequest;
 use crate::jobfile::snapshot::SnapshotOptions;
 use crate::local::tasks::{Rendezvous, TaskOptions};
@@ -199,6 +200,7 @@ impl LocalJob<'_> {
         let data = data.filter(|data| data.objective == Objective::Classification);
         let formatter = match self.request.job.spec.restarts {
             Some(_) => EventFormatter::for_program(),
+            None if self.request.job.is_program() => EventFormatter::for_attached_program(),
             None => EventFormatter::with_classes(data.map_or(0, |data| data.num_classes)),
         };
         let has_key = |key| self.request.job.spec.table().get(key).is_some();
@@ -254,6 +256,13 @@ async fn tear_down(
         if let Some((event, json)) = run.final_event.take() {
             run.reporter.event(&event, &json);
         }
+    }
+    if numeric_exit_code(&outcome) == 0
+        && !run.has_completed_step
+        && let Some(node) = run.node
+        && let Some(warning) = last_command::warning(run.folder, &node.command)
+    {
+        eprint_line(&warning);
     }
     tokio::select! {
         () = supervisor.shutdown() => {}

@@ -10,7 +10,8 @@ use muster_program::failure::without_rank;
 use muster_proto::v1;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::render::output::{eprint_line, print_verbatim};
+use super::console::Console;
+use crate::render::output::eprint_line;
 
 /// The maximum number of traceback lines that are repeated.
 const MAX_TRACEBACK_LINES: usize = 100;
@@ -79,6 +80,7 @@ pub(crate) struct Output {
 
 #[derive(Debug, Default)]
 struct OutputState {
+    console: Console,
     has_many_ranks: bool,
     filter: RankFilter,
     /// The worker of each rank, by generation. Filled only if the filter needs it.
@@ -102,6 +104,7 @@ struct Traceback {
 impl Output {
     pub(crate) fn new(has_many_ranks: bool, filter: RankFilter) -> Self {
         let lines = OutputState {
+            console: Console::new(),
             has_many_ranks,
             filter,
             ..OutputState::default()
@@ -237,11 +240,11 @@ impl OutputState {
         {
             return;
         }
-        let text = match self.has_many_ranks {
-            true => format!("[{}] {}", line.rank, line.text),
-            false => line.text.clone(),
+        let prefix = match self.has_many_ranks {
+            true => format!("[{}] ", line.rank),
+            false => String::new(),
         };
-        print_verbatim([text]);
+        self.console.print(&prefix, &line.text);
     }
 
     fn record_traceback(&mut self, line: &v1::LogRecord) {

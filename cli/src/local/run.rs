@@ -18,6 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::access::worker_token;
 use super::gpu_faults::wait_for_gpu_shortage;
 use super::gpu_pool::GpusByTask;
+use super::last_command;
 use super::output::{JobFailure, Output, WORKER_NAME_PREFIX};
 use super::previous_run::PreviousRun;
 use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
@@ -32,6 +33,9 @@ use crate::render::report::Reporter;
 /// The timeout for requests to this run's coordinator. It is long because the coordinator may be
 /// restarting.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The file in the job's directory that a program creates if it displays its own progress.
+const PROGRESS_FILE: &str = "own-progress";
 
 /// The state of one local run of a job.
 pub(super) struct Run<'a> {
@@ -81,6 +85,7 @@ impl Run<'_> {
         supervisor: &mut Supervisor,
         signals: &mut Signals,
     ) -> Outcome {
+        let _ = std::fs::remove_file(self.folder.join(PROGRESS_FILE));
         let (join, client, mut workers) = tokio::select! {
             started = self.start_coordinators(supervisor) => started?,
             _ = signals.next() => return Ok(self.report_early_interrupt()),
@@ -224,6 +229,9 @@ impl Run<'_> {
                 worker_spec(self.folder, &name, join, token.as_deref(), &extra_arguments)?;
             spec.variables
                 .extend(self.node.map(Node::to_variable).transpose()?);
+            let file = self.folder.join(PROGRESS_FILE).display().to_string();
+            spec.variables
+                .push(("MUSTER_PROGRESS_FILE".to_owned(), file));
             if self.rendezvous.is_none() {
                 let name = muster_worker::ONE_MACHINE_ENV_VAR.to_owned();
                 spec.variables.push((name, "1".to_owned()));
@@ -250,6 +258,9 @@ impl Run<'_> {
                     let Some(record) = record? else { continue };
                     let event: Event = serde_json::from_str(&record.json)
                         .map_err(|error| Failure::failed(format!("invalid event: {error}")))?;
+                    if matches!(event.what, EventKind::Step { .. }) && !self.has_completed_step {
+                        self.on_first_step();
+                    }
                     let is_last = self.output.is_some() && matches!(event.what, EventKind::Finished { .. });
                     if is_last {
                         self.final_event = Some((event.clone(), record.json));
@@ -257,7 +268,6 @@ impl Run<'_> {
                         self.reporter.event(&event, &record.json);
                     }
                     match event.what {
-                        EventKind::Step { .. } => self.has_completed_step = true,
                         EventKind::Checkpoint { path, .. } => self.remove_previous(path),
                         EventKind::Unwritten { out_of_space: true, .. } => self.print_disk_space_hint(),
                         EventKind::Finished { state, path, failed_rank, exit_code, reason, .. } => {
@@ -297,6 +307,16 @@ impl Run<'_> {
                     followed.request_stop(signals.stop_reason());
                 }
             }
+        }
+    }
+
+    fn on_first_step(&mut self) {
+        self.has_completed_step = true;
+        if let Some(node) = self.node {
+            last_command::record(self.folder, &node.command);
+        }
+        if self.folder.join(PROGRESS_FILE).exists() {
+            self.reporter.hide_progress();
         }
     }
 

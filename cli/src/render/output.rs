@@ -2,11 +2,19 @@
 //! pipe. Control characters are escaped here, so that no command can forget to escape them.
 
 use std::io::{self, IsTerminal as _, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Whether the terminal shows a line of [`print_transient`]. It changes only while stdout is locked.
+static HAS_TRANSIENT_LINE: AtomicBool = AtomicBool::new(false);
 
 /// Prints a line to stderr. `eprintln!` would panic on a closed pipe or a full disk, and neither
 /// should stop the command. A downloaded file is named by its URL instead of its path in the cache.
 pub(crate) fn eprint_line(text: &str) {
     let text = muster_storage::local_copy::with_origins(text);
+    // Locking stdout in any other case could wait for a full pipe.
+    let _stdout = HAS_TRANSIENT_LINE
+        .load(Ordering::Relaxed)
+        .then(stdout_at_empty_line);
     let _ = writeln!(std::io::stderr().lock(), "{}", escape_lines(&text));
 }
 
@@ -27,10 +35,36 @@ pub(crate) fn print_colored(lines: impl IntoIterator<Item = String>) -> bool {
 /// Like [`print_lines`], without escaping. Only for the output of a program that the user runs in
 /// the foreground.
 pub(crate) fn print_verbatim(lines: impl IntoIterator<Item = String>) -> bool {
-    let mut stdout = std::io::stdout().lock();
+    let mut stdout = stdout_at_empty_line();
     lines
         .into_iter()
         .all(|line| writeln!(stdout, "{line}").is_ok())
+}
+
+/// Like [`print_verbatim`], but on a terminal, the next line replaces this one.
+pub(crate) fn print_transient(line: &str) {
+    let mut stdout = stdout_at_empty_line();
+    if stdout.is_terminal() && has_cursor_control() {
+        // Line wrapping is turned off, because only one row can be erased.
+        let _ = write!(stdout, "\x1b[?7l{line}\x1b[?7h\r").and_then(|()| stdout.flush());
+        HAS_TRANSIENT_LINE.store(true, Ordering::Relaxed);
+    } else {
+        let _ = writeln!(stdout, "{line}");
+    }
+}
+
+/// Locks stdout, and erases the transient line if there is one.
+fn stdout_at_empty_line() -> io::StdoutLock<'static> {
+    let mut stdout = io::stdout().lock();
+    if HAS_TRANSIENT_LINE.swap(false, Ordering::Relaxed) {
+        let _ = write!(stdout, "\r\x1b[K").and_then(|()| stdout.flush());
+    }
+    stdout
+}
+
+/// Whether `TERM` names a terminal that can move its cursor.
+pub(crate) fn has_cursor_control() -> bool {
+    std::env::var_os("TERM").is_some_and(|name| !name.is_empty() && name != "dumb")
 }
 
 /// Returns the number of columns of the terminal, or `None` if stdout is not a terminal.

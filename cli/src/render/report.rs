@@ -17,7 +17,7 @@ use muster_proto::event::{Event, EventKind};
 
 use self::learning_check::LearningCheck;
 use self::progress::Progress;
-use crate::render::output::{eprint_line, escape_control_chars, print_lines};
+use crate::render::output::{eprint_line, escape_control_chars, has_cursor_control, print_lines};
 use crate::render::show::{self, short_hash};
 
 fn bar_style(template: &str) -> ProgressStyle {
@@ -38,9 +38,7 @@ impl OutputFormat {
     /// Returns the human-readable format for stderr. A terminal without cursor control is treated
     /// as a file.
     pub(crate) fn for_stderr() -> Self {
-        let name = std::env::var_os("TERM").unwrap_or_default();
-        let has_cursor_control = !name.is_empty() && name != "dumb";
-        match has_cursor_control && std::io::stderr().is_terminal() {
+        match has_cursor_control() && std::io::stderr().is_terminal() {
             true => Self::Terminal,
             false => Self::Lines,
         }
@@ -61,6 +59,14 @@ pub(crate) struct EventFormatter {
     /// The time in seconds at which an evaluation was last printed, or `None` if output is not
     /// throttled. Throttled output also omits checkpoint events.
     last_evaluation_s: Option<f64>,
+    /// Whether the job's program displays its own progress.
+    has_own_progress: bool,
+    /// Whether to omit a world that differs from the previous one only by the ranks reported lost.
+    omits_survivors: bool,
+    /// The history of the current world, and the number of its ranks that have not been lost.
+    world: (u64, u32),
+    /// Whether the current world has lost a rank.
+    has_lost_rank: bool,
 }
 
 impl EventFormatter {
@@ -80,6 +86,14 @@ impl EventFormatter {
         }
     }
 
+    /// Creates a formatter for a program that trains with `muster.Run`.
+    pub(crate) fn for_attached_program() -> Self {
+        Self {
+            omits_survivors: true,
+            ..Self::default()
+        }
+    }
+
     /// Limits evaluations to one line per second if `is_throttled` is set.
     pub(crate) fn throttled(self, is_throttled: bool) -> Self {
         Self {
@@ -92,10 +106,26 @@ impl EventFormatter {
     pub(crate) fn lines(&mut self, event: &Event) -> Vec<String> {
         let is_due = self.progress.record(event);
         let mut lines = self.message_lines(event);
-        if is_due {
+        if is_due && !self.has_own_progress {
             lines.push(self.progress.line());
         }
         lines
+    }
+
+    /// Records an event, and returns whether it only says that the survivors of a loss continue.
+    fn track_world(&mut self, event: &Event) -> bool {
+        match event.what {
+            EventKind::Lost { .. } => {
+                self.world.1 = self.world.1.saturating_sub(1);
+                self.has_lost_rank = true;
+                false
+            }
+            EventKind::Generation { world_size, .. } => {
+                let survivors = std::mem::replace(&mut self.world, (event.history, world_size));
+                std::mem::take(&mut self.has_lost_rank) && self.world == survivors
+            }
+            _ => false,
+        }
     }
 
     /// Returns the lines for an event, without progress lines.
@@ -105,6 +135,9 @@ impl EventFormatter {
             // Earlier progress belongs to another submission, which may have reached a later step.
             self.progress = Progress::default();
             self.num_lost = 0;
+        }
+        if self.track_world(event) && self.omits_survivors {
+            return Vec::new();
         }
         match &event.what {
             EventKind::Step {
@@ -172,6 +205,11 @@ impl Reporter {
             OutputFormat::Terminal => self.bar.suspend(|| eprint_line(text)),
             OutputFormat::Lines => eprint_line(text),
         }
+    }
+
+    /// Stops printing progress lines, because the job's program displays its own progress.
+    pub(crate) fn hide_progress(&mut self) {
+        self.formatter.has_own_progress = true;
     }
 
     /// Reports an event; `json` is its line in the event log.

@@ -429,7 +429,13 @@ impl ProgramTrainer {
         if self.resident.as_ref().is_some_and(|own| !own.is_on_host) {
             return Err(lost_state());
         }
-        tracing::warn!(step = self.progress.step.0, "restarting the program");
+        let step = self.progress.step;
+        match self.process.last_signal {
+            Some(signal) => tracing::warn!(
+                "the program was killed by signal {signal}; restarting it at step {step}"
+            ),
+            None => tracing::warn!("restarting the program at step {step}"),
+        }
         let hello = self.process.launch_and_wait_for_hello(self.is_rank_zero)?;
         if hello.tensors != self.hello.tensors {
             return Err(Error::Incompatible(

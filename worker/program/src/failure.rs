@@ -124,6 +124,18 @@ pub fn log_length() -> u64 {
     metadata.map_or(0, |metadata| metadata.len())
 }
 
+/// Ends the log's last line if the program has left it unfinished, as a progress bar does.
+pub fn end_log_line() {
+    let mut last = *b"\n";
+    if let Some(position) = log_length().checked_sub(1)
+        && let Ok(log) = open_log()
+        && rustix::io::pread(&log, &mut last, position).is_ok()
+        && last != *b"\n"
+    {
+        let _ = rustix::io::write(io::stderr(), b"\n");
+    }
+}
+
 /// Opens the log once it contains the output so far.
 fn open_log() -> io::Result<File> {
     let Some(path) = std::env::var_os(MASKED_LOG_ENV_VAR) else {

@@ -38,6 +38,7 @@ pub fn rank_main(build: Build, heap: Heap, canary: fn() -> String) -> ExitCode {
         Ok(ProcessExit::Completed) => ExitCode::SUCCESS,
         // The worker reports the exit, together with the last line of the log.
         Ok(ProcessExit::Fault { message, exit_code }) => {
+            muster_program::failure::end_log_line();
             let _ = writeln!(io::stderr(), "error: {message}");
             ExitCode::from(exit_code)
         }
@@ -148,6 +149,14 @@ fn run_rank(
     match shared.update(|control| control.resolve_exit(result)) {
         ProcessExit::Reported => {
             shared.wait(|control| control.is_exit_ordered().then_some(()));
+            Ok(ProcessExit::Reported)
+        }
+        // The job's events have the reason, and the job recovers without this process.
+        ProcessExit::Fault {
+            message,
+            exit_code: 1,
+        } if shared.update(|control| control.is_exit_announced()) => {
+            tracing::info!("exiting: {message}");
             Ok(ProcessExit::Reported)
         }
         exit => Ok(exit),

@@ -102,6 +102,26 @@ fn notable_events_get_one_line_each() {
 }
 
 #[test]
+fn lost_program_is_one_line_unless_the_job_rolls_back() {
+    let world = |size: u32| {
+        event(&format!(
+            r#""event":"generation","generation":2,"world_size":{size},"from_step":5,"reason":"a""#
+        ))
+    };
+    let lost = || event(r#""event":"lost","rank":1,"worker":"worker-1","reason":"signal 9""#);
+    let rollback = Event {
+        history: 9,
+        ..world(1)
+    };
+    let mut formatter = EventFormatter::for_attached_program();
+    let events = [world(2), lost(), world(1), world(2), lost(), rollback];
+    assert_eq!(
+        events.map(|event| formatter.lines(&event).len()),
+        [1, 1, 0, 1, 1, 1]
+    );
+}
+
+#[test]
 fn submission_from_step_zero_prints_nothing() {
     assert_eq!(
         event_line(r#""event":"submitted","from_step":0,"workers":2"#),

@@ -56,6 +56,8 @@ pub(super) struct Process {
     num_kills: u32,
     /// The number of those kills that were crashes.
     num_crashes: u32,
+    /// The signal that ended the program, until it is launched again.
+    pub(super) last_signal: Option<i32>,
     log_start: u64,
     /// The time from the program's last start to its hello.
     startup_time: Duration,
@@ -144,6 +146,7 @@ impl Process {
             stream,
             num_kills: 0,
             num_crashes: 0,
+            last_signal: None,
             log_start: 0,
             startup_time: Duration::ZERO,
         };
@@ -160,7 +163,7 @@ impl Process {
             .variables
             .push(("MUSTER_IS_FIRST".to_owned(), is_first));
         loop {
-            self.log_start = log_length();
+            (self.log_start, self.last_signal) = (log_length(), None);
             self.program.run(launch.clone()).map_err(unavailable)?;
             match self.events.recv() {
                 Ok(Event::Connected(mut stream)) => {
@@ -191,6 +194,7 @@ impl Process {
 
     /// Counts a kill and returns whether the program may be restarted.
     fn try_count_restart(&mut self, signal: i32) -> bool {
+        self.last_signal = Some(signal);
         self.num_kills += 1;
         self.num_crashes += u32::from(is_crash(signal));
         let log = log_since(self.log_start).unwrap_or_default();

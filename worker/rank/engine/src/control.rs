@@ -69,6 +69,7 @@ pub struct Control<L> {
     /// Whether that snapshot has been dropped, because its files are staged on the local disk.
     is_staged: bool,
     rank_error: Option<RankError>,
+    is_exit_announced: bool,
     /// The reason why the device-to-device transport failed. If set, later worlds send vectors
     /// through the host.
     device_link_failure: Option<String>,
@@ -136,6 +137,7 @@ impl<L> Control<L> {
             is_writing: false,
             is_staged: false,
             rank_error: None,
+            is_exit_announced: false,
             device_link_failure: None,
             activity: Activity::default(),
         }
@@ -220,6 +222,18 @@ impl<L> Control<L> {
             key: Some(self.key.clone()),
             report: Some(report),
         });
+    }
+
+    /// Tells the coordinator why this process is about to exit.
+    pub(crate) fn announce_exit(&mut self, reason: String) {
+        self.is_exit_announced = true;
+        self.report_best_effort(Report::Exiting(v1::Exiting { reason }));
+    }
+
+    /// Whether the coordinator has been told why this process is about to exit.
+    #[must_use]
+    pub fn is_exit_announced(&self) -> bool {
+        self.is_exit_announced
     }
 
     /// Returns the reports to resend to a restarted worker daemon.

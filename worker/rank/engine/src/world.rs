@@ -89,10 +89,8 @@ impl<P: Process> TrainingLoop<P> {
         if let RankError::Fault(reason) = error
             && self.trainer.as_program().is_some()
         {
-            let reason = reason.clone();
-            let report = v1::rank_report::Report::Exiting(v1::Exiting { reason });
             self.process
-                .update(|control| control.report_best_effort(report));
+                .update(|control| control.announce_exit(reason.clone()));
         }
     }
 

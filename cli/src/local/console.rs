@@ -1,0 +1,121 @@
+//! Prepares the lines of a rank's log for display. The log has the program's output, snapshots of
+//! its progress bars, and the records of the rank's own logger.
+
+use crate::render::output::{print_transient, print_verbatim};
+
+/// The sequence with which tqdm returns from a nested bar. Among other lines, it would make the
+/// next one overwrite its predecessor.
+const CURSOR_UP: &str = "\x1b[A";
+
+/// Prints log lines to stdout.
+#[derive(Debug, Default)]
+pub(super) struct Console {
+    /// Whether the rank's own records are shown unchanged.
+    is_verbose: bool,
+    /// The previous line, if it was a progress bar.
+    last_bar: Option<String>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Line {
+    Text(String),
+    /// An unfinished progress bar, which the next line replaces on a terminal.
+    Bar(String),
+    Hidden,
+}
+
+impl Console {
+    pub(super) fn new() -> Self {
+        let is_verbose = std::env::var_os("MUSTER_LOG").is_some_and(|filter| !filter.is_empty());
+        Self {
+            is_verbose,
+            last_bar: None,
+        }
+    }
+
+    pub(super) fn print(&mut self, prefix: &str, text: &str) {
+        match self.classify(text) {
+            Line::Text(text) => {
+                print_verbatim([format!("{prefix}{text}")]);
+            }
+            Line::Bar(text) => print_transient(&format!("{prefix}{text}")),
+            Line::Hidden => {}
+        }
+    }
+
+    fn classify(&mut self, text: &str) -> Line {
+        let text = text.replace(CURSOR_UP, "");
+        // tqdm redraws unchanged bars, and moves between nested bars with empty lines.
+        if self
+            .last_bar
+            .as_ref()
+            .is_some_and(|bar| *bar == text || text.trim().is_empty())
+        {
+            return Line::Hidden;
+        }
+        self.last_bar = is_progress_bar(&text).then(|| text.clone());
+        if self.last_bar.is_some() && !text.contains("100%|") {
+            return Line::Bar(text);
+        }
+        match rank_record(&text).filter(|_| !self.is_verbose) {
+            // The job's events report the same changes.
+            Some(("INFO", _)) => Line::Hidden,
+            Some(("WARN", message)) => Line::Text(format!("warning: {message}")),
+            _ => Line::Text(text),
+        }
+    }
+}
+
+/// Whether a line is a tqdm bar with nothing after it: `Epoch 1:  5%|# | 1/20 [00:01<00:19, 1it/s]`.
+fn is_progress_bar(text: &str) -> bool {
+    let statistics = text
+        .split_once("| ")
+        .and_then(|(_, rest)| rest.split_once(" ["));
+    let statistics = statistics.and_then(|(_, rest)| rest.strip_suffix(']'));
+    statistics.is_some_and(|text| {
+        !text.contains(']') && text.contains('<') && (text.contains("/s") || text.contains("s/"))
+    })
+}
+
+/// Returns the level and message of a line in the format of [`crate::logging`].
+fn rank_record(text: &str) -> Option<(&str, &str)> {
+    let (header, message) = text.split_once(": ")?;
+    match header.split_whitespace().collect::<Vec<_>>()[..] {
+        [time, level, target] if time.ends_with('Z') && target.starts_with("muster_") => {
+            Some((level, message))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_bars_and_the_ranks_own_records_are_changed() {
+        let (bar, full) = (
+            " 5%|# | 1/20 [00:01<00:19, 1it/s]",
+            "100%|##| 2/2 [00:04<00:00, 2s/it]",
+        );
+        let text = |text: &str| Line::Text(text.to_owned());
+        let joined = format!("{bar}losses [1, 2]");
+        let mut console = Console::default();
+        for (line, expected) in [
+            ("", text("")),
+            (&format!("{bar}{CURSOR_UP}"), Line::Bar(bar.to_owned())),
+            ("", Line::Hidden),
+            (&joined, text(&joined)),
+            (full, text(full)),
+            (full, Line::Hidden),
+            ("12:00Z  INFO muster_rank: joined", Line::Hidden),
+            (
+                "12:00Z  WARN muster_rank::code: a: b",
+                text("warning: a: b"),
+            ),
+            ("12:00Z  INFO train: done", text("12:00Z  INFO train: done")),
+        ] {
+            assert_eq!(console.classify(line), expected, "{line:?}");
+        }
+    }
+}
