@@ -113,6 +113,7 @@ nav:
           - run.steps: reference/pytorch-data.md
           - Transformers: reference/transformers.md
           - Lightning: reference/lightning.md
+          - Saved attributes: reference/attributes.md
           - torchrun: reference/torchrun.md
           - GPUs: reference/gpus.md
       - Built-in models:
