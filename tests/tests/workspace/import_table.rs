@@ -1,7 +1,5 @@
 //! Checks the allowed imports: compares the tables of `ARCHITECTURE.md` with the manifests.
 
-#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 

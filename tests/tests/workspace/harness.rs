@@ -1,8 +1,6 @@
 //! Tests of the harness itself, with `/bin/sh` in place of `muster`: `sh train job.toml --json`
 //! runs a script named `train`, which each test writes.
 
-#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
-
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 

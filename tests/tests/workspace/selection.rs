@@ -1,7 +1,5 @@
 //! Checks `tests/e2e/selection.txt`, the end-to-end tests that `scripts/test.sh` runs by default.
 
-#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
-
 use std::path::Path;
 
 /// Modules that need a Cargo feature, and so cannot be selected.

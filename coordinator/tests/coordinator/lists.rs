@@ -1,17 +1,10 @@
 //! Tests of job lists that are too large for one message.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a panic fails the test and reports the location"
-)]
-
-#[allow(dead_code, reason = "the harness is shared with other tests")]
-mod common;
-
-use common::Cluster;
 use muster_proto::v1;
 use muster_proto::v1::clients_client::ClientsClient;
 use tonic::transport::Channel;
+
+use crate::common::{self, Cluster};
 
 /// Returns the number of jobs to submit and cancel, which the `JOBS` environment variable
 /// overrides.

@@ -2,16 +2,10 @@
 //! failover without losing acknowledged jobs; adding, removing and replacing members; and refusing
 //! members of other groups.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a panic fails the test and reports the location"
-)]
-
-mod common;
-
-use common::Cluster;
 use muster_proto::leader::redirect_address;
 use muster_proto::v1;
+
+use crate::common::Cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_jobs_survive_leader_failure() {

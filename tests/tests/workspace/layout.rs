@@ -6,8 +6,6 @@
 //! with a registry, the re-exporting file counts too. Otherwise shared code could import an item
 //! from one of the registry's members, and tie everything that they use into one cycle.
 
-#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 

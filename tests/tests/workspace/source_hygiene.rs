@@ -1,8 +1,6 @@
 //! Repository-wide lint checks of source and documentation files: no leftover work markers, no
 //! machine-specific paths, and no Rust file that is too long or has no module header.
 
-#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
-
 use std::path::{Path, PathBuf};
 
 /// Longer files must be split.
@@ -65,7 +63,7 @@ fn text_files() -> Vec<(PathBuf, String)> {
     assert!(
         text_files
             .iter()
-            .any(|(path, _)| path.ends_with("tests/source_hygiene.rs")),
+            .any(|(path, _)| path.ends_with("workspace/source_hygiene.rs")),
         "the walk finds this file"
     );
     text_files
