@@ -43,6 +43,8 @@ class Results:
     num_samples: int = 0
     # A value from the data source for all ranks, such as its position after this shard.
     report: Any = None
+    # The process's serialized `Experiment`, until one has been saved.
+    experiment: bytes = b""
 
     def encode(self, limit: int) -> bytes:
         """Serialize the results, which may take at most ``limit`` bytes."""

@@ -8,6 +8,7 @@ from unittest import mock
 import muster
 import torch
 import torch.nn.functional as F
+from muster._host.rank import LOAD_STATE, InProcessHost, Reply
 from torch import nn, optim
 from torch.utils.data import TensorDataset
 
@@ -105,4 +106,23 @@ def resuming(run, total_steps):
     host = run._host
     host.step, host._total_steps = run.step, total_steps
     with mock.patch("muster._loop.outer.create_host", return_value=host):
+        yield
+
+
+@contextmanager
+def loading(run, total_steps):
+    """Make the next run load a copy of the state of ``run``, as it loads a checkpoint on a rank."""
+
+    def create_host(hello, num_shards, num_elements, length):
+        host = InProcessHost(num_shards, total_steps, num_elements, length, hello["evaluation"])
+
+        def load(*_):
+            del host.request
+            host.memory.copy_(run._host.memory)
+            return Reply(LOAD_STATE, step=run.step)
+
+        host.request = load
+        return host
+
+    with mock.patch.multiple("muster._loop.outer", create_host=create_host, is_on_rank=lambda: True):
         yield

@@ -12,6 +12,7 @@ from loops import (
     captured_warnings,
     classify,
     compare,
+    loading,
     resuming,
     standard_loop,
     start,
@@ -147,8 +148,8 @@ class StateTest(unittest.TestCase):
         self.assertEqual([optimizer.param_groups[0][key] for key in ("lr", "weight_decay")], [4.0 / 8, 0.2])
         self.assertEqual(len(warnings), 2, warnings)
         self.assertIn("resuming at step 2: lr of AdamW changed from 1.0 to 4.0", warnings[0])
-        with resuming(run, 3):
-            self.assertRegex(train(*build(2.0)[:3])[0], "have changed, but the run had already ended at step 3")
+        with loading(run, 3), self.assertRaisesRegex(SystemExit, "already ended at step 3, but lr of AdamW changed"):
+            train(*build(2.0)[:3])
 
     def test_extended_schedule_continues_like_a_run_that_had_it_from_the_start(self):
         def build(length, first_step=0):

@@ -8,6 +8,8 @@ An adapter is a subpackage such as ``muster.lightning``. It does the following.
    An ``attributes.AttributeTracker`` saves the plain attributes of the model, the callbacks and the data.
 4. It passes that object, the model and the optimizer to a ``run.AdapterRun``, and calls the trainer's hooks in a loop
    over its steps. To divide validation among the ranks, it implements ``muster._loop.evaluation.Evaluator``.
+5. Before each inner loop, it describes its batches in a ``splitting.Splitting``. The run measures whether they can be
+   split, with ``split_effect``, ``constant_noise`` and ``rollback``.
 """
 
 import muster._training  # noqa: F401 (skipped by the package if muster.client was imported first)

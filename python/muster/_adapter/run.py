@@ -4,10 +4,9 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
-from torch import nn
-
-from muster._checks.warnings import SPLIT_TOPICS
-from muster._host.rank import EVALUATE, Reply
+from muster._adapter.split_effect import NOISE_LEVELS, SplitEffect, SplitMeter
+from muster._adapter.splitting import SplitMode, Splitting, choose_mode
+from muster._host.rank import EVALUATE, Reply, ShardResult
 from muster._loop.evaluation import Evaluator
 from muster._loop.step import Step
 from muster._run import Run
@@ -20,14 +19,22 @@ class AdapterRun(Run):
     Args:
         advice: The last clause of a warning, by its topic, in terms of the framework's own hooks and options.
         is_stop_pending: Returns whether the trainer has received a stop request, which may take effect only later.
+        settings: The trainer's settings that affect the results. A finished job is refused if one has changed.
         *parts, **options: The arguments of :class:`muster.Run`.
     """
 
     def __init__(
-        self, *parts: Any, advice: dict[str, str], is_stop_pending: Callable[[], bool], **options: Any
+        self,
+        *parts: Any,
+        advice: dict[str, str],
+        is_stop_pending: Callable[[], bool],
+        settings: dict[str, Any],
+        **options: Any,
     ) -> None:
         super().__init__(*parts, **options)
         self._is_stop_pending = is_stop_pending
+        self._trainer_settings = settings
+        self._splitting: Splitting | None = None
         self.warnings = self._warnings
         self.warnings.advice = advice
 
@@ -76,15 +83,45 @@ class AdapterRun(Run):
 
     def find_undeclared_parameter(self) -> str | None:
         """Return the name of a parameter that has become trainable, but was not declared with ``unfreeze``."""
-        return next((name for name, parameter in self._state._frozen if parameter.requires_grad), None)
+        return next((name for name, parameter in self._state.frozen if parameter.requires_grad), None)
 
-    def suppress_split_warnings(self) -> None:
-        """Turn off the warnings about micro-batches, because they are the trainer's own batches."""
-        self.warnings.topics.update(SPLIT_TOPICS)
+    @property
+    def split_mode(self) -> SplitMode:
+        """How batches are computed if there are more shards than batches in a step."""
+        return SplitMode(self._state.position.get("split", SplitMode.WEIGHTED.value))
 
-    def suppress_attribute_warnings(self, is_saved: Callable[[str, nn.Module], bool]) -> None:
-        """Stop watching the attributes of some submodules. ``is_saved`` selects them by their name and value."""
-        self._current_step._monitor.ignore_attributes(is_saved)
+    def prepare_inner_loop(self, splitting: Splitting) -> None:
+        """Apply the :attr:`split_mode`, which the first step measures. Call this right before each inner loop."""
+        self._splitting = splitting
+        self._apply_split_mode()
+
+    def _report_shard(self, result: ShardResult) -> Reply:
+        reply = super()._report_shard(result)
+        # The rank may have replaced the state in the middle of the inner loop.
+        self._apply_split_mode()
+        return reply
+
+    def _apply_split_mode(self) -> None:
+        """Choose the mode unless the state has one, and give samples only to the shards that it uses."""
+        splitting, step, source = self._splitting, self._current_step, self._schedule.phases[0].source
+        if splitting is None:
+            return
+        if splitting.num_parts > 1 and "split" not in self._state.position:
+            mode, warning = choose_mode(splitting, lambda: self._measure_split(splitting), is_new=self.step == 0)
+            self._state.position["split"] = mode.value
+            if warning:
+                self.warnings.warn("split", warning)
+        is_whole = self.split_mode is SplitMode.WHOLE
+        source.num_shards = min(step.num_shards, splitting.batches_per_step) if is_whole else step.num_shards
+        step._monitor.defer_to_adapter(is_batch_split=source.num_shards > 1)
+
+    def _measure_split(self, splitting: Splitting) -> SplitEffect:
+        self._current_step._monitor.unwatch()
+        with splitting.reading():
+            batches = self._schedule.phases[0].source.preview(len(NOISE_LEVELS))
+        parameters = [parameter for _, parameter in self._state.parameters]
+        with self.protecting_parameters():
+            return SplitMeter(parameters, splitting.owners, splitting.backward).measure(batches, splitting.num_parts)
 
     @property
     def _current_step(self) -> Step:

@@ -3,7 +3,7 @@
 import gc
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -48,6 +48,7 @@ class LoopMonitor:
         self._state, self._warnings = state, warnings
         self._batch_size = self._num_samples = 1
         self._is_batch_split = num_shards > 1
+        self._analyzes_loss = True
         self._modules = state.submodules
         self._batch_norms = [(name, module) for name, module in self._modules if isinstance(module, _BatchNorm)]
         self._attributes = [
@@ -73,10 +74,10 @@ class LoopMonitor:
         self._is_first_shard = True
         self._backward: Any = None
 
-    def ignore_attributes(self, is_saved: Callable[[str, nn.Module], bool]) -> None:
-        """Stop watching the attributes of the modules that ``is_saved`` selects."""
-        saved = {id(module) for name, module in self._modules if is_saved(name, module)}
-        self._attributes = [attribute for attribute in self._attributes if id(attribute.module) not in saved]
+    def defer_to_adapter(self, is_batch_split: bool) -> None:
+        """Stop checking the loss and the attributes: an adapter measures the former, and saves the latter."""
+        self._analyzes_loss, self._is_batch_split = False, is_batch_split
+        self._batch_norms, self._attributes = [], []
 
     def watch(self) -> None:
         """Start observing calls of ``backward()``. PyTorch has no hook that receives the loss."""
@@ -200,7 +201,7 @@ class LoopMonitor:
     def _on_backward(self, loss: Tensor) -> None:
         if self._loss is not None:
             # The analysis reads numbers from the graph, and each read from a device waits for it.
-            if not self._is_on_device or self._num_steps % _FULL_CHECK_INTERVAL == 0:
+            if self._analyzes_loss and (not self._is_on_device or self._num_steps % _FULL_CHECK_INTERVAL == 0):
                 self._loss.add(loss.grad_fn, self._is_full_check_due())
         elif "outside" not in self._warnings.topics and reads_samples(loss.grad_fn):
             self._warnings.warn(

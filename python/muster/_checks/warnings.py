@@ -10,9 +10,6 @@ _NOT_A_MEAN = re.compile(
     re.IGNORECASE,
 )
 
-# The topics of the warnings that apply only when a batch is split into micro-batches.
-SPLIT_TOPICS = ("weights", "sum", "nonlinear", "mixing", "batch norm")
-
 
 class Warnings:
     """Prints each warning once, through the ``muster`` logger."""

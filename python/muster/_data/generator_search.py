@@ -56,7 +56,7 @@ class GeneratorSearch:
             yield from ((name, getattr(value, name, None)) for name in names)
         elif issubclass(kind, type):
             for base in value.__mro__:
-                if not _is_library(base.__module__):
+                if not is_library(base.__module__):
                     yield from ((f"{base.__name__}.{name}", item) for name, item in list(vars(base).items()))
         else:
             yield from self._items(value)
@@ -96,7 +96,7 @@ def _variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
         # A cell is empty until its variable is assigned.
         with suppress(ValueError):
             yield name, cell.cell_contents
-    if not _is_library(function.__globals__.get("__name__", "")):
+    if not is_library(function.__globals__.get("__name__", "")):
         yield from ((name, function.__globals__.get(name)) for name in _global_names(function.__code__))
 
 
@@ -108,7 +108,7 @@ def _global_names(code: CodeType) -> list[str]:
 
 
 @cache
-def _is_library(module: str) -> bool:
+def is_library(module: str) -> bool:
     """Return whether a module is installed. Following its global variables would lead through the whole library."""
     if str(module).partition(".")[0] in {"muster", *sys.builtin_module_names}:
         return True

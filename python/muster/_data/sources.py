@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 from socket import socket
@@ -12,6 +13,7 @@ from torch.utils.data import DataLoader
 from muster._data.generators import OwnedGenerators
 from muster._data.loader import LoaderPlan, initialize_worker, single_worker_info
 from muster._data.prefetch import Prefetcher
+from muster._data.preview import Preview, SampleReader, SingleCall, spread
 from muster._data.samples import BatchPosition, Samples, count_samples, digest, even_slice, shard_slice, single_threaded
 from muster._data.stream import START, Cursor, Reader, Stream, copy_of, digest_of
 
@@ -41,6 +43,7 @@ class Source:
         self.description = f"no dataset, batch_size={batch_size}"
         # The number of samples in a typical batch and in an epoch, if they are known.
         self.batch_size, self.num_samples = batch_size, 0
+        # The number of shards that get samples. With a loader that keeps batches whole, the run may have more.
         self.num_shards = 1
         self._number = 0
 
@@ -91,6 +94,22 @@ class Source:
         """Return whether this source can continue from the cursor of a source with this description."""
         return description == self.description
 
+    def indexed_data(self) -> tuple[Any, Sequence[Any]]:
+        """Return the map-style dataset and the indices of its first epoch, if there is one."""
+        return None, ()
+
+    def first_samples(self) -> list[Any]:
+        """Return the first samples of sequential data."""
+        return []
+
+    def preview(self, count: int) -> list[Preview]:
+        """Return up to ``count`` batches of the selected epoch, if a loader collates them from single samples."""
+        return []
+
+    def call_in_reader(self, function: Callable[[], Any]) -> Any:
+        """Call a function that reads samples, in the same kind of process as training does."""
+        return function()
+
 
 class _MicroBatches:
     """Reads each shard of a plan as a list of micro-batches."""
@@ -114,6 +133,7 @@ class IndexedSource(Source):
         self._micro_batches = _MicroBatches(plan, micro_batch_size)
         self._prefetcher: Prefetcher | None = None
         self._prefetched_batches = range(0)
+        self._sockets: Sequence[socket] = ()
         self._initialize_worker: Callable[[int, int], None] | None = None
 
     def open(self, num_batches: int, sockets: Sequence[socket]) -> None:
@@ -129,7 +149,7 @@ class IndexedSource(Source):
         return self._plan.batch_position(number)
 
     def read(self, shard: int) -> ShardData:
-        if self._workers > 0:
+        if self._workers > 0 and shard < self.num_shards:
             micro_batches = self._start_workers().read(self._number, shard)
         else:
             micro_batches = self._micro_batches.read(self._number, shard, self.num_shards)
@@ -137,6 +157,13 @@ class IndexedSource(Source):
 
     def rows(self, shard: int) -> list[int]:
         return [index for index in self._indices(shard) if isinstance(index, int) and index >= 0]
+
+    def call_in_reader(self, function: Callable[[], Any]) -> Any:
+        if not self._workers:
+            return function()
+        # A dataset may open a file on first use. If it did so here, all workers would share that file's position.
+        with closing(Prefetcher(SingleCall(function), 1, 1, 1, self._sockets, self._initialize_worker)) as worker:
+            return worker.read(step=0, shard=0)
 
     def _start_workers(self) -> Prefetcher:
         """Return the prefetcher for the selected batch. Starts new worker processes if that batch needs them."""
@@ -186,6 +213,9 @@ class DatasetSource(IndexedSource):
                 f"batch_size={batch_size} is not divisible into {num_shards} shards; the nearest valid batch size is"
                 f" {nearest}"
             )
+
+    def indexed_data(self) -> tuple[Any, Sequence[Any]]:
+        return self.samples.dataset, range(self.num_samples)
 
 
 class LoaderSource(IndexedSource):
@@ -252,6 +282,29 @@ class LoaderSource(IndexedSource):
         # If epochs had more steps before, the run would reach its number of steps before the end of its last epoch.
         others = [self._describe(samples, steps) for samples, steps in lengths if steps <= plan.steps_per_epoch]
         return description in (self.description, *others)
+
+    def indexed_data(self) -> tuple[Any, Sequence[Any]]:
+        batches = self._loader_plan.batches
+        return batches.loader.dataset, batches.epoch(0).indices
+
+    def preview(self, count: int) -> list[Preview]:
+        plan = self._loader_plan
+        epoch = plan.batches.epoch(self._number // plan.steps_per_epoch)
+        numbers = spread(range(epoch.num_batches), count) if self._is_batched else []
+        return [self._preview(epoch.indices[epoch.starts[number] : epoch.starts[number + 1]]) for number in numbers]
+
+    def _preview(self, indices: list[Any]) -> Preview:
+        loader = self._loader_plan.batches.loader
+
+        def read(rows: range) -> Any:
+            return self.call_in_reader(lambda: SampleReader(loader.dataset).read([indices[row] for row in rows]))
+
+        # Read the samples once, so that the parts have the same augmentation as the whole batch.
+        samples = read(range(len(indices)))
+        if isinstance(samples, list) and len(samples) == len(indices):
+            return Preview.of(samples, loader.collate_fn)
+        # The dataset's `__getitems__` has already combined them.
+        return Preview(len(indices), lambda rows: loader.collate_fn(read(rows)))
 
     def _describe(self, num_samples: int, num_steps: int) -> str:
         return f"a DataLoader with {num_samples} samples in {num_steps} steps, seed={self._loader_plan.batches.seed}"
@@ -355,6 +408,14 @@ class IterableSource(_SequentialSource):
         micro_batches = [_with_sample_count(batch, len(part) if size else None) for batch, part in pairs]
         return ShardData(micro_batches, digest_of(samples), self._report(shard))
 
+    def first_samples(self) -> list[Any]:
+        return self._reader.read(0, START)[0]
+
+    def preview(self, count: int) -> list[Preview]:
+        size = self._loader.batch_size
+        groups = self._reader.read_ahead(self._index, count) if size else []
+        return [Preview.of(group[:size], self._loader.collate_fn) for group in groups if group]
+
     def _collate_all(self, parts: list[list[Any]], key: int) -> list[Any]:
         """Collate groups of the selected batch's samples, with random numbers that depend on ``key``."""
 
@@ -394,11 +455,17 @@ class StreamSource(_SequentialSource):
         self._readers: dict[int, Reader] = {}
         self.description = f"a muster.Stream, accumulate={accumulate}, seed={seed}"
 
-    def read(self, shard: int) -> ShardData:
+    def first_samples(self) -> list[Any]:
+        return self._reader(0).read(0, START)[0]
+
+    def _reader(self, shard: int) -> Reader:
         if shard not in self._readers:
             open_stream = partial(self._stream.open, shard, self.num_shards)
             self._readers[shard] = Reader(open_stream, self._accumulate, self._limit, (self._seed, shard))
-        batches, cursor = self._readers[shard].read(self._epoch, self._cursors[shard] if self._cursors else START)
+        return self._readers[shard]
+
+    def read(self, shard: int) -> ShardData:
+        batches, cursor = self._reader(shard).read(self._epoch, self._cursors[shard] if self._cursors else START)
         # A shard may be computed again, after the program has changed its batches in place.
         micro_batches = [_with_sample_count(copy_of(batch), None) for batch in batches]
         return ShardData(micro_batches, digest_of(batches), (bool(batches), cursor))

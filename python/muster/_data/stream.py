@@ -94,6 +94,14 @@ class Reader:
             self._read_group()
         return group, self._groups[count + 1][0]
 
+    def read_ahead(self, first: int, count: int) -> list[list[Any]]:
+        """Return ``count`` groups, starting with the one that was just read. They are kept for :meth:`read`."""
+        while self._num_read < first + count:
+            known = self._groups
+            self._read_group()
+            self._groups = {**known, **self._groups}
+        return [self._groups[number][1] for number in range(first, first + count)]
+
     def digest(self, count: int) -> bytes | None:
         """Return the digest of the group that was just read."""
         (_, digest, _), _ = self._groups[count]

@@ -15,7 +15,7 @@ from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import DatasetSource
 from muster._host.console import claim_progress_display, has_progress_bar
-from muster._host.launcher import check_plan
+from muster._host.launcher import check_plan, is_on_rank
 from muster._host.numerics import numerics
 from muster._host.rank import (
     COMBINE,
@@ -35,6 +35,7 @@ from muster._host.rank import (
 from muster._host_reads import HostReads
 from muster._loop.evaluation import ON_REQUEST, DatasetEvaluator, Evaluation, Evaluator
 from muster._loop.first_rank import FirstRank
+from muster._loop.identity import Identity
 from muster._loop.step import Step, StepContext
 from muster._memory import is_on_device
 from muster._random import seed
@@ -59,6 +60,9 @@ class OuterLoop:
         self._host: Host | None = None
         self._resident: Resident | None = None
         self._probe: Probe | None = None
+        self._identity: Identity | None = None
+        # A trainer's settings that affect the results.
+        self._trainer_settings: dict[str, Any] = {}
         self._reads = HostReads()
         self._current: Step | None = None
         self._warnings = Warnings()
@@ -100,6 +104,8 @@ class OuterLoop:
             state.order = {**sizes, "seed": self._run_seed}
         state.describe_order = lambda: schedule.trailer(self._run_seed)
         state.plan_layout()
+        if is_on_rank():
+            self._identity = Identity(state, schedule, self._warnings, self._run_seed, self._trainer_settings)
         hello = {
             "tensors": state.tensors,
             "num_of_model": state.num_model_tensors,
@@ -125,6 +131,8 @@ class OuterLoop:
         self._attach(has_state=host.step is not None)
         self.step = host.step or 0
         schedule.check_position(self.step)
+        if self._identity and host.step is not None:
+            self._identity.check_restart(self.step)
         if plan := check_plan():
             from muster._probe import probe
 
@@ -140,6 +148,7 @@ class OuterLoop:
             seed=self._seed,
             request=self._report_shard,
             stop=self._request_stop,
+            identity=self._identity,
             probe=self._probe,
         )
         self._current = Step(context, self._create_exchange())
@@ -274,12 +283,8 @@ class OuterLoop:
             self._resident.close()
         self._detach()
         self._seed(self._host.num_shards)
-        if self._state.notices:
-            self._warnings.warn(
-                "settings",
-                f"the optimizer's or scheduler's settings have changed, but the run had already ended at step"
-                f" {self.step}; raise epochs to continue it, or start over with --fresh",
-            )
+        if self._identity:
+            self._identity.check_finished(self.step)
         for name, parameter in self._state.parameters:
             if parameter.isnan().any():
                 self._warnings.warn("NaN", f"{name} contains NaN after the last step; lower the learning rate")
@@ -392,12 +397,19 @@ class OuterLoop:
                 if reply.action == UPDATE and self._resident:
                     self._resident.begin_update()
                 elif reply.action == LOAD_STATE:
-                    self.step, self._is_stopping = reply.step, False
-                    if reply.details is not None:
-                        self._state.hold(reply.details, loads_missing=False)
-                    self._state.load()
-                    self._schedule.check_position(self.step)
+                    self._load_state(reply)
                 return reply
+
+    def _load_state(self, reply: Reply) -> None:
+        if self._identity:
+            self._identity.before_load()
+        self.step, self._is_stopping = reply.step, False
+        if reply.details is not None:
+            self._state.hold(reply.details, loads_missing=False)
+        self._state.load()
+        self._schedule.check_position(self.step)
+        if self._identity:
+            self._identity.check_loaded(self.step)
 
     def _evaluate(self, reply: Reply, num_shards: int) -> ShardResult:
         evaluation = self._evaluation

@@ -15,6 +15,7 @@ from muster._data.phases import PhaseSchedule
 from muster._data.samples import BatchPosition
 from muster._host.rank import COMPUTE, UPDATE, Host, Reply, ShardResult
 from muster._host_reads import HostReads
+from muster._loop.identity import Identity
 from muster._memory import is_on_device
 from muster._reduction.exchange import Exchange
 from muster._reduction.gradients import Gradients
@@ -46,6 +47,8 @@ class StepContext:
     # Reports a shard, and returns the next action.
     request: Callable[[ShardResult], Reply]
     stop: Callable[[], None]
+    # None in a single process, which never resumes.
+    identity: Identity | None
     # Set only under `muster check`.
     probe: "Probe | None"
 
@@ -224,6 +227,8 @@ class Step:
             state.buffers.write_contribution(before, area.buffer_views, results, context.reads)
             all_results.append(results)
         all_results[-1].report = data.report
+        if context.identity:
+            all_results[-1].experiment = context.identity.announcement(context.step(), shard)
         limit = _MAX_EXCHANGED_BYTES // self.num_shards // len(all_results)
         payload = self._exchange.end_shard(lambda: b"".join(results.encode(limit) for results in all_results))
         return ShardResult(shard, sum(results.num_samples for results in all_results), data.digest, payload)
@@ -263,6 +268,8 @@ class Step:
                 "the ranks disagree on run.state, a scheduler or the optimizer's settings; change them in the same way"
                 " on every rank, not under `if run.is_first`, and only from shared values such as run.means"
             )
+        if context.identity:
+            context.identity.receive([shard[-1].experiment for shard in shards], context.step())
         self._monitor.receive(results)
         area, norm = self._exchange.mean()
         self._gradients.receive(area, norm, shards, self._unit_weight(), context.step(), self._phase.source.rows)

@@ -47,7 +47,7 @@ class Probe:
             has_evaluation=has_evaluation,
             has_batches=isinstance(sources[0], IndexedSource | IterableSource),
         )
-        self._write_values(0, "weights", state._frozen)
+        self._write_values(0, "weights", state.frozen)
         logging.getLogger("muster").addFilter(self._record_warning)
 
     def record_state(self, step: int) -> None:
@@ -123,7 +123,7 @@ class Probe:
 
     def _record_variables(self, step: int) -> None:
         state = self._state
-        tensors = [tensor for _, tensor in [*state.parameters, *state.buffers.named, *state._frozen]]
+        tensors = [tensor for _, tensor in [*state.parameters, *state.buffers.named, *state.frozen]]
         variables = describe_variables(saved=[*tensors, *state.optimizers, state.values])
         if self._variable_names is None:
             self._variable_names = set(variables)

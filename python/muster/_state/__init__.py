@@ -5,6 +5,7 @@
   ``sharding`` divides them among ranks.
 - ``object_area`` and ``journal``: its Python objects.
 - ``settings``: hyperparameters that have changed when a run resumes.
+- ``experiment``: the record of what the run trains. ``fingerprints`` summarizes its data and weights.
 - ``structure``: changes to a model that the state cannot hold.
 - ``export``: ``.safetensors`` files.
 """

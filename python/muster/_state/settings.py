@@ -32,10 +32,11 @@ class InitialSettings:
         self._records = [settings_of(part) for part in self._parts]
         self.serialized = dumps(self._records)
         self._rescheduled: list[Any] = []
+        self.are_comparable = True
 
     def apply(self, saved: dict[str, Any]) -> list[str]:
         """Update the ``saved`` fields of a state with the settings that have changed, and return notices about them."""
-        self._rescheduled = []
+        self._rescheduled, self.are_comparable = [], False
         if saved["settings"] is None:
             advice = "the checkpoint is from an older version of Muster, so its value applies; use --fresh to change it"
             pairs = zip(saved["groups"], self._records, strict=False)
@@ -48,7 +49,7 @@ class InitialSettings:
             # The program has loaded a checkpoint of its own, so its values are not initial settings.
             self.serialized = saved["settings"]
             return []
-        notices = []
+        notices, self.are_comparable = [], True
         for part, state, before, now in zip(self._parts, states, records, self._records, strict=False):
             changes = apply_changes(state, before, now)
             if changes and not isinstance(part, Optimizer):

@@ -89,6 +89,9 @@ class State:
         # The position in the data, and a function that describes it for the job's audit record. See `_data.phases`.
         self.position: dict[str, Any] = {}
         self.describe_order: Callable[[], bytes] = bytes
+        # The serialized `Experiment`, from the first step on.
+        self.experiment = b""
+        self.model_seed = torch.initial_seed()
         # The user's own values.
         self.values: dict[str, Any] = {}
         # Metric means from the last step and the last evaluation.
@@ -112,7 +115,7 @@ class State:
         self._names = {key: name for key, (name, _) in named.items()}
         stored = {key for key, (_, parameter) in named.items() if parameter.requires_grad or key in declared}
         self.parameters = [pair for key, pair in named.items() if key in stored]
-        self._frozen = [pair for key, pair in named.items() if key not in stored]
+        self.frozen = [pair for key, pair in named.items() if key not in stored]
         self._weights = [create_weight(name, parameter) for name, parameter in self.parameters]
         self.submodules = self._named([[*module.named_modules()] for module in self.modules])
         buffers = [pair for key, pair in unique.items() if key not in named]
@@ -153,6 +156,11 @@ class State:
         self.num_model_tensors = len(model)
         self.num_elements = sum(math.prod(shape) for _, shape, _ in model)
         self.length = sum(math.prod(shape) for _, shape in self.tensors)
+
+    @property
+    def has_initial_settings(self) -> bool:
+        """Whether the settings of the loaded state could be compared with those that this program starts with."""
+        return self._settings.are_comparable
 
     def weights(self) -> dict[str, Any]:
         """Return the merged ``state_dict`` of all modules, with the same tensor names as in the state."""
@@ -199,7 +207,7 @@ class State:
         self._buffer_views = list(islice(views, len(self.buffers.named)))
         for state in self.optimizer_states:
             state.attach(list(islice(views, len(state.slots))))
-        self._frozen_values = FrozenParameters(self._frozen)
+        self._frozen_values = FrozenParameters(self.frozen)
         if has_state:
             self.load()
         else:
@@ -262,6 +270,7 @@ class State:
                     f"this run started with {name} {order[name]}, but the value is now {number}, so steps would read"
                     " different samples; change it back, or start over with --fresh"
                 )
+        self.experiment = saved.get("experiment", b"")
         self.position.clear()
         self.position.update(saved.get("position", {}))
         if self._appendix:
@@ -302,7 +311,7 @@ class State:
                 weight.copy_to_host()
             self._has_host_copy = self._has_weights_on_host = True
         private = split(map_file(memory_file, is_shared=False)[self._offset :], self._layout[: len(self._weights)])
-        return discarding_changes(self._weights, private, self._frozen, self.optimizers)
+        return discarding_changes(self._weights, private, self.frozen, self.optimizers)
 
     def versions(self) -> list[Any]:
         """Return values that change whenever a parameter or ``values`` is modified, or a scheduler steps."""
@@ -394,6 +403,8 @@ class State:
             "deleted_keys": [key for key in self._initial_keys if key not in self.values],
             "settings": self._settings.serialized,
         }
+        if self.experiment:
+            fields["experiment"] = self.experiment
         if self.position:
             fields["position"] = dict(sorted(self.position.items()))
         try:

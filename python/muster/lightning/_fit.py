@@ -19,6 +19,7 @@ from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS, Steps
 from muster._loop.step import Step
 from muster._serialize import dumps
+from muster._state.experiment import numeric_settings
 from muster._state.optimizer_modes import NUM_SWITCHES
 from muster._state.structure import probe
 from muster.lightning._checkpoints import Checkpoints
@@ -48,6 +49,7 @@ class Fit:
         limit = None if trainer.num_training_batches == math.inf else trainer.num_training_batches
         self._is_stream = isinstance(loader.dataset, IterableDataset)
         source = IterableData if self._is_stream else IndexedData
+        self._has_printed_batch_size = False
         layout = Layout.of(loader, per_step, trainer.lightning_module)
         self._data: IndexedData | IterableData = source(loader, layout, self._seed, limit)
 
@@ -112,6 +114,7 @@ class Fit:
         self._run = run = AdapterRun(
             *parts,
             advice=ADVICE,
+            settings=_settings_of(trainer),
             is_stop_pending=lambda: bool(trainer.should_stop),
             seed=self._seed,
             shards=trainer._num_shards,
@@ -135,12 +138,9 @@ class Fit:
         return [parameter for group in groups for parameter in group["params"] if not parameter.requires_grad]
 
     def _run_steps(self) -> None:
-        trainer, has_printed_batch_size = self._trainer, False
+        trainer = self._trainer
         for step in self._remaining_steps():
             self._sync_first_rank_role()
-            if not has_printed_batch_size:
-                self._print_batch_size(step)
-                has_printed_batch_size = True
             try:
                 self._step(step)
             except RuntimeError as error:
@@ -183,6 +183,10 @@ class Fit:
                 "a hook at the start of an epoch or a batch changed parameters, which would be repeated if the step is"
                 " interrupted; change them in on_train_batch_end or on_train_epoch_end",
             )
+        self._run.prepare_inner_loop(self._training.splitting(step))
+        if not self._has_printed_batch_size:
+            self._print_batch_size(step)
+            self._has_printed_batch_size = True
         self._training.compute(step)
         self._require_agreement(step, "stops")
         self._sync_first_rank_role()
@@ -254,10 +258,7 @@ class Fit:
     def _print_batch_size(self, step: Step) -> None:
         """Print the global batch size, once the number of shards is known."""
         trainer, per_step = self._trainer, self._trainer.accumulate_grad_batches
-        num_parts = self._data.layout.num_parts(step.num_shards)
-        if num_parts == 1:
-            self._run.suppress_split_warnings()
-        self._run.suppress_attribute_warnings(lambda *_: True)
+        num_parts = self._data.layout.num_parts(self._data.num_shards)
         size = trainer.train_dataloader.batch_size or self._data.sizes()[0]
         split_note = f"each batch is split into {num_parts} micro-batches" if num_parts > 1 else "batches stay whole"
         if per_step * num_parts < step.num_shards:
@@ -291,6 +292,12 @@ class Fit:
                 f"validation is due every {interval} batches, which is not a multiple of accumulate_grad_batches, so it"
                 " waits for the next optimizer step",
             )
+
+
+def _settings_of(trainer: Any) -> dict[str, Any]:
+    """Return the settings that tell one experiment from another, besides those of the optimizer and the data."""
+    settings = {name: getattr(trainer, name) for name in ("precision", "gradient_clip_val", "gradient_clip_algorithm")}
+    return {**settings, **numeric_settings(trainer.lightning_module.hparams, prefix="hparams.")}
 
 
 def _set_counter(counter: Any, value: int) -> None:

@@ -115,7 +115,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
             if not is_on_rank():
                 # If launched in torchrun mode, the process exits here, before it downloads data or creates a log
                 # directory.
-                require_ranks(self._num_shards)
+                require_ranks(self._num_shards, is_default=self._shards is None)
             self._checkpoints.choose_folders()
         hooks = [call._call_lightning_datamodule_hook, call._call_lightning_module_hook]
         for owner, call_hook in zip([self.datamodule, self.lightning_module], hooks, strict=True):

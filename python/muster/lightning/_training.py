@@ -15,6 +15,7 @@ from lightning.pytorch.trainer import call
 from torch import Tensor
 
 from muster._adapter.run import AdapterRun
+from muster._adapter.splitting import SplitMode, Splitting
 from muster._loop.step import Step
 from muster._serialize import dumps, loads
 from muster.lightning._attributes import Snapshot
@@ -57,6 +58,20 @@ class TrainingStep:
             )
         self._sizes = self._data.sizes()
         self._begin_batch(step, 0)
+
+    def splitting(self, step: Step) -> Splitting:
+        """Describe how the run's shards would split a batch."""
+        trainer, layout = self._trainer, self._data.layout
+        return Splitting(
+            batches_per_step=layout.batches_per_step,
+            num_parts=layout.num_parts(step.num_shards),
+            shards=trainer._shards,
+            backward=self._trial_backward,
+            owners=[*self._effects.attributes.owners.values(), trainer.train_dataloader.collate_fn],
+            reading=self._effects.tracker.reading,
+            scaling_advice="To match DDP on N devices, set accumulate_grad_batches=N",
+            loss_advice=f' For a mean over n tokens, return {{"loss": loss, "{DENOMINATOR}": n}} from training_step.',
+        )
 
     def compute(self, step: Step) -> None:
         """Compute the gradient of the step."""
@@ -107,27 +122,45 @@ class TrainingStep:
         progress.increment_started()
 
     def _compute_micro_batch(self, step: Step, number: int, index: int, batch: Any) -> Record:
-        trainer, module, size = self._trainer, self._trainer.lightning_module, step.num_samples
+        size = step.num_samples
         with self._effects.record("training_step") as record, torch.enable_grad():
-            self._loop._results.batch = batch = to_device(trainer, batch)
-            arguments = self._loop._build_kwargs(OrderedDict(), batch, index).values()
-            output = call._call_strategy_hook(trainer, "training_step", *arguments)
-            extra = self._optimization.output_result_cls.from_training_step_output(output).extra
-            loss = output["loss"] if isinstance(output, Mapping) else output
-            weight = self._weigh(step, number, 0 if loss is None else extra.get(DENOMINATOR))
+            loss, extra = self._forward(batch, index)
+            denominator = None if self._run.split_mode is SplitMode.BY_SAMPLES else extra.get(DENOMINATOR)
+            weight = self._weigh(step, number, 0 if loss is None else denominator)
             if loss is not None:
-                # Lightning divides by accumulate_grad_batches even if the last step of an epoch has fewer batches.
-                share = len(self._sizes) / trainer.accumulate_grad_batches
-                scaled = trainer.precision_plugin.pre_backward(loss if share == 1 else loss * share, module)
-                trainer.precision_plugin.backward(scaled, module, trainer.optimizers[0])
+                self._backward(loss)
         record.update(batch=number, size=size, weight=weight, loss=None if loss is None else loss.detach())
         record["extra"] = pack("the result of training_step", extra if self._needs_outputs else {})
         return record
 
+    def _trial_backward(self, batch: Any, num_samples: int) -> tuple[float, float]:
+        """Compute a gradient outside of training. Returns the loss, and its weight within its batch."""
+        with self._effects.record("training_step"), torch.enable_grad():
+            loss, extra = self._forward(batch, self._loop.batch_idx)
+            if loss is None:
+                return 0.0, 0.0
+            self._backward(loss)
+        return float(loss.detach()), float(extra.get(DENOMINATOR, num_samples))
+
+    def _forward(self, batch: Any, index: int) -> tuple[Tensor | None, dict[str, Any]]:
+        """Call ``training_step``. Returns its loss, and the rest of its result."""
+        self._loop._results.batch = batch = to_device(self._trainer, batch)
+        arguments = self._loop._build_kwargs(OrderedDict(), batch, index).values()
+        output = call._call_strategy_hook(self._trainer, "training_step", *arguments)
+        extra = self._optimization.output_result_cls.from_training_step_output(output).extra
+        return output["loss"] if isinstance(output, Mapping) else output, extra
+
+    def _backward(self, loss: Tensor) -> None:
+        trainer, module = self._trainer, self._trainer.lightning_module
+        # Lightning divides by accumulate_grad_batches even if the last step of an epoch has fewer batches.
+        share = len(self._sizes) / trainer.accumulate_grad_batches
+        scaled = trainer.precision_plugin.pre_backward(loss if share == 1 else loss * share, module)
+        trainer.precision_plugin.backward(scaled, module, trainer.optimizers[0])
+
     def _weigh(self, step: Step, number: int, denominator: float | Tensor | None) -> float:
         """Set the weight of a micro-batch in the gradient. Returns its weight within its batch."""
         per_step, size = self._trainer.accumulate_grad_batches, step.num_samples
-        is_split = self._data.layout.num_parts(step.num_shards) > 1
+        is_split = self._data.layout.num_parts(self._data.num_shards) > 1
         if is_split and per_step == 1:
             weight = float(size if denominator is None else denominator)
             step.weigh(weight)

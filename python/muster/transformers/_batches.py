@@ -8,6 +8,8 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
+from muster._adapter.splitting import SplitMode
+
 BATCH_VARIABLE = "MUSTER_GLOBAL_BATCH_SIZE"
 
 # The number of shards for a step with a single batch. Each shard costs several passes over the whole gradient.
@@ -48,9 +50,9 @@ class Batching:
         """One shard per batch. A single batch is split, so that several ranks can share it."""
         return self.num_batches if self.num_batches > 1 else min(_SHARDS_OF_ONE_BATCH, self.per_device)
 
-    def is_split(self, num_shards: int) -> bool:
+    def is_split(self, num_shards: int, mode: SplitMode) -> bool:
         """Return whether the stock trainer's batches are split into smaller micro-batches."""
-        return num_shards > self.num_batches
+        return num_shards > self.num_batches and mode is not SplitMode.WHOLE
 
     def describe(self, num_shards: int, num_processes: int | None) -> str:
         """Return the batch size message that is printed at the start of training."""

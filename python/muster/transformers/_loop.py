@@ -3,8 +3,10 @@
 Rank 0 prints and writes files, and another process takes over that role if it fails.
 """
 
+import math
 import os
 import time
+from functools import partial
 from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
@@ -12,15 +14,17 @@ from transformers import TrainerControl
 from transformers.trainer_utils import TrainOutput, speed_metrics
 
 from muster._adapter.run import AdapterRun
-from muster._checks.warnings import SPLIT_TOPICS
+from muster._adapter.splitting import Splitting
 from muster._data.phases import create_source
 from muster._host.console import claim_progress_display, print_line
 from muster._loop.step import Step
 from muster.transformers import _history, _trl, _update
+from muster.transformers._batches import BATCH_VARIABLE
 from muster.transformers._checkpoints import Checkpoints
 from muster.transformers._evaluation import PREFIX, TrainerEvaluator
 from muster.transformers._process import claim_output_dir, is_first, set_run
 from muster.transformers._progress import Progress
+from muster.transformers._settings import settings_of
 from muster.transformers._setup import Setup
 
 _CONSISTENCY_ADVICE = (
@@ -48,10 +52,10 @@ class Loop:
         self._progress.track_attributes(setup.loader, lambda topic, text: self._run.warnings.warn(topic, text))
         scalers = [trainer.accelerator.scaler] if trainer.accelerator.scaler is not None else []
         parts = [trainer.model, trainer.optimizer, trainer.lr_scheduler, *scalers, self._progress]
-        advice = f"pass shards={setup.batching.num_batches} to the trainer, so that it matches the stock one"
         self._run: AdapterRun = AdapterRun(
             *parts,
-            advice=dict.fromkeys(SPLIT_TOPICS, advice),
+            advice={},
+            settings=settings_of(trainer),
             is_stop_pending=lambda: bool(trainer.control.should_training_stop),
             seed=self._args.seed,
             shards=setup.num_shards,
@@ -71,10 +75,6 @@ class Loop:
         start = time.time()
         epochs = self._setup.max_epochs(trainer.state.max_steps)
         for step in self._run.steps(source, epochs=epochs, count=trainer.state.max_steps):
-            if not batching.is_split(step.num_shards):
-                self._run.suppress_split_warnings()
-            if not self._num_steps:
-                self._run.suppress_attribute_warnings(lambda *_: True)
             self._progress.attributes.begin_step()
             self._compute(step)
             if not self._num_steps and self._run.is_first:
@@ -93,6 +93,7 @@ class Loop:
         resume = self.checkpoints.resolve(self._resume) if self._resume and run.step == 0 else None
         if not resume:
             self._begin_step(step)
+        run.prepare_inner_loop(self._splitting(step))
         try:
             for batch in self._progress.micro_batches(step):
                 if run.step == 0:
@@ -111,6 +112,22 @@ class Loop:
         if self._progress.num_loads != num_loads and not resume:
             # The state was replaced during the inner loop, which undid the start of the step.
             self._begin_step(step)
+
+    def _splitting(self, step: Step) -> Splitting:
+        trainer, batching, loader = self._trainer, self._setup.batching, self._setup.loader
+        num_parts = min(batching.per_device, math.ceil(step.num_shards / batching.num_batches))
+        return Splitting(
+            batches_per_step=batching.num_batches,
+            num_parts=1 if loader.batch_sampler is None else num_parts,
+            shards=trainer._shards,
+            backward=partial(_update.trial_backward, trainer, self._setup.model),
+            owners=[trainer.model, trainer, trainer.state, trainer.control, trainer.data_collator, loader.collate_fn],
+            reading=self._progress.attributes.reading,
+            scaling_advice=(
+                f"To match torchrun with N processes, set {BATCH_VARIABLE} or global_batch_size to N x"
+                f" {batching.stock_size}"
+            ),
+        )
 
     def _begin_step(self, step: Step) -> None:
         trainer = self._trainer
@@ -131,7 +148,7 @@ class Loop:
     def _apply(self, step: Step) -> None:
         """Update the model, and then log, evaluate and save."""
         trainer, state, counters = self._trainer, self._trainer.state, self._progress.counters
-        scale = _update.stock_scale(step, self._setup.batching)
+        scale = _update.stock_scale(step, self._setup.batching, self._run.split_mode)
         # The job's events report the same loss and gradient norm as the trainer's log.
         self._run.scale_reports(scale)
         norm = _update.clip_gradients(trainer, scale)

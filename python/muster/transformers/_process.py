@@ -49,13 +49,13 @@ def warn(message: str) -> None:
         logging.getLogger("muster").warning("warning: %s", message)
 
 
-def leave_torchrun_mode(num_shards: int) -> None:
+def leave_torchrun_mode(num_shards: int, is_default: bool) -> None:
     """If the script was launched in torchrun mode, have ``muster run`` relaunch it, or exit with instructions."""
     if not is_on_rank():
         # `TrainingArguments` has created this group from torchrun's variables, which the next launch does not have.
         if has_process_group() and ("MUSTER_SHARDS_FILE" in os.environ or torch.distributed.get_world_size() > 1):
             torch.distributed.destroy_process_group()
-        require_ranks(num_shards)
+        require_ranks(num_shards, is_default)
 
 
 def claim_output_dir(output_dir: str) -> None:

@@ -57,7 +57,7 @@ class TrainerMixin(transformers.Trainer):
             batching = Batching.choose(arguments["args"], global_batch_size)
             # Relaunch now rather than in `train`, so that a subclass does not load its model and tokenize twice.
             if arguments.get("train_dataset") is not None:
-                leave_torchrun_mode(shards or batching.default_shards)
+                leave_torchrun_mode(shards or batching.default_shards, is_default=shards is None)
         super().__init__(*args, **kwargs)
         self.callback_handler: Callbacks = Callbacks(self.callback_handler)
 
@@ -79,7 +79,7 @@ class TrainerMixin(transformers.Trainer):
             )
         batching = Batching.choose(self.args, self._global_batch_size)
         num_shards = self._shards or batching.default_shards
-        leave_torchrun_mode(num_shards)
+        leave_torchrun_mode(num_shards, is_default=self._shards is None)
         # Samplers, trackers and model cards derive the global batch from this.
         self.args.gradient_accumulation_steps = batching.num_batches
         setup = prepare(self, batching, num_shards, self._not_finite, self._unfreeze)

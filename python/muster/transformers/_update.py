@@ -6,6 +6,7 @@ from typing import Any
 import torch
 
 from muster._adapter.run import AdapterRun
+from muster._adapter.splitting import SplitMode
 from muster._loop.step import Step
 from muster.transformers import _trl
 from muster.transformers._batches import Batching, count_labels
@@ -46,38 +47,52 @@ def backward(trainer: Any, model: Any, run: AdapterRun, step: Step, batch: Any, 
         step.weigh(0)
         return
     # The all-reduce can overlap with the backward pass only if the weight is known by then. This is its usual value.
-    is_split = batching.is_split(step.num_shards)
+    is_split = batching.is_split(step.num_shards, run.split_mode)
     weight: float | None = num_labels if is_split else batching.per_device
-    if count is not None:
+    if is_split and run.split_mode is SplitMode.BY_SAMPLES:
+        weight = step.num_samples
+    elif count is not None:
         weight = float(count)
     if weight:
         step.weigh(weight)
-    num_items = None if count is None else torch.as_tensor(count, device=trainer.args.device).as_subclass(_Divisor)
-    num_batches = torch.ones((), dtype=torch.long, device=trainer.args.device).as_subclass(_Divisor)
-    trainer.current_gradient_accumulation_steps = num_batches
-    try:
-        with _trl.counting_tokens(trainer, step):
-            loss = trainer.training_step(model, batch, num_items)
-    finally:
-        trainer.current_gradient_accumulation_steps = 1
+    with _trl.counting_tokens(trainer, step):
+        loss, is_mean, is_divided = _training_step(trainer, model, batch, count)
     run.log(loss=loss, **_trl.take_metrics(trainer, "train"))
-    is_mean = num_items is None or not num_items.is_used
-    if trainer.label_smoother is not None and not (is_mean and _is_causal(trainer.model)):
-        # Suppress false warnings: the label smoother's sum over the vocabulary looks like a sum over samples. They stay
-        # on for a causal model's mean loss, because Transformers 4 miscounts its labels.
-        run.warnings.topics.update(("sum", "weights"))
-    step.add(losses=1, means=int(is_mean), divided=int(num_batches.is_used))
+    step.add(losses=1, means=int(is_mean), divided=int(is_divided))
     if is_mean and not is_split:
         step.weigh(batching.per_device)
     elif not weight and not is_mean:
         step.weigh(0)
 
 
-def stock_scale(step: Step, batching: Batching) -> float:
+def trial_backward(trainer: Any, model: Any, batch: Any, num_samples: int) -> tuple[float, float]:
+    """Compute a gradient outside of training. Returns the loss, and the weight that :func:`backward` gives a part."""
+    (batch,), count = trainer.get_batch_samples(iter([batch]), 1, trainer.args.device)
+    if (num_labels := count_labels(batch)) == 0:
+        return 0.0, 0.0
+    with trainer.callback_handler.muted():
+        loss, is_mean, _ = _training_step(trainer, model, batch, count)
+    weight = num_labels if count is None else float(count)
+    return float(loss), weight or (num_samples if is_mean else 0)
+
+
+def _training_step(trainer: Any, model: Any, batch: Any, count: Any) -> tuple[torch.Tensor, bool, bool]:
+    """Return the loss, whether it ignored ``count``, and whether it was divided by the number of batches."""
+    num_items = None if count is None else torch.as_tensor(count, device=trainer.args.device).as_subclass(_Divisor)
+    num_batches = torch.ones((), dtype=torch.long, device=trainer.args.device).as_subclass(_Divisor)
+    trainer.current_gradient_accumulation_steps = num_batches
+    try:
+        loss = trainer.training_step(model, batch, num_items)
+    finally:
+        trainer.current_gradient_accumulation_steps = 1
+    return loss, num_items is None or not num_items.is_used, num_batches.is_used
+
+
+def stock_scale(step: Step, batching: Batching, mode: SplitMode) -> float:
     """Return the factor that turns the mean over a step's micro-batches into the stock trainer's loss."""
     sums = step.sums
     num_batches, num_losses = float(sums.get("micro_batches", 1)), float(sums.get("losses", 1))
-    if batching.is_split(step.num_shards):
+    if batching.is_split(step.num_shards, mode):
         num_batches = num_losses = min(batching.num_batches, math.ceil(step.batch_size / batching.per_device))
     multiplier = num_losses if sums.get("means") else 1
     divisor = num_batches if sums.get("divided") else 1
@@ -108,10 +123,6 @@ def step_optimizer(trainer: Any) -> bool:
     scaler.step(trainer.optimizer)
     scaler.update()
     return scaler.get_scale() >= scale
-
-
-def _is_causal(model: Any) -> bool:
-    return hasattr(model, "can_generate") and model.can_generate() and not model.config.is_encoder_decoder
 
 
 def _has_gradients(trainer: Any) -> bool:

@@ -194,6 +194,7 @@ class StockComparison(LightningTest):
             self.compare(train=lambda: DataLoader(list(loader()), None), accumulate_grad_batches=per_step)
         self.assertRegex(self.messages[0], "1 of the dataset's own batches .* stay whole, so at most 1 of the ranks")
 
+    @mock.patch.dict(os.environ, MUSTER_MEASURE_SPLIT="0")
     def test_batch_norm_gets_two_samples_from_short_and_small_batches(self):
         class Normalized(Tagger):
             def __init__(self):
@@ -209,7 +210,7 @@ class StockComparison(LightningTest):
 
         for count, batch_size, expected in [(23, 16, [2] * 10 + [3]), (5, 5, [2, 3])]:
             sizes = []
-            self.fit(Normalized(), loader(count, batch_size), max_epochs=1)
+            self.fit(Normalized(), loader(count, batch_size), max_epochs=1, shards=8)
             self.assertEqual(sizes, expected)
 
     def test_other_collections_and_metrics_match(self):

@@ -147,12 +147,12 @@ class WarningTest(LightningTest):
                 return super().training_step(batch, batch_idx)["loss"]
 
         self.fit(Plain(), max_steps=1)
-        self.assertRegex(self.messages[1], 'mean over .* return {"loss": loss, "loss_denominator": n}')
+        self.assertRegex(self.messages[0], 'mean over .* return {"loss": loss, "loss_denominator": n}')
 
     def test_weights_changed_through_data_before_the_step_are_reported(self):
         module = with_hook("on_train_batch_start", lambda module, *_: module.layers[2].bias.data.mul_(0.9))
         self.fit(module, max_steps=1)
-        self.assertRegex(self.messages[1], "changed parameters, which would be repeated.*on_train_batch_end")
+        self.assertRegex(self.messages[0], "changed parameters, which would be repeated.*on_train_batch_end")
 
     def test_step_that_uses_the_logger_directly_is_reported(self):
         class Direct(Tagger):
@@ -170,7 +170,7 @@ class WarningTest(LightningTest):
         rows = Rows(sequences(20, 0))
         module = with_hook("on_train_epoch_start", lambda _: setattr(rows, "transform", lambda row: row))
         self.fit(module, DataLoader(rows, 10, collate_fn=collate))
-        self.assertRegex(self.messages[1], "Rows.transform has changed to a value that cannot be saved")
+        self.assertRegex(self.messages[0], "Rows.transform has changed to a value that cannot be saved")
 
     def test_attribute_that_cannot_be_saved_is_reported_once(self):
         class Timing(L.Callback):

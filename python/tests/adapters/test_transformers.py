@@ -72,7 +72,8 @@ class StockTest(TransformersTest):
     def test_class_weights_match_unless_a_warning_names_the_shards(self):
         weighted = {"model": "bert", "variations": ["class weights"]}
         self.assertNotIn("warning:", self.compare(**weighted)[0].output)
-        self.assertIn("pass shards=1 to the trainer", self.train(args=ONE_BATCH, **weighted).output)
+        self.assertIn("stay whole", self.compare(args=ONE_BATCH, **weighted)[0].output)
+        self.assertIn("start over with shards=1", self.train(args=ONE_BATCH, trainer={"shards": 4}, **weighted).output)
         self.compare(args=ONE_BATCH, trainer={"shards": 1}, **weighted)
 
     def test_stream_keeps_the_batches_of_a_short_step_whole(self):

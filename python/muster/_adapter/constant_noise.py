@@ -1,0 +1,97 @@
+"""Makes a loss independent of a sample's position in its batch, so that two ways to compute it can be compared.
+
+``model.eval()`` would turn off dropout too, but also batch normalization, auxiliary losses and activation
+checkpointing, and it would leave the noise of a VAE or a diffusion model on.
+"""
+
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+# The operators that fill a tensor from one distribution.
+_FILLS = {"rand", "randn", "randint", "uniform", "normal", "random", "exponential"}
+# The arguments with which fused attention and RNN kernels take their dropout probability.
+_DROPOUT_ARGUMENTS = ("dropout_p", "dropout")
+# The length of the interval from which `torch.rand` draws.
+_INTERVAL = 0.1
+# Rejection sampling may never succeed if all elements are equal.
+_MAX_DRAWS = 20_000
+
+
+class ConstantNoise(TorchDispatchMode):
+    """Turns off dropout, and fills every other random tensor with a single random number.
+
+    Args:
+        level: A number from 0 to 1, near which ``torch.rand`` draws. Different levels take both branches of a test
+            such as ``torch.rand(...) < 0.15``.
+    """
+
+    supports_higher_order_operators = True
+
+    def __init__(self, level: float) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._level, self._num_draws = level, 0
+        # The dtypes of all results, which tell how large rounding errors can be.
+        self.dtypes: set[torch.dtype] = set()
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = self._call(func, list(args), dict(kwargs or {}))
+        if isinstance(result, Tensor):
+            self.dtypes.add(result.dtype)
+        return result
+
+    def _call(self, func: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        if not hasattr(func, "_schema"):
+            return func(*args, **kwargs)
+        name, argument_names = _describe(func)
+        for position, argument in enumerate(argument_names[: len(args)]):
+            if argument in _DROPOUT_ARGUMENTS:
+                args[position] = 0.0
+        if "generator" in kwargs:
+            # The program's own generator must not advance.
+            kwargs["generator"] = None
+        if name == "native_dropout":
+            return func(args[0], 0.0, True)
+        if name in ("bernoulli", "bernoulli_") and "out" not in kwargs:
+            return _keep_all(*args, is_in_place=name.endswith("_"))
+        if name.removesuffix("_like").rstrip("_") in _FILLS and "out" not in kwargs:
+            return self._fill(func, args, kwargs)
+        return func(*args, **kwargs)
+
+    def _fill(self, func: Any, args: list[Any], kwargs: dict[str, Any]) -> Tensor:
+        """Call a random operator for one element, and repeat the result."""
+        self._num_draws += 1
+        if self._num_draws > _MAX_DRAWS:
+            raise RuntimeError(f"one batch draws more than {_MAX_DRAWS} random tensors")
+        name, argument_names = _describe(func)
+        first = args[0]
+        if "size" in argument_names:
+            position = argument_names.index("size")
+            shape, args[position] = args[position], []
+        elif name == "normal":
+            deviation = args[1] if len(args) > 1 else 1.0
+            return first + deviation * torch.randn(()).item()
+        else:
+            shape, args[0] = first.shape, first.new_empty(())
+            kwargs.pop("memory_format", None)
+        value = func(*args, **kwargs)
+        if name in ("rand", "rand_like"):
+            value = self._level * (1 - _INTERVAL) + value * _INTERVAL
+        return first.fill_(value) if name.endswith("_") else value.expand(shape).clone()
+
+
+@cache
+def _describe(func: Any) -> tuple[str, list[str]]:
+    """Return the name of an operator, and those of its arguments."""
+    return func._schema.name.removeprefix("aten::"), [argument.name for argument in func._schema.arguments]
+
+
+def _keep_all(tensor: Tensor, probability: Tensor | float | None = None, *, is_in_place: bool) -> Tensor:
+    """Return the Bernoulli sample that has a 1 wherever that is possible."""
+    if probability is None:
+        probability = 0.5 if is_in_place else tensor
+    output = tensor if is_in_place else torch.empty_like(tensor)
+    return output.copy_(torch.as_tensor(probability) > 0)

@@ -1,0 +1,87 @@
+"""Decides whether a trainer's batches may be split into micro-batches, from the measured effect of splitting them."""
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any
+
+import torch
+
+from muster._adapter.split_effect import Backward, SplitEffect
+from muster._host.launcher import is_on_rank
+
+_MEASURE_VARIABLE = "MUSTER_MEASURE_SPLIT"
+
+
+class SplitMode(Enum):
+    """How a run with more shards than batches computes a batch. Checkpoints store the values."""
+
+    # In micro-batches, with the weights that the adapter derives from the loss.
+    WEIGHTED = "weighted"
+    # In micro-batches, weighted by their numbers of samples.
+    BY_SAMPLES = "by samples"
+    # In one piece. The other shards are empty.
+    WHOLE = "whole"
+
+
+@dataclass(frozen=True)
+class Splitting:
+    """An adapter's description of how it would split batches."""
+
+    batches_per_step: int
+    # The number of micro-batches per batch.
+    num_parts: int
+    # The `shards` argument of the trainer.
+    shards: int | None
+    backward: Backward
+    # The objects whose attributes `backward` or the collator may change.
+    owners: Sequence[Any]
+    # Encloses the reading of the measured batches.
+    reading: Callable[[], AbstractContextManager[None]]
+    # How to give N ranks a whole batch each.
+    scaling_advice: str
+    # Another way to correct a split loss, as a sentence.
+    loss_advice: str = ""
+
+    @property
+    def has_default_shards(self) -> bool:
+        """Whether neither the program, the command line nor a job file has set the number of shards."""
+        return self.shards is None and (not is_on_rank() or "MUSTER_DEFAULT_SHARDS" in os.environ)
+
+
+def choose_mode(splitting: Splitting, measure: Callable[[], SplitEffect], is_new: bool) -> tuple[SplitMode, str | None]:
+    """Return the mode and a warning. A run that is not new has already split its batches, and continues to."""
+    if os.environ.get(_MEASURE_VARIABLE) == "0":
+        return SplitMode.WEIGHTED, None
+    action = f"splitting a batch into {splitting.num_parts} micro-batches"
+    try:
+        effect = measure()
+    except (MemoryError, torch.cuda.OutOfMemoryError):
+        return SplitMode.WEIGHTED, (
+            f"the effect of {action} is unknown, because a whole batch does not fit in memory; check with a smaller"
+            f" batch that the loss is a mean over samples, and set {_MEASURE_VARIABLE}=0"
+        )
+    except Exception as error:
+        # If the whole batch fails too, the first step reports that with its traceback.
+        first_line = str(error).partition("\n")[0]
+        finding = f"{action} could not be verified ({type(error).__name__}: {first_line})"
+    else:
+        if effect.weighted.severity <= 1:
+            return SplitMode.WEIGHTED, None
+        if is_new and effect.by_samples.severity <= 1:
+            return SplitMode.BY_SAMPLES, None
+        causes = "as with in-batch negatives, batch normalization or uneven weights"
+        if effect.is_random:
+            causes = "perhaps only through the random numbers that it draws from NumPy or random"
+        finding = f"{action} {effect.weighted}, {causes}"
+    if is_new and splitting.has_default_shards:
+        return SplitMode.WHOLE, (
+            f"{finding}. Batches therefore stay whole: one rank computes each, and any others stand by."
+            f" {splitting.scaling_advice}; to split batches anyway, set shards.{splitting.loss_advice}"
+        )
+    return SplitMode.WEIGHTED, (
+        f"{finding}. Results may therefore differ from the stock trainer's; to keep batches whole, start over with"
+        f" shards={splitting.batches_per_step} or --shards {splitting.batches_per_step}.{splitting.loss_advice}"
+    )

@@ -1,0 +1,123 @@
+"""Keeps a job from being continued, or reported as done, by a program that trains something else.
+
+The ranks send their experiments with the results of the first step. They save that of the first shard, so that their
+states stay equal even if their records differ in rounding.
+"""
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from muster._checks.warnings import Warnings
+from muster._data.phases import PhaseSchedule
+from muster._serialize import dumps, loads
+from muster._state.experiment import CONTENTS, Experiment, describe, differing, sample_fingerprints
+from muster._state.fingerprints import fingerprint
+from muster._state.state import State
+
+_FORCE_VARIABLE = "MUSTER_FORCE_RESUME"
+
+_NEW_JOB_ADVICE = "give each experiment its own --name, or discard the saved run with --fresh"
+
+
+class Identity:
+    """Compares this program's experiment with the saved one, and with those of the other ranks."""
+
+    def __init__(
+        self, state: State, schedule: PhaseSchedule, warnings: Warnings, seed: int, settings: Mapping[str, Any]
+    ) -> None:
+        self._state, self._warnings, self._source = state, warnings, schedule.phases[0].source
+        self._own = describe(state, self._source, seed, schedule.total_steps, settings)
+        self._is_forced = os.environ.get(_FORCE_VARIABLE) == "1"
+        # Whether the saved state may come from another command.
+        self._may_be_resumed = os.environ.get("MUSTER_HAS_CHECKPOINT") != "0"
+        self._changes: list[str] = []
+        # Whether the next step must save this program's experiment.
+        self._is_pending = True
+        self._has_reread = False
+
+    def check_restart(self, step: int) -> None:
+        """Check the state that a killed program has left in its rank's memory."""
+        self._may_be_resumed = False
+        self.check_loaded(step)
+
+    def before_load(self) -> None:
+        """Read the start of a stream, before the loaded state can change its attributes."""
+        if self._may_be_resumed:
+            self._add_first_samples()
+
+    def check_loaded(self, step: int) -> None:
+        """Raise an error if the state that was just loaded belongs to another experiment."""
+        saved, own = self._saved(), self._own
+        if saved is None:
+            self._is_pending = True
+            return
+        conflict = saved.conflict(own)
+        if self._may_be_resumed:
+            conflict = conflict or saved.seed_conflict(own)
+            self._changes = saved.changes(own)
+        if conflict and not self._is_forced:
+            raise SystemExit(
+                f"this job is at step {step} of another experiment: the saved run and this program have {conflict};"
+                f" {_NEW_JOB_ADVICE}. To continue it anyway, set {_FORCE_VARIABLE}=1"
+            )
+        self._is_pending = bool(conflict or saved.changes(own)) or saved.total_steps != own.total_steps
+
+    def check_finished(self, step: int) -> None:
+        """Raise an error if a changed program would get the saved run's model without making a step."""
+        saved, total_steps = self._saved(), self._own.total_steps
+        changes = [*self._state.notices, *self._changes]
+        if saved and step > total_steps:
+            changes.append(f"the number of steps changed to {total_steps}")
+        if not changes:
+            return
+        problem = f"the run had already ended at step {step}, but {changes[0].partition(', which applies')[0]}"
+        # Lowering the number of epochs is a way to end an interrupted run.
+        is_cut_short = saved is not None and total_steps <= step < saved.total_steps
+        if self._is_forced or is_cut_short or not self._state.has_initial_settings:
+            self._warnings.warn("settings", f"{problem}; raise epochs to continue it, or start over with --fresh")
+            return
+        raise SystemExit(
+            f"{problem}, so its model belongs to another experiment; {_NEW_JOB_ADVICE}. To extend the run, raise its"
+            f" number of epochs; to use its model as it is, set {_FORCE_VARIABLE}=1"
+        )
+
+    def announcement(self, step: int, shard: int) -> bytes:
+        """Return the value to send with a shard's results. It is empty once the experiment is saved."""
+        if not self._is_pending:
+            return b""
+        if not self._has_reread:
+            self._has_reread = True
+            # Samples that the loop writes, or that have noise from the operating system, identify nothing.
+            if differing(self._own.samples, sample_fingerprints(self._source)):
+                inputs = {name: value for name, value in self._own.inputs.items() if name != CONTENTS}
+                self._own = replace(self._own, samples={}, inputs=inputs)
+        if step == shard == 0:
+            self._add_first_samples()
+        return dumps(vars(self._own))
+
+    def receive(self, announcements: Sequence[bytes], step: int) -> None:
+        """Save the announced experiment, if there is one. Raises an error if the ranks have different ones."""
+        announced = list(dict.fromkeys(filter(None, announcements)))
+        if not announced:
+            return
+        first, *others = (Experiment(**loads(data)) for data in announced)
+        for other in (*others, self._own):
+            if conflict := first.conflict(other):
+                raise SystemExit(
+                    f"the ranks have {conflict}; load the same files on every rank, and call torch.manual_seed(0)"
+                    " before creating the model and the data"
+                )
+        for change in self._changes:
+            self._warnings.warn(change, f"resuming at step {step}, although {change}; use --fresh to start over")
+        self._state.experiment, self._changes = announced[0], []
+        self._is_pending = self._may_be_resumed = False
+
+    def _add_first_samples(self) -> None:
+        if CONTENTS not in self._own.inputs and (samples := self._source.first_samples()):
+            self._own.inputs[CONTENTS] = fingerprint(samples)
+
+    def _saved(self) -> Experiment | None:
+        """Return the saved experiment. A state from an earlier release has none."""
+        return Experiment(**loads(self._state.experiment)) if self._state.experiment else None
