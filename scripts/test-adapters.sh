@@ -11,7 +11,7 @@ cd "$(dirname "$0")/.."
 
 newest="transformers==5.27.1 accelerate==1.16.0 peft==0.22.0 trl==1.20.0 datasets==5.2.0 lightning==2.6.6"
 oldest="transformers==4.57.6 accelerate==1.10.1 peft==0.17.1 trl==0.24.0 datasets==4.1.1 lightning==2.2.5"
-shared="tensorboard jsonargparse[signatures] schedulefree torch_ema hydra-core"
+shared="tensorboard jsonargparse[signatures] schedulefree torch_ema hydra-core sentence-transformers"
 quick_tests="
     test_tied_weights
     test_transformers.StockTest.test_language_model_matches_with_accumulation_and_unequal_lengths
