@@ -57,6 +57,7 @@ nav:
           - Training loops: guides/pytorch.md
           - Transformers: guides/transformers.md
           - Lightning: guides/lightning.md
+          - Check a program: guides/check.md
           - torchrun scripts: guides/torchrun.md
           - Data pipelines: guides/pytorch-data.md
           - Phases and rounds: guides/pytorch-phases.md
@@ -113,6 +114,7 @@ nav:
           - run.steps: reference/pytorch-data.md
           - Transformers: reference/transformers.md
           - Lightning: reference/lightning.md
+          - Split batches: reference/split-batches.md
           - Saved attributes: reference/attributes.md
           - torchrun: reference/torchrun.md
           - GPUs: reference/gpus.md

@@ -41,8 +41,10 @@ def find_definition(module: ast.Module, name: str) -> ast.ClassDef | ast.Functio
     for node in ast.walk(module):
         if isinstance(node, ast.ClassDef | ast.FunctionDef) and node.name == name:
             return node
-        if isinstance(node, ast.ImportFrom) and node.module and any(alias.name == name for alias in node.names):
-            return find_definition(parse(node.module), name)
+        if isinstance(node, ast.ImportFrom) and node.module:
+            for alias in node.names:
+                if name == (alias.asname or alias.name):
+                    return find_definition(parse(node.module), alias.name)
     raise SystemExit(f"{name} is in __all__, but is neither a class nor a function")
 
 
