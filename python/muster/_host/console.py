@@ -4,7 +4,6 @@ import logging
 import os
 import sys
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 
@@ -29,11 +28,11 @@ def has_progress_bar() -> bool:
     return bool(_progress_bars())
 
 
-def claim_progress_display() -> None:
+def claim_progress_display(shows_validation: bool = False) -> None:
     """Tell ``muster run`` that this program shows its own progress, so that it prints no progress lines."""
     if path := os.environ.get("MUSTER_PROGRESS_FILE"):
-        with suppress(OSError):
-            Path(path).touch()
+        with suppress(OSError), open(path, "a") as file:
+            file.write("validation\n" if shows_validation else "")
 
 
 def _clear_progress_bars() -> None:

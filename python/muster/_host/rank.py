@@ -92,7 +92,8 @@ def _receive_exactly(connection: socket.socket, length: int) -> bytes:
     # A signal can interrupt a long message.
     while len(received) < length:
         if not (part := connection.recv(length - len(received), socket.MSG_WAITALL)):
-            raise SystemExit("lost the connection to the rank that started this program")
+            # The rank has exited. The job's events say why, unless it was a standby that is no longer needed.
+            raise SystemExit(1)
         received += part
     return received
 
