@@ -6,6 +6,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use muster_cluster::ids::JobName;
 use muster_cluster::job::is_url;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::{JobState, v1};
@@ -82,6 +83,14 @@ pub(crate) fn checkpoint_folder(events: &Path) -> Option<PathBuf> {
         .join(recorded.file_name()?);
     let is_in_place = recorded.is_dir() || is_url(&recorded.to_string_lossy());
     Some(if is_in_place { recorded } else { relocated })
+}
+
+/// Returns the number of shards in the newest checkpoint of a job in `runs_dir`, if it has one.
+pub(crate) fn saved_shards(runs_dir: &Path, job: &str) -> Option<u32> {
+    let (_, events) = newest_events(&runs_dir.join(job), job)?;
+    let folder = checkpoint_folder(&events)?;
+    let settings = muster_job::checkpoint_settings(folder.parent()?, &JobName::new(job).ok()?);
+    settings.get("train.logical_shards")?.parse().ok()
 }
 
 /// Returns the most recently modified event file among the coordinators, with its modification

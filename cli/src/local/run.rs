@@ -34,7 +34,8 @@ use crate::render::report::Reporter;
 /// restarting.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The file in the job's directory that a program creates if it displays its own progress.
+/// The file in the job's directory that a program creates if it displays its own progress. It
+/// has the word `validation` if the program displays those metrics too.
 const PROGRESS_FILE: &str = "own-progress";
 
 /// The state of one local run of a job.
@@ -315,8 +316,8 @@ impl Run<'_> {
         if let Some(node) = self.node {
             last_command::record(self.folder, &node.command);
         }
-        if self.folder.join(PROGRESS_FILE).exists() {
-            self.reporter.hide_progress();
+        if let Ok(text) = std::fs::read_to_string(self.folder.join(PROGRESS_FILE)) {
+            self.reporter.hide_progress(text.contains("validation"));
         }
     }
 

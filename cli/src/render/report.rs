@@ -61,6 +61,8 @@ pub(crate) struct EventFormatter {
     last_evaluation_s: Option<f64>,
     /// Whether the job's program displays its own progress.
     has_own_progress: bool,
+    /// Whether that display includes the validation metrics.
+    has_own_validation: bool,
     /// Whether to omit a world that differs from the previous one only by the ranks reported lost.
     omits_survivors: bool,
     /// The history of the current world, and the number of its ranks that have not been lost.
@@ -158,6 +160,9 @@ impl EventFormatter {
                     self.last_evaluated_step = Some(*step);
                 }
                 match (kind, &mut self.last_evaluation_s) {
+                    (EventKind::Evaluated { .. }, _) if self.has_own_validation => {
+                        return Vec::new();
+                    }
                     (EventKind::Evaluated { .. }, Some(last_printed))
                         if event.time >= *last_printed + 1.0 =>
                     {
@@ -208,7 +213,8 @@ impl Reporter {
     }
 
     /// Stops printing progress lines, because the job's program displays its own progress.
-    pub(crate) fn hide_progress(&mut self) {
+    pub(crate) fn hide_progress(&mut self, has_own_validation: bool) {
+        self.formatter.has_own_validation = has_own_validation;
         self.formatter.has_own_progress = true;
     }
 

@@ -141,9 +141,14 @@ impl Report {
             ] {
                 print_lines(texts.iter().map(|text| format!("{label}: {text}")));
             }
+            let is_skipped = |entry: &Entry| matches!(entry.verdict, Verdict::Skipped { .. });
+            let caveat = match self.scenarios.iter().any(is_skipped) {
+                true => ", but some comparisons were skipped",
+                false => "",
+            };
             print_lines([match self.passed {
                 true => format!(
-                    "passed: no problem found in {}",
+                    "passed: no problem found in {}{caveat}",
                     format_count(self.steps, "step")
                 ),
                 false => "failed: the program's results depend on how it is run".to_owned(),

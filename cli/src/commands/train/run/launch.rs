@@ -20,6 +20,7 @@ use crate::local::gpu_pool::{GpuPool, GpusByTask};
 use crate::local::is_in_use;
 use crate::local::local_job::{LocalJob, LocalOptions};
 use crate::local::output::RankFilter;
+use crate::local::past_runs::saved_shards;
 use crate::local::tasks::Rendezvous;
 use crate::local::tasks::nodes::{LocalNode, NodeOptions, run_on_nodes};
 use crate::render::output::eprint_line;
@@ -187,7 +188,8 @@ impl<'a> Launch<'a> {
     /// Runs the job.
     pub(super) async fn run(mut self, rendezvous: Option<&Rendezvous>) -> Outcome {
         if let Some(shards) = self.options.shards {
-            return self.run_with_shards(shards, rendezvous).await;
+            let name = self.name(true)?;
+            return self.run_with_shards(&name, shards, rendezvous).await;
         }
         let name = self.name(false)?;
         let folder = self.options.local.runs_dir(false)?.join(&name);
@@ -221,15 +223,25 @@ impl<'a> Launch<'a> {
         if releases_gpus {
             self.pool = find_gpus(self.options.device, self.request, None).await;
         }
-        let shards = report.num_shards;
+        let name = self.name(true)?;
+        let mut shards = report.num_shards;
+        // The default follows the batch size, which may change when a job resumes.
+        if report.is_default && !self.options.is_fresh {
+            shards = saved_shards(&self.options.local.runs_dir(true)?, &name).unwrap_or(shards);
+        }
         self.has_default_shards = report.is_default;
         eprint_line(&format!(
             "the program trains with muster.Run; starting it again with --shards {shards}"
         ));
-        self.run_with_shards(shards, rendezvous).await
+        self.run_with_shards(&name, shards, rendezvous).await
     }
 
-    async fn run_with_shards(&self, shards: u32, rendezvous: Option<&Rendezvous>) -> Outcome {
+    async fn run_with_shards(
+        &self,
+        name: &str,
+        shards: u32,
+        rendezvous: Option<&Rendezvous>,
+    ) -> Outcome {
         if self
             .node
             .command
@@ -266,7 +278,7 @@ impl<'a> Launch<'a> {
         if !matches!(self.request, NumRanks::Range(..)) {
             ranks.min = 1;
         }
-        let job = self.job(&self.name(true)?, ranks, Some(shards), rendezvous)?;
+        let job = self.job(name, ranks, Some(shards), rendezvous)?;
         job.run().await
     }
 
