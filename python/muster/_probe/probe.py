@@ -83,7 +83,7 @@ class Probe:
     def record_read(self) -> None:
         """Observe that a shard was read."""
         if self._split:
-            self._split.record_read()
+            self._split.record_read(self._schedule.phases[self._schedule.number].source)
 
     @contextmanager
     def micro_batch(self, shard: int, number: int, batch: Any, num_samples: int) -> Iterator[None]:

@@ -14,6 +14,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from muster._data.generators import OwnedGenerators
+from muster._data.sources import IterableSource, LoaderSource, Source
 from muster._probe.values import leaves
 from muster._random import seed
 from muster._state.state import State
@@ -51,9 +53,12 @@ class SplitMeasurement:
                 module.dropout = 0.0
         nn.modules.module.register_module_forward_hook(self._after_forward)
 
-    def record_read(self) -> None:
+    def record_read(self, source: Source) -> None:
         """Record whether the shard that was just read has used random numbers."""
         self._is_data_random |= has_drawn_since_seeding()
+        if isinstance(source, LoaderSource | IterableSource):
+            loader = source._loader if isinstance(source, IterableSource) else source._loader_plan.batches.loader
+            self._is_data_random |= bool(OwnedGenerators(loader.collate_fn).states())
 
     @contextmanager
     def micro_batch(self, batch: Any, num_samples: int) -> Iterator[None]:
