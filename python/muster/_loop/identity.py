@@ -63,6 +63,11 @@ class Identity:
                 f" {_NEW_JOB_ADVICE}. To continue it anyway, set {_FORCE_VARIABLE}=1"
             )
         self._is_pending = bool(conflict or saved.changes(own)) or saved.total_steps != own.total_steps
+        if not conflict:
+            # The first step has shown whether the samples are repeatable. By now, they may depend on the epoch.
+            self._has_reread = True
+            if own.samples and not saved.samples:
+                self._drop_samples()
 
     def check_finished(self, step: int) -> None:
         """Raise an error if a changed program would get the saved run's model without making a step."""
@@ -91,8 +96,7 @@ class Identity:
             self._has_reread = True
             # Samples that the loop writes, or that have noise from the operating system, identify nothing.
             if differing(self._own.samples, sample_fingerprints(self._source)):
-                inputs = {name: value for name, value in self._own.inputs.items() if name != CONTENTS}
-                self._own = replace(self._own, samples={}, inputs=inputs)
+                self._drop_samples()
         if step == shard == 0:
             self._add_first_samples()
         return dumps(vars(self._own))
@@ -113,6 +117,10 @@ class Identity:
             self._warnings.warn(change, f"resuming at step {step}, although {change}; use --fresh to start over")
         self._state.experiment, self._changes = announced[0], []
         self._is_pending = self._may_be_resumed = False
+
+    def _drop_samples(self) -> None:
+        inputs = {name: value for name, value in self._own.inputs.items() if name != CONTENTS}
+        self._own = replace(self._own, samples={}, inputs=inputs)
 
     def _add_first_samples(self) -> None:
         if CONTENTS not in self._own.inputs and (samples := self._source.first_samples()):
