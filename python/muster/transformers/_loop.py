@@ -45,7 +45,7 @@ class Loop:
         if resume and self._args.ignore_data_skip:
             raise ValueError("muster.transformers does not support ignore_data_skip; remove it to resume")
         if self._args.logging_strategy != "no":
-            claim_progress_display()
+            claim_progress_display(shows_validation=True)
         if is_first():
             claim_output_dir(self._args.output_dir)
         trainer.control = trainer.callback_handler.begin(self._args, trainer.state, trainer.control)
