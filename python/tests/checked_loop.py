@@ -12,7 +12,6 @@ from torch.utils.data import DataLoader, default_collate
 
 has = set(sys.argv[1:]).__contains__
 torch.manual_seed(0)
-unseeded = numpy.random.default_rng()
 
 
 class Samples:
@@ -23,7 +22,7 @@ class Samples:
         return len(self.inputs)
 
     def __getitem__(self, index):
-        noise = unseeded.random() if has("unseeded-generator") else numpy.random.random()
+        noise = numpy.random.default_rng().random() if has("unseeded-generator") else numpy.random.random()
         return self.scale * self.inputs[index] + 0.1 * noise, index % 3
 
 
@@ -57,7 +56,7 @@ data = Samples()
 norm = nn.BatchNorm1d(8) if has("batch-norm") else nn.Identity()
 model = nn.Sequential(nn.Linear(6, 8), norm, nn.Tanh(), nn.Dropout(0.3), nn.Linear(8, 3))
 if has("unseeded-weights"):
-    nn.init.constant_(model[0].bias, unseeded.random())
+    nn.init.constant_(model[0].bias, numpy.random.default_rng().random())
 optimizer = torch.optim.Adam(model.parameters(), 0.01)
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.8)
 generator, average = torch.Generator().manual_seed(1), torch.zeros(3)

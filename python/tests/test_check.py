@@ -20,7 +20,7 @@ long_test = unittest.skipUnless(os.environ.get("MUSTER_TEST_CHECK"), "scripts/te
 FAULTS = {
     "unsaved-counter": ("kills", 3, "gradient of 0.weight", "count", "not saved"),
     "in-batch-negatives": ("one_shard", 1, "gradient of", None, "in-batch negatives"),
-    "unseeded-generator": ("repeat", 1, "batch[0] of shard 0", "unseeded", "unseeded"),
+    "unseeded-generator": ("repeat", 1, "batch[0] of shard 0", None, "unseeded"),
     "unseeded-weights": ("repeat", 0, "tensor 0.bias", None, "initial state"),
     "own-generator": ("ranks", 1, "gradient of 0.weight", "generator", "generator"),
     "last-loss": ("ranks", 1, "tensor 0.weight", None, "last loss"),
