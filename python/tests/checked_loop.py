@@ -2,6 +2,7 @@
 
 import sys
 import time
+import weakref
 
 import muster
 import numpy
@@ -61,6 +62,8 @@ optimizer = torch.optim.Adam(model.parameters(), 0.01)
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.8)
 generator, average = torch.Generator().manual_seed(1), torch.zeros(3)
 count, t0 = 0, time.time()
+# Inspecting this variable raises an error.
+dead_proxy = weakref.proxy(Samples())
 
 run = muster.Run(model, optimizer, *([] if has("unsaved-scheduler") else [schedule]), shards=4)
 run.evaluate(data, measure, every=6, batch_size=16)

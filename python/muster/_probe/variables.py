@@ -2,10 +2,10 @@
 
 import sys
 import sysconfig
-import time
 import traceback
 from collections import deque
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cache
 from itertools import islice
 from types import FunctionType, ModuleType
@@ -14,13 +14,13 @@ from typing import Any, NamedTuple
 import numpy
 from torch import Tensor, nn
 
+from muster._checks.clocks import clock_of
 from muster._probe.values import describe
 
 # These limits bound the cost for scripts that hold their whole dataset in variables.
 _MAX_VISITED, _MAX_DEPTH, _MAX_ITEMS, _MAX_ELEMENTS = 5000, 6, 16, 1 << 16
 
 _MODULE_INTERNALS = set(vars(nn.Module())) - {"training"}
-_START_S = time.monotonic()
 
 
 class _Variable(NamedTuple):
@@ -40,13 +40,15 @@ def describe_variables(saved: Iterable[Any]) -> dict[str, str]:
             break
         variable = pending.popleft()
         value = variable.value
-        if id(value) in seen or _is_clock_reading(value):
+        if id(value) in seen or clock_of(value):
             continue
-        if variable.is_own and (text := _describe_briefly(value)) is not None:
-            texts[variable.name] = text
-        if variable.depth < _MAX_DEPTH and (members := list(_members(variable))):
-            seen.add(id(value))
-            pending += members
+        # Proxies and extension types may raise any error when they are inspected.
+        with suppress(Exception):
+            if variable.is_own and (text := _describe_briefly(value)) is not None:
+                texts[variable.name] = text
+            if variable.depth < _MAX_DEPTH and (members := list(_members(variable))):
+                seen.add(id(value))
+                pending += members
     return texts
 
 
@@ -72,7 +74,7 @@ def _members(variable: _Variable) -> Iterator[_Variable]:
     is_script = _is_script(module)
     if module.startswith(("muster._", "logging", "tqdm")) or (is_definition and not is_script):
         return
-    attributes = dict(vars(value)) if type(value).__dictoffset__ else {}
+    attributes = dict(getattr(value, "__dict__", {}))
     # A library's object that the script has created, such as a scheduler, may have unsaved state too.
     is_created = variable.depth == 0
     if isinstance(value, nn.Module):
@@ -95,13 +97,6 @@ def _describe_briefly(value: Any) -> str | None:
     if isinstance(value, Tensor) and (nn.parameter.is_lazy(value) or value.numel() > _MAX_ELEMENTS):
         return None
     return describe(value)
-
-
-def _is_clock_reading(value: Any) -> bool:
-    if not isinstance(value, float):
-        return False
-    age_s = time.monotonic() - _START_S
-    return any(now - age_s <= value <= now for now in (time.time(), time.monotonic()))
 
 
 @cache
