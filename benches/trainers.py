@@ -104,7 +104,9 @@ def compare(args: argparse.Namespace) -> None:
             results[name].append(json.loads(child.stdout.splitlines()[-1]))
     for name, rounds in results.items():
         for key in rounds[0]:
-            ratio = statistics.median(own[key] / other[key] for own, other in zip(rounds, results["adapter"], strict=True))
+            ratio = statistics.median(
+                own[key] / other[key] for own, other in zip(rounds, results["adapter"], strict=True)
+            )
             print(f"{name:12}{key:18}{statistics.median(each[key] for each in rounds):10.1f}  {ratio:.2f} x adapter")
 
 

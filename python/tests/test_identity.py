@@ -8,7 +8,7 @@ import muster
 import numpy as np
 import torch
 from launcher import LauncherTest
-from loops import captured_warnings, loading
+from loops import captured_warnings, loading, resuming
 from muster._state.fingerprints import fingerprint, matches
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler, TensorDataset
@@ -145,6 +145,27 @@ class IdentityTest(unittest.TestCase):
             first = train(Rows(transform=before), stop_at=1)
             self.assertEqual(rerun(first, data=Rows(transform=after)).warnings, [])
 
+    def test_finished_curriculum_is_refused_with_other_samples(self):
+        class Curriculum(Rows):
+            def set_epoch(self, epoch):
+                self.transform = lambda row: row * (2 + epoch)
+
+        first = train(DataLoader(Curriculum(), 4))
+        self.assertEqual(rerun(first, data=DataLoader(Curriculum(), 4)).warnings, [])
+        with self.assertRaisesRegex(SystemExit, "some training samples changed"):
+            rerun(first, data=DataLoader(Curriculum(ROWS + 1), 4))
+
+    def test_data_that_changed_before_a_kill_is_reported_but_ends_no_job(self):
+        with resuming(train(stop_at=1), 2):
+            restarted = train(Rows(ROWS + 1))
+        self.assertEqual(restarted.step, 2)
+        self.assertIn("this process and the start of its run have different training data", restarted.warnings[0])
+
+    def test_rows_that_reading_changes_in_place_are_changed_only_by_training(self):
+        for rows in (torch.zeros(8, 4), [torch.zeros(4) for _ in range(8)]):
+            train(Subset(Rows(rows, transform=lambda row: row.add_(1)), range(8)))
+            self.assertEqual([row.tolist() for row in rows], [[1] * 4] * 8)
+
     def test_loader_with_workers_is_never_read_in_the_training_process(self):
         reads = []
         train(DataLoader(Rows(transform=lambda row: reads.append(row) or row), 4, num_workers=1))
@@ -165,11 +186,12 @@ class FingerprintTest(unittest.TestCase):
         ):
             self.assertTrue(matches(fingerprint(left), fingerprint(left)))
             self.assertFalse(matches(fingerprint(left), fingerprint(right)), right)
+        self.assertEqual(fingerprint((image, "a.png")), fingerprint((image, "b.png")))
         self.assertEqual(fingerprint("/data/a.png"), fingerprint("/mnt/a.png"))
 
     def test_stored_fingerprint_still_matches(self):
         value = {"image": torch.arange(300_000.0).sqrt(), "label": 3, "text": "a", "ids": torch.arange(4)}
-        self.assertTrue(matches(fingerprint(value), (2253467331, 29343.668, 150751.974)))
+        self.assertTrue(matches(fingerprint(value), (2375444375, 29343.668, 150751.974)))
 
 
 PROGRAM = """
@@ -204,6 +226,7 @@ class RanksTest(LauncherTest):
             code, output = self.run_program(folder, **variables)
             self.assertEqual((code, result in output), (1, False), output)
             self.assertIn("another experiment", output)
+            self.assertNotIn("not a valid Muster checkpoint", output)
         code, output = self.run_program(folder)
         self.assertEqual((code, result in output), (0, True), output)
 

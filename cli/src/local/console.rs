@@ -1,6 +1,8 @@
 //! Prepares the lines of a rank's log for display. The log has the program's output, snapshots of
 //! its progress bars, and the records of the rank's own logger.
 
+use muster_program::failure::RESTART_LOG_TARGET;
+
 use crate::render::output::{print_transient, print_verbatim};
 
 /// The sequence with which tqdm returns from a nested bar. Among other lines, it would make the
@@ -59,8 +61,10 @@ impl Console {
         }
         match rank_record(&text).filter(|_| !self.is_verbose) {
             // The job's events report the same changes.
-            Some(("INFO", _)) => Line::Hidden,
-            Some(("WARN", message)) => Line::Text(format!("warning: {message}")),
+            Some(("INFO", ..)) => Line::Hidden,
+            // Like the event for a lost rank, this asks nothing of the user.
+            Some((_, RESTART_LOG_TARGET, message)) => Line::Text(message.to_owned()),
+            Some(("WARN", _, message)) => Line::Text(format!("warning: {message}")),
             _ => Line::Text(text),
         }
     }
@@ -77,12 +81,12 @@ fn is_progress_bar(text: &str) -> bool {
     })
 }
 
-/// Returns the level and message of a line in the format of [`crate::logging`].
-fn rank_record(text: &str) -> Option<(&str, &str)> {
+/// Returns the level, target and message of a line in the format of [`crate::logging`].
+fn rank_record(text: &str) -> Option<(&str, &str, &str)> {
     let (header, message) = text.split_once(": ")?;
     match header.split_whitespace().collect::<Vec<_>>()[..] {
         [time, level, target] if time.ends_with('Z') && target.starts_with("muster_") => {
-            Some((level, message))
+            Some((level, target, message))
         }
         _ => None,
     }
@@ -113,6 +117,7 @@ mod tests {
                 "12:00Z  WARN muster_rank::code: a: b",
                 text("warning: a: b"),
             ),
+            ("12:00Z  WARN muster_program::restart: a", text("a")),
             ("12:00Z  INFO train: done", text("12:00Z  INFO train: done")),
         ] {
             assert_eq!(console.classify(line), expected, "{line:?}");

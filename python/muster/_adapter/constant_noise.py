@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 # The operators that fill a tensor from one distribution.
-_FILLS = {"rand", "randn", "randint", "uniform", "normal", "random", "exponential"}
+_FILLS = {"rand", "randn", "randint", "uniform", "normal", "random", "exponential", "bernoulli"}
 # The arguments with which fused attention and RNN kernels take their dropout probability.
 _DROPOUT_ARGUMENTS = ("dropout_p", "dropout")
 # The length of the interval from which `torch.rand` draws.
@@ -24,16 +24,22 @@ _MAX_DRAWS = 20_000
 class ConstantNoise(TorchDispatchMode):
     """Turns off dropout, and fills every other random tensor with a single random number.
 
+    The exception is a mask with a row per sample, as in masked language modeling. It sets how many labels each sample
+    has, so each row is drawn from a seed of its own.
+
     Args:
+        rows: The positions of the samples in their whole batch.
         level: A number from 0 to 1, near which ``torch.rand`` draws. Different levels take both branches of a test
             such as ``torch.rand(...) < 0.15``.
     """
 
     supports_higher_order_operators = True
 
-    def __init__(self, level: float) -> None:
+    def __init__(self, rows: range, level: float) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._level, self._num_draws = level, 0
+        self._rows, self._level, self._num_draws = rows, level, 0
+        # Whether an operator has drawn random numbers that depend on the batch.
+        self.is_random = False
         # The dtypes of all results, which tell how large rounding errors can be.
         self.dtypes: set[torch.dtype] = set()
 
@@ -50,16 +56,34 @@ class ConstantNoise(TorchDispatchMode):
         for position, argument in enumerate(argument_names[: len(args)]):
             if argument in _DROPOUT_ARGUMENTS:
                 args[position] = 0.0
-        if "generator" in kwargs:
-            # The program's own generator must not advance.
-            kwargs["generator"] = None
         if name == "native_dropout":
             return func(args[0], 0.0, True)
-        if name in ("bernoulli", "bernoulli_") and "out" not in kwargs:
+        is_supported = name.removesuffix("_like").rstrip("_") in _FILLS and "out" not in kwargs
+        if not is_supported:
+            self.is_random |= "generator" in argument_names
+            return func(*args, **kwargs)
+        sizes = (args[position] for position, argument in enumerate(argument_names) if argument == "size")
+        shape = tuple(next(sizes, getattr(args[0], "shape", ())))
+        has_rows = shape[:1] == (len(self._rows),)
+        if kwargs.get("generator") is not None:
+            if not has_rows:
+                # This is probably a constant, such as a random projection, which the program may cache.
+                return func(*args, **kwargs)
+            kwargs["generator"] = None
+        if has_rows and len(shape) == 2 and name in ("rand", "rand_like", "bernoulli"):
+            return self._draw_rows(func, args, kwargs, num_columns=shape[1])
+        if name.startswith("bernoulli"):
             return _keep_all(*args, is_in_place=name.endswith("_"))
-        if name.removesuffix("_like").rstrip("_") in _FILLS and "out" not in kwargs:
-            return self._fill(func, args, kwargs)
-        return func(*args, **kwargs)
+        return self._fill(func, args, kwargs)
+
+    def _draw_rows(self, func: Any, args: list[Any], kwargs: dict[str, Any], num_columns: int) -> Tensor:
+        """Return a uniform or Bernoulli sample whose rows do not depend on the other samples, or on padding."""
+        seed = int(torch.randint(1 << 30, (), device="cpu"))
+        generators = (torch.Generator().manual_seed(seed + row) for row in self._rows)
+        values = torch.stack([torch.rand(num_columns, generator=each, device="cpu") for each in generators])
+        if _describe(func)[0] == "bernoulli":
+            return (values.to(args[0].device) < args[-1]).to(args[0].dtype)
+        return self._fill(func, args, kwargs).copy_(values)
 
     def _fill(self, func: Any, args: list[Any], kwargs: dict[str, Any]) -> Tensor:
         """Call a random operator for one element, and repeat the result."""

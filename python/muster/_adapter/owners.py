@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, is_dataclass
 from enum import Enum
-from functools import cache, partial
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,6 +15,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
+
+from muster._host.libraries import is_installed
 
 SCALARS = (type(None), bool, int, float, str, bytes)
 CONTAINERS = (list, tuple, dict, deque, set)
@@ -127,14 +129,6 @@ def local_keys(value: Any) -> set[str]:
         declared = getattr(holder, "__dict__", {}).get(LOCAL_DECLARATION, ())
         keys.update([declared] if isinstance(declared, str) else declared)
     return keys
-
-
-@cache
-def is_installed(module: str) -> bool:
-    """Return whether a module belongs to Python, Muster or an installed package, rather than to the user's program."""
-    package = module.partition(".")[0]
-    path = getattr(sys.modules.get(package), "__file__", None) or ""
-    return package == "muster" or package in sys.stdlib_module_names or "-packages/" in path
 
 
 def _is_code(value: Any) -> bool:

@@ -8,9 +8,10 @@ import numpy as np
 from torch import Tensor, nn
 
 from muster._adapter.changes import GENERATORS, ValueSampler
-from muster._adapter.owners import LOCAL_DECLARATION, Attribute, Owner, is_installed, members
+from muster._adapter.owners import LOCAL_DECLARATION, Attribute, Owner, members
 from muster._adapter.store import Entry, Store
 from muster._checks.clocks import clock_of
+from muster._host.libraries import is_installed
 
 # Each problem is followed by the remedy for an attribute that training depends on.
 DIFFERS = (

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from muster._data.generator_search import is_library
 from muster._data.generators import OwnedGenerators
+from muster._host.libraries import is_installed
 
 # Longer containers usually hold data. The first limit applies to saving them, and the second to searching their items.
 _MAX_SAVED_ITEMS, _MAX_SEARCHED_ITEMS = 100_000, 256
@@ -69,7 +69,7 @@ class Rollback:
                 return []
             self._containers.append((value, contents := _contents(value)))
             return contents if len(value) <= _MAX_SEARCHED_ITEMS else []
-        is_own = isinstance(value, SimpleNamespace) or not is_library(type(value).__module__)
+        is_own = isinstance(value, SimpleNamespace) or not is_installed(type(value).__module__)
         return [getattr(value, "__dict__", None)] if is_own else []
 
     def _save_tensor(self, tensor: Tensor) -> None:

@@ -6,6 +6,7 @@ from typing import Any
 
 from muster._adapter.split_effect import NOISE_LEVELS, SplitEffect, SplitMeter
 from muster._adapter.splitting import SplitMode, Splitting, choose_mode
+from muster._checks.monitor import GUESSED_TOPICS
 from muster._host.rank import EVALUATE, Reply, ShardResult
 from muster._loop.evaluation import Evaluator
 from muster._loop.step import Step
@@ -36,7 +37,7 @@ class AdapterRun(Run):
         self._trainer_settings = settings
         self._splitting: Splitting | None = None
         self.warnings = self._warnings
-        self.warnings.advice = advice
+        self.warnings.advice = dict(advice)
 
     @property
     def has_diverged(self) -> bool:
@@ -92,6 +93,8 @@ class AdapterRun(Run):
 
     def prepare_inner_loop(self, splitting: Splitting) -> None:
         """Apply the :attr:`split_mode`, which the first step measures. Call this right before each inner loop."""
+        if self._splitting is None:
+            self.warnings.advice.update(dict.fromkeys(("weights", *GUESSED_TOPICS), splitting.whole_batch_advice))
         self._splitting = splitting
         self._apply_split_mode()
 
@@ -113,7 +116,8 @@ class AdapterRun(Run):
                 self.warnings.warn("split", warning)
         is_whole = self.split_mode is SplitMode.WHOLE
         source.num_shards = min(step.num_shards, splitting.batches_per_step) if is_whole else step.num_shards
-        step._monitor.defer_to_adapter(is_batch_split=source.num_shards > 1)
+        analyzes_loss = splitting.num_parts > 1 and not is_whole and "split" not in self.warnings.topics
+        step._monitor.defer_to_adapter(is_batch_split=source.num_shards > 1, analyzes_loss=analyzes_loss)
 
     def _measure_split(self, splitting: Splitting) -> SplitEffect:
         self._current_step._monitor.unwatch()

@@ -58,7 +58,7 @@ class SplitEffect:
     # With the weights that `Backward` returns, and with each micro-batch weighted by its number of samples.
     weighted: Difference
     by_samples: Difference
-    # Whether the loss draws from `random` or NumPy, which may account for a difference.
+    # Whether the loss draws random numbers that `ConstantNoise` cannot replace, which may account for a difference.
     is_random: bool
 
 
@@ -104,7 +104,7 @@ class SplitMeter:
         seed_for(NOISE_LEVELS.index(level))
         before = _other_random_states()
         try:
-            with _without_compilation(), ConstantNoise(level) as noise:
+            with _without_compilation(), ConstantNoise(rows, level) as noise:
                 loss, weight = self._backward(batch.collate(rows), len(rows))
             sketches = [sketch(torch.zeros(1) if each.grad is None else each.grad) for each in self._parameters]
         finally:
@@ -112,7 +112,7 @@ class SplitMeter:
                 parameter.grad = None
             self._rollback.restore()
         self._dtypes |= noise.dtypes
-        self._is_random |= before != _other_random_states()
+        self._is_random |= noise.is_random or before != _other_random_states()
         return _Pass(torch.tensor(loss, dtype=torch.float64, device="cpu"), torch.cat(sketches), weight, len(rows))
 
     def _compare(self, whole: _Pass, parts: Sequence[_Pass], weight_of: Callable[[_Pass], float]) -> Difference:

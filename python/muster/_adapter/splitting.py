@@ -50,6 +50,12 @@ class Splitting:
         """Whether neither the program, the command line nor a job file has set the number of shards."""
         return self.shards is None and (not is_on_rank() or "MUSTER_DEFAULT_SHARDS" in os.environ)
 
+    @property
+    def whole_batch_advice(self) -> str:
+        """The end of a warning about batches that are split."""
+        count = self.batches_per_step
+        return f"to keep batches whole, start over with shards={count} or --shards {count}.{self.loss_advice}"
+
 
 def choose_mode(splitting: Splitting, measure: Callable[[], SplitEffect], is_new: bool) -> tuple[SplitMode, str | None]:
     """Return the mode and a warning. A run that is not new has already split its batches, and continues to."""
@@ -72,16 +78,13 @@ def choose_mode(splitting: Splitting, measure: Callable[[], SplitEffect], is_new
             return SplitMode.WEIGHTED, None
         if is_new and effect.by_samples.severity <= 1:
             return SplitMode.BY_SAMPLES, None
-        causes = "as with in-batch negatives, batch normalization or uneven weights"
+        causes = "as with in-batch negatives, batch normalization, uneven weights or a dependence on padding"
         if effect.is_random:
-            causes = "perhaps only through the random numbers that it draws from NumPy or random"
+            causes = "perhaps only through random numbers, such as those of NumPy or torch.multinomial"
         finding = f"{action} {effect.weighted}, {causes}"
     if is_new and splitting.has_default_shards:
         return SplitMode.WHOLE, (
             f"{finding}. Batches therefore stay whole: one rank computes each, and any others stand by."
             f" {splitting.scaling_advice}; to split batches anyway, set shards.{splitting.loss_advice}"
         )
-    return SplitMode.WEIGHTED, (
-        f"{finding}. Results may therefore differ from the stock trainer's; to keep batches whole, start over with"
-        f" shards={splitting.batches_per_step} or --shards {splitting.batches_per_step}.{splitting.loss_advice}"
-    )
+    return SplitMode.WEIGHTED, f"{finding}. Results may differ from the stock trainer's; {splitting.whole_batch_advice}"

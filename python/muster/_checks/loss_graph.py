@@ -42,6 +42,8 @@ class LossAnalysis:
     nonlinear: str = ""
     # The name of an operation that combines different samples.
     mixing: str = ""
+    # Whether a term is multiplied by 0, as at the start of a warm-up.
+    has_inactive_term: bool = False
 
     def add(self, root: Node, search_whole_graph: bool) -> None:
         """Analyze a loss.
@@ -58,7 +60,9 @@ class LossAnalysis:
             seen.add(node)
             kind, inputs = _kind(node), _inputs(node)
             if kind == "Mul" and len(inputs) == 1:
-                factors = (*factors, _scalar(node, "other") or _scalar(node, "self") or 1.0)
+                other, own = _scalar(node, "other"), _scalar(node, "self")
+                self.has_inactive_term |= 0 in (other, own)
+                factors = (*factors, other or own or 1.0)
             elif kind == "Div" and len(inputs) == 1 and node.next_functions[0][0] is not None:
                 if (divisor := _scalar(node, "other")) is None:
                     continue

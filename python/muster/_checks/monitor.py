@@ -20,6 +20,9 @@ from muster._state.state import State
 # The number of steps between the checks that visit the whole autograd graph or all parameters.
 _FULL_CHECK_INTERVAL = 64
 
+# The topics of the warnings that rest on patterns in the autograd graph.
+GUESSED_TOPICS = ("sum", "nonlinear", "mixing")
+
 # The vectors of spectral normalization, which depend only on the weights.
 _POWER_ITERATION = re.compile(r"(^|_)[uv]$")
 
@@ -48,7 +51,7 @@ class LoopMonitor:
         self._state, self._warnings = state, warnings
         self._batch_size = self._num_samples = 1
         self._is_batch_split = num_shards > 1
-        self._analyzes_loss = True
+        self._analyzes_loss, self._is_loss_measured, self._is_first_step = True, False, True
         self._modules = state.submodules
         self._batch_norms = [(name, module) for name, module in self._modules if isinstance(module, _BatchNorm)]
         self._attributes = [
@@ -74,10 +77,13 @@ class LoopMonitor:
         self._is_first_shard = True
         self._backward: Any = None
 
-    def defer_to_adapter(self, is_batch_split: bool) -> None:
-        """Stop checking the loss and the attributes: an adapter measures the former, and saves the latter."""
-        self._analyzes_loss, self._is_batch_split = False, is_batch_split
-        self._batch_norms, self._attributes = [], []
+    def defer_to_adapter(self, is_batch_split: bool, analyzes_loss: bool) -> None:
+        """Stop checking attributes, which an adapter saves, and the parts of the loss that it has measured.
+
+        With ``analyzes_loss``, uneven denominators in later batches and terms that start later are still reported.
+        """
+        self._analyzes_loss, self._is_batch_split = analyzes_loss, is_batch_split
+        self._batch_norms, self._attributes, self._is_loss_measured = [], [], True
 
     def watch(self) -> None:
         """Start observing calls of ``backward()``. PyTorch has no hook that receives the loss."""
@@ -151,6 +157,9 @@ class LoopMonitor:
                 f"the loss seems to combine different samples ({loss.mixing}), as in-batch negatives do, but sees only"
                 f" {subset}, so results depend on the number of shards; use fewer shards"
             )
+        if self._is_loss_measured and self._is_first_step and not loss.has_inactive_term:
+            # The measurement has refuted these guesses.
+            self._warnings.topics.update(findings.keys() & GUESSED_TOPICS)
         results.warnings = {topic: text for topic, text in findings.items() if topic not in self._warnings.topics}
 
     def receive(self, results: Sequence[Results]) -> None:
@@ -184,6 +193,7 @@ class LoopMonitor:
     def end_step(self) -> None:
         """Warn about schedulers that have stepped, but were not passed to ``Run``."""
         self._num_steps += 1
+        self._is_first_step = False
         self._gradients = []
         self._is_first_shard = True
         if self._schedulers is None:

@@ -1,9 +1,7 @@
 """Finds the random generators that an object, such as a dataset, can draw from."""
 
 import dis
-import os
 import random
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache, partial
@@ -14,6 +12,8 @@ from typing import Any
 
 import numpy as np
 import torch
+
+from muster._host.libraries import is_installed
 
 _GENERATORS = (random.Random, np.random.RandomState, np.random.Generator, torch.Generator)
 DATA_TYPES = frozenset({type(None), bool, int, float, str, bytes, np.ndarray, torch.Tensor})
@@ -56,7 +56,7 @@ class GeneratorSearch:
             yield from ((name, getattr(value, name, None)) for name in names)
         elif issubclass(kind, type):
             for base in value.__mro__:
-                if not is_library(base.__module__):
+                if not is_installed(base.__module__):
                     yield from ((f"{base.__name__}.{name}", item) for name, item in list(vars(base).items()))
         else:
             yield from self._items(value)
@@ -96,7 +96,7 @@ def _variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
         # A cell is empty until its variable is assigned.
         with suppress(ValueError):
             yield name, cell.cell_contents
-    if not is_library(function.__globals__.get("__name__", "")):
+    if not is_installed(function.__globals__.get("__name__", "")):
         yield from ((name, function.__globals__.get(name)) for name in _global_names(function.__code__))
 
 
@@ -105,12 +105,3 @@ def _global_names(code: CodeType) -> list[str]:
     names = [each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_GLOBAL"]
     nested = (constant for constant in code.co_consts if isinstance(constant, CodeType))
     return names + [name for inner in nested for name in _global_names(inner)]
-
-
-@cache
-def is_library(module: str) -> bool:
-    """Return whether a module is installed. Following its global variables would lead through the whole library."""
-    if str(module).partition(".")[0] in {"muster", *sys.builtin_module_names}:
-        return True
-    file = getattr(sys.modules.get(module), "__file__", None) or ""
-    return "-packages/" in file or file.startswith(os.path.dirname(os.__file__))

@@ -8,5 +8,6 @@ Muster rank process that started the program. Under plain ``python``, an in-proc
 - ``numerics``: the fingerprint with which ranks check that they compute alike.
 - ``launcher``: how this process was started, and the relaunch of a loop that was started like a torchrun script.
 - ``console``: keeps Muster's messages and progress apart from the program's progress bars.
+- ``libraries``: which modules are the user's own.
 - ``signals`` and ``local_rank``: changes to the process that ``import muster`` makes under a rank.
 """

@@ -4,16 +4,26 @@ The ranks send their experiments with the results of the first step. They save t
 states stay equal even if their records differ in rounding.
 """
 
+import logging
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
 from muster._serialize import dumps, loads
-from muster._state.experiment import CONTENTS, Experiment, describe, differing, sample_fingerprints
-from muster._state.fingerprints import fingerprint
+from muster._state.experiment import (
+    CONTENTS,
+    INITIAL_WEIGHTS,
+    Experiment,
+    describe,
+    differing,
+    sample_fingerprints,
+    weights_fingerprint,
+)
+from muster._state.fingerprints import fingerprint, matches
 from muster._state.state import State
 
 _FORCE_VARIABLE = "MUSTER_FORCE_RESUME"
@@ -31,7 +41,7 @@ class Identity:
         self._own = describe(state, self._source, seed, schedule.total_steps, settings)
         self._is_forced = os.environ.get(_FORCE_VARIABLE) == "1"
         # Whether the saved state may come from another command.
-        self._may_be_resumed = os.environ.get("MUSTER_HAS_CHECKPOINT") != "0"
+        self._may_be_resumed = os.environ.get("MUSTER_LOADS_CHECKPOINT") != "0"
         self._changes: list[str] = []
         # Whether the next step must save this program's experiment.
         self._is_pending = True
@@ -49,10 +59,12 @@ class Identity:
 
     def check_loaded(self, step: int) -> None:
         """Raise an error if the state that was just loaded belongs to another experiment."""
-        saved, own = self._saved(), self._own
+        saved = self._saved()
         if saved is None:
             self._is_pending = True
             return
+        self._accept_own_files(saved)
+        own = self._own
         conflict = saved.conflict(own)
         if self._may_be_resumed:
             conflict = conflict or saved.seed_conflict(own)
@@ -66,6 +78,7 @@ class Identity:
         if not conflict:
             # The first step has shown whether the samples are repeatable. By now, they may depend on the epoch.
             self._has_reread = True
+            self._own = replace(own, changes_samples=saved.changes_samples)
             if own.samples and not saved.samples:
                 self._drop_samples()
 
@@ -93,10 +106,7 @@ class Identity:
         if not self._is_pending:
             return b""
         if not self._has_reread:
-            self._has_reread = True
-            # Samples that the loop writes, or that have noise from the operating system, identify nothing.
-            if differing(self._own.samples, sample_fingerprints(self._source)):
-                self._drop_samples()
+            self._reread_samples()
         if step == shard == 0:
             self._add_first_samples()
         return dumps(vars(self._own))
@@ -118,13 +128,40 @@ class Identity:
         self._state.experiment, self._changes = announced[0], []
         self._is_pending = self._may_be_resumed = False
 
+    def _accept_own_files(self, saved: Experiment) -> None:
+        """Disregard the differences of a program that has loaded what an earlier process of its run wrote."""
+        own = self._own
+        has_saved_weights = matches(own.inputs[INITIAL_WEIGHTS], weights_fingerprint(self._state))
+        if has_saved_weights or not self._state.has_initial_settings:
+            inputs = {**own.inputs, INITIAL_WEIGHTS: saved.inputs[INITIAL_WEIGHTS]}
+            self._own = replace(own, model_seed=saved.model_seed, inputs=inputs)
+        # A failure must not end a job that rewrites its data, such as its pseudo-labels.
+        if not self._may_be_resumed and not self._is_forced and (conflict := saved.data_conflict(own)):
+            logging.getLogger("muster").warning(
+                "warning: this process and the start of its run have %s; unless the program itself has changed the"
+                " data, stop the job and restore the files on this machine",
+                conflict,
+            )
+            self._own = replace(self._own, indices=saved.indices, samples=saved.samples, inputs=saved.inputs)
+
+    def _reread_samples(self) -> None:
+        """Find out whether the loop has changed the samples, or whether they differ in every read."""
+        self._has_reread = True
+        again = sample_fingerprints(self._source)
+        if differing(self._own.samples, again):
+            self._own = replace(self._own, changes_samples=True)
+            if differing(again, sample_fingerprints(self._source)):
+                self._drop_samples()
+
     def _drop_samples(self) -> None:
         inputs = {name: value for name, value in self._own.inputs.items() if name != CONTENTS}
         self._own = replace(self._own, samples={}, inputs=inputs)
 
     def _add_first_samples(self) -> None:
         if CONTENTS not in self._own.inputs and (samples := self._source.first_samples()):
-            self._own.inputs[CONTENTS] = fingerprint(samples)
+            # Samples can be objects of any class.
+            with suppress(Exception):
+                self._own.inputs[CONTENTS] = fingerprint(samples)
 
     def _saved(self) -> Experiment | None:
         """Return the saved experiment. A state from an earlier release has none."""

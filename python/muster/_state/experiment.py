@@ -45,18 +45,23 @@ class Experiment:
     # The values that an interrupted run may change: small ones by name, and the fingerprints of large ones.
     settings: dict[str, str]
     inputs: dict[str, Fingerprint]
+    # Whether the program changes its samples, as a curriculum or a replay buffer does. They then count as an input.
+    changes_samples: bool = False
 
     def conflict(self, other: "Experiment") -> str | None:
         """Describe a difference that makes ``other`` another experiment, if there is one."""
         if names := differing(self.frozen, other.frozen):
             return f"different frozen weights ({names[0]})"
-        if differing(self.indices, other.indices):
-            return "different training data (another subset of the dataset)"
-        # A single sample may have been corrected.
-        if (count := len(differing(self.samples, other.samples))) > 1:
-            return f"different training data ({count} of {len(self.samples)} compared samples differ)"
         if self.seed != other.seed:
             return f"different seeds ({self.seed} and {other.seed})"
+        return self.data_conflict(other)
+
+    def data_conflict(self, other: "Experiment") -> str | None:
+        """Describe how the training data differs, unless a single sample was corrected."""
+        if differing(self.indices, other.indices):
+            return "different training data (another subset of the dataset)"
+        if not self.changes_samples and (count := len(differing(self.samples, other.samples))) > 1:
+            return f"different training data ({count} of {len(self.samples)} compared samples differ)"
         return None
 
     def seed_conflict(self, other: "Experiment") -> str | None:
@@ -80,12 +85,12 @@ class Experiment:
 
 def describe(state: State, source: Source, seed: int, total_steps: int, settings: Mapping[str, Any]) -> Experiment:
     """Return the experiment of a program that has not loaded a state yet. ``settings`` are those of a trainer."""
-    tensors = [tensor for _, tensor in [*state.parameters, *state.buffers.named] if tensor.is_floating_point()]
-    heads = [tensor.detach().reshape(-1)[:_NUM_INITIAL_ELEMENTS] for tensor in tensors]
-    inputs = {INITIAL_WEIGHTS: fingerprint(heads)}
+    inputs = {INITIAL_WEIGHTS: weights_fingerprint(state)}
     dataset, indices = source.indexed_data()
-    if contents := _contents_in_memory(dataset):
-        inputs[CONTENTS] = fingerprint(contents)
+    # Samples can be objects of any class.
+    with suppress(Exception):
+        if contents := _contents_in_memory(dataset):
+            inputs[CONTENTS] = fingerprint(contents)
     # With `drop_last`, the number of indices depends on the batch size.
     selections = {f"sampler of {len(indices)}": _sorted_integers(indices)}
     for number, part in enumerate(unwrap_all(dataset)):
@@ -101,6 +106,12 @@ def describe(state: State, source: Source, seed: int, total_steps: int, settings
         settings={**_layer_settings(state.submodules), **{name: str(value) for name, value in settings.items()}},
         inputs=inputs,
     )
+
+
+def weights_fingerprint(state: State) -> Fingerprint:
+    """Return the fingerprint of the first elements of each tensor that the state stores."""
+    tensors = [tensor for _, tensor in [*state.parameters, *state.buffers.named] if tensor.is_floating_point()]
+    return fingerprint([tensor.detach().reshape(-1)[:_NUM_INITIAL_ELEMENTS] for tensor in tensors])
 
 
 def sample_fingerprints(source: Source) -> dict[str, Fingerprint]:

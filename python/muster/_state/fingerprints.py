@@ -23,6 +23,8 @@ _CHUNK = _WIDTH * 1024
 _TOLERANCE = 1e-5
 # The depth to which nested samples are read. The limit also breaks reference cycles.
 _MAX_DEPTH = 6
+# A smaller value may be only the label of a text.
+_MIN_ARRAY_BYTES = 16
 
 # A checksum of the exact parts of a value, and a random projection and the rough norm of its floating-point parts.
 Fingerprint = tuple[int, float, float]
@@ -46,15 +48,25 @@ def sketch(tensor: Tensor) -> Tensor:
 
 
 def fingerprint(value: Any) -> Fingerprint:
-    """Return the fingerprint of nested tensors, arrays, images, numbers and strings."""
+    """Return the fingerprint of nested tensors, arrays, images, numbers and strings.
+
+    Strings beside an array are left out: they are usually paths and IDs, which may change while the data does not.
+    """
     checksum, projection, norm = 0, 0.0, 0.0
+    texts, has_array = [], False
     for number, leaf in enumerate(_leaves(value, depth=0)):
-        if isinstance(leaf, Tensor):
+        if isinstance(leaf, str):
+            texts.append(leaf)
+        elif isinstance(leaf, Tensor):
             summary = sketch(leaf).nan_to_num(0.0, 0.0, 0.0)
             projection += float((summary * _random_table().narrow(0, number % _CHUNK, _WIDTH)).sum())
             norm = math.hypot(norm, float(summary.norm()))
+            has_array |= 4 * leaf.numel() >= _MIN_ARRAY_BYTES
         else:
             checksum = zlib.crc32(leaf, checksum)
+            has_array |= len(leaf) >= _MIN_ARRAY_BYTES
+    if not has_array:
+        checksum = zlib.crc32(ascii(texts).encode(), checksum)
     return checksum, projection, norm
 
 
@@ -74,8 +86,8 @@ def _signs(chunk: int, count: int) -> Tensor:
     return _random_table().narrow(0, chunk % _CHUNK, count).sign()
 
 
-def _leaves(value: Any, depth: int) -> Iterator[Tensor | bytes]:
-    """Yield the floating-point parts of a value as tensors, and the exact parts as bytes."""
+def _leaves(value: Any, depth: int) -> Iterator[Tensor | bytes | str]:
+    """Yield the floating-point parts of a value as tensors, its strings, and the other parts as bytes."""
     if isinstance(value, Tensor):
         yield from _tensor_leaves(value.data)
     elif isinstance(value, float):
@@ -83,14 +95,16 @@ def _leaves(value: Any, depth: int) -> Iterator[Tensor | bytes]:
     elif isinstance(value, str | os.PathLike):
         # Data may be moved, or be mounted elsewhere on another machine.
         text = str(value)
-        yield (os.path.basename(text) if os.path.isabs(text) else text).encode(errors="replace")
+        yield os.path.basename(text) if os.path.isabs(text) else text
     elif isinstance(value, int | bytes | range):
         yield repr(value).encode()
     elif isinstance(value, numpy.ndarray | numpy.generic) and value.dtype.kind in "fO":
         is_float = value.dtype.kind == "f"
         yield from _leaves(torch.from_numpy(numpy.array(value, "float32")) if is_float else value.tolist(), depth)
-    elif hasattr(value, "tobytes"):
+    elif hasattr(type(value), "tobytes"):
         yield value.tobytes()
+    elif hasattr(type(value), "__array__"):
+        yield from _leaves(numpy.asarray(value), depth)
     elif isinstance(value, list | tuple) and all(type(item) in (int, float) for item in value):
         is_exact = all(type(item) is int for item in value)
         yield repr(value).encode() if is_exact else torch.tensor(value, device="cpu")
@@ -120,5 +134,6 @@ def _items(value: Any) -> list[Any]:
     if is_dataclass(value):
         return [getattr(value, name, None) for name in value.__dataclass_fields__]
     # Private attributes may hold handles and addresses, which differ between processes.
-    fields = getattr(value, "__dict__", {})
+    fields = {name: getattr(value, name, None) for name in getattr(type(value), "__slots__", ())}
+    fields.update(getattr(value, "__dict__", {}))
     return [item for name, item in fields.items() if not name.startswith("_") or isinstance(item, Mapping)]

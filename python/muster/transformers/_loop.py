@@ -63,6 +63,9 @@ class Loop:
             reserve_bytes=_history.MAX_BYTES,
             unfreeze=setup.unfreeze,
         )
+        if trainer.label_smoother is not None:
+            # Its sum over the vocabulary looks like a term with another denominator.
+            self._run.warnings.topics.add("weights")
         set_run(self._run)
         self._run.on_first(self._become_first)
         if trainer.eval_dataset is not None:

@@ -1,6 +1,7 @@
 """Tests the measurement that decides whether the trainers split their batches."""
 
 import os
+from functools import cache
 from unittest import mock
 
 import lightning as L
@@ -129,6 +130,24 @@ class Cases:
                 torch.testing.assert_close(self.train(loss), expected, atol=0, rtol=0)
                 self.assertEqual(self.warnings, warnings)
                 self.assertEqual(sum(self.sizes), (6 + NUM_STEPS) * BATCH_SIZE)
+
+    def test_random_mask_is_measured_with_its_uneven_counts(self):
+        for draw in (lambda y: torch.rand(y.shape) < 0.7, lambda y: torch.bernoulli(torch.full(y.shape, 0.7)).bool()):
+            self.train(lambda model, h, y, draw=draw: h[draw(y)].square().mean())
+            self.assertIn("stay whole", self.warnings[0])
+            self.train(lambda model, h, y, draw=draw: (h.square() * draw(y)[..., None]).mean())
+            self.assertEqual(self.warnings, [])
+
+    def test_cached_random_constant_keeps_its_values(self):
+        def create_loss():
+            projection = cache(lambda: torch.randn(6, 6, generator=torch.Generator().manual_seed(0)))
+            return lambda model, h, y: (h @ projection()).square().mean()
+
+        torch.testing.assert_close(self.train(create_loss()), self.train(create_loss(), is_stock=True))
+
+    def test_term_that_warms_up_from_zero_is_reported(self):
+        self.train(lambda model, h, y: h.square().mean() + 0.0 * h.square().mean().sqrt())
+        self.assertRegex(self.warnings[0], "not a mean over samples.* shards=1")
 
     def test_rounding_in_bfloat16_is_no_difference(self):
         def autocast(model, h, y):

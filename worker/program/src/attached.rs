@@ -432,6 +432,7 @@ impl ProgramTrainer {
         let step = self.progress.step;
         match self.process.last_signal {
             Some(signal) => tracing::warn!(
+                target: crate::failure::RESTART_LOG_TARGET,
                 "the program was killed by signal {signal}; restarting it at step {step}"
             ),
             None => tracing::warn!("restarting the program at step {step}"),

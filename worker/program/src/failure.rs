@@ -11,6 +11,9 @@ use rustix::process::Signal;
 
 use crate::keeper::ExitReason;
 
+/// The target of the log record about a killed program that its rank restarts.
+pub const RESTART_LOG_TARGET: &str = "muster_program::restart";
+
 /// The maximum number of bytes read from the end of a log.
 const MAX_LOG_TAIL_BYTES: u64 = 256 << 10;
 

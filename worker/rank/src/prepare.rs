@@ -135,8 +135,9 @@ pub(crate) fn build_trainer(
 }
 
 /// Returns the environment variables that tell a program whether it belongs to a new run. They are
-/// needed because Lightning picks its log directory before the program connects.
-fn submission_variables(assignment: &v1::Assignment) -> [(String, String); 2] {
+/// needed because Lightning picks its log directory before the program connects, and because only
+/// a checkpoint can hold the state of another experiment.
+fn submission_variables(assignment: &v1::Assignment) -> [(String, String); 3] {
     let digits = assignment.trace.iter().map(|byte| format!("{byte:02x}"));
     let has_checkpoint = assignment.source.is_some() || assignment.committed_step > 0;
     [
@@ -144,6 +145,10 @@ fn submission_variables(assignment: &v1::Assignment) -> [(String, String); 2] {
         (
             "MUSTER_HAS_CHECKPOINT".to_owned(),
             u8::from(has_checkpoint).to_string(),
+        ),
+        (
+            "MUSTER_LOADS_CHECKPOINT".to_owned(),
+            u8::from(assignment.source.is_some()).to_string(),
         ),
     ]
 }

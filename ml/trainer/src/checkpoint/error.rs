@@ -77,6 +77,12 @@ pub enum CheckpointError {
         /// A description of the problem.
         reason: String,
     },
+    /// The files are intact, but the user's program has not accepted their state.
+    #[error("{reason}")]
+    Rejected {
+        /// The program's error.
+        reason: String,
+    },
     /// The file belongs to a different job, model, optimizer or step.
     #[error(
         "the {file} file does not match the state being restored: {property} is {found}, \

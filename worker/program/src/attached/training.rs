@@ -176,8 +176,7 @@ impl Training for ProgramTrainer {
     fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
         let progress = self.read_checkpoint(files, identity)?;
         let result = self.adopt_state(progress);
-        result.map_err(|error| CheckpointError::Malformed {
-            file: "params".to_owned(),
+        result.map_err(|error| CheckpointError::Rejected {
             reason: error.to_string(),
         })
     }
