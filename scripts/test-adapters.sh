@@ -14,6 +14,8 @@ oldest="transformers==4.57.6 accelerate==1.10.1 peft==0.17.1 trl==0.24.0 dataset
 shared="tensorboard jsonargparse[signatures] schedulefree torch_ema hydra-core sentence-transformers"
 quick_tests="
     test_tied_weights
+    test_splitting
+    test_transformers_attributes.AttributesTest.test_attributes_and_output_dir_survive_restarts
     test_transformers.StockTest.test_language_model_matches_with_accumulation_and_unequal_lengths
     test_transformers.StockTest.test_sft_trainer_matches
     test_transformers_ranks.RanksTest.test_script_is_relaunched_and_only_one_rank_writes

@@ -46,7 +46,7 @@ if [ -d "$tools-mypy" ]; then
     MYPYPATH=python:examples/gallery:tests/kubernetes PYTHONPATH=$tools-mypy python3 -m mypy --config-file python/pyproject.toml \
         --cache-dir "$tools-mypy/cache" --explicit-package-bases --exclude examples/gpt2/ \
         --no-site-packages --ignore-missing-imports --allow-subclassing-any --allow-untyped-decorators \
-        --no-warn-return-any --no-warn-unused-ignores python/muster benches/kill_curve.py benches/buckets.py \
+        --no-warn-return-any --no-warn-unused-ignores python/muster benches/kill_curve.py benches/buckets.py benches/trainers.py \
         worker/program/src/snapshot/sitecustomize.py scripts/test-summary.py examples tests/kubernetes
 else
     skip "mypy is not installed; $install"

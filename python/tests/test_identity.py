@@ -179,6 +179,7 @@ class FingerprintTest(unittest.TestCase):
             ((image, 3), (image, 4)),
             ((image, 0.5), (image, 0.6)),
             (image, image.flip(2)),
+            tuple(torch.sparse_coo_tensor([[row], [0]], [1.0], (1 << 20, 1 << 20)) for row in (0, 1)),
             (image.bfloat16(), image.bfloat16().flip(0)),
             ({"ids": np.array([50_000, 1])}, {"ids": np.array([50_000, 2])}),
             (torch.tensor([torch.nan, 1.0]), torch.tensor([torch.nan, 2.0])),

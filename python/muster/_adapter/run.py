@@ -6,7 +6,7 @@ from typing import Any
 
 from muster._adapter.split_effect import NOISE_LEVELS, SplitEffect, SplitMeter
 from muster._adapter.splitting import SplitMode, Splitting, choose_mode
-from muster._checks.monitor import GUESSED_TOPICS
+from muster._checks.monitor import LOSS_TOPICS
 from muster._host.rank import EVALUATE, Reply, ShardResult
 from muster._loop.evaluation import Evaluator
 from muster._loop.step import Step
@@ -94,7 +94,7 @@ class AdapterRun(Run):
     def prepare_inner_loop(self, splitting: Splitting) -> None:
         """Apply the :attr:`split_mode`, which the first step measures. Call this right before each inner loop."""
         if self._splitting is None:
-            self.warnings.advice.update(dict.fromkeys(("weights", *GUESSED_TOPICS), splitting.whole_batch_advice))
+            self.warnings.advice.update(dict.fromkeys(LOSS_TOPICS, splitting.whole_batch_advice))
         self._splitting = splitting
         self._apply_split_mode()
 

@@ -20,8 +20,8 @@ from muster._state.state import State
 # The number of steps between the checks that visit the whole autograd graph or all parameters.
 _FULL_CHECK_INTERVAL = 64
 
-# The topics of the warnings that rest on patterns in the autograd graph.
-GUESSED_TOPICS = ("sum", "nonlinear", "mixing")
+# The topics of the warnings that come from the autograd graph of a split loss.
+LOSS_TOPICS = ("weights", "sum", "nonlinear", "mixing")
 
 # The vectors of spectral normalization, which depend only on the weights.
 _POWER_ITERATION = re.compile(r"(^|_)[uv]$")
@@ -158,8 +158,8 @@ class LoopMonitor:
                 f" {subset}, so results depend on the number of shards; use fewer shards"
             )
         if self._is_loss_measured and self._is_first_step and not loss.has_inactive_term:
-            # The measurement has refuted these guesses.
-            self._warnings.topics.update(findings.keys() & GUESSED_TOPICS)
+            # The measurement has refuted these guesses. A nonlinear term can hide in the rounding of bfloat16.
+            self._warnings.topics.update(findings.keys() & {"sum", "mixing"})
         results.warnings = {topic: text for topic, text in findings.items() if topic not in self._warnings.topics}
 
     def receive(self, results: Sequence[Results]) -> None:

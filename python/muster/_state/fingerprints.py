@@ -120,7 +120,11 @@ def _tensor_leaves(tensor: Tensor) -> Iterator[Tensor | bytes]:
         # A quantized weight wraps several plain tensors.
         for name in tensor.__tensor_flatten__()[0]:
             yield from _tensor_leaves(getattr(tensor, name))
-    elif tensor.is_floating_point() or tensor.is_complex() or tensor.layout != torch.strided:
+    elif tensor.layout != torch.strided:
+        entries = tensor.to_sparse_coo().coalesce()
+        yield from _tensor_leaves(entries.indices())
+        yield entries.values()
+    elif tensor.is_floating_point() or tensor.is_complex():
         yield tensor
     elif not tensor.is_quantized:
         yield from (chunk.cpu().numpy().tobytes() for chunk in tensor.reshape(-1).split(16 * _CHUNK))

@@ -146,8 +146,8 @@ class Cases:
         torch.testing.assert_close(self.train(create_loss()), self.train(create_loss(), is_stock=True))
 
     def test_term_that_warms_up_from_zero_is_reported(self):
-        self.train(lambda model, h, y: h.square().mean() + 0.0 * h.square().mean().sqrt())
-        self.assertRegex(self.warnings[0], "not a mean over samples.* shards=1")
+        self.train(lambda model, h, y: h.square().mean() + 0.0 * h.square().sum())
+        self.assertRegex(self.warnings[0], "loss is a sum.* shards=1")
 
     def test_rounding_in_bfloat16_is_no_difference(self):
         def autocast(model, h, y):
