@@ -7,7 +7,7 @@
 # everything runs in network, mount and process namespaces of its own, with no route out.
 #
 # Needs root, and on the PATH: etcd, kube-apiserver, kube-controller-manager, kube-scheduler, kubectl, helm,
-# docker-compose, runc, debootstrap, ip, curl, openssl and python3. See docs/testing.md.
+# docker-compose, runc, debootstrap, ip, curl, openssl and python3. See docs/internals/testing.md.
 set -euo pipefail
 tests=$(realpath "$(dirname "$0")/../tests/kubernetes")
 
@@ -16,7 +16,7 @@ if [ "${1:-}" != --in-namespaces ]; then
     [ "$(id -u)" = 0 ] || { echo "error: containers and namespaces need root" >&2; exit 2; }
     for tool in etcd kube-apiserver kube-controller-manager kube-scheduler kubectl helm docker-compose runc \
         debootstrap ip curl openssl python3; do
-        command -v $tool > /dev/null || { echo "error: $tool is not on the PATH; see docs/testing.md" >&2; exit 2; }
+        command -v $tool > /dev/null || { echo "error: $tool is not on the PATH; see docs/internals/testing.md" >&2; exit 2; }
     done
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT

@@ -63,7 +63,7 @@ class Trained(Workspace):
     """The working directory of a completed job."""
 
     def events(self, name: str) -> list[Event]:
-        """Return the job's events of one type, such as ``step``. See docs/events.md."""
+        """Return the job's events of one type, such as ``step``. See docs/reference/events.md."""
         events = map(json.loads, (self.folder / "events.jsonl").read_text().splitlines())
         return [event for event in events if event["event"] == name]
 

@@ -1,4 +1,4 @@
-//! Job events for scripts: one JSON object per line, documented in `docs/events.md`. The format is
+//! Job events for scripts: one JSON object per line (`docs/reference/events.md`). The format is
 //! stable: fields are only ever added.
 
 use std::collections::BTreeMap;

@@ -102,6 +102,6 @@ class ModelExchangeTest(unittest.TestCase):
         self.train("model.family=mlp data.source=digits.csv data.standardize=true train.steps=30")
         self.command(MUSTER, "export", "a", "model.safetensors")
         np.savetxt(self.folder / "new.csv", DIGITS[:, :64], "%d", ",", header="pixels")
-        script = re.findall(r"```python\n(.*?)```", (ROOT / "docs/models.md").read_text(), re.DOTALL)[0]
+        script = re.findall(r"```python\n(.*?)```", (ROOT / "docs/reference/models.md").read_text(), re.DOTALL)[0]
         ours = [row["class"] for row in self.muster("predict a digits.csv")]
         self.assertEqual(self.command(sys.executable, "-c", script).split(), ours)

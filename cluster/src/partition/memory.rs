@@ -2,7 +2,7 @@
 //! sections (groups of layers) that it computes.
 //!
 //! The rank also holds some of the 32 segments into which the parameters and optimizer state are
-//! split. `docs/partitions.md` explains the formulas.
+//! split. `docs/guides/partitions.md` explains the formulas.
 
 use std::ops::Range;
 

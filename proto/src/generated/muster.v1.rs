@@ -2805,7 +2805,7 @@ pub struct EventRecord {
     /// The position of the event in the job's stream, starting at 0.
     #[prost(uint64, tag = "1")]
     pub seq: u64,
-    /// One JSON object; see docs/events.md.
+    /// One JSON object; see docs/reference/events.md.
     #[prost(string, tag = "2")]
     pub json: ::prost::alloc::string::String,
 }

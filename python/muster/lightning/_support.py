@@ -9,7 +9,9 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 
 from muster.lightning._packages import PACKAGE
 
-_TORCHRUN_MODE = "or keep Lightning's own Trainer, which `muster run` starts as torchrun would (see docs/torchrun.md)"
+_TORCHRUN_MODE = (
+    "or keep Lightning's own Trainer, which `muster run` starts as torchrun would (see docs/guides/torchrun.md)"
+)
 
 _PRECISIONS = ("32-true", "bf16-mixed", "16-mixed", "bf16-true")
 
