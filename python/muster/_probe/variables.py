@@ -1,12 +1,10 @@
 """Finds the variables of the user's script, and the attributes of the objects that they refer to."""
 
 import sys
-import sysconfig
 import traceback
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from functools import cache
 from itertools import islice
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -15,6 +13,7 @@ import numpy
 from torch import Tensor, nn
 
 from muster._checks.clocks import clock_of
+from muster._host.libraries import is_installed
 from muster._probe.values import describe
 
 # These limits bound the cost for scripts that hold their whole dataset in variables.
@@ -99,12 +98,6 @@ def _describe_briefly(value: Any) -> str | None:
     return describe(value)
 
 
-@cache
 def _is_script(module: str) -> bool:
-    """Return whether a module is the user's own, rather than an installed library."""
-    file = getattr(sys.modules.get(module), "__file__", None)
-    if module == "__main__":
-        return True
-    if not file or module.partition(".")[0] == "muster":
-        return False
-    return "-packages/" not in file and not file.startswith(sysconfig.get_path("stdlib"))
+    """Return whether a module is the user's own. Generated code has no module in ``sys.modules``."""
+    return module in sys.modules and not is_installed(module)

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS, Steps
+from muster._host.console import claim_progress_display
 from muster._loop.step import Step
 from muster._serialize import dumps
 from muster._state.experiment import numeric_settings
@@ -96,6 +97,8 @@ class Fit:
             val_loop.setup_data()
             val_loop.teardown()
             trainer.training = True
+        if trainer.progress_bar_callback is not None:
+            claim_progress_display()
         self._loop.on_run_start()
         # The initial state must be identical on all ranks. Defer `should_stop` to the first step, which checks that the
         # ranks agree on it.
