@@ -121,7 +121,7 @@ def _tensor_leaves(tensor: Tensor) -> Iterator[Tensor | bytes]:
         for name in tensor.__tensor_flatten__()[0]:
             yield from _tensor_leaves(getattr(tensor, name))
     elif tensor.layout != torch.strided:
-        entries = tensor.to_sparse_coo().coalesce()
+        entries = (tensor if tensor.is_sparse else tensor.to_sparse()).coalesce()
         yield from _tensor_leaves(entries.indices())
         yield entries.values()
     elif tensor.is_floating_point() or tensor.is_complex():
