@@ -8,7 +8,7 @@ import math
 import operator
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import Any
 
 # An autograd node. PyTorch has no common base class for them.
@@ -23,6 +23,9 @@ _NONLINEAR_REDUCTIONS = {"Norm", "LinalgVectorNorm", "Max", "Min", "Amax", "Amin
 _ELEMENTWISE = {"Add", "Sub", "Mul", "Div", "Where", "Pow", "MseLoss", "L1Loss", "SmoothL1Loss", "Maximum", "Minimum"}
 _LOOKUPS = {"Embedding", "EmbeddingBag", "Index", "IndexSelect", "CompiledFunction"}
 
+# The number of operations that tell one term of a loss from another.
+_NUM_IDENTIFYING_NODES = 8
+
 # The values of a loss node's `reduction`.
 _MEAN, _SUM = 1, 2
 _REDUCTIONS = {"Mean": _MEAN, "Sum": _SUM, "Nansum": _SUM}
@@ -34,6 +37,8 @@ class LossAnalysis:
 
     num_samples: int
     batch_size: int
+    # The terms that read samples in earlier micro-batches, by position and operations. Finding out visits many nodes.
+    sample_terms: set[tuple[Any, ...]]
     # The number of elements that each term is a mean over.
     denominators: list[float] = field(default_factory=list)
     # The divisors of sums that do not look like a count of this shard's elements.
@@ -86,8 +91,12 @@ class LossAnalysis:
         # Python's `sum` of a vector of per-sample losses unbinds it. Functions of its elements are harmless.
         is_vector_sum = kind == "Dot" or (kind == "Unbind" and not nonlinear)
         reduction = _SUM if is_vector_sum else _REDUCTIONS.get(kind) or _saved(node, "reduction")
-        if (reduction not in (_MEAN, _SUM) and kind not in _NONLINEAR_REDUCTIONS) or not reads_samples(node):
+        if reduction not in (_MEAN, _SUM) and kind not in _NONLINEAR_REDUCTIONS:
             return
+        term = (len(self.denominators), *map(type, islice(_walk(node), _NUM_IDENTIFYING_NODES)))
+        if term not in self.sample_terms and not reads_samples(node):
+            return
+        self.sample_terms.add(term)
         if nonlinear or kind in _NONLINEAR_REDUCTIONS:
             self.nonlinear = nonlinear or kind
             return

@@ -68,6 +68,7 @@ class LoopMonitor:
         self._modes: list[bool] | None = None
         self._schedulers: list[Mapping[str, Any]] | None = None
         self._loss: LossAnalysis | None = None
+        self._sample_terms: set[tuple[Any, ...]] = set()
         # The name, parameter, gradient and version of each gradient after the last backward pass.
         self._gradients: list[tuple[str, Tensor, Tensor, int]] = []
         self._changed_gradient: str | None = None
@@ -118,7 +119,7 @@ class LoopMonitor:
         if num_samples < batch_size:
             self._is_batch_split = True
         self.watch()
-        self._loss, self._gradients = LossAnalysis(self._num_samples, self._batch_size), []
+        self._loss, self._gradients = LossAnalysis(self._num_samples, self._batch_size, self._sample_terms), []
         self._parameter_samples = self._state.probe_parameters() if self._is_full_check_due() else None
 
     def check_gradients(self) -> None:
