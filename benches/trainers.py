@@ -2,7 +2,8 @@
 
     python benches/trainers.py transformers|lightning tiny|large [--rounds N] [--baseline FOLDER]
 
-It alternates between the stock trainer, the adapter, and the adapter without its measurement of split batches.
+It compares the stock trainer, the adapter, and the adapter without its measurement of split batches. They take turns
+step by step, so that the machine's noise affects them alike, and their CPU time is measured.
 `--baseline` adds the adapter of another checkout's `python` folder. The model is a GPT-2 with random weights.
 """
 
@@ -11,11 +12,13 @@ import importlib
 import json
 import os
 import resource
+import signal
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -47,10 +50,15 @@ def train(framework: str, size: Size, is_stock: bool) -> dict[str, float]:
     # The start of the first forward pass, and the end of each update after it.
     times: list[float] = []
 
+    def on_update(*_: Any) -> None:
+        times.append(time.process_time())
+        # Wait for this variant's next turn.
+        os.kill(os.getpid(), signal.SIGSTOP)
+
     def on_forward(*_: Any) -> None:
         if not times:
             times.append(time.process_time())
-            register_optimizer_step_post_hook(lambda *_: times.append(time.process_time()))
+            register_optimizer_step_post_hook(on_update)
 
     model.register_forward_pre_hook(on_forward)
     fit = fit_transformers if framework == "transformers" else fit_lightning
@@ -87,21 +95,32 @@ def fit_lightning(trainer_class: Any, model: Any, rows: list[Any]) -> None:
     trainer_class(max_epochs=1, accelerator="cpu", **quiet).fit(Module(), torch.utils.data.DataLoader(rows, BATCH_SIZE))
 
 
+def run_in_turns(command: list[str], environments: dict[str, dict[str, str]]) -> dict[str, dict[str, float]]:
+    """Run one step of each variant in turn, and return their measurements."""
+    with ExitStack() as stack:
+        folder, children = stack.enter_context(tempfile.TemporaryDirectory()), {}
+        for name, environment in environments.items():
+            children[name] = subprocess.Popen([*command, name], cwd=folder, env=environment, stdout=subprocess.PIPE)
+            stack.callback(children[name].kill)
+        while running := [child for child in children.values() if child.poll() is None]:
+            for child in running:
+                os.kill(child.pid, signal.SIGCONT)
+                os.waitid(os.P_PID, child.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        if any(child.returncode for child in children.values()):
+            sys.exit("a variant has failed; see its output above")
+        return {name: json.loads(child.communicate()[0].splitlines()[-1]) for name, child in children.items()}
+
+
 def compare(args: argparse.Namespace) -> None:
     """Print each variant's medians, and the median of its ratios to the adapter in the same round."""
     shared = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).resolve().parents[1] / "python")}
     variants = {"adapter": {}, "stock": {}, "unmeasured": {"MUSTER_MEASURE_SPLIT": "0"}}
     if args.baseline:
         variants["baseline"] = {"PYTHONPATH": str(args.baseline.resolve())}
-    results: dict[str, list[dict[str, float]]] = {name: [] for name in variants}
-    for _ in range(args.rounds):
-        for name, variables in variants.items():
-            command = [sys.executable, os.path.abspath(__file__), args.framework, args.size, "--variant", name]
-            with tempfile.TemporaryDirectory() as folder:
-                child = subprocess.run(command, cwd=folder, env=shared | variables, capture_output=True, text=True)
-            if child.returncode:
-                sys.exit(child.stderr)
-            results[name].append(json.loads(child.stdout.splitlines()[-1]))
+    command = [sys.executable, os.path.abspath(__file__), args.framework, args.size, "--variant"]
+    environments = {name: shared | variables for name, variables in variants.items()}
+    all_rounds = [run_in_turns(command, environments) for _ in range(args.rounds)]
+    results = {name: [each[name] for each in all_rounds] for name in variants}
     for name, rounds in results.items():
         for key in rounds[0]:
             ratio = statistics.median(
