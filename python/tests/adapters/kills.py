@@ -27,6 +27,7 @@ import tempfile
 import threading
 import traceback
 import warnings
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -140,7 +141,8 @@ class ForkServer:
                 process.wait()
             # A stopped process cannot notice that its client has exited.
             for pid in filter(None, map(Path.read_text, Path(markers).iterdir())):
-                os.kill(int(pid), signal.SIGKILL)
+                with suppress(ProcessLookupError):
+                    os.kill(int(pid), signal.SIGKILL)
             log.seek(0)
             return RunResult(process.returncode, log.read(), len(os.listdir(markers)))
 
