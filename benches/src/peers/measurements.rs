@@ -45,14 +45,18 @@ pub(super) fn format_median_ms(rounds: &[f64]) -> String {
     )
 }
 
-/// Formats the other framework's time, followed by Muster's speedup over it.
+/// Formats two table cells: the other framework's time, and Muster's speedup over it as the median
+/// and the range of the rounds.
 pub(super) fn format_comparison(ours: &[f64], theirs: &[f64]) -> String {
-    match theirs {
-        [] => "not installed".to_owned(),
-        _ => format!(
-            "{} ({:.2})",
-            format_median_ms(theirs),
-            median(theirs.iter().zip(ours).map(|(theirs, ours)| theirs / ours))
-        ),
+    if theirs.is_empty() {
+        return "not installed | ".to_owned();
     }
+    let speedups = || theirs.iter().zip(ours).map(|(theirs, ours)| theirs / ours);
+    format!(
+        "{} | {:.2} ({:.2} to {:.2})",
+        format_median_ms(theirs),
+        median(speedups()),
+        speedups().fold(f64::INFINITY, f64::min),
+        speedups().fold(0.0, f64::max),
+    )
 }

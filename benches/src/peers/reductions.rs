@@ -79,7 +79,7 @@ impl Times {
         Ok(Self(times))
     }
 
-    /// Returns the two table cells for one size.
+    /// Returns the three table cells for one size.
     fn cells(&self, size: usize) -> String {
         let [ours, theirs] = &self.0[size];
         format!(
@@ -92,16 +92,18 @@ impl Times {
 
 /// Compares all sizes on two and four ranks.
 pub(super) fn run(num_rounds: usize) -> Result<String, String> {
-    let mut table =
-        "| ranks | KiB | TCP: Muster, ms | Open MPI | shared memory: Muster, ms | Open MPI |\n\
+    let mut table = "| link | ranks | KiB | Muster, ms | Open MPI, ms | speedup |\n\
                      |---|---|---|---|---|---|"
-            .to_owned();
-    for num_ranks in [2, 4] {
-        let tcp = Times::measure(num_ranks, Transport::Tcp, &SIZES, num_rounds)?;
-        let shared = Times::measure(num_ranks, Transport::SharedMemory, &SIZES, num_rounds)?;
-        for (size, (kib, _)) in SIZES.iter().enumerate() {
-            let (tcp, shared) = (tcp.cells(size), shared.cells(size));
-            table += &format!("\n| {num_ranks} | {kib} | {tcp} | {shared} |");
+        .to_owned();
+    for (link, transport) in [
+        ("TCP", Transport::Tcp),
+        ("shared memory", Transport::SharedMemory),
+    ] {
+        for num_ranks in [2, 4] {
+            let times = Times::measure(num_ranks, transport, &SIZES, num_rounds)?;
+            for (size, (kib, _)) in SIZES.iter().enumerate() {
+                table += &format!("\n| {link} | {num_ranks} | {kib} | {} |", times.cells(size));
+            }
         }
     }
     Ok(table)
@@ -126,7 +128,7 @@ pub(super) fn encryption(num_rounds: usize) -> Result<String, String> {
             });
             let ratios = || rounds.iter().map(|round| round[1][size] / round[0][size]);
             table += &format!(
-                "\n| {num_ranks} | {kib} | {plain} | {encrypted} | {:.2} ({:.2}-{:.2}) |",
+                "\n| {num_ranks} | {kib} | {plain} | {encrypted} | {:.2} ({:.2} to {:.2}) |",
                 median(ratios()),
                 ratios().fold(f64::INFINITY, f64::min),
                 ratios().fold(0.0, f64::max),
@@ -138,7 +140,7 @@ pub(super) fn encryption(num_rounds: usize) -> Result<String, String> {
 
 /// Compares a 4 KiB all-reduce over TCP in large worlds.
 pub(super) fn large_worlds(num_rounds: usize) -> Result<String, String> {
-    let mut table = "| ranks | 4 KiB over TCP: Muster, ms | Open MPI |\n|---|---|---|".to_owned();
+    let mut table = "| ranks | Muster, ms | Open MPI, ms | speedup |\n|---|---|---|---|".to_owned();
     for num_ranks in [8, 16, 32, 64] {
         let sizes = [(4, 4000 / num_ranks)];
         let times = Times::measure(num_ranks, Transport::Tcp, &sizes, num_rounds)?;
@@ -155,8 +157,8 @@ pub(super) fn across_hosts(num_rounds: usize) -> Result<String, String> {
     // Every host must send its share of the other hosts' sums, and its totals to each of them.
     let bits_per_host = (kib * 8192) as f64 * 2.0 * f64::from(num_hosts - 1) / f64::from(num_hosts);
     let mut table = format!(
-        "| 8 MiB on {num_hosts} hosts, Mbit/s | Muster, ms | Open MPI | limit of the links |\n\
-         |---|---|---|---|"
+        "| 8 MiB on {num_hosts} hosts, Mbit/s | Muster, ms | Open MPI, ms | speedup \
+         | limit of the links, ms |\n|---|---|---|---|---|"
     );
     for megabits in [500, 1_000, 100_000] {
         hosts::limit_links(megabits * 1_000_000)?;

@@ -48,7 +48,8 @@ pub(super) fn run(
     let job = folder.path().join("job.toml");
     let python = || Command::new(std::env::var_os("PYTHON").unwrap_or_else(|| "python3".into()));
     let has_torch = run_and_parse(python().args(["-c", "import torch"])).is_ok();
-    let mut table = "| model | ranks | Muster, ms | PyTorch DDP |\n|---|---|---|---|".to_owned();
+    let mut table =
+        "| model | ranks | Muster, ms | DDP, ms | speedup |\n|---|---|---|---|---|".to_owned();
     for (family, batch, steps, model_settings) in MODELS {
         if filter.is_some_and(|name| name != family) {
             continue;
