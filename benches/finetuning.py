@@ -4,7 +4,7 @@ PYTHONPATH=python python benches/finetuning.py MUSTER {memory,speed,pause} [--ap
 
 The loop is a muster.Run with one shard per rank. The trainer is muster.transformers.Trainer with its default shards,
 beside transformers.Trainer at the same global batch. The two systems alternate, and ratios are taken within a round.
-Memory is measured in separate runs, because sampling it slows them down.
+Memory is measured in separate runs, because sampling it slows them down. Both systems get Muster's allocator settings.
 """
 
 import argparse
@@ -19,6 +19,9 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+
+from report.allocator import allocator_variables
+from report.tables import Spread, format_header, format_row
 
 SCRIPT = Path(__file__).resolve().with_name("finetuning_script.py")
 BATCH_SIZES = {"loop": 2, "trainer": 8}
@@ -90,6 +93,10 @@ def run(case: Case, system: str, *, samples_memory: bool = False, kills: bool = 
         command += [f"--kill-at={KILL_AT_STEP}"] if kills else []
         paths = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
         variables = {"MUSTER_STATE": f"{folder}/state", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
+        variables |= allocator_variables()
+        if not samples_memory:
+            # The trainer measures split batches in its first step, which is not timed.
+            variables["MUSTER_MEASURE_SPLIT"] = "0"
         log, peak_bytes = Path(folder, "log"), 0
         with log.open("w") as output:
             process = subprocess.Popen(command, stdout=output, stderr=output, cwd=folder, env=os.environ | variables)
@@ -108,14 +115,14 @@ def run(case: Case, system: str, *, samples_memory: bool = False, kills: bool = 
 
 def measure_memory(case: Case) -> dict[str, float]:
     ddp, muster = (run(case, system, samples_memory=True).peak_bytes / 1e9 for system in ("ddp", "muster"))
-    return {"DDP GB": ddp, "Muster GB": muster, "ratio": muster / ddp}
+    return {"Muster, GB": muster, "DDP, GB": ddp, "Muster / DDP": muster / ddp}
 
 
 def measure_speed(case: Case) -> dict[str, float]:
     ddp, muster = (
         case.batch_size / statistics.median(run(case, system).step_s.values()) for system in ("ddp", "muster")
     )
-    return {"DDP samples/s": ddp, "Muster samples/s": muster, "ratio": muster / ddp}
+    return {"Muster, samples/s": muster, "DDP, samples/s": ddp, "speedup": muster / ddp}
 
 
 def measure_pause(case: Case) -> dict[str, float]:
@@ -127,10 +134,10 @@ def measure_pause(case: Case) -> dict[str, float]:
     pause = result.step_s[KILL_AT_STEP] - typical
     later = max(seconds for step, seconds in result.step_s.items() if step > KILL_AT_STEP) - typical
     return {
-        "pause s": pause,
-        "lost compute s": compute,
-        "difference s": pause - compute,
-        "longest later pause s": later,
+        "pause, s": pause,
+        "lost compute, s": compute,
+        "difference, s": pause - compute,
+        "longest later pause, s": later,
     }
 
 
@@ -149,16 +156,14 @@ def main() -> None:
     min_steps = 1 + (KILL_AT_STEP if options.measure == "pause" else WARM_UP_STEPS)
     if options.steps < min_steps or options.rounds < 1:
         parser.error(f"{options.measure} needs at least {min_steps} steps and one round")
-    for api, method in itertools.product(options.api, options.method):
+    for index, (api, method) in enumerate(itertools.product(options.api, options.method)):
         batch_size = options.batch_size or BATCH_SIZES[api]
         case = Case(options.muster, api, method, batch_size, options.steps, options.state_location)
         rounds = [measures[options.measure](case) for _ in range(options.rounds)]
-        columns = {name: [figures[name] for figures in rounds] for name in rounds[0]}
-        cells = (
-            f"{name} {statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
-            for name, values in columns.items()
-        )
-        print(f"{api}, {method}:", ", ".join(cells), flush=True)
+        if index == 0:
+            print(format_header("API", "method", *rounds[0]))
+        cells = [Spread.of(figures[name] for figures in rounds) for name in rounds[0]]
+        print(format_row(api, method, *cells), flush=True)
 
 
 if __name__ == "__main__":

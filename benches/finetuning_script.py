@@ -43,6 +43,16 @@ def build_model(method: str) -> nn.Module:
     return model
 
 
+def reserve_heap_as_muster_does(model: nn.Module) -> None:
+    """Give DDP the part of Muster's allocator settings that is not in the environment.
+
+    Call this after the first step. Before it, the optimizer's state would fill the reserve.
+    """
+    from muster._memory import reserve_heap
+
+    reserve_heap(parameter for parameter in model.parameters() if parameter.requires_grad)
+
+
 def with_loop(model: nn.Module, tokens: Tensor, options: argparse.Namespace) -> None:
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 1e-5, fused=True)
     clock = Clock(options)
@@ -65,6 +75,8 @@ def with_loop(model: nn.Module, tokens: Tensor, options: argparse.Namespace) -> 
         optimizer.zero_grad()
         model(batch, labels=batch).loss.backward()
         optimizer.step()
+        if index == 0:
+            reserve_heap_as_muster_does(model)
         clock.on_step(index + 1)
     # Gloo can hang in its destructor, and a process that exits early would fail its peer.
     torch.distributed.barrier()
@@ -89,6 +101,8 @@ def with_trainer(model: nn.Module, tokens: Tensor, options: argparse.Namespace) 
 
     class Callback(transformers.TrainerCallback):
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+            if options.system == "ddp" and state.global_step == 1:
+                reserve_heap_as_muster_does(model)
             clock.on_step(state.global_step)
 
     arguments = transformers.TrainingArguments(

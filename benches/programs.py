@@ -3,9 +3,10 @@
 PYTHONPATH=python python benches/programs.py MUSTER [ROUNDS]
 
 Each round runs both systems in turn for every model. Prints median step times in milliseconds, and Muster's throughput
-relative to DDP as the median of the per-round ratios.
+relative to DDP as the median and the range of the per-round ratios. Both systems get Muster's allocator settings.
 """
 
+import os
 import statistics
 import subprocess
 import sys
@@ -14,6 +15,8 @@ from collections.abc import Callable
 
 import torch
 import torch.nn.functional as F
+from report.allocator import allocator_variables
+from report.tables import Spread, format_header, format_row
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
@@ -50,7 +53,7 @@ def compute_loss(model: Callable[[Tensor], Tensor], samples: Tensor, labels: Ten
 
 def report_step_time(times: list[float]) -> None:
     steps = [after - before for before, after in zip(times[WARM_UP_STEPS:], times[WARM_UP_STEPS + 1 :], strict=False)]
-    print("step", statistics.median(steps) * 1e3, flush=True)
+    print("median_ms", statistics.median(steps) * 1e3, flush=True)
 
 
 def with_muster(name: str) -> None:
@@ -92,17 +95,18 @@ def with_ddp(name: str) -> None:
 def measure(muster: str, name: str, variant: str) -> float:
     shards = ["--shards", "2", "--fresh"] if variant == "muster" else []
     command = [muster, "run", "--nproc", "2", *shards, "--", sys.executable, __file__, variant, name]
-    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    return max(float(line.split()[-1]) for line in output.splitlines() if " step " in line and "[" in line)
+    output = subprocess.check_output(command, env=os.environ | allocator_variables(), text=True)
+    return max(float(line.split()[-1]) for line in output.splitlines() if "median_ms " in line)
 
 
 def main() -> None:
     muster, rounds = sys.argv[1], int(sys.argv[2]) if len(sys.argv) > 2 else 3
+    print(format_header("model", "Muster, ms", "DDP, ms", "speedup"))
     for name in BATCH:
         both = [(measure(muster, name, "ddp"), measure(muster, name, "muster")) for _ in range(rounds)]
         ddp, ours = (statistics.median(times) for times in zip(*both, strict=True))
-        ratio = statistics.median(ddp / ours for ddp, ours in both)
-        print(f"{name}: DDP {ddp:.1f} ms, Muster {ours:.1f} ms, ratio {ratio:.2f}", flush=True)
+        speedup = Spread.of(ddp / ours for ddp, ours in both)
+        print(format_row(name, f"{ours:.1f}", f"{ddp:.1f}", speedup), flush=True)
 
 
 if __name__ == "__main__":

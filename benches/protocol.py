@@ -11,6 +11,8 @@ import subprocess
 import sys
 import time
 
+from report.tables import format_header, format_row
+
 STEPS, WARM_UP_STEPS = 20_000, 2_000
 
 
@@ -43,7 +45,9 @@ def main() -> None:
     muster, ranks = sys.argv[1], sys.argv[2] if len(sys.argv) > 2 else "1"
     command = [muster, "run", "--nproc", ranks, "--shards", ranks, "--fresh", "--", sys.executable, __file__]
     output = subprocess.run([*command, "program"], capture_output=True, text=True, check=True).stdout
-    print(*(line for line in output.splitlines() if "ms per step:" in line), sep="\n")
+    step_ms = max(float(line.split()[-1]) for line in output.splitlines() if "ms per step:" in line)
+    print(format_header("ranks", "median step, ms"))
+    print(format_row(ranks, step_ms))
 
 
 if __name__ == "__main__":

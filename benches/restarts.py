@@ -1,9 +1,9 @@
-"""Measure how long PyTorch ranks take to resume training after one is killed, and how many restarts fail.
+"""Measure how long the ranks of a torchrun script take to resume training after one is killed.
 
-python benches/restarts.py target/release/muster 100
+python benches/restarts.py MUSTER KILLS [SLOW_KILLS]
 
 Run this with a Python that has torch. Two ranks run steps of 20 ms, and one of them is killed 50 to 400 ms after each
-restart.
+restart. SLOW_KILLS adds the launchers that import torch on every start. Fails unless every restart succeeds.
 """
 
 import os
@@ -16,32 +16,36 @@ import tempfile
 import time
 from pathlib import Path
 
-PROGRAM = """
+from report.tables import Spread, format_header, format_row
+
+PROGRAM = r"""
 import os, time, torch, torch.distributed as dist
 dist.init_process_group("gloo")
 values = torch.ones(1000)
 while True:
     dist.all_reduce(values)
     values /= 2
-    print("step", os.getpid(), time.time(), flush=True)
+    os.write(1, f"step {dist.get_rank()} {os.getpid()} {time.time()}\n".encode())
     time.sleep(0.02)
 """
 
 
-def main(muster: str, num_kills: int) -> None:
+def measure(launcher: list[str], num_kills: int) -> list[float]:
+    """Return the seconds from each kill to the next step."""
     rng = random.Random(1)
     delays: list[float] = []
     with tempfile.TemporaryDirectory() as folder:
         (Path(folder) / "steps.py").write_text(PROGRAM)
-        command = [os.path.abspath(muster), "run", "--state", f"{folder}/state", "--nproc", "2"]
-        command += ["--max-restarts", str(num_kills), "--", sys.executable, "steps.py"]
-        run = subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+        command = [*launcher, "--nproc-per-node=2", f"--max-restarts={num_kills}", "--", sys.executable, "steps.py"]
+        # With a shared store, torchrun's restarted ranks can read the addresses of the previous ones, and fail.
+        variables = {"MUSTER_STATE": f"{folder}/state", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+        run = subprocess.Popen(command, cwd=folder, env=os.environ | variables, stdout=subprocess.PIPE, text=True)
         assert run.stdout is not None
         pid_by_rank: dict[str, int] = {}
         old_pids: set[int] = set()
         killed_at, next_kill_at = 0.0, 0.0
         for line in run.stdout:
-            if not (found := re.match(r"\[(\d)\] step (\d+) ([\d.]+)", line)):
+            if not (found := re.search(r"step (\d) (\d+) ([\d.]+)", line)):
                 continue
             rank, pid, now = found[1], int(found[2]), float(found[3])
             if killed_at and pid not in old_pids:
@@ -55,10 +59,23 @@ def main(muster: str, num_kills: int) -> None:
                 os.kill(pid_by_rank[rng.choice("01")], signal.SIGKILL)
         run.send_signal(signal.SIGINT)
         run.communicate()
-    delays.sort()
-    print(f"{len(delays)} of {num_kills} restarts; time to the next step:", end=" ")
-    print(f"median {delays[len(delays) // 2]:.2f} s, max {delays[-1]:.2f} s")
+    if len(delays) < num_kills:
+        sys.exit(f"{' '.join(command)} ended after {len(delays)} of {num_kills} restarts")
+    return delays
+
+
+def main(muster: str, num_kills: int, num_slow_kills: int = 0) -> None:
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--no-python"]
+    launchers = [
+        ("`muster run`", [muster, "run"], num_kills),
+        ("`muster run` without preloading torch", [muster, "run", "--preload=json"], num_slow_kills),
+        ("torchrun", torchrun, num_slow_kills),
+    ]
+    print(format_header("launcher", "kills", "kill to next step, s"))
+    for name, launcher, kills in launchers:
+        if kills:
+            print(format_row(name, kills, Spread.of(measure(launcher, kills))), flush=True)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]))
+    main(os.path.abspath(sys.argv[1]), *map(int, sys.argv[2:]))

@@ -2,7 +2,7 @@
 
 PYTHONPATH=python python benches/survivors.py MUSTER [ROUNDS]
 
-For each round, prints the surviving rank's longest step around the kill, in seconds.
+Prints the surviving rank's longest step around the kill, as the median and the range of the rounds.
 """
 
 import os
@@ -15,6 +15,7 @@ import time
 from pathlib import Path
 
 import torch
+from report.tables import Spread, format_header, format_row
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -46,10 +47,15 @@ def program(killed: Path) -> None:
 def main() -> None:
     muster, rounds = sys.argv[1], int(sys.argv[2]) if len(sys.argv) > 2 else 5
     command = [muster, "run", "--nproc", "2", "--shards", "2", "--fresh", "--", sys.executable, __file__, "program"]
+    pauses = []
     for _ in range(rounds):
         with tempfile.TemporaryDirectory() as folder:
             run = subprocess.run([*command, f"{folder}/killed"], capture_output=True, text=True, check=True)
-        print(*re.findall(r"longest ([\d.]+)", run.stdout), flush=True)
+            if not Path(folder, "killed").exists():
+                sys.exit(f"no program was killed:\n{run.stdout}")
+        pauses.append(max(map(float, re.findall(r"longest ([\d.]+)", run.stdout))))
+    print(format_header("kills", "longest step of the survivor, s"))
+    print(format_row(rounds, Spread.of(pauses)))
 
 
 if __name__ == "__main__":

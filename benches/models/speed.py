@@ -83,4 +83,5 @@ if __name__ == "__main__":
         os.chdir(folder)
         os.environ["MUSTER_STATE"] = folder
         predict()
+        print()
         sample()

@@ -1,0 +1,58 @@
+"""The benchmarks with their sizes and rounds, most important first."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Section:
+    """A benchmark whose output is one block of the page.
+
+    Attributes:
+        command: Runs in the repository's root. The words `muster`, `muster-bench` and `python` stand for the binaries
+            under test and for this interpreter.
+        peers: The other software that the benchmark needs, as named in `machine.py`.
+        tunes_allocator: Whether to export Muster's allocator settings, for a benchmark that does not pass them to its
+            peer itself.
+    """
+
+    name: str
+    command: str
+    peers: tuple[str, ...] = ()
+    tunes_allocator: bool = False
+
+
+TORCH = ("PyTorch",)
+TRAINER = (*TORCH, "Transformers", "Accelerate", "PEFT")
+MPI = ("Open MPI",)
+FINETUNING = "python benches/finetuning.py muster"
+
+SECTIONS = (
+    Section("finetuning-speed", f"{FINETUNING} speed --steps 5", TRAINER),
+    Section("small-models", "python benches/programs.py muster 3", TORCH),
+    Section("survivors", "python benches/survivors.py muster 3", TORCH),
+    Section("restarts", "python benches/restarts.py muster 30 3", TORCH),
+    Section("all-reduce", "muster-bench peers 5 reductions", MPI, tunes_allocator=True),
+    Section("all-reduce-large", "muster-bench peers 3 large", MPI, tunes_allocator=True),
+    Section("faults", "muster-bench faults 50 '0.3 s'"),
+    Section("pause", "muster-bench pause 30"),
+    Section("overhead", "muster-bench overhead 3"),
+    Section("scale", "muster-bench scale 3"),
+    Section("queue-pass", "muster-bench queue-pass 11"),
+    Section("failover", "muster-bench control failover 9", ("etcd",)),
+    Section("commits", "muster-bench control commits 3", ("etcd",)),
+    Section("built-in-models", "muster-bench peers 3 steps", TORCH, tunes_allocator=True),
+    Section("finetuning-memory", f"{FINETUNING} memory --api trainer --steps 3 --rounds 1", TRAINER),
+    Section("finetuning-pause", f"{FINETUNING} pause --api loop --method full --steps 6", TRAINER),
+    Section("memory", "muster-bench memory"),
+    Section("encryption", "muster-bench peers 3 encryption"),
+    Section("stop", "muster-bench stop 1000"),
+    Section("examples", "python benches/start.py muster 3"),
+    Section("protocol", "python benches/protocol.py muster 2", TORCH),
+    Section("join", "muster-bench join 1000"),
+    Section("all-reduce-hosts", "muster-bench peers 3 hosts", MPI, tunes_allocator=True),
+    Section("buckets", "sh scripts/test-s3.sh python benches/buckets.py muster 500 3", ("rclone", "SeaweedFS")),
+    Section("workers", "muster-bench control workers"),
+    Section("secure-commits", "muster-bench control --secure commits 3"),
+    Section("inference", "python benches/models/speed.py muster 3", TORCH, tunes_allocator=True),
+    Section("pipeline", "python benches/partitions/pipeline.py muster 3", TORCH, tunes_allocator=True),
+)
