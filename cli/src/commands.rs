@@ -29,7 +29,7 @@ use crate::startup::block_on;
 /// `muster submit JOB.toml`.
 #[derive(Debug, Parser)]
 #[command(
-    version,
+    version = crate::version::CURRENT.as_str(),
     max_term_width = 100,
     help_template = help::template(&Command::augment_subcommands(clap::Command::new("muster")))
 )]

@@ -20,6 +20,7 @@ mod render;
 mod run_locator;
 mod startup;
 mod steps;
+mod version;
 
 use std::process::ExitCode;
 
@@ -36,6 +37,7 @@ fn main() -> ExitCode {
 }
 
 fn run() -> ExitCode {
+    muster_telemetry::version::set_commit(version::COMMIT);
     let arguments = Arguments::parse();
     let service = match &arguments.command {
         Command::Coordinator(_) => Some("muster-coordinator"),

@@ -59,8 +59,11 @@ fn gpu(view: &v1::GpuView) -> Value {
 #[must_use]
 pub fn node(node: &v1::NodeView) -> Value {
     let class = node.class.clone().unwrap_or_default();
+    let v1::Version { number, commit } = node.version.clone().unwrap_or_default();
     json!({
         "worker": node.worker,
+        "version": (!number.is_empty()).then_some(number),
+        "commit": (!commit.is_empty()).then_some(commit),
         "connected": node.connected,
         "devices": node.num_devices,
         "busy": node.num_busy,
@@ -309,6 +312,7 @@ fn member(status: &GroupStatus, member: &v1::MemberView, reply: Option<&v1::Grou
         json["elected_why"] = reply.elected_why.clone().into();
         json["pid"] = reply.pid.into();
         json["version"] = reply.version.clone().into();
+        json["commit"] = json!((!reply.commit.is_empty()).then_some(&reply.commit));
     }
     json
 }

@@ -179,7 +179,8 @@ async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupRepl
         elected_ms: last_change.at_ms,
         elected_why: last_change.reason,
         pid: std::process::id(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: muster_telemetry::version::NUMBER.to_owned(),
+        commit: muster_telemetry::version::commit().to_owned(),
         newest_member: members.highest_id(),
         stranded_workers,
     })

@@ -7,9 +7,11 @@
 //!    the job's processes agree on them without communicating.
 //! 3. [`record_duration`]: job metrics.
 //! 4. `collector`: endpoints and protocols.
+//! 5. [`version`]: the version that the process reports.
 
 mod collector;
 mod span;
+pub mod version;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};

@@ -35,6 +35,27 @@ fn wait_for_last_exit(cluster: &mut Cluster, name: &str) -> (Option<i32>, String
 }
 
 #[test]
+fn workers_and_coordinators_report_the_version_and_commit_of_their_binary() {
+    let mut cluster = tolerant_cluster();
+    cluster.start_worker_as("a", "a", &[]);
+    let (number, commit) = (env!("CARGO_PKG_VERSION"), env!("GIT_COMMIT"));
+    let commit = (!commit.is_empty()).then_some(commit);
+    let text = commit.map_or(number.to_owned(), |commit| format!("{number} ({commit})"));
+    let printed = cluster.sandbox.muster().arg("--version").output().unwrap();
+    assert_eq!(combined_output(&printed), format!("muster {text}\n"));
+
+    let json = |arguments: &[&str]| serde_json::from_str::<Value>(&cluster.run_ok(arguments)).ok();
+    let node = eventually(TIMEOUT, "the worker to join", || json(&["nodes", "--json"]));
+    let status = json(&["coordinator", "status", "--json"]).unwrap();
+    for process in [&node, &status["members"][0]] {
+        assert_eq!(process["version"], number, "{process}");
+        assert_eq!(process["commit"].as_str(), commit, "{process}");
+    }
+    assert!(cluster.run_ok(&["nodes"]).contains(&text));
+    assert!(cluster.run_ok(&["coordinator", "status"]).contains(&text));
+}
+
+#[test]
 fn duplicate_worker_name_is_rejected_until_first_worker_is_gone() {
     let mut cluster = tolerant_cluster();
     let first = cluster.start_worker_as("a", "one", &[]);

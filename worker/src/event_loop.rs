@@ -129,7 +129,10 @@ impl EventLoop {
     ) -> Self {
         Self {
             registration: Registration::new(&worker, launch.state_folder.clone()),
-            agent: Agent::new(worker),
+            agent: Agent::new(worker).with_version(v1::Version {
+                number: muster_telemetry::version::NUMBER.to_owned(),
+                commit: muster_telemetry::version::commit().to_owned(),
+            }),
             launch,
             events,
             processes: BTreeMap::new(),

@@ -381,6 +381,10 @@ pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
             .map(|class| short_hash(&class.canary))
             .unwrap_or_default();
         let devices = format!("{}/{}", node.num_busy, node.num_devices);
+        let version = match &node.version {
+            Some(version) => crate::version::describe(&version.number, &version.commit),
+            None => "unknown".to_owned(),
+        };
         let labels = (node.labels.iter()).map(|(key, value)| format!("{key}={value}"));
         vec![
             node.worker.clone(),
@@ -388,11 +392,12 @@ pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
             devices,
             node.host.clone(),
             class,
+            version,
             labels.collect::<Vec<_>>().join(","),
         ]
     };
     let rows: Vec<Vec<String>> = nodes.iter().map(row).collect();
-    let mut header = vec!["WORKER", "STATE", "BUSY", "HOST", "CANARY"];
+    let mut header = vec!["WORKER", "STATE", "BUSY", "HOST", "CANARY", "VERSION"];
     if nodes.iter().any(|node| !node.labels.is_empty()) {
         header.push("LABELS");
     }

@@ -46,6 +46,7 @@ pub(crate) struct Link {
     /// Whether the worker's ranks can read the job specs that this build assigns. A worker running
     /// an older build keeps its current ranks, but gets no new ones until it is restarted.
     pub supports_job_spec: bool,
+    pub version: Option<v1::Version>,
     /// The machine utilization that the worker last reported.
     pub machine: Option<v1::MachineUse>,
     pub sent: BTreeMap<ProcessKey, SentDirectives>,
@@ -56,6 +57,7 @@ impl Link {
         worker: WorkerName,
         node: Node,
         supports_job_spec: bool,
+        version: Option<v1::Version>,
         now_ms: u64,
     ) -> Self {
         Self {
@@ -64,6 +66,7 @@ impl Link {
             last_seen_ms: now_ms,
             is_leaving: false,
             supports_job_spec,
+            version,
             machine: None,
             sent: BTreeMap::new(),
         }

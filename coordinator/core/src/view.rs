@@ -230,6 +230,7 @@ impl Coordinator {
                         .map(|gpu| gpu_view(gpu, busy_gpus.get(&(worker, gpu.index)).copied()))
                         .collect(),
                     machine: link.and_then(|link| link.machine.clone()),
+                    version: link.and_then(|link| link.version.clone()),
                     labels: node.labels.clone(),
                 }
             })

@@ -86,6 +86,7 @@ pub fn process_key(key: &v1::RankKey) -> ProcessKey {
 #[derive(Debug)]
 pub struct Agent {
     worker: v1::RegisterWorker,
+    version: Option<v1::Version>,
     is_connected: bool,
     /// Whether this worker has sent its list of processes to a coordinator.
     was_registered: bool,
@@ -99,11 +100,19 @@ impl Agent {
     pub fn new(worker: v1::RegisterWorker) -> Self {
         Self {
             worker,
+            version: None,
             is_connected: false,
             was_registered: false,
             processes: BTreeMap::new(),
             num_rejected: 0,
         }
+    }
+
+    /// Sets the version that the worker reports to the coordinator.
+    #[must_use]
+    pub fn with_version(mut self, version: v1::Version) -> Self {
+        self.version = Some(version);
+        self
     }
 
     /// Returns the number of messages rejected because their process is not running here or is in
@@ -243,6 +252,7 @@ impl Agent {
         });
         let hello = v1::WorkerHello {
             reads_job_spec: true,
+            version: self.version.clone(),
             worker: Some(self.worker.clone()),
             ranks: ranks.collect(),
         };

@@ -321,7 +321,7 @@ fn member_lines(
             reply.num_syncs,
             reply.sync_us,
             reply.pid,
-            reply.version
+            crate::version::describe(&reply.version, &reply.commit)
         ),
     ];
     if !reply.elected_why.is_empty() {

@@ -103,8 +103,8 @@ fn silent_worker_shows_the_time_since_its_last_heartbeat() {
     };
     assert_eq!(
         nodes(&[node]),
-        "WORKER  STATE             BUSY  HOST      CANARY\n\
-         a       silent for 2.3 s  1/2   10.0.0.2"
+        "WORKER  STATE             BUSY  HOST      CANARY  VERSION\n\
+         a       silent for 2.3 s  1/2   10.0.0.2          unknown"
     );
 }
 
@@ -130,12 +130,16 @@ fn gpus_are_shown_with_their_jobs() {
         num_devices: 1,
         host: "10.0.0.2".to_owned(),
         gpus: vec![view(0, "digits"), view(2, "")],
+        version: Some(v1::Version {
+            number: "0.4.0".to_owned(),
+            commit: String::new(),
+        }),
         ..Default::default()
     };
     assert_eq!(
         nodes(std::slice::from_ref(&node)),
-        "WORKER  STATE      BUSY  HOST      CANARY\n\
-         a       connected  0/1   10.0.0.2\n\
+        "WORKER  STATE      BUSY  HOST      CANARY  VERSION\n\
+         a       connected  0/1   10.0.0.2          0.4.0\n\
          \n\
          WORKER  DEVICE  NAME         MEMORY    JOB\n\
          a       cuda:0  NVIDIA H200  150.8 GB  digits\n\
@@ -254,7 +258,7 @@ fn labels_get_a_column_if_a_worker_has_any() {
     };
     let text = nodes(&[node]);
     assert!(
-        text.contains("CANARY  LABELS\n") && text.ends_with("  rack=r1,zone=b"),
+        text.contains("VERSION  LABELS\n") && text.ends_with("  rack=r1,zone=b"),
         "{text}"
     );
 }

@@ -236,6 +236,7 @@ impl Harness {
         };
         let hello = v1::WorkerHello {
             reads_job_spec: true,
+            version: None,
             worker: Some(worker),
             ranks,
         };

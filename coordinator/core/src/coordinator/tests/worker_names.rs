@@ -18,6 +18,7 @@ fn worker_a_on(incarnation: u64, host: &str) -> v1::RegisterWorker {
 fn hello(harness: &mut Harness, session: Session, worker: v1::RegisterWorker) {
     let hello = v1::WorkerHello {
         reads_job_spec: true,
+        version: None,
         worker: Some(worker),
         ranks: Vec::new(),
     };
@@ -105,6 +106,7 @@ fn older_of_two_workers_with_the_same_name_is_refused() {
     );
     let anonymous = v1::WorkerHello {
         reads_job_spec: true,
+        version: None,
         worker: None,
         ranks: Vec::new(),
     };

@@ -1,0 +1,31 @@
+//! Passes the checked-out commit to the compiler as `GIT_COMMIT`, which is empty if it is unknown.
+
+use std::path::Path;
+use std::process::Command;
+
+/// Runs git on this workspace's repository. An unpacked source archive may be inside another
+/// project's repository, so git must not search for one.
+fn git(arguments: &[&str]) -> Option<String> {
+    let mut command = Command::new("git");
+    let output = command.arg("--git-dir=../.git").args(arguments).output();
+    let output = output.ok().filter(|output| output.status.success())?;
+    Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
+}
+
+fn main() {
+    let commit = git(&["rev-parse", "--short=8", "HEAD"]).unwrap_or_default();
+    println!("cargo::rustc-env=GIT_COMMIT={commit}");
+
+    println!("cargo::rerun-if-changed=build.rs");
+    let mut names = vec!["HEAD", "logs/HEAD", "reftable"];
+    let branch = git(&["symbolic-ref", "HEAD"]);
+    names.extend(branch.as_deref());
+    for name in names {
+        // Cargo would rebuild every time if a watched file were missing.
+        if let Some(path) = git(&["rev-parse", "--git-path", name])
+            && Path::new(&path).exists()
+        {
+            println!("cargo::rerun-if-changed={path}");
+        }
+    }
+}
