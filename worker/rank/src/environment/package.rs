@@ -4,11 +4,12 @@
 use std::path::Path;
 use std::{fs, io};
 
+// `python-package` is a symbolic link to `python/muster`, which an sdist moves elsewhere.
 macro_rules! embed {
     ($($name:literal)*) => {
         &[$((
             $name,
-            include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../python/muster/", $name)),
+            include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/python-package/", $name)),
         )),*]
     };
 }
@@ -87,7 +88,7 @@ mod tests {
 
     #[test]
     fn every_python_file_is_embedded() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../python/muster");
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("python-package");
         let mut folders = vec![root.clone()];
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder).unwrap() {
