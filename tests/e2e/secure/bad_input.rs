@@ -10,6 +10,38 @@ use muster_tests::{Cluster, Failpoints, Group, baseline_hashes, eventually};
 use super::{AS_TEST_USER, BINARY, TIMEOUT, assert_refused, run_as};
 
 #[test]
+fn logging_in_as_another_user_keeps_the_replaced_login() {
+    let cluster = Cluster::secure(BINARY, &[]);
+    cluster.log_in("ada", "admin");
+    let log_in_as_viewer = || {
+        let token = cluster.token("viewer", &["--user", "guest"]);
+        let output = run_as(
+            &cluster,
+            "ada",
+            &["login", cluster.address(), "--token", &token],
+        );
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    let warning = log_in_as_viewer();
+    let (_, rest) = warning
+        .split_once("admin ada, which was moved to ")
+        .unwrap();
+    let (kept, _) = rest.split_once(';').unwrap();
+    assert_eq!(log_in_as_viewer(), "");
+
+    let mut whoami = cluster.muster_as("ada");
+    assert_eq!(
+        whoami.arg("whoami").output().unwrap().stdout,
+        b"viewer guest\n"
+    );
+    assert_eq!(
+        whoami.env("MUSTER_LOGIN", kept).output().unwrap().stdout,
+        b"admin ada\n"
+    );
+}
+
+#[test]
 fn bad_tokens_are_refused_with_their_reason_and_are_never_printed() {
     let (cluster, other) = (Cluster::secure(BINARY, &[]), Cluster::secure(BINARY, &[]));
     let address = cluster.address();

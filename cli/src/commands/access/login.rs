@@ -66,6 +66,7 @@ async fn log_in(
 ) -> Result<Login, Failure> {
     let path = logins::prepare_path(addresses.first().map_or("", String::as_str))?;
     let login = muster_security::join(addresses, token, None, timeout).await?;
+    keep_replaced(&login)?;
     let login = login.save_as(&path)?;
     let is_replaced =
         |other: &Login| other.root() == login.root() || logins::has_any(other, addresses);
@@ -78,6 +79,29 @@ async fn log_in(
         }
     }
     Ok(login)
+}
+
+/// Moves aside the cluster's stored login if it has another role or name than `new`. It may be the
+/// only admin's.
+fn keep_replaced(new: &Login) -> Result<(), Failure> {
+    // MUSTER_LOGIN may name a file that does not exist yet.
+    for old in logins::all().unwrap_or_default() {
+        if let Some(path) = old.path()
+            && old.root() == new.root()
+            && old.actor() != new.actor()
+        {
+            let actor = old.actor().to_string();
+            let name = actor.replace([' ', '/'], "-");
+            let kept = path.with_extension(format!("{name}.replaced"));
+            fs::rename(path, &kept)?;
+            tracing::warn!(
+                "this replaces the login of {actor}, which was moved to {}; set MUSTER_LOGIN to \
+                 that file to use it, or delete it",
+                kept.display()
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Logs the current user in as the admin of the cluster that this coordinator has just secured.

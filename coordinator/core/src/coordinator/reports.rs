@@ -101,7 +101,13 @@ impl Coordinator {
                 world.clear_host_failures(&node.host);
             }
         }
-        let link = Link::new(worker, node, hello.reads_job_spec, hello.version, now.monotonic_ms);
+        let link = Link::new(
+            worker,
+            node,
+            hello.reads_job_spec,
+            hello.version,
+            now.monotonic_ms,
+        );
         self.links.insert(session, link);
         // The worker stores the cluster's ID, so its welcome waits until that ID is committed.
         if !self.is_id_pending() {
