@@ -15,7 +15,6 @@ use crate::error::Error;
 trait StreamRequest: Clone {
     type Record;
 
-    /// Opens the stream.
     fn open(
         self,
         rpc: ClientsClient<Channel>,

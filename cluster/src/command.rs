@@ -29,7 +29,6 @@ pub struct StampedCommand {
     pub request: Option<RequestId>,
     /// The client that requested the command on a secure cluster; otherwise `None`.
     pub actor: Option<Actor>,
-    /// The command to apply.
     pub command: Command,
 }
 

@@ -130,7 +130,6 @@ pub struct Rank {
 /// The memory that a rank may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryLimit {
-    /// The host memory.
     pub host_bytes: u64,
     /// The GPU memory, if the rank computes on a GPU.
     pub device_bytes: Option<u64>,

@@ -50,16 +50,12 @@ pub enum BackupError {
     Io {
         /// The file or folder.
         path: PathBuf,
-        /// The underlying IO error.
         #[source]
         source: io::Error,
     },
     /// The destination directory already contains files.
     #[error("{}: the directory is not empty; specify an empty or new directory", .folder.display())]
-    NotEmpty {
-        /// The folder.
-        folder: PathBuf,
-    },
+    NotEmpty { folder: PathBuf },
     /// The coordinator sent an incomplete backup.
     #[error(
         "the coordinator sent an incomplete backup ({0}); delete the partial backup and try again"
@@ -219,7 +215,6 @@ pub async fn receive(
 /// The jobs in a restored backup.
 #[derive(Debug)]
 pub struct Restored {
-    /// The number of jobs.
     pub num_jobs: usize,
     /// The jobs that were queued or running. They may have finished since.
     pub open_jobs: Vec<String>,

@@ -20,7 +20,6 @@ pub enum Error {
     Listen {
         /// The requested address.
         address: SocketAddr,
-        /// The underlying IO error.
         source: io::Error,
     },
     /// The log cannot be opened.
@@ -60,7 +59,6 @@ pub enum Error {
     Io {
         /// The file or folder.
         path: PathBuf,
-        /// The underlying IO error.
         source: io::Error,
     },
 }

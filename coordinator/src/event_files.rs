@@ -40,14 +40,12 @@ pub enum EventFilesError {
     Io {
         /// The file or folder.
         path: PathBuf,
-        /// The underlying IO error.
         #[source]
         source: io::Error,
     },
     /// A job's file is shorter than the length recorded in the snapshot.
     #[error("{}: the file has {found} bytes, but the snapshot expects {expected}; {}", .path.display(), RECOVERY_HINT)]
     Truncated {
-        /// The file.
         path: PathBuf,
         /// The actual length in bytes.
         found: u64,

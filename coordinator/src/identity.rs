@@ -52,7 +52,6 @@ pub enum IdentityError {
     Io {
         /// The file.
         path: PathBuf,
-        /// The underlying IO error.
         #[source]
         source: io::Error,
     },

@@ -31,7 +31,6 @@ pub enum SnapshotError {
     Io {
         /// The file.
         path: PathBuf,
-        /// The underlying IO error.
         #[source]
         source: io::Error,
     },

@@ -11,7 +11,6 @@ pub enum Error {
     Io {
         /// The file or folder.
         path: PathBuf,
-        /// The underlying error.
         error: io::Error,
     },
     /// A file has invalid contents or permissions.

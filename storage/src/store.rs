@@ -90,7 +90,6 @@ pub struct Object {
 /// The top level of a store. Both lists are sorted by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Children {
-    /// The objects.
     pub objects: Vec<Object>,
     /// The names of the folders.
     pub folders: Vec<String>,

@@ -49,7 +49,6 @@ pub enum Error {
     Io {
         /// A description of the failed operation.
         context: String,
-        /// The underlying error.
         source: io::Error,
     },
 }

@@ -93,7 +93,6 @@ impl ProcessHandle {
         self.identity.pid
     }
 
-    /// Kills the process.
     pub(crate) fn kill(&self) {
         self.signal(Signal::KILL);
     }

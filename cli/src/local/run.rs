@@ -73,7 +73,6 @@ pub(super) struct Run<'a> {
     pub(super) previous: Option<PreviousRun>,
     /// The task that deletes the previous run after the current run's first checkpoint.
     pub(super) cleanup_task: Option<JoinHandle<()>>,
-    /// Whether this run has completed a step.
     pub(super) has_completed_step: bool,
     /// Whether this run received a second stop request.
     pub(super) is_force_stopped: bool,

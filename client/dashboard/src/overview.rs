@@ -151,7 +151,6 @@ fn worker(node: &v1::NodeView) -> Value {
 /// The maximum number of jobs in the timeline: active jobs first, then the most recent others.
 const MAX_TIMELINE_JOBS: usize = 40;
 
-/// The maximum number of events in the timeline.
 const MAX_TIMELINE_EVENTS: usize = 300;
 
 /// Returns recent job and coordinator events, newest first.

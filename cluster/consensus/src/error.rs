@@ -27,7 +27,6 @@ pub enum Error {
     /// The recovered log has a gap or starts too late.
     #[error("recovered log: expected entry {expected}, found entry {found}")]
     Gap {
-        /// The expected index.
         expected: u64,
         /// The actual index.
         found: u64,
@@ -52,7 +51,6 @@ pub enum Error {
     TermAheadOfHardState {
         /// The term of the last entry.
         last: u64,
-        /// The term of the hard state.
         hard_state_term: u64,
     },
     /// The log ends before the commit index.

@@ -101,7 +101,6 @@ pub enum Output {
     /// A peer lags too far to catch up from the log. Send it the latest snapshot, deliver the
     /// message, then report [`Input::SnapshotSent`].
     SendSnapshot {
-        /// The recipient.
         to: ReplicaId,
         /// The index of the last entry in the required snapshot.
         index: u64,
@@ -110,7 +109,6 @@ pub enum Output {
     },
     /// Send a message to a peer. The message may be lost, delayed or duplicated.
     Send {
-        /// The recipient.
         to: ReplicaId,
         /// Opaque bytes to deliver as [`Input::Message`] on the peer.
         bytes: Vec<u8>,

@@ -13,12 +13,7 @@ pub use deprecated::{Decides, Work};
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
     /// An integer from `min` to `max`.
-    Integer {
-        /// The minimum.
-        min: u64,
-        /// The maximum.
-        max: u64,
-    },
+    Integer { min: u64, max: u64 },
     /// A finite number between these bounds. Integers are accepted too.
     Number {
         /// The lower bound.
@@ -28,7 +23,6 @@ pub enum Kind {
     },
     /// An array of 1 to `max_len` integers, each from 1 to `max`.
     Integers {
-        /// The maximum length.
         max_len: usize,
         /// The maximum value of an entry.
         max: u32,

@@ -27,7 +27,6 @@ pub const ENCRYPT_PATH: &str = "workers.encrypt";
 /// A validated job.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobSpec {
-    /// The job's name.
     pub name: JobName,
     /// The name of the submitting user; empty if unknown.
     pub owner: String,

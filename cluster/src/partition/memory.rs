@@ -34,7 +34,6 @@ fn allocator_percent(strategy: FetchStrategy) -> u64 {
 /// The peak memory of a rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryEstimate {
-    /// The host memory.
     pub host_bytes: u64,
     /// The GPU memory; 0 without a GPU.
     pub device_bytes: u64,

@@ -30,7 +30,6 @@ const MAX_WORKERS_SEARCHED: usize = 50_000;
 /// The leader's decisions for all jobs.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// The commands to propose.
     pub commands: Vec<Command>,
     /// The reason why each waiting job waits.
     pub waits: BTreeMap<JobName, Wait>,

@@ -12,7 +12,6 @@ use muster_cluster::ids::{JobId, JobName};
 /// The name of a job's events, logs and curves: `NAME` in round 0, and otherwise `NAME+ROUND`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct JobKey {
-    /// The job's name.
     pub name: JobName,
     /// The removal round in which the job was created.
     pub removal_round: u64,

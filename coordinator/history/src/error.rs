@@ -14,7 +14,6 @@ pub enum Error {
     Events {
         /// The path of the event log.
         path: PathBuf,
-        /// The underlying IO error.
         #[source]
         source: io::Error,
     },

@@ -13,15 +13,11 @@ pub(crate) const RECOVERY_HINT: &str = "replace this member (`muster coordinator
 pub enum StoreError {
     /// The store is already open, in this process or another.
     #[error("{}: in use by another coordinator; stop it, or give this coordinator its own directory", .folder.display())]
-    InUse {
-        /// The store's folder.
-        folder: PathBuf,
-    },
+    InUse { folder: PathBuf },
     /// The store was written by a different version of Muster.
     #[error("{}: the store has format {found}, but this build reads format {expected}; use the \
          version that wrote it", .folder.display())]
     Version {
-        /// The store's folder.
         folder: PathBuf,
         /// The store's format version.
         found: u32,
@@ -31,7 +27,6 @@ pub enum StoreError {
     /// A stored value is corrupt.
     #[error("{}: {item} is damaged: {reason}; {}", .folder.display(), RECOVERY_HINT)]
     Damaged {
-        /// The store's folder.
         folder: PathBuf,
         /// The name of the corrupt value. Entries are named by their index.
         item: String,
@@ -41,9 +36,7 @@ pub enum StoreError {
     /// The entries in a batch are not consecutive, or do not continue the log.
     #[error("{}: expected entry {expected} but got entry {found}; nothing was written", .folder.display())]
     Gap {
-        /// The store's folder.
         folder: PathBuf,
-        /// The expected index.
         expected: u64,
         /// The index that was given.
         found: u64,
@@ -52,25 +45,20 @@ pub enum StoreError {
     #[error("{}: cannot read or write the store; check that its disk has free space and is \
          writable, then restart", .folder.display())]
     Io {
-        /// The store's folder.
         folder: PathBuf,
-        /// The underlying IO error.
         #[source]
         source: io::Error,
     },
     /// The engine returned an error, usually because of corrupt files.
     #[error("{}: the store's files are damaged or in an unknown format; {}", .folder.display(), RECOVERY_HINT)]
     Engine {
-        /// The store's folder.
         folder: PathBuf,
-        /// The engine's error.
         #[source]
         source: raft_engine::Error,
     },
     /// The engine panicked.
     #[error("{}: cannot read or write the store ({text}); if its disk is healthy and has free space, {}", .folder.display(), RECOVERY_HINT)]
     Panicked {
-        /// The store's folder.
         folder: PathBuf,
         /// The panic message.
         text: String,

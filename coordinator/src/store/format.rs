@@ -92,7 +92,6 @@ fn take<'a, const N: usize>(rest: &mut &'a [u8], field: &str) -> Result<&'a [u8;
     Ok(front)
 }
 
-/// Encodes an entry.
 pub(super) fn encode_entry(entry: &Entry) -> BytesValue {
     let kind = match entry.kind {
         EntryKind::Normal => 0,
@@ -138,7 +137,6 @@ pub(super) fn decode_entry(index: u64, value: &BytesValue) -> Result<Entry, Stri
     })
 }
 
-/// Encodes the head.
 pub(super) fn encode_head(head: &Head) -> Vec<u8> {
     let HardState { term, vote, commit } = head.hard_state;
     let SnapshotMeta {

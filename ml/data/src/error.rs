@@ -77,7 +77,6 @@ pub enum DataError {
         path: PathBuf,
         /// The cache folder.
         folder: PathBuf,
-        /// The IO error.
         #[source]
         source: io::Error,
     },

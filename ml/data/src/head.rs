@@ -8,7 +8,6 @@ use crate::error::DataError;
 
 /// The start of a data file, as passed to a format for inspection.
 pub(crate) struct FileHead<'a> {
-    /// The path of the file.
     pub(crate) path: &'a Path,
     /// The name of the compression type.
     pub(crate) compression: Option<&'static str>,

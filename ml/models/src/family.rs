@@ -235,7 +235,6 @@ impl SampleShape {
 /// The size of a model, for limit checks and memory estimates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ModelSize {
-    /// The number of parameters.
     pub num_parameters: u64,
     /// The number of activations per sample in the widest layer.
     pub max_layer_width: u64,

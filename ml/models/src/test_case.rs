@@ -18,7 +18,6 @@ pub struct TestCase {
     pub settings: &'static [&'static str],
     /// The shape of one sample.
     pub shape: &'static [usize],
-    /// The objective.
     pub objective: Objective,
     /// See [`Self::with_own_gradient_test`].
     pub has_own_gradient_test: bool,

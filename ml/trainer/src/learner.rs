@@ -123,7 +123,6 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// The number of samples.
     #[must_use]
     pub fn num_samples(&self) -> usize {
         self.inputs.len() / self.shape.iter().product::<usize>().max(1)

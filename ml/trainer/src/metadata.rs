@@ -58,7 +58,6 @@ pub enum MetadataError {
         field: &'static str,
         /// The declared count.
         found: u64,
-        /// The limit.
         limit: u64,
     },
     /// The code for the kind of non-finite value is unknown.

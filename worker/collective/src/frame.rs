@@ -73,7 +73,6 @@ pub enum Body {
     Metadata {
         /// The rank whose metadata this is. The sender may only be forwarding it.
         origin: RankId,
-        /// The part.
         part: Part,
     },
     /// A part of the collected metadata of several ranks.

@@ -63,7 +63,6 @@ pub enum Input {
     Frame {
         /// The rank on whose connection the frame arrived.
         from: RankId,
-        /// The received frame.
         frame: Frame,
     },
     /// The operation's deadline has passed.
@@ -86,7 +85,6 @@ pub enum Output {
     Send {
         /// The receiver, one of the topology's peers.
         to: RankId,
-        /// The frame to send.
         frame: Frame,
     },
     /// The result is complete: call [`Reduction::finish`]. No output follows.

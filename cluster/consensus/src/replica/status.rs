@@ -36,7 +36,6 @@ impl Role {
 /// The replication progress of a peer, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The peer's id.
     pub id: ReplicaId,
     /// The index through which the peer has acknowledged all entries.
     pub matched: u64,

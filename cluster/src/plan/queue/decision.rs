@@ -8,13 +8,11 @@ use crate::state::{Eviction, Job};
 /// The queue's decision about one job.
 #[derive(Debug)]
 pub struct Decision<'a> {
-    /// The job's name.
     pub name: &'a JobName,
     /// The job's state.
     pub job: &'a Job,
     pub(in crate::plan) turn: Turn,
     pub(super) has_world: bool,
-    /// The action to take.
     pub action: Action,
     /// The job's place in the queue, for users.
     pub status: QueueStatus,

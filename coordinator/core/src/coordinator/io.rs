@@ -145,7 +145,6 @@ pub enum Output {
     Reply {
         /// The request being answered.
         reply_to: ReplyTo,
-        /// The reply.
         reply: Reply,
     },
     /// Send a message to a worker.
@@ -172,7 +171,6 @@ pub enum Output {
     Printed(v1::OutputCount),
     /// Send a message to another member. It may be lost, delayed or duplicated.
     Send {
-        /// The receiver.
         to: ReplicaId,
         /// The bytes to pass to the receiver's [`Input::Peer`].
         bytes: Vec<u8>,
@@ -180,7 +178,6 @@ pub enum Output {
     /// Send a member the snapshot at `index`, followed by `bytes`, then respond with
     /// [`Input::SnapshotSent`].
     SendSnapshot {
-        /// The receiver.
         to: ReplicaId,
         /// The last entry that the snapshot covers.
         index: u64,

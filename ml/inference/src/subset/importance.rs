@@ -38,7 +38,6 @@ pub struct Importance {
 /// The importance of one input.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct InputImportance {
-    /// The input's name.
     pub name: String,
     /// The mean amount by which shuffling makes the metric worse.
     pub importance: f64,

@@ -54,7 +54,6 @@ pub struct SavedModel {
 /// A tensor whose data is stored in one or more files.
 #[derive(Clone, Debug)]
 pub struct StoredTensor {
-    /// The tensor's shape.
     pub shape: Vec<usize>,
     dtype: Dtype,
     parts: Vec<Bytes>,

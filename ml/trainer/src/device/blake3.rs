@@ -9,7 +9,6 @@
 
 use cubecl::prelude::*;
 
-/// Bytes in a chunk.
 pub(crate) const CHUNK_BYTES: usize = 1024;
 /// Words in a chaining value.
 pub(crate) const CV_WORDS: usize = 8;

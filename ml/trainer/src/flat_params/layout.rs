@@ -20,7 +20,6 @@ pub enum Group {
 pub struct Entry {
     /// A dotted name, unique in its layout, such as `conv1.weight`.
     pub name: String,
-    /// The tensor's shape.
     pub shape: Vec<usize>,
     /// The start position in the parameter buffer, in elements.
     pub offset: usize,

@@ -79,7 +79,6 @@ pub enum Error {
     WrongLength {
         /// The number of updates applied so far.
         step: Step,
-        /// The expected length.
         expected: usize,
         /// The actual length.
         found: usize,

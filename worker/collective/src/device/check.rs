@@ -122,7 +122,6 @@ pub enum CheckError {
     Device {
         /// The action that failed.
         action: String,
-        /// The device error.
         #[source]
         source: DeviceTransportError,
     },

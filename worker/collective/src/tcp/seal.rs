@@ -67,7 +67,6 @@ pub struct Credentials {
 pub struct Protocol {
     /// The magic number that identifies the protocol.
     pub magic: [u8; 8],
-    /// The version of the protocol.
     pub version: u32,
     /// The context string from which, together with the token, the keys are derived.
     pub context: &'static str,

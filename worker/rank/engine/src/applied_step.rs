@@ -12,7 +12,6 @@ use crate::partial_sums::ReducedVector;
 /// Everything that another rank or a follower needs to apply the same step.
 #[derive(Clone, Debug)]
 pub struct AppliedStep {
-    /// The step number.
     pub step: u64,
     /// The sum of the gradients of all shards.
     pub vector: ReducedVector,

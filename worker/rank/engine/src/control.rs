@@ -107,7 +107,6 @@ pub enum ProcessExit {
     Fault {
         /// The last log line.
         message: String,
-        /// The exit code.
         exit_code: u8,
     },
     /// The process has reported its failure and is waiting for the order to exit.

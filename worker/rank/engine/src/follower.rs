@@ -69,7 +69,6 @@ pub enum Input {
     Step {
         /// The sending rank.
         from: ProcessId,
-        /// The step number.
         step: u64,
     },
     /// A rank has sent every step that it has applied.

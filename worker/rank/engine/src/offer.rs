@@ -15,7 +15,6 @@ pub struct Resources {
     pub compute_id: u64,
     /// The number of ranks that can run at once on the shared CPUs or GPU.
     pub num_slots: u64,
-    /// The host memory.
     pub host: Memory,
     /// The GPU memory, if the rank uses a GPU.
     pub device: Option<Memory>,

@@ -234,7 +234,6 @@ pub type ReducedStep = (ReducedVector, Vec<Vec<u8>>);
 /// One rank's input to the all-reduce of a step.
 #[derive(Debug)]
 pub struct StepSum<'a> {
-    /// The step.
     pub step: Step,
     /// The number of shards in a step.
     pub num_shards: u32,
@@ -323,7 +322,6 @@ pub enum LifecyclePoint {
 pub enum FaultSite<'a> {
     /// The gradient of a shard in a step.
     Contribution {
-        /// The step.
         step: u64,
         /// Whether another rank also computes this shard.
         is_audited: bool,

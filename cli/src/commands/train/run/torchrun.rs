@@ -11,7 +11,6 @@ use super::ranks::{NumRanks, parse_range};
 use crate::failure::Failure;
 use crate::local::tasks::nodes::NodeOptions;
 
-/// The maximum number of nodes.
 const MAX_NODES: u32 = 10_000;
 
 /// The validated torchrun options.

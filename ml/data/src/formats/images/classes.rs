@@ -8,7 +8,6 @@ use crate::error::DataError;
 use crate::humanize::format_count;
 use crate::objective::Objective;
 
-/// The maximum number of classes.
 pub(super) const MAX_CLASSES: usize = 1 << 16;
 
 const TRAINING_NAMES: [&str; 2] = ["train", "training"];

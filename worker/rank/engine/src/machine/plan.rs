@@ -3,7 +3,6 @@
 /// The settings of a job that are the same in all of its worlds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobSettings {
-    /// The total number of steps.
     pub total_steps: u64,
     /// The number of steps between checkpoints; at least 1.
     pub checkpoint_every: u64,

@@ -21,7 +21,6 @@ pub(super) const MAX_DISTINCT_STRINGS: usize = 1000;
 /// A column that mixes strings and numbers is categorical if it has at most this many distinct
 /// values.
 const MAX_MIXED_CATEGORIES: usize = 20;
-/// The maximum number of classes.
 pub(super) const MAX_CLASSES: usize = 1 << 16;
 
 /// The profile of a column. The `num_*` fields count rows.
