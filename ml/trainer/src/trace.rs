@@ -6,9 +6,9 @@
 //! trace(0)       = BLAKE3("muster trace 1")
 //! trace(step+1)  = BLAKE3(trace(step), step, shard(step, 0), shard(step, 1), ...)
 //! ```
-//! All numbers are little-endian u64. A shard is a fixed slice of the global batch. The trainer
-//! takes the shard digests from the metadata that is sent with each gradient. A [`Replay`] computes
-//! the digests from the samples that the ranks should have read, and counts those samples.
+//! All numbers are little-endian u64. The trainer takes the shard digests from the metadata that is
+//! sent with each gradient. A [`Replay`] computes the digests from the samples that the ranks
+//! should have read, and counts those samples.
 
 use muster_cluster::{ShardId, Step};
 
