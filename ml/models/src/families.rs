@@ -47,13 +47,13 @@ pub static FAMILIES: &[&dyn Family] = &[
     &cnn::Family,
     &dbn::Family,
     &gpt::Family,
-    &gru::Family,
+    &gru::FAMILY,
     &hopfield::Family,
     &lstm::Family,
     &mlp::Family,
     &rbf::Family,
     &resnet::Family,
-    &rnn::Family,
+    &rnn::FAMILY,
     &som::Family,
 ];
 

@@ -7,16 +7,20 @@
 use muster_tensor::{Tensor, Var};
 use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
-use muster_trainer::{Entry, Learner};
+use muster_trainer::{Entry, Learner, Objective};
 
 use crate::dropout::DROPOUT;
-use crate::family::{ComputeOptions, ConfigError, ModelSize, PytorchMapping, SampleShape};
+use crate::family::{
+    ComputeOptions, ConfigError, Family, InputKind, ModelSize, PytorchMapping, SUPERVISED,
+    SampleShape,
+};
 use crate::learner::NetworkLearner;
 use crate::limits::MAX_WIDTH;
 use crate::network::{Linear, Network, unflatten};
+use crate::test_case::TestCase;
 
 /// The options of a family that is built from a [`Cell`].
-pub(crate) const OPTIONS: [Key; 2] = [
+const OPTIONS: [Key; 2] = [
     Key::integer("hidden", 1, MAX_WIDTH as u64 / 4, "64")
         .default_to_example()
         .about("Size of the hidden state."),
@@ -24,7 +28,7 @@ pub(crate) const OPTIONS: [Key; 2] = [
 ];
 
 /// Gradients through time can explode, so they are clipped (Pascanu et al. 2013).
-pub(crate) const JOB_DEFAULTS: &[(&str, &str)] = &[("train.clip_norm", "1.0")];
+const JOB_DEFAULTS: &[(&str, &str)] = &[("train.clip_norm", "1.0")];
 
 /// Returns the number of time steps in a sample, and the number of features per step.
 pub(crate) fn sequence_shape(samples: &SampleShape) -> [usize; 2] {
@@ -59,21 +63,50 @@ pub(crate) fn time_steps(
 
 /// A recurrent cell whose only state is its output. Its parameters are the linear layers `input`
 /// and `recurrent`, each with `num_gates * hidden` outputs in PyTorch's order.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(crate) struct Cell {
-    /// The name of the module in a PyTorch `state_dict`.
+    /// The name of the family, and of the module in a PyTorch `state_dict`.
     pub(crate) name: &'static str,
     pub(crate) num_gates: usize,
     /// Computes the next state from the outputs of `input` and `recurrent`, and the current state.
     pub(crate) update: fn(Var<2>, Var<2>, Var<2>) -> Var<2>,
+    pub(crate) test_cases: &'static [TestCase],
 }
 
-impl Cell {
-    pub(crate) fn size(
-        self,
-        options: &Table,
-        samples: &SampleShape,
-    ) -> Result<ModelSize, ConfigError> {
+impl Family for Cell {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+
+    fn options(&self) -> &'static [Key] {
+        &OPTIONS
+    }
+
+    fn takes(&self) -> InputKind {
+        InputKind::Rows
+    }
+
+    fn objectives(&self) -> &'static [Objective] {
+        SUPERVISED
+    }
+
+    fn is_recurrent(&self) -> bool {
+        true
+    }
+
+    fn scales_inputs_by_default(&self) -> bool {
+        true
+    }
+
+    fn job_defaults(&self) -> &'static [(&'static str, &'static str)] {
+        JOB_DEFAULTS
+    }
+
+    fn test_cases(&self) -> &'static [TestCase] {
+        self.test_cases
+    }
+
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
         let [steps, features] = sequence_shape(samples).map(|size| size as u64);
         let hidden: u64 = options.value("model.hidden")?;
         let gates = self.num_gates as u64 * hidden;
@@ -83,7 +116,7 @@ impl Cell {
         Ok(size.with_linear(hidden, samples.num_classes as u64))
     }
 
-    pub(crate) fn in_pytorch(self, entry: &Entry) -> PytorchMapping {
+    fn in_pytorch(&self, entry: &Entry) -> PytorchMapping {
         let name = match entry.name.split_once('.') {
             Some(("input", part)) => format!("{}.{part}_ih_l0", self.name),
             Some(("recurrent", part)) => format!("{}.{part}_hh_l0", self.name),
@@ -92,8 +125,8 @@ impl Cell {
         PytorchMapping::named(name, entry)
     }
 
-    pub(crate) fn build(
-        self,
+    fn build(
+        &self,
         options: &Table,
         samples: &SampleShape,
         compute: &ComputeOptions,
@@ -105,13 +138,14 @@ impl Cell {
             let input = Linear::new(layout, "input", features, gates);
             let recurrent = Linear::new(layout, "recurrent", hidden, gates);
             let shape = samples.clone();
+            let update = self.update;
             move |samples, pass| {
                 let zeros = Tensor::zeros([samples.dims()[0], hidden], &samples.device());
                 let mut state = Var::from(zeros);
                 for step in time_steps(samples.value(), &shape) {
                     let from_input = input.forward(step, pass);
                     let from_state = recurrent.forward(state.clone(), pass);
-                    state = (self.update)(from_input, from_state, state);
+                    state = update(from_input, from_state, state);
                 }
                 unflatten(pass.dropout.apply("dropout1", state))
             }
