@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::UNIX_EPOCH;
 
 use muster_security::{Connector, Login};
 use serde::{Deserialize, Serialize};
@@ -157,11 +157,10 @@ fn write(
     coordinators: &[String],
     access: Access,
 ) -> io::Result<Announcement> {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let cluster = LocalCluster {
         what: what.to_owned(),
         coordinators: coordinators.to_vec(),
-        since_ms: since.unwrap_or_default().as_millis(),
+        since_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis(),
         access,
     };
     fs::create_dir_all(folder)?;

@@ -1,7 +1,7 @@
 //! Operating system queries: the wall clock and free disk space.
 
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, UNIX_EPOCH};
 
 pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
@@ -9,8 +9,7 @@ pub(crate) fn millis(time: Duration) -> u64 {
 
 /// Returns the milliseconds since the Unix epoch, according to this machine's clock.
 pub(crate) fn wall_ms() -> u64 {
-    let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    wall.map(millis).unwrap_or_default()
+    millis(UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
 /// Returns the free space on the file system that contains `folder`, or `None` if it cannot be

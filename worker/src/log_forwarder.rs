@@ -2,7 +2,7 @@
 //! coordinator never blocks the process: unsent output stays in the file.
 
 use std::collections::VecDeque;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, UNIX_EPOCH};
 
 use muster_cluster::text::format_count;
 use muster_proto::v1;
@@ -146,9 +146,7 @@ pub(crate) async fn send_lines(sender: &LogSender, key: &v1::RankKey, lines: Vec
 
 /// Returns a line with this key and the current time.
 fn empty_line(key: &v1::RankKey) -> v1::LogLine {
-    let since_epoch = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
+    let since_epoch = UNIX_EPOCH.elapsed().unwrap_or_default();
     v1::LogLine {
         key: Some(key.clone()),
         time: since_epoch.as_secs_f64(),

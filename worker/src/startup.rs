@@ -4,7 +4,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::UNIX_EPOCH;
 
 use muster_cluster::text::format_count;
 use muster_proto::v1;
@@ -257,9 +257,7 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
     };
     let ranks = format_count(inputs.num_running as u64, "rank");
     let takeover = Takeover::decide(inputs);
-    let since_epoch = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
+    let since_epoch = UNIX_EPOCH.elapsed().unwrap_or_default();
     let now_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
     let last = incarnation.as_ref().map_or(0, |last| last.number);
     let next_incarnation = now_ms.max(last.saturating_add(1));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, UNIX_EPOCH};
 
 use muster_client::group::GroupStatus;
 use muster_client::{Client, Error, JobState, json, v1};
@@ -123,9 +123,8 @@ fn changes(previous: &Value, state: &Value) -> Value {
 pub async fn current(client: &Client) -> Result<Value, Error> {
     let (jobs, nodes, group) =
         tokio::join!(client.jobs(), client.nodes(), GroupStatus::ask(client));
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let mut current = json!({
-        "time": now.map(|now| now.as_secs_f64()).unwrap_or_default(),
+        "time": UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64(),
         "group": json::group(&group?),
     });
     match (jobs, nodes) {

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, UNIX_EPOCH};
 
 use muster_cluster::ids::{ProcessId, Step};
 use muster_cluster::state::FileRef;
@@ -121,8 +121,7 @@ impl Process for RankProcess {
     }
 
     fn time(&self) -> f64 {
-        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        since_epoch.unwrap_or_default().as_secs_f64()
+        UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64()
     }
 
     async fn wait_until<T>(

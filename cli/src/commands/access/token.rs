@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::UNIX_EPOCH;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{ArgGroup, Args, Subcommand};
@@ -173,8 +173,7 @@ struct Entry {
 
 impl Entry {
     fn all(tokens: Vec<v1::TokenRecord>, credentials: Vec<v1::CredentialRecord>) -> Vec<Self> {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let now_ms = now.unwrap_or_default().as_millis();
+        let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         let tokens = tokens.into_iter().map(|token| {
             let (role, name) = role_and_name(token.actor.as_ref());
             Self {
