@@ -3,10 +3,11 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
+use muster_proto::address::is_routable;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::failure::{Failure, Outcome};
@@ -82,7 +83,7 @@ pub(crate) async fn resolve_listen_address(address: &str) -> Result<SocketAddr, 
             "{address} does not resolve; specify an address with --listen"
         )),
         // Many systems resolve their own name to a loopback address.
-        (Some(resolved), host) if !is_reachable(resolved.ip()) && host != "localhost" => {
+        (Some(resolved), host) if !is_routable(resolved.ip()) && host != "localhost" => {
             Err(format!(
                 "{host} resolves to {} on this machine, which other machines cannot reach; pass \
              a network address to --listen, or --listen 0.0.0.0:{port} for all interfaces",
@@ -96,15 +97,7 @@ pub(crate) async fn resolve_listen_address(address: &str) -> Result<SocketAddr, 
 /// Picks an externally reachable address if there is one. Systems that resolve their own name
 /// locally list unreachable addresses first.
 fn most_reachable(addresses: impl Iterator<Item = SocketAddr>) -> Option<SocketAddr> {
-    addresses.min_by_key(|address| !is_reachable(address.ip()))
-}
-
-/// Whether other machines can reach this address: it is neither loopback nor link-local.
-fn is_reachable(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
-        IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
-    }
+    addresses.min_by_key(|address| !is_routable(address.ip()))
 }
 
 /// Returns 32 cryptographically random hex digits.

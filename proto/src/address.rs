@@ -1,5 +1,6 @@
-//! Parses `host:port` coordinator addresses into gRPC endpoints.
+//! Parses `host:port` coordinator addresses into gRPC endpoints, and classifies IP addresses.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tonic::transport::Endpoint;
@@ -50,6 +51,16 @@ pub fn failover_endpoint(address: &str) -> Result<Endpoint, String> {
         .connect_timeout(FAILOVER_CONNECT_TIMEOUT)
         .http2_keep_alive_interval(FAILOVER_PING_INTERVAL)
         .keep_alive_timeout(FAILOVER_PING_TIMEOUT))
+}
+
+/// Whether an address is routable: neither loopback nor link-local, so other machines can reach it
+/// by address alone.
+#[must_use]
+pub fn is_routable(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
+        IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
+    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use muster_proto::address::is_routable;
 use tokio::net::{TcpListener, UdpSocket, lookup_host};
 use tokio::time::timeout;
 
@@ -174,15 +175,6 @@ fn best_address(
         let is_usable = is_routable(*address) || address.is_loopback();
         (!is_routable(*address), !is_usable, is_other_family)
     })
-}
-
-/// Whether an address is routable: neither loopback nor link-local, so other machines can reach it
-/// by address alone.
-fn is_routable(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
-        IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
-    }
 }
 
 /// Returns the address from which this machine reaches its coordinators, preferring a non-loopback
