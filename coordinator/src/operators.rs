@@ -43,26 +43,10 @@ const MAX_QUEUED_CHUNKS: usize = 4;
 /// The implementation of the `Operators` service.
 #[derive(Debug)]
 pub(crate) struct OperatorsService {
-    driver: Handle,
-    event_files: EventFiles,
-    storage: Storage,
-    hooks: Vec<Hook>,
-}
-
-impl OperatorsService {
-    pub(crate) fn new(
-        driver: Handle,
-        event_files: EventFiles,
-        storage: Storage,
-        hooks: Vec<Hook>,
-    ) -> Self {
-        Self {
-            driver,
-            event_files,
-            storage,
-            hooks,
-        }
-    }
+    pub(crate) driver: Handle,
+    pub(crate) event_files: EventFiles,
+    pub(crate) storage: Storage,
+    pub(crate) hooks: Vec<Hook>,
 }
 
 #[tonic::async_trait]

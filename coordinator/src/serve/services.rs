@@ -126,8 +126,12 @@ impl Services<'_> {
             delivered: self.delivered,
             gate,
         };
-        let operators =
-            OperatorsService::new(driver.clone(), event_files, storage, options.hooks.clone());
+        let operators = OperatorsService {
+            driver: driver.clone(),
+            event_files,
+            storage,
+            hooks: options.hooks.clone(),
+        };
         let (health_reporter, health_service) = tonic_health::server::health_reporter();
         tasks.spawn(report_leader_health(health_reporter, driver));
         let routes = Routes::default()
