@@ -1,5 +1,4 @@
-//! Protobuf conversions of a worker's registration, its GPUs and their numerics classes. A numerics
-//! class identifies the build and hardware kind, which determine floating-point rounding.
+//! Protobuf conversions of a worker's registration, its GPUs and their numerics classes.
 
 use muster_cluster::device::{Gpu, NumericsClass};
 use muster_cluster::ids::{Incarnation, WorkerName};
