@@ -18,6 +18,7 @@ use rustix::fs::statvfs;
 use rustix::process::geteuid;
 
 use self::slot::Slot;
+use crate::error::is_out_of_space;
 
 /// Unused entries are evicted while the cache exceeds `1 / DISK_SHARE_DIVISOR` of its file system.
 /// The sample cache of `muster-data` has the same limit.
@@ -149,7 +150,7 @@ impl Cache {
         let used_bytes = || -> u64 { Slot::all(&self.folder).iter().filter_map(Slot::bytes).sum() };
         let bytes_before = used_bytes();
         match self.entry(kind, key, &mut fill) {
-            Err(error) if is_full(&error) && used_bytes() < bytes_before => {
+            Err(error) if is_out_of_space(&error) && used_bytes() < bytes_before => {
                 self.entry(kind, key, fill)
             }
             result => result,
@@ -169,7 +170,7 @@ impl Cache {
         let has_no_space = statvfs(&self.folder).is_ok_and(|disk| {
             disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES
         });
-        if has_no_space && !is_full(&error) {
+        if has_no_space && !is_out_of_space(&error) {
             return io::Error::new(ErrorKind::StorageFull, error);
         }
         error
@@ -177,7 +178,7 @@ impl Cache {
 
     /// If `error` reports a full disk, evicts every unused entry and adds advice to the error.
     fn explain(&self, error: io::Error) -> io::Error {
-        if !is_full(&error) {
+        if !is_out_of_space(&error) {
             return error;
         }
         self.evict(0);
@@ -202,13 +203,6 @@ impl Cache {
             }
         }
     }
-}
-
-fn is_full(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-    )
 }
 
 /// Creates `folder` with mode 0700. Entries contain code that the user runs, so a folder that

@@ -48,6 +48,13 @@ pub(crate) fn is_persistent(error: &io::Error) -> bool {
     )
 }
 
+/// Whether the disk is full or the user's quota is exceeded.
+#[must_use]
+pub fn is_out_of_space(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded)
+}
+
 /// Returns the error for a wrong URL, name or setting.
 pub(crate) fn invalid(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, message.into())

@@ -20,7 +20,7 @@ mod store;
 mod variables;
 
 pub use bucket::PROBE_PREFIX;
-pub use error::Error;
+pub use error::{Error, is_out_of_space};
 pub use file_system::is_network_file_system;
 pub use folder::Folder;
 pub use open::{check_location, open, open_parent, open_with};

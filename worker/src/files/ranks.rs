@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use muster_cluster::copies::RecordName;
 use muster_filestore::{names, on_thread};
 use muster_proto::v1;
+use muster_storage::is_out_of_space;
 use prost::Message as _;
 use v1::store_request::Operation;
 
@@ -99,7 +100,7 @@ async fn get(
             Err(error) => error,
         };
         let is_lost = is_lost && error.kind() == ErrorKind::NotFound;
-        let is_final = error.kind() == ErrorKind::PermissionDenied || wire::is_out_of_space(&error);
+        let is_final = error.kind() == ErrorKind::PermissionDenied || is_out_of_space(&error);
         let patience = if is_lost {
             LOST_PATIENCE
         } else {

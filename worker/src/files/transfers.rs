@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use muster_cluster::copies::COORDINATORS;
 use muster_filestore::{FileStore, chunks, names, on_thread};
 use muster_proto::v1;
+use muster_storage::is_out_of_space;
 use tonic::{Code, Status};
 
 use super::leader::{Client, Leader};
-use super::{peers, wire};
+use super::peers;
 
 /// The time for which a transfer waits for a leader.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -86,7 +87,7 @@ impl Transfers {
             return Ok(found);
         }
         let mut fetched = self.fetch_once(job, &key, &location.peers).await;
-        if fetched.as_ref().is_err_and(wire::is_out_of_space) {
+        if fetched.as_ref().is_err_and(is_out_of_space) {
             self.evict_inputs(0, &key).await?;
             fetched = self.fetch_once(job, &key, &location.peers).await;
         }
@@ -107,7 +108,7 @@ impl Transfers {
         for source in sources.iter().filter(is_reachable) {
             let (peer, store, file) = (source.clone(), self.store.clone(), key.clone());
             match on_thread(move || peers::get(&peer, &store, &file)).await {
-                Err(error) if !wire::is_out_of_space(&error) => {
+                Err(error) if !is_out_of_space(&error) => {
                     tracing::warn!("cannot fetch {} from {}: {error}", key.name, source.worker);
                     if matches!(
                         error.kind(),
@@ -190,7 +191,7 @@ impl Transfers {
 
     /// Adds the remedy to the error of a full disk.
     pub(super) fn explain(&self, error: io::Error) -> io::Error {
-        if !wire::is_out_of_space(&error) {
+        if !is_out_of_space(&error) {
             return error;
         }
         let message = format!(

@@ -5,6 +5,7 @@ use std::io::{self, BufReader, ErrorKind, Read, Write};
 
 use muster_filestore::chunks::CHUNK_BYTES;
 use muster_proto::{frame, v1};
+use muster_storage::is_out_of_space;
 
 /// Reads a message that must be there.
 pub(super) fn read<M: prost::Message + Default>(stream: &mut impl Read) -> io::Result<M> {
@@ -31,13 +32,6 @@ pub(super) fn failure(error: &io::Error) -> v1::StoreReply {
         is_out_of_space: is_out_of_space(error),
         ..v1::StoreReply::default()
     }
-}
-
-pub(super) fn is_out_of_space(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-    )
 }
 
 /// Runs `receive` on the next `bytes` bytes of a stream, and then skips those that it has not read.
