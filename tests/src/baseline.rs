@@ -3,8 +3,8 @@
 //! caches its hashes in a directory next to the binary.
 
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::OnceLock;
 
 use crate::sandbox::{Sandbox, job_files};
 
@@ -49,20 +49,18 @@ pub fn baseline_hashes(binary: &str, job: &str, settings: &[&str]) -> [String; 3
 
 /// Returns a cache key that covers everything that affects the results.
 fn cache_key(binary: &str, job: &str, settings: &[&str]) -> String {
-    // Each test process uses only one binary.
-    static BINARY_HASH: OnceLock<blake3::Hash> = OnceLock::new();
-    let binary = BINARY_HASH.get_or_init(|| {
-        let file = File::open(binary).expect("open the binary");
-        let mut hasher = blake3::Hasher::new();
-        hasher.update_reader(file).expect("read the binary");
-        hasher.finalize()
-    });
+    // The metadata identifies a build without reading the large file in every test.
+    let binary = fs::metadata(binary).expect("read the binary's metadata");
+    let modified = binary
+        .modified()
+        .expect("read the binary's modification time");
+    let build = format!("{} {} {modified:?}", binary.ino(), binary.len());
     let mut hasher = blake3::Hasher::new();
     // Hash each part separately, so that the boundaries between parts are unambiguous.
     let mut add = |part: &[u8]| {
         hasher.update(blake3::hash(part).as_bytes());
     };
-    add(binary.as_bytes());
+    add(build.as_bytes());
     // The directory may have been copied from another machine, whose results may differ.
     add(&fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default());
     for file in job_files() {
