@@ -2,11 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-/// The minimum and maximum pause between polls. Within these bounds, a pause is [`PAUSE_FACTOR`]
+/// The minimum and maximum pause in a short wait. Within these bounds, a pause is [`PAUSE_FACTOR`]
 /// times as long as the poll. Most polls start a process, and must leave CPU time for the processes
 /// under test.
 const PAUSE_BOUNDS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(100)];
 const PAUSE_FACTOR: u32 = 3;
+
+/// A long wait polls less often: the pause grows to the time waited so far, divided by this number,
+/// up to [`MAX_BACKOFF`].
+const BACKOFF_DIVISOR: u32 = 40;
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Calls `poll` until it returns `Some`.
 ///
@@ -29,6 +34,7 @@ pub fn eventually<T>(
             start.elapsed() < timeout,
             "timed out after {timeout:?} waiting for {description}"
         );
-        std::thread::sleep(pause);
+        let backoff = (start.elapsed() / BACKOFF_DIVISOR).min(MAX_BACKOFF);
+        std::thread::sleep(pause.max(backoff));
     }
 }
