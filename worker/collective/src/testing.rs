@@ -62,7 +62,7 @@ pub(crate) fn tree_sum(node: IndexRange, num_elements: usize) -> Vec<f32> {
 
 /// Returns the bit patterns of `values`, for comparisons that distinguish -0.0 from 0.0.
 pub(crate) fn bits(values: &[f32]) -> Vec<u32> {
-    values.iter().map(|value| value.to_bits()).collect()
+    bytemuck::cast_slice::<f32, u32>(values).to_vec()
 }
 
 /// A change to a byte string: its kind, its position, and a byte or length.

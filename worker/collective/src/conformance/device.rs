@@ -3,6 +3,9 @@
 
 mod failures;
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
 use super::*;
 use crate::device::memory::{self, Device, Fabric, InMemoryTransport};
 use crate::device::schedule::BLOCK_ELEMENTS;
@@ -77,6 +80,17 @@ fn on_test_ranks<T: Send>(
     })
 }
 
+/// Like [`tree_sum`], but computes each sum once, because all ranks and cases need the same ones.
+fn cached_tree_sum(node: IndexRange, num_elements: usize) -> Vec<f32> {
+    type Sums = BTreeMap<(IndexRange, usize), Arc<OnceLock<Vec<f32>>>>;
+    static SUMS: Mutex<Sums> = Mutex::new(BTreeMap::new());
+    let mut sums = SUMS.lock().expect("no panic");
+    let sum = Arc::clone(sums.entry((node, num_elements)).or_default());
+    // Ranks must not wait for each other's sums, because some tests have short timeouts.
+    drop(sums);
+    sum.get_or_init(|| tree_sum(node, num_elements)).clone()
+}
+
 /// Assigns a contiguous range of shards to each rank.
 fn even_ranges(num_shards: u32, size: u32) -> Vec<Vec<IndexRange>> {
     let ranges = tree::split_evenly(num_shards, size).expect("no more ranks than shards");
@@ -99,7 +113,7 @@ fn device_operation(
         .collect();
     let sum = |range: &IndexRange| {
         let values = device.alloc(num_elements);
-        let written = device.write(values, &tree_sum(*range, num_elements));
+        let written = device.write(values, &cached_tree_sum(*range, num_elements));
         written.expect("the region belongs to this device");
         DeviceSubtree {
             range: *range,
@@ -129,7 +143,7 @@ fn assert_unmodified(device: &Device, operation: &DeviceOperation) {
         let actual = device
             .read(*values)
             .expect("the region belongs to this device");
-        let expected = tree_sum(*range, operation.num_elements);
+        let expected = cached_tree_sum(*range, operation.num_elements);
         assert!(
             bits(&actual) == bits(&expected),
             "the sum of {range} was modified"
@@ -142,7 +156,7 @@ fn assert_output(device: &Device, operation: &DeviceOperation) {
         .read(operation.output)
         .expect("the region belongs to this device");
     let root = IndexRange::new(0, operation.num_shards);
-    let expected = tree_sum(root, operation.num_elements);
+    let expected = cached_tree_sum(root, operation.num_elements);
     assert!(
         bits(&sum) == bits(&expected),
         "the sum is not bitwise identical"
@@ -267,15 +281,15 @@ pub(super) fn fast_mode_is_accurate_and_preserves_contributions(driver: Driver) 
             .collect();
         for sum in &sums {
             assert!(bits(sum) == bits(&sums[0]), "the ranks have different sums");
-            for (index, sum) in sum.iter().enumerate() {
-                let terms = || values.iter().map(|values| f64::from(values[index]));
-                let (exact, magnitude): (f64, f64) = (terms().sum(), terms().map(f64::abs).sum());
-                // Eight terms take seven additions in any order. Each addition is off by at most
-                // half an ULP of its result, and no result exceeds the sum of the magnitudes.
-                let tolerance = 8.0 * f64::from(f32::EPSILON) * magnitude;
-                let error = (f64::from(*sum) - exact).abs();
-                assert!(error <= tolerance, "element {index}: {sum} is not {exact}");
-            }
+        }
+        for (index, sum) in sums[0].iter().enumerate() {
+            let terms = || values.iter().map(|values| f64::from(values[index]));
+            let (exact, magnitude): (f64, f64) = (terms().sum(), terms().map(f64::abs).sum());
+            // Eight terms take seven additions in any order. Each addition is off by at most
+            // half an ULP of its result, and no result exceeds the sum of the magnitudes.
+            let tolerance = 8.0 * f64::from(f32::EPSILON) * magnitude;
+            let error = (f64::from(*sum) - exact).abs();
+            assert!(error <= tolerance, "element {index}: {sum} is not {exact}");
         }
     }
 }
