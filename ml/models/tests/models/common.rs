@@ -86,11 +86,7 @@ pub(crate) fn windows(name: &str, samples: usize, context: usize, vocabulary: u3
 
 /// Hashes the bit patterns of `values`.
 pub(crate) fn hash(values: &[f32]) -> String {
-    let mut hasher = blake3::Hasher::new();
-    for value in values {
-        hasher.update(&value.to_bits().to_le_bytes());
-    }
-    hasher.finalize().to_hex()[..16].to_owned()
+    blake3::hash(bytemuck::cast_slice::<f32, u8>(values)).to_hex()[..16].to_owned()
 }
 
 /// A family's test case, ready to run on the host.

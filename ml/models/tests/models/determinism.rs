@@ -6,7 +6,9 @@
 //! The thread count is fixed per process, so the test runs its own binary with different thread
 //! counts and compares the output of the child processes.
 
+use std::collections::BTreeMap;
 use std::process::Command;
+use std::sync::Mutex;
 
 use muster_tensor::{Convolution, Device, Tape, Tensor, Var};
 use muster_trainer::rng::{ParamRng, ShardRng};
@@ -131,10 +133,17 @@ fn operations() -> Vec<(&'static str, [usize; 4], Vec<usize>, Operation)> {
     ]
 }
 
+/// Returns normally distributed values. They are cached, because every offset uses the same ones.
 fn random_values(name: &str, len: usize) -> Vec<f32> {
-    let mut values = vec![0.0; len];
-    ParamRng::new(5, name).normal(&mut values);
-    values
+    type Cache = BTreeMap<(String, usize), Vec<f32>>;
+    static CACHE: Mutex<Cache> = Mutex::new(BTreeMap::new());
+    let mut cache = CACHE.lock().expect("no panic");
+    let values = cache.entry((name.to_owned(), len)).or_insert_with(|| {
+        let mut values = vec![0.0; len];
+        ParamRng::new(5, name).normal(&mut values);
+        values
+    });
+    values.clone()
 }
 
 /// Hashes an operation's result and all its gradients, with the parameters at `offset`.
