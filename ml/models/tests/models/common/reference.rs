@@ -87,13 +87,9 @@ struct FeatureMaps {
 }
 
 impl FeatureMaps {
-    fn get(&self, sample: usize, channel: usize, y: isize, x: isize) -> f64 {
+    fn get(&self, sample: usize, channel: usize, y: usize, x: usize) -> f64 {
         let [_, height, width] = self.shape;
-        let is_inside = y >= 0 && x >= 0 && (y as usize) < height && (x as usize) < width;
-        if !is_inside {
-            return 0.0;
-        }
-        self.samples[sample][(channel * height + y as usize) * width + x as usize]
+        self.samples[sample][(channel * height + y) * width + x]
     }
 
     /// Builds maps of a new shape by calling `value(sample, channel, y, x)` for each element.
@@ -127,17 +123,22 @@ impl FeatureMaps {
         let weight = &reference.values[entry.range()];
         let bias = format!("{name}.bias");
         let bias = reference.has(&bias).then(|| reference.parameter(&bias));
-        let padding = (size / 2) as isize;
+        let padding = size / 2;
         let [_, height, width] = self.shape;
         let shape = [outputs, height.div_ceil(stride), width.div_ceil(stride)];
         self.map_indexed(shape, |sample, output, y, x| {
             let mut sum = bias.map_or(0.0, |bias| bias[output]);
-            for input in 0..inputs {
-                for tap in 0..size * size {
-                    let y = (y * stride + tap / size) as isize - padding;
-                    let x = (x * stride + tap % size) as isize - padding;
-                    let weight = weight[(output * inputs + input) * size * size + tap];
-                    sum += weight * self.get(sample, input, y, x);
+            let image = self.samples[sample].as_slice();
+            let (y, x) = (y * stride, x * stride);
+            // Taps that fall on the padding contribute nothing.
+            for down in padding.saturating_sub(y)..size.min(height + padding - y) {
+                for right in padding.saturating_sub(x)..size.min(width + padding - x) {
+                    let pixel = (y + down - padding) * width + x + right - padding;
+                    let tap = (output * inputs * size + down) * size + right;
+                    for input in 0..inputs {
+                        sum += weight[tap + input * size * size]
+                            * image[pixel + input * height * width];
+                    }
                 }
             }
             sum
@@ -149,14 +150,8 @@ impl FeatureMaps {
         self.map_indexed(
             [channels, height / 2, width / 2],
             |sample, channel, y, x| {
-                let values = [(0, 0), (0, 1), (1, 0), (1, 1)].map(|(down, right)| {
-                    self.get(
-                        sample,
-                        channel,
-                        (2 * y + down) as isize,
-                        (2 * x + right) as isize,
-                    )
-                });
+                let values = [(0, 0), (0, 1), (1, 0), (1, 1)]
+                    .map(|(down, right)| self.get(sample, channel, 2 * y + down, 2 * x + right));
                 values.into_iter().fold(f64::MIN, f64::max)
             },
         )
@@ -181,7 +176,7 @@ impl FeatureMaps {
         let bias = reference.parameter(&format!("{name}.bias"));
         self.map_indexed(self.shape, |sample, channel, y, x| {
             let (mean, std_dev) = statistics[channel];
-            let value = self.get(sample, channel, y as isize, x as isize);
+            let value = self.get(sample, channel, y, x);
             (value - mean) / std_dev * weight[channel] + bias[channel]
         })
     }
