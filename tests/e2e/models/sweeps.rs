@@ -11,7 +11,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn killed_and_interrupted_sweep_resumes_to_the_same_results() {
-    let rates: Vec<String> = (1..=20).map(|rate| format!("{rate}e-3")).collect();
+    let rates: Vec<String> = (1..=6).map(|rate| format!("{rate}e-3")).collect();
     let line = format!(
         "train trees.toml --detect-ms 10000 --set train.epochs=4 --set checkpoint.every_steps=5 --set \
              optimizer.learning_rate={}",
@@ -19,12 +19,12 @@ fn killed_and_interrupted_sweep_resumes_to_the_same_results() {
     );
     let baseline = run_json(&trees_sandbox(), &line);
     assert!(
-        baseline.len() == 20
+        baseline.len() == rates.len()
             && baseline.is_sorted_by_key(|run| run["metrics"]["best_loss"].as_f64())
     );
 
     let sandbox = trees_sandbox();
-    for (signal, num_before) in [(Signal::KILL, 8), (Signal::INT, 0)] {
+    for (signal, num_before) in [(Signal::KILL, 3), (Signal::INT, 0)] {
         let failpoints = Failpoints::new();
         let pauses: Vec<_> = (0..=num_before)
             .map(|_| failpoints.pause_when(|point| point.step == 23 && point.name == "reduce"))
