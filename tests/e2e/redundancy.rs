@@ -47,6 +47,9 @@ fn wait_for_checkpoint(train: &TrainProcess<'_>) {
 /// `determinism.rs` covers the case in which every rank holds all the state.
 #[test]
 fn results_are_identical_for_any_redundancy_and_world_size() {
+    // The job continues after an evaluation, the end of an epoch and a checkpoint.
+    let settings = ["train.steps=30", "train.evaluate_every_steps=20"];
+    let expected = baseline_hashes(BINARY, "small.toml", &settings);
     for (redundancy, partition, sizes) in [
         ("shadow", "whole", &[1, 2, 4][..]),
         ("none", "whole", &[1, 2, 4]),
@@ -55,10 +58,19 @@ fn results_are_identical_for_any_redundancy_and_world_size() {
     ] {
         for &num_workers in sizes {
             let sandbox = Sandbox::new(BINARY);
-            let job = job(&sandbox, redundancy, num_workers);
-            let job = job.set(&format!("workers.partition={partition}"));
+            let outcome = sandbox
+                .train("small.toml")
+                .workers(num_workers)
+                .set(settings[0])
+                .set(settings[1])
+                .set("checkpoint.every_steps=25")
+                .set(&format!("workers.redundancy={redundancy}"))
+                .set(&format!("workers.partition={partition}"))
+                .start()
+                .finish();
             let label = format!("{redundancy}, {partition}, {num_workers} ranks");
-            assert_matches_baseline(&sandbox, &job.start().finish(), &label);
+            outcome.assert_completed(&sandbox, &label);
+            assert_eq!(outcome.hashes(), expected, "{label}");
         }
     }
 }
