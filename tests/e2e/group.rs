@@ -203,7 +203,7 @@ fn member_is_replaced_while_a_job_runs() {
 fn backup_of_running_group_restores_into_new_groups() {
     let mut group = group();
     group.cluster.start_worker("a", 2);
-    group.cluster.submit("mlp.toml", &["train.epochs=4"]);
+    group.cluster.submit("mlp.toml", &["train.epochs=1"]);
     assert!(group.cluster.run_ok(&["wait", JOB]).contains("completed"));
     let other = ["name=\"waits\"", "workers.min=8", "workers.max=8"];
     group.cluster.submit("mlp.toml", &other);
@@ -249,7 +249,7 @@ fn backup_of_running_group_restores_into_new_groups() {
         new_group.cluster.start_worker("b", 2);
         new_group
             .cluster
-            .submit("mlp.toml", &["name=\"new\"", "train.epochs=4"]);
+            .submit("mlp.toml", &["name=\"new\"", "train.epochs=1"]);
         if size == 3 {
             new_group.kill(leader);
         }

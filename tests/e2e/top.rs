@@ -49,7 +49,7 @@ fn top_shows_cluster_and_job() {
     }
     let sandbox = Sandbox::new(BINARY);
     let up = LocalCluster::start_with_command(sandbox.muster(), &sandbox, &[]);
-    let _ = up.run_ok(&["submit", "small.toml"]);
+    let _ = up.run_ok(&["submit", "small.toml", "--set", "train.steps=60"]);
     let _ = up.run_ok(&["wait", "digits"]);
     let terminal = Terminal(format!("muster-{}", std::process::id()));
     let top = format!("{BINARY} top --coordinator {}", up.addresses);
