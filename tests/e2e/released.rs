@@ -1,6 +1,6 @@
 //! Backward compatibility. This build must open data stored by released builds, and keep their
-//! commands, flags, job file keys and event fields. Fixtures recorded with those builds are in
-//! `tests/released`.
+//! job file keys and event fields. Fixtures recorded with those builds are in `tests/released`.
+//! `cli/src/commands/tests.rs` checks their commands and flags.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -52,31 +52,6 @@ fn recorded_json(release: &str, file: &str) -> Value {
 fn strings(array: &Value) -> impl Iterator<Item = &str> {
     let array = array.as_array().unwrap().iter();
     array.map(|element| element.as_str().unwrap())
-}
-
-#[test]
-fn every_command_and_flag_is_still_accepted() {
-    let sandbox = Sandbox::new(BINARY);
-    // Most flags are in several releases, and each check starts a process.
-    let mut recorded_flags = BTreeSet::new();
-    for recording in recordings() {
-        let recorded = json(&recording.join("commands.json"));
-        for (command, flags) in recorded["commands"].as_object().unwrap() {
-            recorded_flags.extend(strings(flags).map(|flag| (command.clone(), flag.to_owned())));
-        }
-    }
-    for (command, flag) in recorded_flags {
-        let mut muster = sandbox.muster();
-        muster.args(command.split_whitespace());
-        // `--help` keeps the command from running.
-        let output = muster.args([&flag, "--help"]).output().unwrap();
-        let output_text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        let error_messages = ["unexpected argument", "unrecognized subcommand"];
-        let is_refused = error_messages
-            .iter()
-            .any(|fragments| output_text.contains(fragments));
-        assert!(!is_refused, "muster {command} {flag}: {output_text}");
-    }
 }
 
 /// Returns the keys documented in a job reference, such as `train.seed`.

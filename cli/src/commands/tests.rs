@@ -130,6 +130,34 @@ fn invalid_command_lines_exit_with_code_2() {
 }
 
 #[test]
+fn every_released_command_and_flag_is_still_accepted() {
+    let recordings = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
+    let entries = std::fs::read_dir(recordings).unwrap();
+    let paths = entries.map(|entry| entry.unwrap().path());
+    let mut lines = std::collections::BTreeSet::new();
+    for recording in paths.filter(|path| path.is_dir()) {
+        let text = std::fs::read_to_string(recording.join("commands.json")).unwrap();
+        let recorded: serde_json::Value = serde_json::from_str(&text).unwrap();
+        for (command, flags) in recorded["commands"].as_object().unwrap() {
+            for flag in flags.as_array().unwrap() {
+                let flag = flag.as_str().unwrap();
+                lines.insert(format!("muster {command} {flag} --help"));
+            }
+        }
+    }
+    assert!(!lines.is_empty(), "{recordings} has no recording");
+    let mut parser = Arguments::command();
+    for line in lines {
+        if let Err(error) = parser.try_get_matches_from_mut(line.split_whitespace()) {
+            let message = error.to_string();
+            for refusal in ["unexpected argument", "unrecognized subcommand"] {
+                assert!(!message.contains(refusal), "{line}: {message}");
+            }
+        }
+    }
+}
+
+#[test]
 fn coordinator_addresses_are_split_at_commas() {
     let Ok(Command::Worker(worker)) = parse("worker --join a:1,b:2 --join c:3") else {
         panic!("expected the worker command");
