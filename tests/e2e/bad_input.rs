@@ -194,20 +194,7 @@ fn assert_coordinator_rejected(settings: &[&str], fragments: &[&str]) {
 
 #[test]
 fn conflicting_coordinator_settings_are_rejected() {
-    for (detect, fallback) in [
-        ("2000", "1999"),
-        ("2000", "2000"),
-        ("3000", "5999"),
-        ("60000", "1000"),
-    ] {
-        let settings = ["--detect-ms", detect, "--fallback-after-ms", fallback];
-        let expected = [
-            format!("--fallback-after-ms {fallback}"),
-            format!("at least twice --detect-ms {detect}"),
-        ];
-        assert_coordinator_rejected(&settings, &[&expected[0], &expected[1]]);
-    }
-    // The check also applies if one of the two settings has its default value.
+    // The check applies even if one of the two settings has its default value.
     assert_coordinator_rejected(
         &["--fallback-after-ms", "1999"],
         &["--fallback-after-ms 1999", "--detect-ms 1000"],
@@ -219,17 +206,10 @@ fn conflicting_coordinator_settings_are_rejected() {
 
 #[test]
 fn out_of_range_coordinator_settings_are_rejected() {
-    for (setting, value, range) in [
-        ("--detect-ms", "0", "200..=60000"),
-        ("--detect-ms", "199", "200..=60000"),
-        ("--detect-ms", "60001", "200..=60000"),
-        ("--fallback-after-ms", "0", "1000..=86400000"),
-        ("--fallback-after-ms", "999", "1000..=86400000"),
-        ("--gather-ms", "600001", "0..=600000"),
-    ] {
-        let quoted = format!("'{value}'");
-        assert_coordinator_rejected(&[setting, value], &[setting, &quoted, range]);
-    }
+    assert_coordinator_rejected(
+        &["--detect-ms", "0"],
+        &["--detect-ms", "'0'", "200..=60000"],
+    );
 }
 
 #[test]

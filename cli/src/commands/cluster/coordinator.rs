@@ -295,3 +295,64 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
     let lifetime = Some(parse_duration(text)?).filter(|lifetime| limits.contains(lifetime));
     lifetime.ok_or_else(|| "expected 1s to 365d".to_owned())
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use crate::commands::{Arguments, Command};
+
+    fn parse(flags: &[&str]) -> Result<Arguments, clap::Error> {
+        let command = ["muster", "coordinator", "--data", "data"];
+        Arguments::try_parse_from(command.iter().chain(flags).copied())
+    }
+
+    #[track_caller]
+    fn assert_one_message(message: &str, fragments: &[&str]) {
+        for fragment in fragments {
+            assert!(message.contains(fragment), "{fragment:?}: {message}");
+        }
+        let lines = message.lines().filter(|line| !line.is_empty());
+        assert!(lines.count() <= 2, "{message}");
+    }
+
+    #[test]
+    fn out_of_range_timeouts_are_rejected() {
+        for (setting, value, range) in [
+            ("--detect-ms", "0", "200..=60000"),
+            ("--detect-ms", "199", "200..=60000"),
+            ("--detect-ms", "60001", "200..=60000"),
+            ("--fallback-after-ms", "0", "1000..=86400000"),
+            ("--fallback-after-ms", "999", "1000..=86400000"),
+            ("--gather-ms", "600001", "0..=600000"),
+        ] {
+            let error = parse(&[setting, value]).unwrap_err();
+            assert_eq!(error.exit_code(), 2, "{error}");
+            let quoted = format!("'{value}'");
+            assert_one_message(&error.to_string(), &[setting, quoted.as_str(), range]);
+        }
+    }
+
+    #[tokio::test]
+    async fn fallback_must_be_at_least_twice_the_detection_timeout() {
+        for (detect, fallback) in [
+            ("2000", "1999"),
+            ("2000", "2000"),
+            ("3000", "5999"),
+            ("60000", "1000"),
+        ] {
+            let flags = ["--detect-ms", detect, "--fallback-after-ms", fallback];
+            let Command::Coordinator(command) = parse(&flags).unwrap().command else {
+                panic!("expected the coordinator command");
+            };
+            let coordinator = command.coordinator.unwrap();
+            let Err(failure) = coordinator.options().await else {
+                panic!("{flags:?} were accepted");
+            };
+            let flag = format!("--fallback-after-ms {fallback}");
+            let limit = format!("at least twice --detect-ms {detect}");
+            assert_one_message(&failure.text, &[flag.as_str(), limit.as_str()]);
+            assert_eq!(crate::failure::numeric_exit_code(&Err(failure)), 2);
+        }
+    }
+}
