@@ -196,3 +196,6 @@ fn print_progress(file: &Path, done: u64, total: u64) {
     let percent = done.saturating_mul(100) / total.max(1);
     eprint_line(&format!("reading {}: {percent} %", name.escape_debug()));
 }
+
+#[cfg(test)]
+mod tests;

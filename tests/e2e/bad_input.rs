@@ -80,35 +80,11 @@ fn gpu_job_is_rejected_immediately_without_usable_gpu() {
 #[test]
 fn job_file_errors_report_their_line() {
     assert_edit_rejected("dropout = 0.5", "dropuot = 0.5", &["dropuot", "dropout"]);
-    assert_edit_rejected("seed = 0", "seed = \"zero\"", &["train.seed", "an integer"]);
-    assert_edit_rejected(
-        "global_batch_size = 64",
-        "global_batch_size = 0",
-        &["global_batch_size", "0"],
-    );
-    assert_edit_rejected("epochs = 30", "epochs = -3", &["epochs", "-3"]);
-    assert_edit_rejected(
-        "logical_shards = 8",
-        "logical_shards = 7",
-        &["logical_shards", "64"],
-    );
-    assert_edit_rejected(
-        "family = \"cnn\"",
-        "family = \"transformer\"",
-        &["transformer", "cnn", "mlp"],
-    );
-    assert_edit_rejected(
-        "kind = \"adamw\"",
-        "kind = \"adamx\"",
-        &["adamx", "adam", "adamw", "sgd"],
-    );
-    assert_edit_rejected("[train]", "[train", &[]);
 }
 
 #[test]
 fn command_line_errors_are_reported() {
     assert_train_rejected(&["--set", "train.sede=7"], &["train.sede", "seed"]);
-    assert_train_rejected(&["--set", "nonsense"], &["nonsense", "="]);
     assert_train_rejected(&["--workers", "9"], &["workers.max", "8"]);
     for option in ["--threads", "--ranks-per-gpu"] {
         assert_train_rejected(&[option, "0"], &[option, "at least 1"]);
@@ -124,11 +100,6 @@ fn command_line_errors_are_reported() {
 
 #[test]
 fn data_errors_report_their_row() {
-    assert_edit_rejected(
-        "source = \"digits.csv.gz\"",
-        "source = \"absent.csv.gz\"",
-        &["absent.csv.gz", "No such file"],
-    );
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let row = |fields: usize| vec!["1"; fields].join(",");
     fs::write(
