@@ -31,7 +31,7 @@ fn job_end_hook_is_retried_across_coordinator_restart() {
     let mut cluster = Cluster::with(BINARY, &["--hook", &hook]);
     cluster.start_worker("a", 1);
     cluster.wait_for_workers(1);
-    let _ = cluster.run_ok(&["submit", "small.toml"]);
+    let _ = cluster.run_ok(&["submit", "small.toml", "--set", "train.steps=30"]);
     let _ = cluster.run_ok(&["wait", "digits"]);
     let failed = cluster.run(&["coordinator", "test-hooks"]);
     assert_eq!(failed.status.code(), Some(1), "{failed:?}");
