@@ -125,6 +125,7 @@ impl Fixture {
     /// Checks that the job finishes in one world with fault-free results, and that all members
     /// agree.
     fn finish(&self) {
+        self.failpoints.close();
         let cluster = &self.group.cluster;
         assert!(cluster.run_ok(&["wait", JOB]).contains("completed"));
         let events = cluster.events(JOB);

@@ -126,6 +126,7 @@ impl Fixture {
     }
 
     fn finish(&self) {
+        self.failpoints.close();
         let steps = steps_setting();
         let settings = [&[&steps[..]][..], &self.settings].concat();
         let expected = baseline_hashes(BINARY, "small.toml", &settings);

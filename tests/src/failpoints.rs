@@ -38,6 +38,7 @@ struct Inner {
     num_failpoints: u64,
     paused_ranks: Vec<(u64, PausedRank)>,
     reached: Vec<Point>,
+    is_closed: bool,
 }
 
 #[derive(Default)]
@@ -190,17 +191,25 @@ impl Failpoints {
         let address = listener.local_addr().expect("the listener is bound");
         let shared = Arc::new(Shared::default());
         let weak = Arc::downgrade(&shared);
-        // The thread exits on the first connection after `Failpoints` is dropped, or with the test
-        // process.
+        // The thread exits on the first connection after `Failpoints` is closed or dropped, or with
+        // the test process.
         thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept()
-                && weak.strong_count() > 0
+                && weak
+                    .upgrade()
+                    .is_some_and(|shared| !shared.lock().is_closed)
             {
                 let shared = Weak::clone(&weak);
                 thread::spawn(move || serve_connection(&shared, stream));
             }
         });
         Self { address, shared }
+    }
+
+    /// Refuses new connections. A rank on another machine connects once per point, which is slow.
+    /// From now on, such a rank passes all points without reporting them.
+    pub fn close(&self) {
+        self.shared.lock().is_closed = true;
     }
 
     /// Returns the environment variable that points ranks to this server.
