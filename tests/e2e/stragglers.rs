@@ -31,6 +31,14 @@ fn show_job(cluster: &Cluster) -> Value {
     cluster.json(&["show", JOB, "--json"])
 }
 
+/// The event until which a rank is slowed down.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SlowUntil {
+    ShardsMove,
+    /// The report follows the move.
+    Reported,
+}
+
 /// Returns the rank that runs on a worker.
 fn find_rank<'a>(job: &'a Value, worker: &str) -> Option<&'a Value> {
     let mut ranks = job["ranks"].as_array().unwrap().iter();
@@ -71,9 +79,9 @@ fn slow_down(
     }
 }
 
-/// Slows a rank down until it gets fewer shards. Returns whether slowness was the only reason that
-/// shards moved, and the job's final hashes.
-fn run_with_straggler() -> (bool, [String; 3]) {
+/// Slows a rank down. Returns whether slowness was the only reason that shards moved, and the job's
+/// final hashes.
+fn run_with_straggler(until: SlowUntil) -> (bool, [String; 3]) {
     let flags = ["--detect-ms", DETECT_MS];
     let mut cluster = Cluster::with(BINARY, &flags);
     let failpoints = Failpoints::new();
@@ -111,10 +119,12 @@ fn run_with_straggler() -> (bool, [String; 3]) {
                 (shards_b > 0 && shards_b < num_shards(&job, "a")).then_some(job)
             });
             assert_eq!(job["history"], 1, "no rollback: {job:#}");
-            eventually(TIMEOUT, "the rank to be reported as slow", || {
-                let job = poll();
-                (find_rank(&job, "b")?["slow"]["in"] == "computing").then_some(())
-            });
+            if until == SlowUntil::Reported {
+                eventually(TIMEOUT, "the rank to be reported as slow", || {
+                    let job = poll();
+                    (find_rank(&job, "b")?["slow"]["in"] == "computing").then_some(())
+                });
+            }
         }));
         should_stop.store(true, Ordering::SeqCst);
         if let Err(panic) = result {
@@ -127,11 +137,10 @@ fn run_with_straggler() -> (bool, [String; 3]) {
     (is_first_world && is_straggler_move, hashes)
 }
 
-#[test]
-fn straggler_is_reported_and_gets_fewer_shards_with_identical_results() {
+fn assert_straggler_handled(until: SlowUntil) {
     let expected = baseline_hashes(BINARY, "small.toml", &[STEPS_SETTING]);
     let is_expected = (0..MAX_ATTEMPTS).any(|_| {
-        let (is_expected, hashes) = run_with_straggler();
+        let (is_expected, hashes) = run_with_straggler(until);
         assert_eq!(hashes, expected);
         is_expected
     });
@@ -139,4 +148,14 @@ fn straggler_is_reported_and_gets_fewer_shards_with_identical_results() {
         is_expected,
         "shards never moved solely because of the straggler"
     );
+}
+
+#[test]
+fn straggler_gets_fewer_shards_with_identical_results() {
+    assert_straggler_handled(SlowUntil::ShardsMove);
+}
+
+#[test]
+fn straggler_is_reported_and_gets_fewer_shards_with_identical_results() {
+    assert_straggler_handled(SlowUntil::Reported);
 }
