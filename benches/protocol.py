@@ -13,7 +13,7 @@ import time
 
 from report.tables import format_header, format_row
 
-STEPS, WARM_UP_STEPS = 20_000, 2_000
+STEPS, WARM_UP_STEPS = 5_000, 500
 
 
 def program() -> None:
