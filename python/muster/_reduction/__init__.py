@@ -7,6 +7,6 @@
 The other modules apply only if the state stays on a device, so that the programs reduce among themselves.
 
 - ``resident``: executes the rank's commands.
-- ``group``: the ``torch.distributed`` group.
+- ``group``: the ``torch.distributed`` group. ``nccl`` makes its NCCL backend safe to abort.
 - ``all_reduce``: the all-reduce in a fixed order. ``overlap`` starts it during the backward pass.
 """

@@ -1,7 +1,8 @@
 """The private ``torch.distributed`` group of a job's programs: NCCL for tensors on GPUs, and gloo for those on CPUs.
 
 A group lasts for one generation, which is one set of ranks. Its operations have no time limit of their own, because
-PyTorch ends the process if one expires. The rank detects failures instead, and aborts the group.
+PyTorch ends the process if one expires. The rank detects failures instead, and aborts the group. So does an error
+that the backend reports.
 """
 
 import atexit
@@ -18,6 +19,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from muster._reduction import nccl
+
 _NO_TIMEOUT = timedelta(days=365)
 # The store is listening before any program learns its address.
 _STORE_TIMEOUT = timedelta(seconds=10)
@@ -25,16 +28,6 @@ _CONNECT_TIMEOUT = timedelta(seconds=120)
 
 _DATA_TAG, _UNUSED_TAG = 0, 1
 _GENERATION = struct.Struct("<Q")
-
-# These keep NCCL's watchdog threads from ending the process, and its waits from blocking the host. After an error, the
-# watchdog would also hold a lock for a minute while it waits for a debug dump.
-_NCCL_VARIABLES = {
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
-    "TORCH_NCCL_ENABLE_MONITORING": "0",
-    "TORCH_NCCL_BLOCKING_WAIT": "0",
-    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
-    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",
-}
 
 
 class GroupError(Exception):
@@ -67,7 +60,7 @@ class Group:
         """Form the group through the key-value store at ``store``. ``host`` is this machine's address."""
         if self.size > 1:
             if not self._is_gloo:
-                os.environ.update(_NCCL_VARIABLES)
+                nccl.set_variables(_CONNECT_TIMEOUT)
             # Nothing can interrupt a backend's constructor, so it runs in a thread that can be abandoned.
             threading.Thread(target=self._open, args=(store, host), name="muster-connect", daemon=True).start()
             if not self._is_settled.wait(_CONNECT_TIMEOUT.total_seconds()):
@@ -93,7 +86,7 @@ class Group:
                 empty = torch.empty(0, device=self._device)
                 received = [receives.get(peer, empty) for peer in range(self.size)]
                 sent = [sends.get(peer, empty) for peer in range(self.size)]
-                self._backend.alltoall(received, sent).wait()
+                self._backend.run("alltoall", received, sent)
 
     def all_reduce(self, tensor: Tensor) -> None:
         """Sum a tensor over all ranks in place, in an order that the backend chooses."""
@@ -101,7 +94,10 @@ class Group:
             options = dist.AllreduceOptions()
             options.timeout = _NO_TIMEOUT
             with self._operation():
-                self._backend.allreduce([tensor], options).wait()
+                if self._is_gloo:
+                    self._backend.allreduce([tensor], options).wait()
+                else:
+                    self._backend.run("allreduce", [tensor], options)
 
     def synchronize(self) -> None:
         """Wait for the operations on the current stream, and raise an error if they were aborted."""
@@ -115,7 +111,7 @@ class Group:
             raise GroupError(self._failure)
 
     def abort(self, reason: str = "it was aborted") -> None:
-        """End all current and future operations. The first reason is kept."""
+        """End all current and future operations, without waiting for NCCL. The first reason is kept."""
         with self._lock:
             is_first = self._failure is None
             self._failure = self._failure or reason
@@ -159,15 +155,13 @@ class Group:
             # The rank's store recognizes the protocol of PyTorch 1 by this request.
             store.add("clients", 1)
             store.set_timeout(_CONNECT_TIMEOUT)
-            backend = self._create_backend(store, host)
-            self._register(backend)
+            self._register(self._create_backend(store, host))
             # If this thread is abandoned, the default stream must not be left waiting for a peer.
             is_cuda = self._device.type == "cuda"
             with torch.cuda.stream(torch.cuda.Stream(self._device)) if is_cuda else nullcontext():
-                # NCCL creates its communicator in the first call, and an abort before that has no effect.
+                # NCCL connects to the peers in the first call.
                 outputs, inputs = (torch.zeros(self.size, device=self._device).split(1) for _ in range(2))
                 self.exchange(outputs, inputs)
-                self._register(backend)
                 self.synchronize()
         self._is_settled.set()
 
@@ -186,11 +180,7 @@ class Group:
             options._devices = [gloo.create_device(interface=interface) if interface else gloo.create_device(host)]
             options._timeout = _CONNECT_TIMEOUT
             return gloo(store, self.rank, self.size, options)
-        if self._device.type == "cuda":
-            torch.cuda.set_device(self._device)
-        options = dist.ProcessGroupNCCL.Options()
-        options._timeout = _NO_TIMEOUT
-        return dist.ProcessGroupNCCL(store, self.rank, self.size, options)
+        return nccl.Communicator(self._device, store, self.rank, self.size, _NO_TIMEOUT, on_error=self.abort)
 
 
 class AbortListener:
@@ -202,6 +192,8 @@ class AbortListener:
         self._group: Group | None = None
         descriptor = os.open(pipe, os.O_RDONLY)
         threading.Thread(target=self._listen, args=(descriptor,), name="muster-abort", daemon=True).start()
+        # These run in reverse order.
+        atexit.register(nccl.wait_for_aborts)
         atexit.register(self.release)
 
     def watch(self, group: Group) -> None:

@@ -24,7 +24,9 @@ def server():
 
 def launch(folder, ranks=0, options=(), kills=(), **settings):
     options = ["--shards", "6", *options]
-    return server().run(folder, [LOOP], ranks, options, kills, SETTINGS=json.dumps(settings))
+    outcome = server().run(folder, [LOOP], ranks, options, kills, SETTINGS=json.dumps(settings))
+    assert "NCCL violation" not in outcome.output, outcome.output
+    return outcome
 
 
 def lines(outcome, kind):

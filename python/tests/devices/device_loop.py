@@ -9,6 +9,7 @@ import json
 import os
 import pickle
 import sys
+import threading
 from types import SimpleNamespace
 
 import muster
@@ -17,7 +18,7 @@ import torch.nn.functional as F
 from kills import kill_point
 from muster import _memory
 from muster._host.rank import Rank
-from muster._reduction import all_reduce, exchange
+from muster._reduction import all_reduce, exchange, nccl
 from muster._reduction.group import Group
 from muster._reduction.resident import Resident
 from torch import nn
@@ -37,6 +38,8 @@ DEFAULTS = {
     "overlaps_on_first": True,
     # The step from which the process group fails on the first rank.
     "broken_from": None,
+    # The step in which NCCL has a network error on rank 1. No abort of that group ever returns.
+    "network_error_at": None,
     # What the loop does in step 7: "raise", "raise-in-evaluation", "break", "break-on-one" or "save-optimizer".
     "event": None,
 }
@@ -93,6 +96,12 @@ def install_kill_points():
 
     Group.exchange, Resident.execute = exchange_with_points, execute_with_points
     Rank._send = send_with_point
+
+
+def break_link(group):
+    backend = group._backend._backend
+    backend.is_link_broken, backend.free = group.rank == 1, threading.Event().wait
+    nccl._FREE_TIMEOUT_S = 0.5
 
 
 class Model(nn.Module):
@@ -174,6 +183,8 @@ install_kill_points()
 exchange.HAS_GRADIENT_HOOK &= settings.overlaps_on_first or not run.is_first
 for step in run.steps(data, 36, count=settings.steps, micro_batch_size=settings.micro_batch_size):
     measurements = {"early_buckets": 0}
+    if run.step + 1 == settings.network_error_at:
+        break_link(run._resident.exchange.group)
     for x, y in step:
         backward(step, x, y)
     point("update")

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import torch
 import torch.distributed as dist
 from muster._state import weights
+from torch._C._distributed_c10d import ErrorType
 from torch.utils._python_dispatch import return_and_correct_aliasing
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
@@ -102,9 +103,14 @@ _library.impl("_copy_from", _copy_from, "PrivateUse1")
 
 class SimulatedNccl:
     """The methods of ``ProcessGroupNCCL`` that Muster calls, over gloo. As in NCCL, a failed peer raises no error:
-    the operation just does not complete, and an abort ends it with invalid data."""
+    the operation just does not complete, and an abort ends it with invalid data.
 
-    Options = SimpleNamespace
+    A call that breaks one of NCCL's rules is added to ``violations`` and printed, which fails any ``DeviceCase``.
+    """
+
+    @staticmethod
+    def Options():
+        return SimpleNamespace(config=SimpleNamespace(blocking=1))
 
     def __init__(self, store, rank, size, options):
         gloo = dist.ProcessGroupGloo._Options()
@@ -112,6 +118,17 @@ class SimulatedNccl:
         self._gloo, self._timeout = dist.ProcessGroupGloo(store, rank, size, gloo), options._timeout
         self._peers, self._size = [peer for peer in range(size) if peer != rank], size
         self._is_aborted = threading.Event()
+        self._is_blocking, self._is_in_call, self._error = options.config.blocking, False, ErrorType.SUCCESS
+        self.violations, self.is_link_broken = [], False
+
+    def enqueue(self):
+        """The part of each call that is inside NCCL. A test replaces it to keep a thread there."""
+
+    def free(self):
+        """The part of an abort after the kernels have ended. A test replaces it to wait, as for a frozen peer."""
+
+    def get_error(self):
+        return self._error
 
     def alltoall(self, outputs, inputs):
         assert len(outputs) == len(inputs) == self._size
@@ -132,14 +149,31 @@ class SimulatedNccl:
         return self._work(lambda: self._gloo.allreduce(tensors, options).wait(), tensors)
 
     def abort(self):
+        self._forbid(self._is_blocking, "abort of a blocking communicator")
+        self._forbid(self._is_in_call, "abort during another call")
         self._is_aborted.set()
         for peer in self._peers:
             with suppress(RuntimeError):
                 self._gloo.recv([torch.empty(1)], peer, 1).wait(timedelta(milliseconds=1))
+        self.free()
+
+    def _forbid(self, has_happened, violation):
+        if has_happened:
+            self.violations.append(violation)
+            print(f"NCCL violation: {violation}", flush=True)
 
     def _work(self, transfer, outputs):
+        self._forbid(self._is_in_call, "concurrent calls")
+        self._is_in_call = True
+        self._forbid(self._is_aborted.is_set(), "call after an abort")
+        self.enqueue()
+        self._is_in_call = False
+
         def wait():
             try:
+                if self.is_link_broken:
+                    self._error = ErrorType.COMM_ERROR
+                    raise RuntimeError("the link is broken")
                 transfer()
             except RuntimeError:
                 self._is_aborted.wait()

@@ -65,6 +65,14 @@ class KillTest(DeviceCase):
             self.assert_result(outcome)
             self.assert_no_step_lost(outcome)
 
+    def test_network_error_and_endless_abort_cost_no_step_and_no_program(self):
+        outcome = self.train("2:2", DEVICE, network_error_at=3)
+        self.assertIn("NCCL reported COMM_ERROR on rank 1", outcome.output)
+        self.assertNotIn("copied to the host", outcome.output)
+        self.assertEqual(len({step["pid"] for step in lines(outcome, "step")}), 2)
+        self.assert_result(outcome)
+        self.assert_no_step_lost(outcome)
+
     def test_random_kills(self):
         for seed in seeds(1):
             generator = random.Random(seed)

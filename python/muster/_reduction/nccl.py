@@ -1,0 +1,124 @@
+"""PyTorch's NCCL backend, used according to NCCL's rules for fault tolerance.
+
+- An abort is safe only if the communicator is non-blocking, and no other thread is in a call to it.
+- An abort ends the kernels at once, but may return only after the machine's other ranks have aborted or exited.
+- A network error raises no exception. The operation never completes, and only the error state shows why.
+"""
+
+import logging
+import os
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+_POLL_INTERVAL_S = 0.1
+# The time that an abort waits for a call to return. The rank kills a program that has not responded after 10 s.
+_CALL_TIMEOUT_S = 5.0
+# The time that a new communicator, or the program's exit, waits for earlier ones to be freed.
+_FREE_TIMEOUT_S = 5.0
+# A call blocks while NCCL's work queue is full, and the queue does not drain after a peer has failed.
+_MAX_IN_FLIGHT = 8
+
+# These keep NCCL's watchdog threads from ending the process, and its waits from blocking the host. After an error, the
+# watchdog would also hold a lock for a minute while it waits for a debug dump.
+_VARIABLES = {
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    "TORCH_NCCL_ENABLE_MONITORING": "0",
+    "TORCH_NCCL_BLOCKING_WAIT": "0",
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",
+}
+
+# The threads of the communicators that have been aborted, but not yet freed.
+_aborting: set[threading.Thread] = set()
+
+
+class Communicator:
+    """A ``ProcessGroupNCCL``, and the thread that polls its error state and aborts it."""
+
+    def __init__(
+        self,
+        device: torch.device,
+        store: Any,
+        rank: int,
+        size: int,
+        timeout: timedelta,
+        on_error: Callable[[str], None],
+    ) -> None:
+        """``on_error`` receives the description of an asynchronous error, and must call :meth:`abort`."""
+        # Freeing a communicator synchronizes the device, and returns memory that this one may need.
+        wait_for_aborts()
+        if device.type == "cuda":
+            torch.cuda.set_device(device)
+        options = dist.ProcessGroupNCCL.Options()
+        options._timeout = timeout
+        options.config.blocking = 0
+        self._backend: Any = dist.ProcessGroupNCCL(store, rank, size, options)
+        self._device, self._rank, self._on_error = device, rank, on_error
+        self._call_lock, self._is_aborted = threading.Lock(), threading.Event()
+        self._is_connected = False
+        self._in_flight: deque[torch.cuda.Event] = deque()
+        self._thread = threading.Thread(target=self._watch, name="muster-nccl", daemon=True)
+        self._thread.start()
+
+    def run(self, name: str, *arguments: Any) -> None:
+        """Queue the backend's collective ``name`` on the current stream. The first call connects to the peers."""
+        if len(self._in_flight) == _MAX_IN_FLIGHT:
+            self._in_flight.popleft().synchronize()
+        with self._call_lock:
+            if self._is_aborted.is_set():
+                raise RuntimeError("the communicator was aborted")
+            work = getattr(self._backend, name)(*arguments)
+            self._is_connected = True
+        work.wait()
+        if (event := _record_event(self._device)) is not None:
+            self._in_flight.append(event)
+
+    def abort(self) -> None:
+        """Refuse further calls, and end the queued operations in the background. Call this only once."""
+        _aborting.add(self._thread)
+        self._is_aborted.set()
+
+    def _watch(self) -> None:
+        # Older versions of PyTorch do not expose the error state.
+        get_error = getattr(self._backend, "get_error", None)
+        while not self._is_aborted.wait(_POLL_INTERVAL_S):
+            if get_error is not None and (error := get_error().name) != "SUCCESS":
+                reason = f"NCCL reported {error} on rank {self._rank} ({socket.gethostname()})"
+                logging.getLogger("muster").warning("warning: %s; set NCCL_DEBUG=WARN to see the cause", reason)
+                self._on_error(reason)
+        # The program does not wait for the first call, which has its own time limit. Interrupting a later one is a
+        # last resort: the program would otherwise be killed.
+        if self._call_lock.acquire(timeout=_CALL_TIMEOUT_S if self._is_connected else -1):
+            self._call_lock.release()
+        try:
+            self._backend.abort()
+        finally:
+            _aborting.discard(self._thread)
+
+
+def set_variables(connect_timeout: timedelta) -> None:
+    """Set the environment variables that a communicator needs."""
+    os.environ.update(_VARIABLES)
+    os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(connect_timeout.seconds))
+
+
+def wait_for_aborts() -> None:
+    """Wait for a limited time until the aborted communicators have been freed."""
+    deadline = time.monotonic() + _FREE_TIMEOUT_S
+    for thread in _aborting.copy():
+        thread.join(max(0.0, deadline - time.monotonic()))
+
+
+def _record_event(device: torch.device) -> "torch.cuda.Event | None":
+    if device.type != "cuda":
+        return None
+    # A thread sleeps while it waits for a blocking event, instead of spinning.
+    return torch.cuda.current_stream(device).record_event(torch.cuda.Event(blocking=True))
