@@ -156,6 +156,7 @@ class GroupExchange:
         self._release_sums()
         self._release_result()
         self._free.clear()
+        self._worker.reducer = None
 
     def _all_reduce(self, holdings: Sequence[Sequence[Sequence[int]]], terms: dict[Node, Term]) -> AllReduce:
         """Prepare an all-reduce of ``terms`` and of this rank's other sums."""

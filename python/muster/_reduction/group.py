@@ -50,6 +50,8 @@ class Group:
 
     def __init__(self, device: torch.device, generation: int, rank: int, size: int) -> None:
         self.generation, self.rank, self.size = generation, rank, size
+        # The address of each rank's machine, once the group is connected.
+        self.machines = [""] * size
         self._device, self._is_gloo = device, device.type == "cpu"
         self._backend: Any = None
         # The reason for the abort.
@@ -155,6 +157,7 @@ class Group:
             # The rank's store recognizes the protocol of PyTorch 1 by this request.
             store.add("clients", 1)
             store.set_timeout(_CONNECT_TIMEOUT)
+            self.machines = _gather_hosts(store, host, self.rank, self.size)
             self._register(self._create_backend(store, host))
             # If this thread is abandoned, the default stream must not be left waiting for a peer.
             is_cuda = self._device.type == "cuda"
@@ -181,6 +184,15 @@ class Group:
             options._timeout = _CONNECT_TIMEOUT
             return gloo(store, self.rank, self.size, options)
         return nccl.Communicator(self._device, store, self.rank, self.size, _NO_TIMEOUT, on_error=self.abort)
+
+
+def _gather_hosts(store: Any, host: str, rank: int, size: int) -> list[str]:
+    """Publish this rank's address, and return those of all ranks."""
+    keys = [f"host/{peer}" for peer in range(size)]
+    store.set(keys[rank], host)
+    # PyTorch 1 needs one request per key.
+    values = store.multi_get(keys) if hasattr(store, "multi_get") else map(store.get, keys)
+    return [value.decode() for value in values]
 
 
 class AbortListener:

@@ -36,6 +36,8 @@ DEFAULTS = {
     # What the inner loop does after its backward pass: "weigh", "backward", "data", "negate" or "nan".
     "late": None,
     "overlaps_on_first": True,
+    # If set, each simulated machine has this many ranks, and a loopback address of its own.
+    "ranks_per_machine": None,
     # The step from which the process group fails on the first rank.
     "broken_from": None,
     # The step in which NCCL has a network error on rank 1. No abort of that group ever returns.
@@ -52,6 +54,11 @@ elif settings.device == "unshared":
     settings.device, _memory._HOST_DEVICE_TYPE = "cpu", "none"
 all_reduce._BUCKET_SIZE = 40 * settings.width
 num_exchanges = 0
+if settings.ranks_per_machine:
+    connect = Group.connect
+    Group.connect = lambda group, store, _: connect(
+        group, store, f"127.0.0.{1 + group.rank // settings.ranks_per_machine}"
+    )
 
 
 def report(kind, **fields):
