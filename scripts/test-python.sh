@@ -1,12 +1,15 @@
 #!/bin/sh
 # Tests the Python package, where a Python has torch: the one that PYTHON names, or one of this machine's. MUSTER names a
 # program that is built; without it that of this checkout is. With --install-only nothing is tested, and Debian's torch
-# is installed where no Python has one; safetensors, uv and the linter go into the target folder.
+# is installed where no Python has one; safetensors, uv, pytest and the linters go into the target folder.
 set -eu
 cd "$(dirname "$0")/.."
 
 tools=${CARGO_TARGET_DIR:-$PWD/target}/python
 install="sh scripts/test-python.sh --install-only installs it"
+
+# Without this, every process would compile the same modules again.
+unset PYTHONDONTWRITEBYTECODE
 
 skip() {
     echo "SKIPPED: $1" | tee -a "${SKIPPED_SUITES:-/dev/null}"
@@ -28,9 +31,10 @@ if [ "${1:-}" = --install-only ]; then
         apt-get install -qq -y --no-install-recommends $packages >/dev/null ||
             { apt-get update -qq && apt-get install -qq -y --no-install-recommends $packages >/dev/null; }
     fi
-    [ -d "$tools" ] || python3 -m pip install --quiet --no-deps --target "$tools" safetensors==0.8.0 ruff==0.17.8 || true
-    [ -d "$tools-uv" ] || python3 -m pip install --quiet --target "$tools-uv" uv==0.13.15 || true
-    [ -d "$tools-mypy" ] || python3 -m pip install --quiet --target "$tools-mypy" mypy==2.5.0 || true
+    [ -d "$tools" ] || python3 -m pip install --quiet --no-compile --no-deps --target "$tools" safetensors==0.8.0 ruff==0.17.8 || true
+    [ -d "$tools-uv" ] || python3 -m pip install --quiet --no-compile --target "$tools-uv" uv==0.13.15 || true
+    [ -d "$tools-mypy" ] || python3 -m pip install --quiet --no-compile --target "$tools-mypy" mypy==2.5.0 || true
+    [ -d "$tools-pytest" ] || python3 -m pip install --quiet --no-compile --target "$tools-pytest" pytest==9.2.0 pytest-xdist==3.8.0 || true
     exit
 fi
 if [ -x "$tools/bin/ruff" ]; then
@@ -47,7 +51,7 @@ if [ -d "$tools-mypy" ]; then
         --cache-dir "$tools-mypy/cache" --explicit-package-bases --exclude examples/gpt2/ \
         --no-site-packages --ignore-missing-imports --allow-subclassing-any --allow-untyped-decorators \
         --no-warn-return-any --no-warn-unused-ignores python/muster benches/kill_curve.py benches/buckets.py benches/trainers.py \
-        worker/program/src/snapshot/sitecustomize.py scripts/docs scripts/test-summary.py examples tests/kubernetes
+        benches/report worker/program/src/snapshot/sitecustomize.py scripts/docs scripts/test-summary.py examples tests/kubernetes
 else
     skip "mypy is not installed; $install"
 fi
@@ -63,4 +67,15 @@ export MUSTER
 PATH=$PATH:$tools-uv/bin
 command -v uv >/dev/null || skip "the tests of program.requirements need uv; $install"
 cd python
-OMP_NUM_THREADS=1 PYTHONPATH=.:$tools "$python" -m unittest discover --start-directory tests
+# nproc obeys OMP_NUM_THREADS.
+num_cores=$(env -u OMP_NUM_THREADS nproc)
+export OMP_NUM_THREADS=1 PYTHONPATH="$PWD:$tools:$tools-pytest"
+if ! "$python" -c 'import pytest, xdist; assert pytest.version_tuple >= (9,)' 2>/dev/null; then
+    # Earlier versions do not support subTest.
+    echo "The tests run serially without pytest 9 and pytest-xdist; sh scripts/test-python.sh --install-only installs them"
+    exec "$python" -m unittest discover --start-directory tests
+fi
+# The tests of a class may share a cluster or a reference run, so they stay in one process. The logging plugin would add
+# handlers to the loggers under test, and the faulthandler plugin would report the crashes that tests cause on purpose.
+PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 exec "$python" -m pytest -p xdist.plugin -p no:cacheprovider -p no:logging -p no:faulthandler \
+    --numprocesses "$num_cores" --maxprocesses 8 --dist loadscope --assert plain --tb native --durations 20 -r fEs tests
