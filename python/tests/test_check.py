@@ -10,6 +10,7 @@ import unittest
 from pathlib import Path
 
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from warm_python import warm_python
 
 TESTS = Path(__file__).resolve().parent
 LOOP = TESTS / "checked_loop.py"
@@ -41,7 +42,7 @@ class CheckTest(LauncherTest):
         self.directory, self.temporary = self.folder(), self.folder()
         variables = {
             "PYTHONPATH": str(TESTS.parent),
-            "PYTHON_EXEC": sys.executable,
+            "PYTHON_EXEC": warm_python(),
             "TMPDIR": str(self.temporary),
             "MUSTER_STATE": str(self.directory / "state"),
         }

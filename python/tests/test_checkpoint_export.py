@@ -12,6 +12,7 @@ import muster
 import torch
 from test_export import read
 from torch import nn
+from warm_python import warm_python
 
 PACKAGE = Path(__file__).resolve().parents[1]
 MUSTER = os.environ.get("MUSTER")
@@ -65,7 +66,7 @@ class CheckpointExportTest(unittest.TestCase):
         return run.stderr
 
     def train(self, variant):
-        self.muster("run", "--name", "x", "--shards", "1", "--", sys.executable, Path(__file__).resolve(), variant)
+        self.muster("run", "--name", "x", "--shards", "1", "--", warm_python(), Path(__file__).resolve(), variant)
         return torch.load(self.folder / "expected.pt")
 
     def export(self, source):

@@ -5,8 +5,10 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from warm_python import warm_python
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "examples/gallery"))
 
@@ -45,7 +47,7 @@ class ProgramsTest(LauncherTest):
         one_rank, two_ranks = self.workspace(), self.workspace()
         example = Example("job", "", f"muster run --shards 2 {arguments}", "", None, timeout_s=TIMEOUT_S)
         waiting = replace(example, command=f"muster run --shards 2 waiting.py {arguments}")
-        with ThreadPoolExecutor() as pool:
+        with mock.patch("sys.executable", warm_python()), ThreadPoolExecutor() as pool:
             killed = pool.submit(train_with_kill, waiting, two_ranks, 3)
             train(example, one_rank, 1, lambda _: None)
         self.assertIn(killed.result(), range(3, 7))

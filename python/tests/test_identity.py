@@ -12,6 +12,7 @@ from loops import captured_warnings, loading, resuming
 from muster._state.fingerprints import fingerprint, matches
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler, TensorDataset
+from warm_python import warm_python
 
 ROWS = torch.randn(200, 4, generator=torch.Generator().manual_seed(1))
 
@@ -215,7 +216,7 @@ print("trained", model[1].bias.item())
 
 class RanksTest(LauncherTest):
     def run_program(self, folder, *options, **variables):
-        launcher = self.launch(folder, "--shards", "2", *options, **variables)
+        launcher = self.launch(folder, "--shards", "2", *options, command=(warm_python(), "main.py"), **variables)
         return launcher.wait(), launcher.read()
 
     def test_refused_commands_leave_the_finished_job_intact(self):

@@ -3,10 +3,11 @@
 import os
 import socket
 import subprocess
-import sys
 import tempfile
 import unittest
 from pathlib import Path
+
+from warm_python import warm_python
 
 MUSTER = os.environ.get("MUSTER")
 
@@ -41,7 +42,7 @@ class LauncherTest(unittest.TestCase):
     def start(self, folder, command, **variables):
         package = str(Path(__file__).resolve().parents[1])
         environment = {**os.environ, "MUSTER_STATE": f"{folder}/state", "PYTHONPATH": package, **variables}
-        environment["PYTHON_EXEC"] = sys.executable
+        environment["PYTHON_EXEC"] = warm_python()
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         process = subprocess.Popen(command, cwd=folder, env=environment, text=True, **pipes)
         self.addCleanup(process.kill)
@@ -53,7 +54,7 @@ class LauncherTest(unittest.TestCase):
         return [line.split("end ")[1] for line in stdout.splitlines() if "end " in line], stderr
 
     def test_other_launcher_is_refused(self):
-        _, stderr = self.finish(self.start(self.node(), [sys.executable, "train.py"], WORLD_SIZE="2", RANK="0"), 1)
+        _, stderr = self.finish(self.start(self.node(), [warm_python(), "train.py"], WORLD_SIZE="2", RANK="0"), 1)
         self.assertIn("`muster run` instead of torchrun", stderr)
 
     @unittest.skipUnless(MUSTER, "MUSTER is not set")
@@ -63,7 +64,7 @@ class LauncherTest(unittest.TestCase):
         folders = [self.node(), self.node()]
         command = [MUSTER, "run", "--nnodes=2", f"--master-port={port}"]
         nodes = [self.start(folders[rank], [*command, f"--node-rank={rank}", "train.py"]) for rank in (0, 1)]
-        (plain,), _ = self.finish(self.start(self.node(), [sys.executable, "train.py"]))
+        (plain,), _ = self.finish(self.start(self.node(), [warm_python(), "train.py"]))
         ends = [self.finish(node)[0] for node in nodes]
         self.assertEqual(ends, [[plain], [plain.replace("True", "False")]])
 

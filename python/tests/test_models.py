@@ -5,7 +5,6 @@ import os
 import re
 import runpy
 import subprocess
-import sys
 import tempfile
 import unittest
 from importlib.util import find_spec
@@ -15,6 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
+from warm_python import warm_python
 
 ROOT = Path(__file__).resolve().parents[2]
 MUSTER = os.environ.get("MUSTER", "")
@@ -104,4 +104,4 @@ class ModelExchangeTest(unittest.TestCase):
         np.savetxt(self.folder / "new.csv", DIGITS[:, :64], "%d", ",", header="pixels")
         script = re.findall(r"```python\n(.*?)```", (ROOT / "docs/reference/models.md").read_text(), re.DOTALL)[0]
         ours = [row["class"] for row in self.muster("predict a digits.csv")]
-        self.assertEqual(self.command(sys.executable, "-c", script).split(), ours)
+        self.assertEqual(self.command(warm_python(), "-c", script).split(), ours)

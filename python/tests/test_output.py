@@ -4,6 +4,7 @@ import importlib.util
 import unittest
 
 from launcher import LauncherTest
+from warm_python import warm_python
 
 SCRIPT = """
 import logging, os, pathlib, sys
@@ -31,7 +32,12 @@ for step in steps:
 class OutputTest(LauncherTest):
     def output(self, num_ranks, bar):
         launcher = self.launch(
-            self.folder(main=SCRIPT), "--shards=2", f"--nproc={num_ranks}", "--detect-ms=20000", BAR=bar
+            self.folder(main=SCRIPT),
+            "--shards=2",
+            f"--nproc={num_ranks}",
+            "--detect-ms=20000",
+            command=(warm_python(), "main.py"),
+            BAR=bar,
         )
         self.assertEqual(launcher.wait(), 0, launcher.read())
         return launcher.read()

@@ -4,25 +4,28 @@ import json
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from warm_python import warm_python
 
 PACKAGE = str(Path(__file__).resolve().parents[1])
-LOOP = [sys.executable, str(Path(__file__).resolve().with_name("pipeline_loop.py"))]
+LOOP = str(Path(__file__).resolve().with_name("pipeline_loop.py"))
 
 
 class PipelinesOnRanksTest(LauncherTest):
+    def setUp(self):
+        self.command = [warm_python(), LOOP]
+
     def in_process(self, **variables):
         folder = self.folder()
-        subprocess.run(LOOP, cwd=folder, env={**os.environ, "PYTHONPATH": PACKAGE, **variables}, check=True)
+        subprocess.run(self.command, cwd=folder, env={**os.environ, "PYTHONPATH": PACKAGE, **variables}, check=True)
         return json.loads((folder / "result").read_text())
 
     def test_one_rank_resumes_every_phase_and_extends_a_stream(self):
         folder = self.folder()
         for variables in {"KILLS": "finish-3 update-5 forward-9 evaluate-16"}, {"EPOCHS": "3"}:
-            launcher = self.launch(folder, "--nproc", "1", "--shards", "4", command=LOOP, **variables)
+            launcher = self.launch(folder, "--nproc", "1", "--shards", "4", command=self.command, **variables)
             self.assertEqual(launcher.wait(), 0, launcher.read())
             self.assertEqual(json.loads(launcher.read("result")), self.in_process(**{**variables, "KILLS": ""}))
         self.assertRegex(launcher.read(), "resum.* step 20")
@@ -43,7 +46,8 @@ class PipelinesOnRanksTest(LauncherTest):
         def muster(*arguments):
             return subprocess.run([MUSTER, *arguments], check=True, timeout=TIMEOUT_S, **options).stdout
 
-        settings = f"program.command = {json.dumps(LOOP)}\nworkers = {{ min = 3, max = 3 }}\ntrain.logical_shards = 4"
+        program = json.dumps(self.command)
+        settings = f"program.command = {program}\nworkers = {{ min = 3, max = 3 }}\ntrain.logical_shards = 4"
         (folder / "job.toml").write_text(f'name = "job"\n{settings}')
         muster("submit", "job.toml")
         muster("wait", "job")

@@ -4,11 +4,11 @@ import json
 import os
 import re
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from warm_python import warm_python
 
 PACKAGE = Path(__file__).resolve().parents[1]
 
@@ -52,7 +52,7 @@ class PreemptionTest(LauncherTest):
             self.assertEqual(run.returncode, 0, run.stdout + run.stderr)
             return run.stdout
 
-        command = json.dumps([sys.executable, "main.py"])
+        command = json.dumps([warm_python(), "main.py"])
         (code / "job.toml").write_text(f"program.command = {command}\nworkers.max = 1\ntrain.logical_shards = 2")
         (code / "urgent.toml").write_text(f"program.command = {json.dumps(['touch', str(folder / 'urgent-ran')])}")
         (code / "policy.toml").write_text('min_run_time = "0s"')

@@ -4,7 +4,6 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
 import unittest
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from functools import cache
 from pathlib import Path
 
 import muster
+from warm_python import warm_python
 
 LOOP = Path(__file__).parent / "faulty_loop.py"
 MUSTER = os.environ.get("MUSTER")
@@ -42,7 +42,7 @@ def launch(folder, launcher, faults="", **settings):
     environment = {**os.environ, **environment, "PYTHONPATH": str(Path(muster.__file__).resolve().parents[1])}
     records = folder / "records.jsonl"
     records.write_text("")
-    command = [*launcher, sys.executable, LOOP.resolve()]
+    command = [*launcher, warm_python(), LOOP.resolve()]
     run = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=120)
     events, records = ([json.loads(line) for line in text.splitlines()] for text in (run.stdout, records.read_text()))
     return Outcome(run.returncode, run.stdout + run.stderr, events, records)

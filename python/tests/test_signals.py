@@ -14,6 +14,7 @@ import sys
 
 import torch
 from launcher import MUSTER, LauncherTest
+from warm_python import warm_python
 
 NUM_STEPS = 24
 PHASES = ("start", "shard", "evaluation", "update", "end")
@@ -113,7 +114,7 @@ class SignalTest(LauncherTest):
                 self.assertEqual(len(updates), NUM_STEPS, label)
                 hashes.update(re.findall(r"bits (\w+)", launcher.read()))
                 folder = self.folder(main=PROGRAM)
-        plain = subprocess.check_output([sys.executable, "main.py"], cwd=folder, env=launcher.environment, text=True)
+        plain = subprocess.check_output([warm_python(), "main.py"], cwd=folder, env=launcher.environment, text=True)
         self.assertEqual(hashes, {plain.split()[1]})
 
     def events(self, launcher, kind):

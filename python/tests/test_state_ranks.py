@@ -6,13 +6,13 @@ STATE_RANKS lists the numbers of ranks, such as ``1 2 3``.
 import json
 import os
 import subprocess
-import sys
 import tempfile
 import unittest
 from pathlib import Path
 
 import torch
 from test_export import read
+from warm_python import warm_python
 
 LOOP = Path(__file__).resolve().parent / "fine_tuning_loop.py"
 MUSTER = os.environ.get("MUSTER")
@@ -36,7 +36,7 @@ class StateRanksTest(unittest.TestCase):
     def on_ranks(self, program, ranks, faults, code=0):
         options = ["--json", "--name", "x", "--detect-ms", "10000", "--nproc", ranks, "--shards", "4", "--"]
         outcome = self.call(
-            Path(MUSTER).resolve(), "run", *options, sys.executable, LOOP, program, faults=faults, code=code
+            Path(MUSTER).resolve(), "run", *options, warm_python(), LOOP, program, faults=faults, code=code
         )
         self.assertEqual([kill for kill in faults.split() if ":" in kill and not (self.folder / kill).exists()], [])
         return [json.loads(line) for line in outcome.stdout.splitlines()]
@@ -46,7 +46,7 @@ class StateRanksTest(unittest.TestCase):
 
     def in_process(self, program):
         self.new_folder()
-        self.call(sys.executable, LOOP, program)
+        self.call(warm_python(), LOOP, program)
         return self.digests()
 
     def test_fine_tuning_survives_kills_and_exports_its_dtypes(self):

@@ -12,6 +12,8 @@ import termios
 import unittest
 from pathlib import Path
 
+from warm_python import warm_python
+
 MUSTER = os.environ.get("MUSTER")
 
 NAME = "a\x1b[2J\nb\x9b"
@@ -60,7 +62,7 @@ class TerminalTest(unittest.TestCase):
 
     def test_metric_names_are_escaped(self):
         (self.folder / "x.py").write_text(SCRIPT)
-        report = self.assert_escaped("run", "--name", "x", "--shards", "1", "--", sys.executable, "x.py")
+        report = self.assert_escaped("run", "--name", "x", "--shards", "1", "--", warm_python(), "x.py")
         self.assertNotRegex(report, r"(?m)^b\\u")
         self.assert_escaped("metrics", "x")
         self.assert_escaped("plot", "x", "--metric", NAME)

@@ -4,10 +4,10 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from warm_python import warm_python
 
 LOOP = Path(__file__).resolve().with_name("faulty_loop.py")
 
@@ -17,7 +17,7 @@ class VariablesTest(LauncherTest):
         """Run the job without its earlier state, so that it has only the manifests. Return its first world."""
         shutil.rmtree(folder / "state", ignore_errors=True)
         (folder / "job.toml").write_text(
-            f"name = 'job'\nprogram.command = {json.dumps([sys.executable, str(LOOP)])}\n"
+            f"name = 'job'\nprogram.command = {json.dumps([warm_python(), str(LOOP)])}\n"
             f"program.variables = ['HF_TOKEN={token}']\ntrain.logical_shards = 4\ncheckpoint.folder = 'saved'\n"
         )
         environment = {**os.environ, "MUSTER_STATE": str(folder / "state"), "PYTHONPATH": str(LOOP.parents[1])}
