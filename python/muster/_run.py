@@ -35,8 +35,8 @@ class Run(OuterLoop):
         reserve_bytes: Additional space for :attr:`state` and other Python objects that grow during training.
         unfreeze: The modules or parameters that are frozen at first but trained later, or that are added to an
             optimizer later. Unlike other frozen parameters, they use memory and bandwidth from the start.
-        deterministic: Whether to turn on PyTorch's deterministic algorithms for a model on a GPU. Turn this off for a
-            model with operations that have none. Results then vary from run to run.
+        deterministic: Whether to turn on deterministic algorithms for a model on a GPU. They can be slower, especially
+            for attention, and some operations have none. Without them, results vary from run to run.
     """
 
     def __init__(
@@ -57,10 +57,7 @@ class Run(OuterLoop):
         state = State(parts, reserve_bytes, unfreeze)
         protect_from_swaps(state._weights)
         if deterministic and any(is_on_device(parameter.device) for _, parameter in state.parameters):
-            # Some GPU reductions are nondeterministic by default. The program may have chosen `warn_only` itself.
-            if not torch.are_deterministic_algorithms_enabled():
-                torch.use_deterministic_algorithms(True)
-            torch.backends.cudnn.benchmark = False
+            _use_deterministic_algorithms()
         super().__init__(state, seed, shards, not_finite)
 
     @property
@@ -223,6 +220,18 @@ class Run(OuterLoop):
             f"the DataLoader's sampler yields more batches than its length in epoch {epoch + 1}, and those are left"
             " out; to read them all, return an upper bound from its __len__",
         )
+
+
+def _use_deterministic_algorithms() -> None:
+    # The program may have chosen `warn_only` itself.
+    if not torch.are_deterministic_algorithms_enabled():
+        torch.use_deterministic_algorithms(True)
+        # Filling costs a kernel per allocation, and affects only programs that read uninitialized memory.
+        if settings := getattr(torch.utils, "deterministic", None):
+            settings.fill_uninitialized_memory = False
+    torch.backends.cudnn.benchmark = False
+    # Transformers passes this to the flash-attn package, which ignores PyTorch's setting.
+    os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")
 
 
 def require_at_least(minimum: int, **values: float | None) -> None:

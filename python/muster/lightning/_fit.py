@@ -19,6 +19,7 @@ from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS, Steps
 from muster._host.console import claim_progress_display
 from muster._loop.step import Step
+from muster._memory import is_on_device
 from muster._serialize import dumps
 from muster._state.experiment import numeric_settings
 from muster._state.optimizer_modes import NUM_SWITCHES
@@ -114,6 +115,7 @@ class Fit:
         parts += [config.scheduler for config in trainer.lr_scheduler_configs]
         if trainer.scaler:
             parts.append(trainer.scaler)
+        wants_benchmark = torch.backends.cudnn.benchmark
         self._run = run = AdapterRun(
             *parts,
             advice=ADVICE,
@@ -122,7 +124,15 @@ class Fit:
             seed=self._seed,
             shards=trainer._num_shards,
             unfreeze=self._parameters_to_unfreeze(),
+            deterministic=trainer._deterministic,
         )
+        if is_on_device(trainer.lightning_module.device):
+            if not trainer._deterministic:
+                message = "with deterministic=False, results vary from run to run; remove it for identical results"
+                run.warnings.warn("deterministic", message)
+            elif wants_benchmark:
+                message = "benchmark=True is ignored, because results would vary; pass deterministic=False to use it"
+                run.warnings.warn("deterministic", message)
         # The modes of all submodules are saved.
         run.warnings.topics.add("mode")
         if self._validation:

@@ -66,6 +66,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
         kwargs.update(devices=1, strategy="auto")
         super().__init__(**kwargs)
         self._shards, self._reserve_bytes = shards, reserve_bytes
+        self._deterministic = kwargs.get("deterministic") is not False
         self._record = JobRecord(self.default_root_dir)
         self._default_root_dir = self._record.root
         self._checkpoints = Checkpoints(self, self._record)

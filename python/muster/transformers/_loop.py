@@ -62,6 +62,7 @@ class Loop:
             not_finite=setup.not_finite,
             reserve_bytes=_history.MAX_BYTES,
             unfreeze=setup.unfreeze,
+            deterministic=trainer._deterministic,
         )
         if trainer.label_smoother is not None:
             # Its sum over the vocabulary looks like a term with another denominator.

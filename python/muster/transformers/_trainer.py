@@ -31,6 +31,7 @@ class TrainerMixin(transformers.Trainer):
         not_finite: The action for a NaN or infinite gradient, as in :class:`muster.Run`.
         unfreeze: The modules or parameters that are frozen when ``train`` is called, and that a callback unfreezes.
         reserve_bytes: The space for the attributes that callbacks change, such as a moving average of the weights.
+        deterministic: Whether to turn on deterministic algorithms for a model on a GPU, as in :class:`muster.Run`.
         *args, **kwargs: The arguments of the stock trainer.
     """
 
@@ -42,6 +43,7 @@ class TrainerMixin(transformers.Trainer):
         not_finite: str = "stop",
         unfreeze: Unfreezable | Iterable[Unfreezable] = (),
         reserve_bytes: int = 1 << 20,
+        deterministic: bool = True,
         **kwargs: Any,
     ) -> None:
         check_class(type(self))
@@ -49,7 +51,7 @@ class TrainerMixin(transformers.Trainer):
         self._global_batch_size, self._shards, self._not_finite = global_batch_size, shards, not_finite
         self._unfreeze = [unfreeze] if isinstance(unfreeze, Unfreezable) else list(unfreeze)
         require_at_least(0, reserve_bytes=reserve_bytes)
-        self._reserve_bytes = reserve_bytes
+        self._reserve_bytes, self._deterministic = reserve_bytes, deterministic
         self._loop: Loop | None = None
         arguments = {**inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments, **kwargs}
         if isinstance(arguments.get("args"), transformers.TrainingArguments):
