@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from muster._checks.devices import warn_about_large_objects, warn_if_unassigned
 from muster._checks.variables import LoopVariables
 from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
@@ -128,7 +129,11 @@ class OuterLoop:
             if host.resident["segments"] is not None:
                 state.shard_optimizers(self._resident)
                 state.hold(host.resident["segments"], loads_missing=False)
+        else:
+            warn_if_unassigned(state.device)
         self._attach(has_state=host.step is not None)
+        if is_on_device(state.device):
+            warn_about_large_objects(state.serialized_device_bytes(), self._warnings)
         self.step = host.step or 0
         schedule.check_position(self.step)
         if self._identity and host.step is not None:

@@ -21,7 +21,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from muster._memory import map_file, num_values, release_freed_memory, reserve_heap, split
+from muster._memory import is_on_device, map_file, num_values, release_freed_memory, reserve_heap, split
+from muster._placement import device_bytes, place, placement_like, placement_of
 from muster._serialize import dumps, dumps_loadable, loads, require_serializable
 from muster._state.appendix import Appendix
 from muster._state.buffers import Buffers
@@ -67,8 +68,7 @@ class State:
             raise TypeError("muster.Run needs a model and its optimizer: muster.Run(model, optimizer)")
         journals = (getattr(part, "journal", None) for part in self.others)
         self._journal = next((journal for journal in journals if isinstance(journal, Journal)), None)
-        appendices = (getattr(part, "appendix", None) for part in self.others)
-        self._appendix = next((appendix for appendix in appendices if isinstance(appendix, Appendix)), None)
+        self._appendix: Appendix | None = next((part.appendix for part in self.others if _is_adapter(part)), None)
         device = next(
             (parameter.device for module in self.modules for parameter in module.parameters()), torch.device("cpu")
         )
@@ -140,7 +140,8 @@ class State:
         reserve_bytes = 0 if self._journal else self._reserve_bytes
         if self._appendix:
             reserve_bytes += self._appendix.reserve_bytes
-        self._object_area = ObjectArea(len(self._serialize()), description, reserve_bytes)
+        # The layout must be the same on every kind of device.
+        self._object_area = ObjectArea(len(self._serialize(with_placement=False)), description, reserve_bytes)
         model = [(name, tensor.shape, torch.float32) for name, tensor in [*self.parameters, *self.buffers.named]]
         slots = [
             (f"optimizer.{number}.{self._name_of(id(slot.parameter))}.{slot.key}", slot.shape, slot.dtype)
@@ -161,6 +162,10 @@ class State:
     def has_initial_settings(self) -> bool:
         """Whether the settings of the loaded state could be compared with those that this program starts with."""
         return self._settings.are_comparable
+
+    def serialized_device_bytes(self) -> int:
+        """Return the size of the tensors on a device that each :meth:`save` reads and serializes."""
+        return device_bytes(self._current_objects())
 
     def weights(self) -> dict[str, Any]:
         """Return the merged ``state_dict`` of all modules, with the same tensor names as in the state."""
@@ -224,7 +229,8 @@ class State:
             weight.save()
         for state in self.optimizer_states:
             state.save()
-        self._fields, self._metrics = self._serialize(), dumps((self.means, self.evaluation))
+        self._fields = self._serialize(with_placement=is_on_device(self.device))
+        self._metrics = dumps((self.means, self.evaluation))
         self._order, self.checksum = self.describe_order(), zlib.crc32(self._fields)
         free_bytes = self._object_area.free_bytes(len(self._fields) + len(self._metrics))
         self._appendix_bytes = self._appendix.encode(free_bytes) if self._appendix else b""
@@ -378,6 +384,10 @@ class State:
                 "this run started with other schedulers, parameter groups or stateful objects; pass the same ones to"
                 " muster.Run, or start over with --fresh"
             )
+        if is_on_device(self.device):
+            objects = self._user_objects(saved["values"], saved["others"])
+            # A state from the CPU or from an earlier release has no placement.
+            place(objects, saved.get("placement") or placement_like(objects, self._current_objects()), self.device)
         self.notices += self._settings.apply(saved)
         is_present = iter(saved["has_state"])
         for state, *fields in zip(self.optimizer_states, saved["optimizer_state"], saved["groups"], added, strict=True):
@@ -386,10 +396,18 @@ class State:
             other.load_state_dict(state_dict)
         self._settings.reschedule()
 
-    def _serialize(self) -> bytes:
+    def _user_objects(self, values: dict[str, Any], state_dicts: list[Any]) -> list[Any]:
+        """Return ``values``, and the states of the other parts except an adapter's, which places its own tensors."""
+        pairs = zip(self.others, state_dicts, strict=True)
+        return [values, *(state_dict for other, state_dict in pairs if not _is_adapter(other))]
+
+    def _current_objects(self) -> list[Any]:
+        return [self.values, *(other.state_dict() for other in self.others if not _is_adapter(other))]
+
+    def _serialize(self, with_placement: bool) -> bytes:
         """Serialize the state that has no tensor slot: learning rates, counters, scheduler state and user values."""
         is_trainable = [parameter.requires_grad for _, parameter in self.parameters]
-        fields = {
+        fields: dict[str, Any] = {
             "groups": [groups_of(optimizer) for optimizer in self.optimizers],
             "added_groups": [state.added_groups() for state in self.optimizer_states],
             "optimizer_state": [state.scalars for state in self.optimizer_states],
@@ -408,6 +426,8 @@ class State:
         if self.position:
             fields["position"] = dict(sorted(self.position.items()))
         try:
+            if with_placement and (placement := placement_of(self._user_objects(self.values, fields["others"]))):
+                fields["placement"] = placement
             return dumps_loadable(fields)
         except Exception:
             self._require_serializable()
@@ -434,6 +454,10 @@ def _parameters_in(unfreeze: Unfreezable | Iterable[Unfreezable]) -> dict[int, T
             raise TypeError(f"unfreeze takes modules and parameters, got {type(item).__name__}")
         parameters += item.parameters() if isinstance(item, nn.Module) else [item]
     return {id(parameter): parameter for parameter in parameters}
+
+
+def _is_adapter(part: Any) -> bool:
+    return isinstance(getattr(part, "appendix", None), Appendix)
 
 
 def _is_enabled_grad_scaler(part: Any) -> bool:

@@ -18,10 +18,9 @@ from torchmetrics import Metric
 
 from muster._adapter.owners import Attribute, local_keys
 from muster._checks.clocks import clock_of
-from muster._serialize import loads
 from muster.lightning._code import is_library, reads_collection
 from muster.lightning._merge import Merger, UnmergeableError
-from muster.lightning._packing import pack
+from muster.lightning._packing import pack_placed, unpack_placed
 
 # Containers are compared by their length and their first `_MAX_ITEMS` items, up to `_MAX_DEPTH` levels deep.
 _MAX_ITEMS, _MAX_DEPTH = 64, 4
@@ -146,7 +145,7 @@ class Attributes:
             if kind == "insert" and isinstance(value, dict) and all(type(item) is list for item in value.values()):
                 packed += self.pack([(kind, (*path, key), item) for key, item in value.items()])
             else:
-                packed.append(("append" if type(value) is list else kind, path, pack(_describe(path), value)))
+                packed.append(("append" if type(value) is list else kind, path, pack_placed(_describe(path), value)))
         return packed
 
     def replay(self, micro_batches: Sequence[Sequence[Change]], merger: Merger) -> None:
@@ -156,11 +155,11 @@ class Attributes:
             for kind, path, data in changes:
                 self.collections.add((path[0], path[1]))
                 if kind == "append":
-                    appended[path][number] = loads(data)
+                    appended[path][number] = unpack_placed(data, self._module.device)
                 elif path[-1] in self._find(path[:-1]):
                     raise _step_error(f"several micro-batches set {_describe(path)}")
                 else:
-                    self._find(path[:-1])[path[-1]] = loads(data)
+                    self._find(path[:-1])[path[-1]] = unpack_placed(data, self._module.device)
         for path, lists in appended.items():
             self._find(path, create=True).extend(self._merge_items(path, lists, merger))
 

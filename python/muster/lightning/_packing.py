@@ -2,7 +2,10 @@
 
 from typing import Any
 
-from muster._serialize import dumps_loadable, require_serializable
+import torch
+
+from muster._placement import place, placement_of
+from muster._serialize import dumps_loadable, loads, require_serializable
 
 
 def pack(name: str, value: Any) -> bytes:
@@ -12,3 +15,14 @@ def pack(name: str, value: Any) -> bytes:
     except Exception:
         require_serializable(name, value)
         raise
+
+
+def pack_placed(name: str, value: Any) -> tuple[bytes, list[bool]]:
+    """Serialize a value, and record which of its tensors are on a device."""
+    return pack(name, value), placement_of(value)
+
+
+def unpack_placed(packed: tuple[bytes, list[bool]], device: torch.device) -> Any:
+    """Undo :func:`pack_placed`, given the module's device."""
+    data, placement = packed
+    return place(loads(data), placement, device)

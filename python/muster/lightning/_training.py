@@ -24,7 +24,7 @@ from muster.lightning._effects import Record, StepEffects
 from muster.lightning._hooks import call_hooks, needs_outputs_and_batches, to_device
 from muster.lightning._logs import LogEntry
 from muster.lightning._merge import Merger, UnmergeableError, weighted_mean
-from muster.lightning._packing import pack
+from muster.lightning._packing import pack_placed, unpack_placed
 from muster.lightning._support import refuse
 
 # The key in `training_step`'s result that holds the number that the loss was divided by.
@@ -130,7 +130,7 @@ class TrainingStep:
             if loss is not None:
                 self._backward(loss)
         record.update(batch=number, size=size, weight=weight, loss=None if loss is None else loss.detach())
-        record["extra"] = pack("the result of training_step", extra if self._needs_outputs else {})
+        record["extra"] = pack_placed("the result of training_step", extra if self._needs_outputs else {})
         return record
 
     def _trial_backward(self, batch: Any, num_samples: int) -> tuple[float, float]:
@@ -188,7 +188,7 @@ class TrainingStep:
             output["loss"] = loss.to(trainer.lightning_module.device)
         weights = [record["weight"] if with_loss else record["size"] for record in records]
         self._report(self._effects.replay(records, weights, merger), is_split=len(records) > 1)
-        extras = [loads(record["extra"]) for record in records]
+        extras = [unpack_placed(record["extra"], trainer.lightning_module.device) for record in records]
         for key in extras[0]:
             with suppress(UnmergeableError):
                 output[key] = merger.merge([extra.get(key) for extra in extras])

@@ -13,13 +13,12 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from muster._data.loader import Batches
-from muster._serialize import loads
 from muster.lightning._effects import Record, StepEffects
 from muster.lightning._hooks import call_hooks, needs_outputs_and_batches, to_device
 from muster.lightning._logs import LogEntry, reduce
 from muster.lightning._merge import Merger
 from muster.lightning._metrics import temporarily_reset
-from muster.lightning._packing import pack
+from muster.lightning._packing import pack_placed, unpack_placed
 from muster.lightning._support import refuse
 
 
@@ -95,7 +94,7 @@ class Validation:
                 arguments = loop._build_kwargs(batch, index, self._loader_argument(loader))
                 arguments = loop._build_step_args_from_hook_kwargs(arguments, "validation_step")
                 output = call._call_strategy_hook(trainer, "validation_step", *arguments)
-            record["output"] = pack("the result of validation_step", output if self._needs_outputs else None)
+            record["output"] = pack_placed("the result of validation_step", output if self._needs_outputs else None)
             records.append(record)
         return records
 
@@ -163,7 +162,8 @@ class Validation:
         loop.batch_progress.increment_started()
         self._effects.replay([record], weights=[1], merger=Merger(sizes=[1]))
         loop.batch_progress.increment_processed()
-        call_hooks(trainer, "on_validation_batch_end", loads(record["output"]), *arguments)
+        output = unpack_placed(record["output"], trainer.lightning_module.device)
+        call_hooks(trainer, "on_validation_batch_end", output, *arguments)
         connector.on_batch_end()
         loop.batch_progress.increment_completed()
         loop._has_run = True

@@ -1,15 +1,46 @@
 """Tests of ``muster.Run`` in a single process, with a model on the simulated device."""
 
+import os
 import unittest
 from unittest import mock
 
 import muster
 import torch
+from loops import captured_warnings
+from muster._checks.devices import warn_if_unassigned
 from muster._memory import pin
 from muster._state.optimizer_slots import _create_proxy, find_slots
 from restart_simulation import run_program
 from simulated_device import DEVICE
 from torch import nn
+
+
+class Average:
+    """An object with tensors on both sides, one of which does not exist before the first step."""
+
+    def __init__(self, device, size):
+        self.tensors = {"shadow": (torch.zeros(size, device=device),), "count": torch.zeros(1)}
+
+    def state_dict(self):
+        return self.tensors
+
+    def load_state_dict(self, state):
+        self.tensors = state
+
+
+def train_with_average(device, size=2):
+    """Return the device types of the shadow, the count, the late tensor and the value in ``run.state``."""
+    model, average = nn.Linear(2, 2, bias=False).to(device), Average(device, size)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    run = muster.Run(model, optimizer, average, shards=1)
+    run.state["best"] = torch.ones(2, device=device)
+    for step in run.steps(count=2):
+        for _ in step:
+            model.weight.square().mean().backward()
+        optimizer.step()
+        average.tensors.setdefault("late", model.weight.detach().clone())
+    (shadow,), count, late = average.tensors.values()
+    return [tensor.device.type for tensor in (shadow, count, late, run.state["best"])]
 
 
 class HostCopyTest(unittest.TestCase):
@@ -24,6 +55,39 @@ class HostCopyTest(unittest.TestCase):
             return torch.get_deterministic_debug_mode()
 
         self.assertEqual([mode(), mode(warn_only=True), mode(deterministic=False)], [2, 1, 0])
+
+    def test_determinism_covers_flash_attention_and_fills_no_memory(self):
+        torch.use_deterministic_algorithms(False)
+        torch.utils.deterministic.fill_uninitialized_memory = True
+        with mock.patch.dict(os.environ):
+            os.environ.pop("FLASH_ATTENTION_DETERMINISTIC", None)
+            train_with_average(DEVICE)
+            self.assertEqual(os.environ["FLASH_ATTENTION_DETERMINISTIC"], "1")
+        self.assertFalse(torch.utils.deterministic.fill_uninitialized_memory)
+
+    def test_tensors_of_objects_return_to_their_device(self):
+        def resume(before, after):
+            return run_program(lambda: train_with_average(before), [1], lambda: train_with_average(after))[0]
+
+        self.assertEqual(resume(DEVICE, DEVICE), ["sim", "cpu", "sim", "sim"])
+        self.assertEqual(resume(DEVICE, "cpu"), ["cpu"] * 4)
+        # As in earlier releases, a state from the CPU has no placement, so the initial tensors decide.
+        self.assertEqual(resume("cpu", DEVICE), ["sim", "cpu", "cpu", "sim"])
+
+    def test_large_tensors_of_objects_cause_a_warning(self):
+        self.assertIn("1 MiB on the GPU", str(run_program(lambda: train_with_average(DEVICE, size=1 << 18))[2]))
+        self.assertNotIn("on the GPU", str(run_program(lambda: train_with_average(DEVICE))[2]))
+
+    def test_unassigned_gpu_causes_a_warning_with_several_ranks(self):
+        def count(device, **variables):
+            with mock.patch.dict(os.environ, variables), captured_warnings() as warnings:
+                warn_if_unassigned(torch.device(device))
+            return len(warnings)
+
+        self.assertEqual(count("cuda", MUSTER_IS_FIRST="0"), 1)
+        self.assertEqual(count("cuda", MUSTER_IS_FIRST="0", MUSTER_RANK_CUDA="0"), 0)
+        self.assertEqual(count("cuda", MUSTER_IS_FIRST="1"), 0)
+        self.assertEqual(count("cpu", MUSTER_IS_FIRST="0"), 0)
 
     def test_gradients_and_restored_state_keep_their_strides_and_device(self):
         def program():

@@ -17,14 +17,14 @@ macro_rules! embed {
 /// The path and text of each file. A test checks this list. A build script that watched the folder
 /// would rebuild the binary whenever Python writes bytecode there.
 static FILES: &[(&str, &str)] = embed! {
-    "__init__.py" "_host_reads.py" "_memory.py" "_random.py" "_results.py" "_run.py" "_serialize.py"
-    "_training.py" "py.typed"
+    "__init__.py" "_host_reads.py" "_memory.py" "_placement.py" "_random.py" "_results.py" "_run.py"
+    "_serialize.py" "_training.py" "py.typed"
     "_adapter/__init__.py" "_adapter/attributes.py" "_adapter/changes.py" "_adapter/codec.py"
     "_adapter/constant_noise.py" "_adapter/folders.py" "_adapter/lists.py" "_adapter/owners.py"
     "_adapter/reports.py" "_adapter/rollback.py" "_adapter/run.py" "_adapter/split_effect.py"
     "_adapter/splitting.py" "_adapter/store.py" "_adapter/versions.py"
-    "_checks/__init__.py" "_checks/clocks.py" "_checks/loss_graph.py" "_checks/monitor.py"
-    "_checks/variables.py" "_checks/warnings.py"
+    "_checks/__init__.py" "_checks/clocks.py" "_checks/devices.py" "_checks/loss_graph.py"
+    "_checks/monitor.py" "_checks/variables.py" "_checks/warnings.py"
     "_data/__init__.py" "_data/generator_search.py" "_data/generators.py" "_data/loader.py"
     "_data/phases.py" "_data/prefetch.py" "_data/preview.py" "_data/samples.py" "_data/sources.py"
     "_data/stream.py"

@@ -1,0 +1,58 @@
+"""Records which tensors of a value are on a device, and moves them back after deserialization.
+
+The record names no device, so a value can be restored on another kind of device.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from muster._memory import is_on_device
+
+
+def placement_of(value: Any) -> list[bool]:
+    """Return whether each tensor in ``value`` is on a device."""
+    return [is_on_device(tensor.device) for _, tensor in _tensors(value)]
+
+
+def placement_like(value: Any, template: Any) -> list[bool]:
+    """Return the placement that puts each tensor of ``value`` where ``template`` has the one with the same keys."""
+    paths = {path for path, tensor in _tensors(template) if is_on_device(tensor.device)}
+    return [path in paths for path, _ in _tensors(value)]
+
+
+def device_bytes(value: Any) -> int:
+    """Return the size of the tensors in ``value`` that are on a device."""
+    return sum(tensor.numel() * tensor.element_size() for _, tensor in _tensors(value) if is_on_device(tensor.device))
+
+
+def place(value: Any, placement: list[bool], device: torch.device) -> Any:
+    """Return ``value`` with the tensors that ``placement`` marks on ``device``. Containers are changed in place."""
+    marks = iter(placement)
+
+    def move(item: Any) -> Any:
+        if isinstance(item, Tensor):
+            return item.to(device) if next(marks) else item
+        if type(item) is tuple:
+            return tuple(map(move, item))
+        for key, child in _children(item):
+            item[key] = move(child)
+        return item
+
+    return move(value) if any(placement) else value
+
+
+def _tensors(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], Tensor]]:
+    if isinstance(value, Tensor):
+        yield path, value
+    for key, child in _children(value):
+        yield from _tensors(child, (*path, key))
+
+
+def _children(value: Any) -> list[tuple[Any, Any]]:
+    if isinstance(value, dict):
+        return list(value.items())
+    return list(enumerate(value)) if type(value) in (list, tuple, deque) else []

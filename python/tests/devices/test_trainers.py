@@ -1,0 +1,100 @@
+"""Tests of both trainers in a single process, with a model on the simulated device."""
+
+import logging
+import tempfile
+import unittest
+from unittest import mock
+
+import lightning as L
+import muster.lightning
+import muster.transformers
+import torch
+import transformers
+from lightning.pytorch.accelerators import CPUAccelerator
+from loops import captured_warnings
+from simulated_device import DEVICE
+from torch import nn
+from torch.utils.data import DataLoader
+
+
+class Module(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight, self.collected, self.seen = nn.Parameter(torch.ones(2, device=DEVICE)), [], set()
+
+    def forward(self, rows):
+        return {"loss": (rows.to(DEVICE) * self.weight).square().mean()}
+
+    def training_step(self, batch, index):
+        return {**self(batch), "pair": (batch, batch.cpu())}
+
+    def validation_step(self, batch, index):
+        self.collected.append((batch, batch.cpu()))
+        return batch, batch.cpu()
+
+    def on_train_batch_end(self, outputs, batch, index):
+        self.record("training", outputs["pair"])
+
+    def on_validation_batch_end(self, outputs, batch, index):
+        self.record("validation", outputs)
+
+    def on_validation_epoch_end(self):
+        self.record("collected", self.collected.pop())
+
+    def record(self, name, pair):
+        self.seen.add((name, *(tensor.device.type for tensor in pair)))
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+    def cpu(self):
+        # Lightning calls this after training, but a simulated parameter cannot change its device.
+        return self
+
+
+class Accelerator(CPUAccelerator):
+    def setup_device(self, device):
+        pass
+
+
+class TrainerTest(unittest.TestCase):
+    def setUp(self):
+        logging.getLogger("lightning.pytorch.utilities.rank_zero").setLevel(logging.ERROR)
+        # The simulated device has no allocator.
+        self.enterContext(mock.patch("accelerate.utils.memory.clear_device_cache"))
+        self.folder = self.enterContext(tempfile.TemporaryDirectory())
+        self.addCleanup(torch.use_deterministic_algorithms, False)
+        self.addCleanup(setattr, torch.backends.cudnn, "benchmark", False)
+
+    def fit(self, **options):
+        trainer = muster.lightning.Trainer(
+            accelerator=Accelerator(), default_root_dir=self.folder, barebones=True, max_epochs=1, shards=2, **options
+        )
+        trainer.strategy._root_device = DEVICE
+        module, loader = Module(), DataLoader(torch.arange(12.0).view(6, 2), batch_size=6)
+        with captured_warnings() as warnings:
+            trainer.fit(module, loader, loader)
+        return module, str(warnings)
+
+    def test_lightning_hooks_receive_tensors_on_their_device(self):
+        module, _ = self.fit()
+        self.assertEqual(module.seen, {(name, "sim", "cpu") for name in ("training", "validation", "collected")})
+
+    def test_lightning_is_deterministic_unless_that_is_turned_off(self):
+        cases = [(None, 2, "is ignored"), (False, 0, "vary from run to run")]
+        for deterministic, mode, warning in cases:
+            self.assertIn(warning, self.fit(deterministic=deterministic, benchmark=True)[1])
+            self.assertEqual(torch.get_deterministic_debug_mode(), mode)
+            self.assertEqual(torch.backends.cudnn.benchmark, deterministic is False)
+
+    def test_transformers_is_deterministic_unless_that_is_turned_off(self):
+        for options, mode in [({"deterministic": False}, 0), ({}, 2)]:
+            torch.use_deterministic_algorithms(False)
+            args = transformers.TrainingArguments(
+                self.folder, use_cpu=True, max_steps=1, optim="sgd", save_strategy="no", report_to=[], disable_tqdm=True
+            )
+            model, rows = Module(), [{"rows": torch.ones(2)}] * 8
+            # Accelerate would move the model to the CPU.
+            model.to = lambda *_, model=model: model
+            muster.transformers.Trainer(model, args, train_dataset=rows, shards=1, **options).train()
+            self.assertEqual(torch.get_deterministic_debug_mode(), mode)
