@@ -5,5 +5,5 @@
 - ``samples``, ``loader`` and ``stream``: the sample order of a dataset, of a ``DataLoader`` and of sequential data.
 - ``generators`` and ``generator_search``: the random generators that the data owns.
 - ``preview``: reads samples for the checks before training.
-- ``prefetch``: the processes that read ahead.
+- ``prefetch``: the processes that read ahead. ``transfer`` passes their batches to the training process.
 """

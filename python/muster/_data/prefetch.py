@@ -8,26 +8,33 @@ import atexit
 import ctypes
 import logging
 import os
-import pickle
 import signal
+import struct
 import sys
+import threading
 import traceback
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from multiprocessing import get_context
-from multiprocessing.connection import Connection, wait
-from socket import socket
+from queue import SimpleQueue
+from socket import SHUT_RDWR, socket, socketpair
 from typing import Any, Protocol
 
 import torch
 
+from muster._data.transfer import Message, receive, receive_exactly
 from muster._host.signals import STOP_SIGNALS, install_noop_handler
 
 # The step and shard that identify a batch.
 BatchKey = tuple[int, int]
+_KEY = struct.Struct("<qq")
+
+# A function that returns a batch and the reader's error message, or the error that prevented receiving them.
+_Arrival = Callable[[], Any] | Exception
 
 # The number of batches queued per reader, so that it does not have to wait for the main process.
 _PREFETCH_DEPTH = 2
@@ -47,16 +54,22 @@ class Shards(Protocol):
 
 
 class _Reader:
-    """A process that reads batches in the order they are requested."""
+    """A process that reads batches in the order they are requested, and a thread that puts them in ``arrivals``."""
 
-    def __init__(self, initialize: Callable[[], None] | None) -> None:
-        self._initialize = initialize
+    def __init__(
+        self, initialize: Callable[[], None] | None, arrivals: "SimpleQueue[tuple[_Reader, _Arrival]]", gpu: int | None
+    ) -> None:
+        """Batches are pinned if ``gpu`` is given."""
+        self._initialize, self._arrivals, self._gpu = initialize, arrivals, gpu
         self.keys: deque[BatchKey] = deque()
         # Crashes since the last batch was received from this reader.
         self.num_crashes = 0
 
-    def start(self, samples: Shards, num_shards: int, inherited: Sequence[socket | Connection]) -> None:
-        self.connection, child_end = get_context("fork").Pipe()
+    def start(self, samples: Shards, num_shards: int, inherited: Sequence[socket]) -> None:
+        self.connection, child_end = socketpair()
+        for end in (self.connection, child_end):
+            # The program may have set a default timeout.
+            end.settimeout(None)
         arguments = samples, num_shards, child_end, os.getpid(), [*inherited, self.connection], self._initialize
         # Fork, because spawning would import the script and rerun its training loop.
         self.process = get_context("fork").Process(target=_serve, args=arguments, daemon=True)
@@ -65,6 +78,9 @@ class _Reader:
             warnings.filterwarnings("ignore", ".*is multi-threaded", DeprecationWarning)
             self.process.start()
         child_end.close()
+        self._expected = threading.Semaphore(0)
+        self._thread = threading.Thread(target=self._receive_batches, name="muster-prefetch", daemon=True)
+        self._thread.start()
         for key in self.keys:
             self._send(key)
 
@@ -73,17 +89,32 @@ class _Reader:
         self._send(key)
 
     def _send(self, key: BatchKey) -> None:
+        # If the reader has exited, the thread reports that, and its replacement gets the request again.
+        with suppress(OSError):
+            self.connection.sendall(_KEY.pack(*key))
+        self._expected.release()
+
+    def _receive_batches(self) -> None:
         try:
-            self.connection.send(key)
-        except OSError:
-            # The reader has exited. `_receive` detects that and resends the request to its
-            # replacement.
-            return
+            if self._gpu is not None:
+                # Pinning would otherwise create a context on the first GPU.
+                torch.cuda.set_device(self._gpu)
+            while self._expected.acquire():
+                self._arrivals.put((self, receive(self.connection, pin_memory=self._gpu is not None)))
+        except Exception as error:
+            self._arrivals.put((self, error))
 
     def stop(self) -> int | None:
         """Kill the process and return its exit code."""
         self.process.kill()
         self.process.join()
+        # A child of the reader may still hold the other end.
+        with suppress(OSError):
+            self.connection.shutdown(SHUT_RDWR)
+        self._expected.release()
+        # The garbage collector can close an abandoned loop on any thread.
+        if self._thread is not threading.current_thread():
+            self._thread.join()
         self.connection.close()
         return self.process.exitcode
 
@@ -91,9 +122,9 @@ class _Reader:
 def _serve(
     samples: Shards,
     num_shards: int,
-    connection: Connection,
+    connection: socket,
     parent: int,
-    inherited: Sequence[socket | Connection],
+    inherited: Sequence[socket],
     initialize: Callable[[], None] | None,
 ) -> None:
     """Serve batch requests until the parent process exits."""
@@ -110,18 +141,17 @@ def _serve(
     torch.set_num_threads(1)
     while True:
         try:
-            step, shard = connection.recv()
+            step, shard = _KEY.unpack(receive_exactly(connection, _KEY.size))
         except EOFError:
             return
         try:
             if initialize:
                 initialize()
                 initialize = None
-            reply = pickle.dumps((samples.read(step, shard, num_shards), None))
+            reply = Message((samples.read(step, shard, num_shards), None))
         except Exception as error:
-            reply = pickle.dumps((None, f"{error}\n\nIn the prefetch process:\n{traceback.format_exc()}"))
-        # Send plain bytes: shared memory is scarce in containers, and leaks if a process is killed.
-        connection.send_bytes(reply)
+            reply = Message((None, f"{error}\n\nIn the prefetch process:\n{traceback.format_exc()}"))
+        reply.send(connection)
 
 
 class Prefetcher:
@@ -135,18 +165,21 @@ class Prefetcher:
         total_steps: int,
         sockets: Sequence[socket],
         initialize: Callable[[int, int], None] | None = None,
+        pin_memory: bool = False,
     ) -> None:
         """Each reader first calls ``initialize`` with its number and the number of readers."""
         self._samples, self._num_shards, self._total_steps, self._sockets = samples, num_shards, total_steps, sockets
         self._readers: list[_Reader] = []
-        self._ready: dict[BatchKey, bytes] = {}
+        self._ready: dict[BatchKey, Callable[[], Any]] = {}
+        self._arrivals: SimpleQueue[tuple[_Reader, _Arrival]] = SimpleQueue()
+        gpu = torch.cuda.current_device() if pin_memory and torch.cuda.is_initialized() else None
         self._step = 0
         self._shards: list[int] = []
         self._previous_shards: list[int] = []
         # Kill the readers at exit. They ignore the SIGTERM from `multiprocessing`, which would then wait forever.
         atexit.register(self.close)
         for number in range(num_readers):
-            reader = _Reader(partial(initialize, number, num_readers) if initialize else None)
+            reader = _Reader(partial(initialize, number, num_readers) if initialize else None, self._arrivals, gpu)
             self._start(reader)
             self._readers.append(reader)
 
@@ -166,11 +199,9 @@ class Prefetcher:
             # prediction.
             if candidate not in known and (candidate == key or len(reader.keys) < _PREFETCH_DEPTH):
                 reader.request(candidate)
-        # Collect all other finished batches too: a reader blocks until its batch is received.
-        while finished := self._poll(block=key not in self._ready):
-            for reader in finished:
-                self._receive(reader)
-        batch, error = pickle.loads(self._ready.pop(key))
+        while key not in self._ready or not self._arrivals.empty():
+            self._collect(*self._arrivals.get())
+        batch, error = self._ready.pop(key)()
         if error is not None:
             raise RuntimeError(error)
         return batch
@@ -189,19 +220,13 @@ class Prefetcher:
         yield from ((step, later) for later in shards[shards.index(shard) + 1 :])
         yield from ((later, later_shard) for later in range(step + 1, self._total_steps) for later_shard in shards)
 
-    def _poll(self, block: bool) -> list[_Reader]:
-        """Return the readers that have a batch ready or have exited."""
-        busy = {reader.connection: reader for reader in self._readers if reader.keys}
-        ready = wait(list(busy), timeout=None if block else 0)
-        return [busy[connection] for connection in ready if isinstance(connection, Connection)]
-
-    def _receive(self, reader: _Reader) -> None:
-        try:
-            batch = reader.connection.recv_bytes()
-        except (EOFError, OSError):
+    def _collect(self, reader: _Reader, arrival: _Arrival) -> None:
+        if isinstance(arrival, EOFError | ConnectionError):
             self._replace(reader)
+        elif isinstance(arrival, Exception):
+            raise arrival
         else:
-            self._ready[reader.keys.popleft()] = batch
+            self._ready[reader.keys.popleft()] = arrival
             reader.num_crashes = 0
 
     def _replace(self, reader: _Reader) -> None:
@@ -225,3 +250,6 @@ class Prefetcher:
         atexit.unregister(self.close)
         for reader in self._readers:
             reader.stop()
+        # The queue and the readers refer to each other, which would delay freeing the batches.
+        while not self._arrivals.empty():
+            self._arrivals.get()

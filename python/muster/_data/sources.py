@@ -135,6 +135,7 @@ class IndexedSource(Source):
         self._prefetched_batches = range(0)
         self._sockets: Sequence[socket] = ()
         self._initialize_worker: Callable[[int, int], None] | None = None
+        self._pin_memory = False
 
     def open(self, num_batches: int, sockets: Sequence[socket]) -> None:
         self._num_batches, self._sockets = num_batches, sockets
@@ -177,6 +178,7 @@ class IndexedSource(Source):
                 batches.stop,
                 self._sockets,
                 self._initialize_worker,
+                self._pin_memory,
             )
             self._prefetched_batches = batches
         return self._prefetcher
@@ -232,6 +234,7 @@ class LoaderSource(IndexedSource):
         self._is_batched = batches.loader.batch_sampler is not None
         self._micro_batches = _MicroBatches(plan, micro_batch_size, self._is_batched)
         self._initialize_worker = partial(initialize_worker, batches.loader)
+        self._pin_memory = batches.loader.pin_memory
         self.num_samples = batches.num_samples
         self.description = self._describe(self.num_samples, plan.steps_per_epoch)
         # Called with the number of an epoch whose sampler yields more batches than its length.

@@ -27,7 +27,7 @@ static FILES: &[(&str, &str)] = embed! {
     "_checks/monitor.py" "_checks/variables.py" "_checks/warnings.py"
     "_data/__init__.py" "_data/generator_search.py" "_data/generators.py" "_data/loader.py"
     "_data/phases.py" "_data/prefetch.py" "_data/preview.py" "_data/samples.py" "_data/sources.py"
-    "_data/stream.py"
+    "_data/stream.py" "_data/transfer.py"
     "_host/__init__.py" "_host/console.py" "_host/launcher.py" "_host/libraries.py"
     "_host/local_rank.py" "_host/numerics.py" "_host/rank.py" "_host/signals.py" "_host/tree.py"
     "_loop/__init__.py" "_loop/barrier.py" "_loop/evaluation.py" "_loop/first_rank.py"
