@@ -2,16 +2,19 @@
 
     python benches/batches.py [--batch-size 64] [--workers 1] [--steps 40] [--rounds 5]
 
-Both loops run in this process in turn, and read every byte of each batch once.
+Both loops run in this process in turn, with a rank's allocator settings, and read every byte of each batch once.
 """
 
 import argparse
+import os
 import statistics
+import sys
 import time
 from collections.abc import Iterator
 
 import muster
 import torch
+from report.allocator import allocator_variables
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
@@ -49,6 +52,8 @@ def main() -> None:
     for name, default in {"batch-size": 64, "workers": 1, "steps": 40, "rounds": 5}.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     args = parser.parse_args()
+    if "GLIBC_TUNABLES" not in os.environ:
+        os.execve(sys.executable, sys.orig_argv, {**os.environ, **allocator_variables()})
     torch.set_num_threads(1)
     dataset = Images(args.batch_size * (WARMUP_STEPS + args.steps))
     loader = DataLoader(dataset, args.batch_size, num_workers=args.workers)
