@@ -9,4 +9,5 @@ The other modules apply only if the state stays on a device, so that the program
 - ``resident``: executes the rank's commands.
 - ``group``: the ``torch.distributed`` group. ``nccl`` makes its NCCL backend safe to abort.
 - ``all_reduce``: the all-reduce in a fixed order. ``overlap`` starts it during the backward pass.
+- ``schedule``: plans its transfers and additions, first within each machine. ``reducer`` carries them out.
 """

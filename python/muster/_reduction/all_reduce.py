@@ -1,8 +1,7 @@
 """The all-reduce of one step's gradients among the programs, bucket by bucket on a background thread.
 
-Each rank owns one slice of a bucket. It receives that slice of every partial sum, adds them in the order of the fixed
-tree, and sends the mean to all ranks. The backend only moves bytes, so the result does not depend on the number of
-ranks. With one partial sum per rank, the traffic equals that of a ring all-reduce.
+The ranks add the partial sums in the order of the fixed tree, and the backend only moves bytes. The result therefore
+depends neither on the number of ranks nor on their machines.
 """
 
 import queue
@@ -16,9 +15,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from muster._host.tree import Node, children
 from muster._reduction.gradient_area import GradientArea
 from muster._reduction.group import Group
+from muster._reduction.reducer import Reducer, Views
+from muster._reduction.schedule import Holdings
 
 _BUCKET_SIZE = (16 << 20) // 4
 
@@ -51,14 +51,15 @@ class Term:
     factor: float = 1.0
     addends: list[GradientArea] = field(default_factory=list)
 
-    def read(self, bucket: Bucket) -> Tensor:
-        """Return the values of a bucket, without changing any area."""
-        values = original = self.area.flat[bucket.start : bucket.end]
+    def read(self, bucket: Bucket, reducer: Reducer, scratch: Views) -> Views:
+        """Return the values of a bucket. If they must be computed, they are written to ``scratch``."""
+        values = reducer.views(self.area, bucket.start, bucket.end)
         if bucket.has_gradients and self.factor != 1:
-            values = values * self.factor
+            torch.mul(values.whole, self.factor, out=scratch.whole)
+            values = scratch
         for addend in self.addends:
-            other = addend.flat[bucket.start : bucket.end]
-            values = values + other if values is original else values.add_(other)
+            torch.add(values.whole, reducer.views(addend, bucket.start, bucket.end).whole, out=scratch.whole)
+            values = scratch
         return values
 
 
@@ -70,6 +71,8 @@ class Worker:
         self._stream = torch.cuda.Stream(device) if device.type == "cuda" else None
         self._tasks: queue.Queue[tuple[Callable[[], None], torch.cuda.Event | None]] = queue.Queue()
         self._error: Exception | None = None
+        # The reducer of the latest all-reduce. Its buffers belong to this worker's stream.
+        self.reducer: Reducer | None = None
         threading.Thread(target=self._run, name="muster-reduce", daemon=True).start()
 
     def submit(self, task: Callable[[], None]) -> None:
@@ -112,17 +115,20 @@ class AllReduce:
         self,
         group: Group,
         worker: Worker,
-        holdings: Sequence[Sequence[Node]],
+        holdings: Holdings,
         terms: Sequence[Term],
         result: GradientArea,
         is_fast: bool,
     ) -> None:
         """``holdings`` has the tree nodes of each rank, and ``terms`` has the sums of this rank's nodes."""
         self.group, self.result, self.buckets = group, result, split_into_buckets(result)
-        self._worker, self._holdings, self._terms, self._is_fast = worker, holdings, terms, is_fast
-        self._num_shards = max(end for nodes in holdings for _, end in nodes)
+        self._worker, self._terms, self._is_fast = worker, terms, is_fast
+        if worker.reducer is None or worker.reducer.group is not group or worker.reducer.holdings != holdings:
+            worker.reducer = Reducer(group, holdings)
+        self._reducer = worker.reducer
+        num_shards = max(end for nodes in holdings for _, end in nodes)
         # CUDA divides by a Python number through its reciprocal, which rounds differently than the host copy does.
-        self._divisor = torch.full((), self._num_shards, dtype=torch.float32, device=result.flat.device)
+        self._divisor = torch.full((), num_shards, dtype=torch.float32, device=result.flat.device)
         self._norms = torch.zeros(len(self.buckets), dtype=torch.float32, device=result.flat.device)
         self.num_started = 0
 
@@ -140,50 +146,24 @@ class AllReduce:
 
     def _reduce(self, number: int) -> None:
         bucket = self.buckets[number]
-        mean = self.result.flat[bucket.start : bucket.end]
-        sums = [term.read(bucket) for term in self._terms]
-        if self._is_fast:
-            if sums:
-                mean.copy_(sums[0])
-            else:
-                mean.zero_()
-            for values in sums[1:]:
-                mean.add_(values)
-            self.group.all_reduce(mean)
-            mean.div_(self._divisor)
+        mean = self._reducer.views(self.result, bucket.start, bucket.end)
+        sums = (term.read(bucket, self._reducer, scratch=mean) for term in self._terms)
+        if self.group.size == 1 and len(self._terms) == 1:
+            torch.div(next(sums).whole, self._divisor, out=mean.whole)
+        elif self._is_fast:
+            self._reduce_in_any_order(bucket, mean)
         else:
-            self._reduce_in_tree_order(sums, mean)
+            self._reducer.reduce(sums, self._divisor, mean)
         if bucket.has_gradients:
-            self._norms[number].copy_(torch.linalg.vector_norm(mean))
+            torch.linalg.vector_norm(mean.whole, out=self._norms[number])
 
-    def _reduce_in_tree_order(self, sums: Sequence[Tensor], mean: Tensor) -> None:
-        group = self.group
-        slices = mean.tensor_split(group.size)
-        slices_of_sums = [values.tensor_split(group.size) for values in sums]
-        own = slices[group.rank]
-        local = {
-            node: parts[group.rank] for node, parts in zip(self._holdings[group.rank], slices_of_sums, strict=True)
-        }
-        received: dict[Node, Tensor] = {}
-        for index in range(max(map(len, self._holdings))):
-            outputs: list[Tensor | None] = [None] * group.size
-            for peer, nodes in enumerate(self._holdings):
-                if peer != group.rank and index < len(nodes):
-                    # The first slice is received in place.
-                    outputs[peer] = received[nodes[index]] = torch.empty_like(own) if received else own
-            group.exchange(outputs, slices_of_sums[index] if index < len(sums) else ())
-        total, _ = _sum_tree((0, self._num_shards), local, received)
-        torch.div(total, self._divisor, out=own)
-        group.exchange(slices, [own] * group.size)
-
-
-def _sum_tree(node: Node, local: dict[Node, Tensor], received: dict[Node, Tensor]) -> tuple[Tensor, bool]:
-    """Return the sum of a node, and whether it may be overwritten. The ``received`` sums may be."""
-    if node in local:
-        return local[node], False
-    if node in received:
-        return received[node], True
-    (left, owns_left), (right, owns_right) = (_sum_tree(child, local, received) for child in children(node))
-    if owns_left:
-        return torch.add(left, right, out=left), True
-    return torch.add(left, right, out=right if owns_right else None), True
+    def _reduce_in_any_order(self, bucket: Bucket, mean: Views) -> None:
+        if self._terms:
+            mean.whole.copy_(self._terms[0].read(bucket, self._reducer, scratch=mean).whole)
+        else:
+            mean.whole.zero_()
+        for term in self._terms[1:]:
+            scratch = Views(torch.empty_like(mean.whole), targets=[], own=[])
+            mean.whole.add_(term.read(bucket, self._reducer, scratch).whole)
+        self.group.all_reduce(mean.whole)
+        mean.whole.div_(self._divisor)

@@ -30,6 +30,9 @@ class ShardingTest(DeviceCase):
                 self.assert_result(outcome, **settings)
                 self.assertEqual(self.state_hashes(outcome), self.state_hashes(self.train(1, DEVICE, **settings)))
 
+    def test_results_do_not_depend_on_machines(self):
+        self.assert_result(self.train("3:3", SHARDED, ranks_per_machine=2))
+
     def test_each_of_four_ranks_holds_half_of_the_state(self):
         for device in ("sim", "cpu"):
             whole, sharded = (

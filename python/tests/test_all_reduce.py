@@ -1,0 +1,126 @@
+"""Compares the all-reduce with the plain tree sum, with threads as ranks."""
+
+import os
+import random
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from queue import SimpleQueue
+from unittest import mock
+
+import torch
+from muster._host.tree import children
+from muster._reduction import all_reduce
+from muster._reduction.all_reduce import AllReduce, Term, Worker
+from muster._reduction.gradient_area import GradientArea
+from muster._reduction.schedule import plan_additions, plan_stages
+
+NUM_SEEDS = int(os.environ.get("REDUCE_SEEDS", "30"))
+MAX_RANKS = 9
+# This gives two full buckets, a shorter one, and one with fewer elements than most groups have ranks.
+BUCKET_SIZE, NUM_GRADIENTS, LENGTH = 16, 43, 45
+
+
+class QueueGroup:
+    """As in NCCL, the calls of all ranks must match, even if they transfer nothing."""
+
+    def __init__(self, rank, machines, queues):
+        self.rank, self.size, self.machines, self._queues = rank, len(machines), machines, queues
+
+    def exchange(self, outputs, inputs):
+        peers = set(range(self.size)) - {self.rank}
+        assert all(tensor is None or tensor.is_contiguous() for tensor in [*outputs, *inputs])
+        for peer in peers:
+            self._queues[self.rank][peer].put(inputs[peer].clone() if inputs and inputs[peer] is not None else None)
+        for peer in peers:
+            values = self._queues[peer][self.rank].get(timeout=60)
+            assert getattr(values, "shape", None) == getattr(outputs[peer], "shape", None)
+            if values is not None:
+                outputs[peer].copy_(values)
+
+
+def area(values):
+    return GradientArea([("weight", torch.empty(NUM_GRADIENTS))], [], values.clone())
+
+
+def tree_sum(rows):
+    """Add neighbors until one row is left."""
+    while len(rows) > 1:
+        rows = [rows[at] + rows[at + 1] if at + 1 < len(rows) else rows[at] for at in range(0, len(rows), 2)]
+    return rows[0]
+
+
+def random_holdings(rng, num_shards, num_ranks):
+    """Return uneven holdings, which may be empty or scattered, as they are after a failure."""
+    owners = rng.choices(range(num_ranks), k=num_shards)
+    if rng.random() < 0.6:
+        owners.sort()
+    holdings, nodes = [[] for _ in range(num_ranks)], [(0, num_shards)]
+    while nodes:
+        start, end = node = nodes.pop(rng.randrange(len(nodes)))
+        if len(set(owners[start:end])) == 1:
+            holdings[owners[start]].append(node)
+        else:
+            nodes += children(node)
+    return holdings
+
+
+def random_term(rng, shards, node):
+    """Return a node's sum, either complete or with the scaling and additions that an overlap leaves pending."""
+    addends = []
+    while node[1] - node[0] > 1 and rng.random() < 0.5:
+        left, node = children(node)
+        addends.insert(0, area(tree_sum(shards[slice(*left)])))
+    term = Term(area(tree_sum(shards[slice(*node)])), rng.choice([1, 0.5]), addends)
+    term.area.gradients.div_(term.factor)
+    return term
+
+
+class AllReduceTest(unittest.TestCase):
+    @mock.patch.object(all_reduce, "_BUCKET_SIZE", BUCKET_SIZE)
+    def test_mean_is_bitwise_identical_for_any_placement(self):
+        workers = [Worker(torch.device("cpu")) for _ in range(MAX_RANKS)]
+        results = [area(torch.empty(LENGTH)) for _ in workers]
+        for seed in range(NUM_SEEDS):
+            rng = random.Random(seed)
+            torch.manual_seed(seed)
+            machines = rng.choices("abcd"[: rng.randint(1, 4)], k=rng.randint(1, MAX_RANKS))
+            if rng.random() < 0.5:
+                machines.sort()
+            queues = [[SimpleQueue() for _ in machines] for _ in machines]
+            groups = [QueueGroup(rank, machines, queues) for rank in range(len(machines))]
+            num_shards = rng.choice([len(groups), rng.randint(1, 33)])
+            first, second = (random_holdings(rng, num_shards, len(groups)) for _ in range(2))
+            if num_shards == len(groups):
+                second = [[(shard, shard + 1)] for shard in range(num_shards)]
+            # The last step reuses the buffers of the one before.
+            for holdings in (first, second, second):
+                shards = torch.randn(num_shards, LENGTH) * torch.randn(num_shards, LENGTH).exp()
+                # Padding a tree level with zeros would change this sign.
+                shards[:, 0] = -0.0
+                terms = [[random_term(rng, shards, node) for node in nodes] for nodes in holdings]
+                attempts = [
+                    AllReduce(group, worker, holdings, own, result, is_fast=False)
+                    for group, worker, own, result in zip(groups, workers, terms, results, strict=False)
+                ]
+                with self.subTest(seed=seed, machines=machines, holdings=holdings):
+                    self.assert_mean(attempts, terms, tree_sum(shards) / torch.tensor(float(num_shards)))
+
+    def assert_mean(self, attempts, terms, mean):
+        inputs = [held.flat for own in terms for term in own for held in [term.area, *term.addends]]
+        before = torch.cat(inputs)
+        with ThreadPoolExecutor(len(attempts)) as pool:
+            norms = list(pool.map(AllReduce.join, attempts))
+        for attempt, norm in zip(attempts, norms, strict=True):
+            self.assertEqual(attempt.result.flat.view(torch.int32).tolist(), mean.view(torch.int32).tolist())
+            self.assertEqual(norm[2], torch.linalg.vector_norm(mean[:BUCKET_SIZE]))
+        self.assertTrue(torch.equal(torch.cat(inputs), before), "another group could not repeat the all-reduce")
+
+    def test_full_machines_send_one_sum_and_add_each_level_at_once(self):
+        holdings = [[(rank, rank + 1)] for rank in range(256)]
+        within, between = plan_stages(holdings, [str(rank // 8) for rank in range(256)], rank=11)
+        self.assertEqual(list(within.targets), list(range(8, 16)))
+        self.assertEqual(within.results, [(8, 16)])
+        self.assertEqual(list(between.targets), list(range(3, 256, 8)))
+        for stage, num_levels in [(within, 3), (between, 5)]:
+            nodes = [node for (node,) in stage.sources.values()]
+            self.assertEqual(len(plan_additions(nodes, stage.results)), num_levels)
