@@ -63,8 +63,9 @@ pub(crate) struct EventFormatter {
     has_own_progress: bool,
     /// Whether that display includes the validation metrics.
     has_own_validation: bool,
-    /// Whether to omit a world that differs from the previous one only by the ranks reported lost.
-    omits_survivors: bool,
+    /// Whether the job trains with `muster.Run`. A world that differs from the previous one only by
+    /// the ranks reported lost is then omitted.
+    is_attached_program: bool,
     /// The history of the current world, and the number of its ranks that have not been lost.
     world: (u64, u32),
     /// Whether the current world has lost a rank.
@@ -91,7 +92,7 @@ impl EventFormatter {
     /// Creates a formatter for a program that trains with `muster.Run`.
     pub(crate) fn for_attached_program() -> Self {
         Self {
-            omits_survivors: true,
+            is_attached_program: true,
             ..Self::default()
         }
     }
@@ -138,7 +139,7 @@ impl EventFormatter {
             self.progress = Progress::default();
             self.num_lost = 0;
         }
-        if self.track_world(event) && self.omits_survivors {
+        if self.track_world(event) && self.is_attached_program {
             return Vec::new();
         }
         match &event.what {
@@ -390,12 +391,13 @@ impl EventFormatter {
         }
         #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
         let rate = *steps_run as f64 / wall_s.max(f64::MIN_POSITIVE);
+        let decimals = if rate < 10.0 { 2 } else { 0 };
         let lost = match self.num_lost {
             0 => String::new(),
             1 => ", 1 rank lost".to_owned(),
             num => format!(", {num} ranks lost"),
         };
-        lines.push(format!("time        {wall_s:.1} s, {steps_run} steps run, {rate:.0} steps/s, goodput {goodput:.2}{lost}"));
+        lines.push(format!("time        {wall_s:.1} s, {steps_run} steps run, {rate:.decimals$} steps/s, goodput {goodput:.2}{lost}"));
         if rank_time.total_s() > 0.0 {
             lines.push(format!("rank time   {}", show::rank_time(rank_time)));
         }
@@ -405,7 +407,11 @@ impl EventFormatter {
             num => lines.push(format!("skipped     {num} steps with non-finite gradients")),
         }
         if !peak_memory_bytes.is_empty() {
-            lines.push(format!("memory      {}", peak_memory(peak_memory_bytes)));
+            let mut line = format!("memory      {}", peak_memory(peak_memory_bytes));
+            if self.is_attached_program {
+                line += ", excluding the program";
+            }
+            lines.push(line);
         }
         if !arena_hash.is_empty() {
             lines.push(format!(

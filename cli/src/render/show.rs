@@ -267,7 +267,7 @@ fn checkpoint_table(manifests: &[v1::Manifest]) -> String {
         ]
     };
     let rows: Vec<Vec<String>> = manifests.iter().map(row).collect();
-    table(&["CHECKPOINT", "BYTES", "PARAMS HASH", "FOLDER"], &rows)
+    table(&["CHECKPOINT", "BYTES", "HASH", "FOLDER"], &rows)
 }
 
 fn ledger_table(ledger: &[v1::LedgerView]) -> String {

@@ -124,7 +124,7 @@ struct Coordinator {
     open: bool,
     /// Address of the dashboard and of Prometheus metrics (/metrics); `none` disables both. With
     /// --secure, they require HTTPS and a user's token [default: 127.0.0.1, at the coordinator's
-    /// port plus 80]
+    /// port plus 80 if that is free and below 32768, or else at any free port]
     #[arg(long, value_name = "HOST:PORT")]
     dashboard: Option<String>,
     /// Run a command or call a webhook on job-ended, job-failed, checkpoint-failed, worker-gone,

@@ -162,7 +162,9 @@ impl Submit {
             v1::SubmitStatus::AlreadyFinished => {
                 format!("job {job} already finished at step {step}; use --fresh to start over")
             }
-            v1::SubmitStatus::AlreadyRunning => format!("job {job} is already running"),
+            v1::SubmitStatus::AlreadyRunning => format!(
+                "job {job} is already running; any new rank counts, priority or time limit apply"
+            ),
             v1::SubmitStatus::Queued | v1::SubmitStatus::Unspecified => {
                 format!("job {job} is queued")
             }

@@ -83,7 +83,7 @@ fn job_is_shown_with_its_ranks_checkpoints_and_generations() {
          0     a       77   running  0..8    12.0 ms\n\
          rank 0 on a is a straggler: computing takes 2.3 times as long as on the other ranks\n\
          \n\
-         CHECKPOINT  BYTES  PARAMS HASH   FOLDER\n\
+         CHECKPOINT  BYTES  HASH          FOLDER\n\
          25          123    0123456789ab  /c\n\
          \n\
          GENERATION  HISTORY  FROM STEP  RANKS  REASON\n\
