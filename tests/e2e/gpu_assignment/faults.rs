@@ -50,6 +50,25 @@ fn run_fails_once_too_few_gpus_are_left() {
 }
 
 #[test]
+fn nvlink_error_takes_a_gpu_out_of_service_only_if_it_needs_a_reset() {
+    let sandbox = Sandbox::new(BINARY);
+    let machine = Machine::new(&sandbox, 3);
+    let run = machine.run("--nproc gpu", WAIT).spawn();
+    machine.wait_for_file("on-3-of-3");
+    machine.write("0.xid", "145");
+    machine.write("2.recovery", "1");
+    machine.write("2.xid", "149");
+    machine.wait_for_file("on-1-of-2");
+    machine.wait_for_file("on-2-of-2");
+    machine.write("go", "");
+    let (_, events) = finish(run.unwrap(), 0);
+    assert!(
+        events.contains("the GPU must be reset (Xid 149)"),
+        "{events}"
+    );
+}
+
+#[test]
 fn errors_of_the_script_take_no_gpu_out_of_service() {
     let sandbox = Sandbox::new(BINARY);
     let machine = Machine::new(&sandbox, 2);

@@ -8,8 +8,11 @@ use std::time::Duration;
 
 use nvml_wrapper::bitmasks::event::EventTypes;
 use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError};
+use nvml_wrapper::enums::device::SampleValue;
 use nvml_wrapper::enums::event::XidError;
 use nvml_wrapper::error::NvmlError;
+use nvml_wrapper::structs::device::FieldId;
+use nvml_wrapper::sys_exports::field_id::NVML_FI_DEV_GET_GPU_RECOVERY_ACTION;
 use nvml_wrapper::{Device, EventSet, Nvml};
 
 /// The interval between checks for events. It is shorter than a Python program takes to exit, so a
@@ -20,11 +23,12 @@ const EVENT_INTERVAL: Duration = Duration::from_millis(50);
 const CHECKS_PER_QUERY: u64 = 20;
 
 const ECC_ERROR: &str = "uncorrectable ECC error";
+const RESET_REQUIRED: &str = "the GPU must be reset";
 
 /// Describes an Xid error if it means that the GPU is faulty, according to NVIDIA's Xid catalog.
 /// Other Xids are informational, or an application can cause them on any GPU, such as 13 (graphics
 /// engine exception), 31 (page fault), 43 (stopped processing) and 109 (context switch timeout).
-fn describe_xid(xid: u64) -> Option<String> {
+fn describe_xid(xid: u64, device: &Device<'_>) -> Option<String> {
     let description = match xid {
         48 | 94 | 95 | 140 => ECC_ERROR,
         62 => "internal micro-controller halt",
@@ -33,9 +37,24 @@ fn describe_xid(xid: u64) -> Option<String> {
         79 => "the GPU has fallen off the bus",
         119 | 120 => "GSP firmware error",
         143 => "GPU initialization error",
+        46 | 110 | 136 | 155 | 156 | 158 => RESET_REQUIRED,
+        // These NVLink 5 errors may be recoverable, and 154 only announces a recovery action.
+        144..=150 | 154 => recovery_action(device)?,
         _ => return None,
     };
     Some(format!("{description} (Xid {xid})"))
+}
+
+/// Describes the recovery action that the driver requests, unless the GPU can keep computing.
+fn recovery_action(device: &Device<'_>) -> Option<&'static str> {
+    let fields = device.field_values_for(&[FieldId(NVML_FI_DEV_GET_GPU_RECOVERY_ACTION)]);
+    let field = fields.ok()?.pop()?.ok()?;
+    // The values are those of `nvmlDeviceGpuRecoveryAction_t`.
+    match field.value.ok()? {
+        SampleValue::U32(1) | SampleValue::U64(1) => Some(RESET_REQUIRED),
+        SampleValue::U32(2) | SampleValue::U64(2) => Some("the machine must be rebooted"),
+        _ => None,
+    }
 }
 
 /// Starts a thread that watches `gpus`, each given by index and UUID. It calls `report` after every
@@ -112,7 +131,7 @@ impl<'a> WatchedGpu<'a> {
         let events = self.events.as_ref()?;
         let pending = std::iter::from_fn(|| events.wait(0).ok()).take(MAX_EVENTS);
         let faults = pending.filter_map(|event| match event.event_data {
-            Some(XidError::Value(xid)) => describe_xid(xid).or_else(|| {
+            Some(XidError::Value(xid)) => describe_xid(xid, &self.device).or_else(|| {
                 tracing::warn!(
                     "GPU {} reported Xid {xid}, and stays in service",
                     self.index

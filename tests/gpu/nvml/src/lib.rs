@@ -20,6 +20,7 @@
 //! |---|---|
 //! | `<i>.ecc` | An uncorrectable ECC error: the counter is 1, and an ECC event and Xid 48 follow |
 //! | `<i>.xid` | One Xid event with the number in the file, each time the number changes |
+//! | `<i>.recovery` | The driver requests the recovery action with this number |
 //! | `<i>.lost` | The GPU has fallen off the bus: its queries fail, and Xid 79 follows |
 //! | `<function>.error` | The function, such as `nvmlInit_v2`, returns the code in the file |
 //!

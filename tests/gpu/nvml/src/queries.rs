@@ -5,7 +5,7 @@ use std::ffi::{CStr, c_char, c_int, c_uint};
 
 use crate::abi::{
     ARGUMENT_VERSION_MISMATCH, Buffer, Handle, INVALID_ARGUMENT, NOT_FOUND, NOT_SUPPORTED, Out,
-    Status, call, gpu, handle, write,
+    SUCCESS, Status, call, gpu, handle, write,
 };
 use crate::machine;
 
@@ -19,6 +19,18 @@ struct PciInfo {
     device_id: c_uint,
     subsystem_id: c_uint,
     bus_id: [u8; 32],
+}
+
+/// `nvmlFieldValue_t`.
+#[repr(C)]
+struct FieldValue {
+    id: c_uint,
+    scope: c_uint,
+    timestamp: i64,
+    latency_us: i64,
+    value_type: c_uint,
+    status: Status,
+    value: u64,
 }
 
 /// `nvmlMemory_v2_t`.
@@ -130,6 +142,17 @@ export! {
             0 => write(celsius, 35),
             _ => Err(INVALID_ARGUMENT),
         }
+    }
+    nvmlDeviceGetFieldValues(device: Handle, count: c_int, field: Option<&mut FieldValue>) {
+        const RECOVERY_ACTION: c_uint = 230;
+        const UNSIGNED_INT: c_uint = 1;
+        let field = field.filter(|field| count == 1 && field.id == RECOVERY_ACTION);
+        let field = field.ok_or(NOT_SUPPORTED)?;
+        let action = gpu(device)?.fault("recovery");
+        field.value = action.and_then(|action| action.parse().ok()).unwrap_or(0);
+        field.value_type = UNSIGNED_INT;
+        field.status = SUCCESS;
+        Ok(())
     }
     nvmlDeviceGetTotalEccErrors(device: Handle, kind: c_uint, counter: c_uint, count: Out<'_, u64>) {
         let has_error = gpu(device)?.fault("ecc").is_some();
