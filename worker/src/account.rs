@@ -32,6 +32,9 @@ const INHERITED: &[&str] = &[
     "MKL_*",
     "PYTORCH_*",
     "TORCH_NCCL_*",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+    "AWS_CA_BUNDLE",
     "AWS_ENDPOINT_URL*",
     "AWS_REGION",
     "AWS_DEFAULT_REGION",
@@ -272,6 +275,7 @@ mod tests {
         for name in [
             "PATH",
             "NCCL_DEBUG",
+            "AWS_CA_BUNDLE",
             "MUSTER_LOG",
             "OTEL_EXPORTER_OTLP_ENDPOINT",
         ] {
@@ -282,6 +286,7 @@ mod tests {
             "MUSTER_STATE",
             "XDG_CACHE_HOME",
             "HF_TOKEN",
+            "HTTPS_PROXY",
             "PATH_",
         ] {
             assert!(!is_inherited(name), "{name}");

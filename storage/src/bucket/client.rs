@@ -11,7 +11,7 @@ use object_store::azure::MicrosoftAzureBuilder;
 use object_store::client::{HttpClient, HttpConnector as _, ReqwestConnector};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::multipart::MultipartStore;
-use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{BackoffConfig, Certificate, ClientOptions, ObjectStore, RetryConfig};
 use tokio::runtime::{Handle, Runtime};
 
 use super::explain::explain;
@@ -152,6 +152,11 @@ fn connect_to_s3(
         let endpoint = endpoint.as_str().trim_end_matches('/');
         builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
     }
+    if let Some(path) = variables.get("AWS_CA_BUNDLE").or(profile.get("ca_bundle")) {
+        for certificate in read_ca_bundle(path)? {
+            options = options.with_root_certificate(certificate);
+        }
+    }
     let http = ReqwestConnector::default().connect(&options);
     let store = builder
         .with_bucket_name(&url.bucket)
@@ -162,6 +167,18 @@ fn connect_to_s3(
         .build();
     let both = store.and_then(|store| Ok((store, http?)));
     both.map_err(|error| misconfigured(&error))
+}
+
+fn read_ca_bundle(path: &str) -> io::Result<Vec<Certificate>> {
+    let problem = match std::fs::read(path).map(|pem| Certificate::from_pem_bundle(&pem)) {
+        Ok(Ok(certificates)) if !certificates.is_empty() => return Ok(certificates),
+        Ok(_) => "expected certificates in PEM format".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(invalid(format!(
+        "cannot use the CA bundle {path}: {problem}; correct AWS_CA_BUNDLE, or ca_bundle in the \
+         AWS profile"
+    )))
 }
 
 fn misconfigured(error: &object_store::Error) -> io::Error {

@@ -34,8 +34,13 @@ pub(super) fn explain(error: &(dyn Error + 'static)) -> io::Error {
         return io::Error::new(ErrorKind::PermissionDenied, message);
     }
     if chain().any(<dyn Error>::is::<HttpError>) {
+        let remedy = if cause.contains("UnknownIssuer") {
+            "name the file of a private CA in AWS_CA_BUNDLE or SSL_CERT_FILE"
+        } else {
+            "check the network and the endpoint"
+        };
         return io::Error::other(format!(
-            "the connection to the store failed ({}); check the network and the endpoint",
+            "the connection to the store failed ({}); {remedy}",
             without_queries(&cause)
         ));
     }

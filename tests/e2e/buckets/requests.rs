@@ -46,13 +46,15 @@ fn bucket_errors_name_the_cause_and_the_remedy() {
     let Some(s3) = S3::enter("bucket_errors_name_the_cause_and_the_remedy") else {
         return;
     };
-    let cases: [(&[(&str, &str)], &str); 8] = [
+    let cases: [(&[(&str, &str)], &str); 10] = [
         (&NO_KEYS, "no AWS credentials were found; set AWS_"),
         (&NO_KEYS[..1], "only one of the access key id and"),
         (&[("AWS_ACCESS_KEY_ID", "wrong")], "check the access key"),
         (&[("AWS_SESSION_TOKEN", "a\nb")], "an invalid character"),
         (&[("AWS_REGION", "a\nb")], "region is invalid"),
         (&[("AWS_ENDPOINT_URL", "host:1")], "expected a URL like"),
+        (&[("AWS_CA_BUNDLE", "/missing")], "correct AWS_CA_BUNDLE"),
+        (&[("AWS_CA_BUNDLE", "/dev/null")], "in PEM format"),
         (&[("MUSTER_STORE_TIMEOUT", "0")], "a positive number"),
         (
             &[NO_KEYS[0], NO_KEYS[1], ("AWS_PROFILE", "lab")],
