@@ -33,6 +33,8 @@ RUN groupadd --gid 10001 muster && useradd --uid 10001 --gid muster --create-hom
     install -d -o muster -g muster /var/lib/muster /etc/muster/tokens /etc/muster/worker
 # With these capabilities, NVIDIA's container runtime mounts CUDA's driver library and NVML.
 ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility
+# GKE mounts them here instead, without telling the dynamic loader.
+ENV LD_LIBRARY_PATH=${LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}/usr/local/nvidia/lib64
 USER 10001:10001
 WORKDIR /home/muster
 EXPOSE 4600 4680

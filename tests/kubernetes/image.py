@@ -73,7 +73,8 @@ def build(artifact: Path, base: Path, output: Path) -> None:
             run(*chroot, "sh", "-c", argument.removeprefix(WHEEL_MOUNT), env=env)
         elif instruction == "ENV":
             name, _, value = argument.partition("=")
-            config["ENV"][name] = value
+            expand = ["sh", "-c", f'printf %s "{value}"']
+            config["ENV"][name] = subprocess.check_output(expand, env=config["ENV"], text=True)
         elif instruction in ("ENTRYPOINT", "CMD"):
             config[instruction] = json.loads(argument)
         elif instruction in ("USER", "WORKDIR", "EXPOSE"):

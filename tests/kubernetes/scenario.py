@@ -18,8 +18,14 @@ CHART = REPOSITORY / "deploy/helm/muster"
 DIGITS_HASH = "38bcc38d9c13"
 DIGITS_STEPS = 675
 
-# The CPU limit makes the job last long enough to be disturbed.
-HELM_OPTIONS = ["--set=worker.resources.requests.cpu=250m,worker.resources.limits.cpu=250m", *sys.argv[1:]]
+# The GPUs exist only in the API, and a worker that requests nvidia.com/gpu exits without them.
+GPU_RESOURCE = "example.com/gpu"
+HELM_OPTIONS = [
+    # The CPU limit makes the job last long enough to be disturbed.
+    "--set=worker.resources.requests.cpu=250m,worker.resources.limits.cpu=250m",
+    f"--set=worker.gpuResource={GPU_RESOURCE}",
+    *sys.argv[1:],
+]
 
 START = time.monotonic()
 
@@ -112,7 +118,7 @@ def create_cluster() -> None:
     run("kubectl", "create", "--filename", Path(__file__).parent / "cluster.yaml")
     items: list[Object] = []
     for name in ["a", "b", "c", "gpu"]:
-        capacity = {"cpu": "8", "memory": "32Gi", "pods": "10", "nvidia.com/gpu": "2" if name == "gpu" else "0"}
+        capacity = {"cpu": "8", "memory": "32Gi", "pods": "10", GPU_RESOURCE: "2" if name == "gpu" else "0"}
         taints = [{"key": "nvidia.com/gpu", "effect": "NoSchedule"}] if name == "gpu" else []
         volume = {"capacity": {"storage": "20Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/unused"}}
         common = {"apiVersion": "v1", "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}}}

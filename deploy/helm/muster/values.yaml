@@ -56,6 +56,10 @@ worker:
   resources:
     requests: { cpu: "1", memory: 4Gi }
   runtimeClassName: ""
+  # Gives the workers their node's network interfaces, which some RDMA setups need.
+  hostNetwork: false
+  # Replaces the container's security context, for example to add IPC_LOCK for RDMA.
+  securityContext: {}
   nodeSelector: {}
   # Replaces the default, which prefers a different node for each worker.
   affinity: {}

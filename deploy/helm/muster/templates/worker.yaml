@@ -50,6 +50,10 @@ spec:
       {{- with $values.runtimeClassName }}
       runtimeClassName: {{ quote . }}
       {{- end }}
+      {{- if $values.hostNetwork }}
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
       # SIGTERM drains the worker, so it needs no preStop hook.
       terminationGracePeriodSeconds: {{ $values.terminationGracePeriodSeconds }}
       containers:
@@ -68,7 +72,14 @@ spec:
             - --unique-name
             - --run-as={{ $values.jobAccount | default "worker" }}
             - --devices={{ $values.cpuRanks }}
-            - --gpus={{ if $values.gpus }}all{{ else }}none{{ end }}
+            {{- if not $values.gpus }}
+            - --gpus=none
+            {{- else if eq $values.gpuResource "nvidia.com/gpu" }}
+            # A worker that cannot use a listed GPU exits with the reason.
+            - --gpus={{ until (int $values.gpus) | join "," }}
+            {{- else }}
+            - --gpus=all
+            {{- end }}
             {{- range $values.extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -96,7 +107,9 @@ spec:
             timeoutSeconds: 3
           resources: {{ toJson $resources }}
           securityContext:
-            {{- if $values.jobAccount }}
+            {{- if $values.securityContext }}
+            {{- toYaml $values.securityContext | nindent 12 }}
+            {{- else if $values.jobAccount }}
             runAsUser: 0
             runAsGroup: 0
             allowPrivilegeEscalation: false
