@@ -15,6 +15,7 @@ from collections.abc import Iterator
 import muster
 import torch
 from report.allocator import allocator_variables
+from report.tables import Spread, format_header, format_row
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
@@ -62,12 +63,10 @@ def main() -> None:
         times = list(step_times(loader, uses_muster))
         return 1000 * (times[-1] - times[WARMUP_STEPS - 1]) / args.steps
 
-    ratios = []
-    for _ in range(args.rounds):
-        stock_ms, muster_ms = step_ms(uses_muster=False), step_ms(uses_muster=True)
-        print(f"DataLoader {stock_ms:.1f} ms per step, Muster {muster_ms:.1f} ms")
-        ratios.append(stock_ms / muster_ms)
-    print(f"speed relative to DataLoader: {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+    rounds = [(step_ms(uses_muster=False), step_ms(uses_muster=True)) for _ in range(args.rounds)]
+    stock_ms, muster_ms = map(statistics.median, zip(*rounds, strict=True))
+    print(format_header("Muster, ms", "DataLoader, ms", "speedup"))
+    print(format_row(f"{muster_ms:.1f}", f"{stock_ms:.1f}", Spread.of(stock / ours for stock, ours in rounds)))
 
 
 if __name__ == "__main__":

@@ -43,6 +43,10 @@ SECTIONS = (
     Section("built-in-models", "muster-bench peers 3 steps", TORCH, tunes_allocator=True),
     Section("finetuning-memory", f"{FINETUNING} memory --api trainer --steps 3 --rounds 1", TRAINER),
     Section("finetuning-pause", f"{FINETUNING} pause --api loop --method full --steps 6", TRAINER),
+    Section(
+        "finetuning-device", f"{FINETUNING} speed --api loop --method full --steps 5 --state-location device", TRAINER
+    ),
+    Section("batches", "python benches/batches.py --steps 30 --rounds 3", TORCH),
     Section("memory", "muster-bench memory"),
     Section("encryption", "muster-bench peers 3 encryption"),
     Section("stop", "muster-bench stop 1000"),
