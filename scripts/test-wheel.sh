@@ -1,12 +1,24 @@
 #!/bin/sh
-# Installs a wheel into a clean virtual environment outside the checkout, and trains the digits examples there.
+# Installs Muster into a clean virtual environment outside the checkout, and trains the digits examples there.
 #
 #   scripts/test-wheel.sh WHEEL
+#   scripts/test-wheel.sh SDIST                                   # these two compile it
+#   scripts/test-wheel.sh "git+file://$PWD#subdirectory=python"
 #
 # PYTHON names the interpreter. If it has torch, the environment can import that, and a muster.Run script is tested too.
 set -eu
-[ $# = 1 ] && [ -f "$1" ] || { echo "usage: $0 WHEEL" >&2; exit 2; }
-wheel=$(realpath "$1")
+case $#:${1:-} in
+1:git+*) package=$1 ;;
+1:*.tar.gz) package=$(realpath -e "$1") ;;
+1:*.whl)
+    package=$(realpath -e "$1")
+    export PIP_NO_INDEX=1
+    ;;
+*)
+    echo "usage: $0 WHEEL | SDIST | GIT_URL" >&2
+    exit 2
+    ;;
+esac
 examples=$(realpath "$(dirname "$0")/../examples")
 python=${PYTHON:-python3}
 digits_hash=38bcc38d9c13
@@ -19,7 +31,7 @@ unset PYTHONPATH MUSTER_COORDINATOR MUSTER_TOKEN MUSTER_LOGIN
 export MUSTER_STATE="$work/state" MUSTER_CACHE="$work/cache" XDG_CONFIG_HOME="$work/config"
 
 "$python" -m venv venv
-venv/bin/pip install --quiet --no-index "$wheel"
+venv/bin/pip install --quiet "$package"
 torch=$("$python" -c 'import importlib.util as u; s = u.find_spec("torch"); print(s.origin if s else "")')
 PATH=$work/venv/bin:$PATH
 
@@ -36,6 +48,7 @@ expect() {
     echo "ok: $1: $2"
 }
 
+muster --version
 expect "the command" "$(command -v muster)" "$work/venv/bin/muster"
 expect "the digits job on two ranks" "$(final_hash train --json digits/job.toml --workers 2)" $digits_hash
 

@@ -27,6 +27,7 @@ jobs:
       - name: Build the sdist
         working-directory: python
         run: ../target/wheel-tools/bin/maturin sdist --out ../target/dist-wheel
+      - run: scripts/test-wheel.sh target/dist-wheel/*.tar.gz
       - uses: actions/upload-artifact@v4
         with:
           name: packages
