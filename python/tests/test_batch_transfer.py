@@ -30,6 +30,12 @@ def mapping_at(address):
     return ""
 
 
+def mock_gpu():
+    return mock.patch.multiple(
+        torch.cuda, is_initialized=lambda: True, current_device=lambda: 0, set_device=mock.DEFAULT
+    )
+
+
 class Custom:
     def __init__(self, images):
         self.images = images
@@ -56,6 +62,11 @@ class TransferTest(unittest.TestCase):
             np.testing.assert_array_equal(found, expected)
             self.assertTrue(found.flags.writeable)
 
+    def test_arrays_are_not_pinned(self):
+        with mock_gpu():
+            array = transfer(np.ones(LARGE), pin_memory=True)
+        self.assertIn("/memfd:muster", mapping_at(array.ctypes.data))
+
     def test_large_tensors_use_an_unnamed_file_that_is_freed_with_them(self):
         images, labels = transfer((torch.ones(LARGE), torch.ones(4)))
         address = images.data_ptr()
@@ -78,10 +89,7 @@ class TransferTest(unittest.TestCase):
             readers.add(threading.current_thread().name)
             return recv(*args)
 
-        gpu = mock.patch.multiple(
-            torch.cuda, is_initialized=lambda: True, current_device=lambda: 0, set_device=mock.DEFAULT
-        )
-        with gpu, mock.patch("torch.empty", allocate), mock.patch("socket.socket.recv", read):
+        with mock_gpu(), mock.patch("torch.empty", allocate), mock.patch("socket.socket.recv", read):
             batch, _ = transfer((Custom(torch.ones(LARGE)), torch.ones(4)), pin_memory=True)
         self.assertEqual(readers, {"muster-prefetch"})
         self.assertEqual(pinners, [("muster-prefetch", True)] * 2)

@@ -35,8 +35,8 @@ class Message(pickle.Pickler):
     def __init__(self, batch: Any) -> None:
         output = io.BytesIO()
         super().__init__(output, protocol=4)
-        # The bytes of each tensor or array, or their range in the file.
-        self._buffers: list[bytes | slice] = []
+        # The bytes of each tensor or array, or their range in the file, and whether they may be pinned.
+        self._buffers: list[tuple[bytes | slice, bool]] = []
         self._files: list[int] = []
         self._file_bytes = 0
         try:
@@ -58,22 +58,23 @@ class Message(pickle.Pickler):
             offset, strides = obj.storage_offset(), obj.stride()
             last = offset + sum((size - 1) * stride for size, stride in zip(obj.shape, strides, strict=True))
             data = obj.as_strided((last + 1,), (1,), 0).view(torch.uint8).numpy()
-            return _rebuild_tensor, (self._add(data), obj.dtype, tuple(obj.shape), strides, offset)
+            return _rebuild_tensor, (self._add(data, may_pin=True), obj.dtype, tuple(obj.shape), strides, offset)
         is_large_array = type(obj) is np.ndarray and obj.nbytes >= _MIN_SHARED_BYTES
         if is_large_array and obj.flags.c_contiguous and obj.dtype.kind in "biufc" and obj.dtype.isnative:
-            return _rebuild_array, (self._add(obj.reshape(-1).view(np.uint8)), obj.dtype, obj.shape)
+            # PyTorch does not track asynchronous copies from an array, and would reuse its pinned memory too early.
+            return _rebuild_array, (self._add(obj.reshape(-1).view(np.uint8), may_pin=False), obj.dtype, obj.shape)
         return NotImplemented
 
-    def _add(self, data: Any) -> int:
+    def _add(self, data: Any, may_pin: bool) -> int:
         """Store an array of bytes, and return the index of its buffer."""
         if len(data) < _MIN_SHARED_BYTES:
-            self._buffers.append(data.tobytes())
+            self._buffers.append((data.tobytes(), may_pin))
         else:
             self._files = self._files or [create_file(length=0)]
             start = end = self._file_bytes + -self._file_bytes % _ALIGNMENT
             while end < start + len(data):
                 end += os.pwrite(self._files[0], data[end - start :], end)
-            self._buffers.append(slice(start, end))
+            self._buffers.append((slice(start, end), may_pin))
             self._file_bytes = end
         return len(self._buffers) - 1
 
@@ -95,12 +96,13 @@ def receive(connection: socket.socket, pin_memory: bool) -> Callable[[], Any]:
     finally:
         _close(files)
     buffers = []
-    for part in parts:
+    for part, may_pin in parts:
+        is_pinned = pin_memory and may_pin
         if isinstance(part, bytes):
-            buffers.append(_copy(np.frombuffer(part, np.uint8), pin_memory))
+            buffers.append(_copy(np.frombuffer(part, np.uint8), is_pinned))
         else:
             shared = mapped.numpy()[part]
-            buffers.append(_copy(shared, pin_memory) if pin_memory else torch.from_numpy(shared))
+            buffers.append(_copy(shared, pin_memory=True) if is_pinned else torch.from_numpy(shared))
     try:
         batch = _Unpickler(data, buffers, only_plain=True).load()
     except _CustomClassError:
