@@ -61,11 +61,12 @@ class Communicator:
         options._timeout = timeout
         options.config.blocking = 0
         self._backend: Any = dist.ProcessGroupNCCL(store, rank, size, options)
-        self._device, self._rank, self._on_error = device, rank, on_error
+        self._device, self._rank = device, rank
         self._call_lock, self._is_aborted = threading.Lock(), threading.Event()
         self._is_connected = False
         self._in_flight: deque[torch.cuda.Event] = deque()
-        self._thread = threading.Thread(target=self._watch, name="muster-nccl", daemon=True)
+        # Only the thread keeps `on_error`. In a cycle, the backend could be destroyed by a forked process's collector.
+        self._thread = threading.Thread(target=self._watch, args=(on_error,), name="muster-nccl", daemon=True)
         self._thread.start()
 
     def run(self, name: str, *arguments: Any) -> None:
@@ -86,14 +87,14 @@ class Communicator:
         _aborting.add(self._thread)
         self._is_aborted.set()
 
-    def _watch(self) -> None:
+    def _watch(self, on_error: Callable[[str], None]) -> None:
         # Older versions of PyTorch do not expose the error state.
         get_error = getattr(self._backend, "get_error", None)
         while not self._is_aborted.wait(_POLL_INTERVAL_S):
             if get_error is not None and (error := get_error().name) != "SUCCESS":
                 reason = f"NCCL reported {error} on rank {self._rank} ({socket.gethostname()})"
                 logging.getLogger("muster").warning("warning: %s; set NCCL_DEBUG=WARN to see the cause", reason)
-                self._on_error(reason)
+                on_error(reason)
         # The program does not wait for the first call, which has its own time limit. Interrupting a later one is a
         # last resort: the program would otherwise be killed.
         if self._call_lock.acquire(timeout=_CALL_TIMEOUT_S if self._is_connected else -1):

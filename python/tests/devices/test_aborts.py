@@ -3,6 +3,7 @@
 import os
 import threading
 import unittest
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from unittest import mock
@@ -127,6 +128,17 @@ class AbortTest(unittest.TestCase):
         self.assertRaises(GroupError, operation.result, TIMEOUT_S)
         self.connect()
         self.assertEqual(backend.violations, [])
+
+    def test_aborted_communicator_does_not_keep_its_group(self):
+        self.patch(mock.patch.object(dist, "ProcessGroupNCCL"))
+        self.patch(mock.patch.object(nccl, "_POLL_INTERVAL_S", TIMEOUT_S))
+        group = Group(DEVICE, generation=1, rank=0, size=2)
+        communicator = group._create_backend(store=None, host="127.0.0.1")
+        reference = weakref.ref(group)
+        del group
+        communicator.abort()
+        communicator._thread.join(TIMEOUT_S)
+        self.assertIsNone(reference())
 
     def test_network_error_ends_the_operation_and_names_the_rank(self):
         group, backend = self.connect()
