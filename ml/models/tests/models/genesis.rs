@@ -1,5 +1,5 @@
 //! Trains the job in `examples/gpt2` on real text (the Book of Genesis) in one process, and checks
-//! the losses reported in docs/reference/performance.md.
+//! the losses reported in examples/gpt2/README.md.
 
 use crate::common::training::{evaluate, job, mean_loss, step, train, trainer};
 
@@ -18,7 +18,7 @@ fn few_steps_beat_the_unigram_loss() {
     assert!(validation["loss"] < 2.7, "{validation:?}");
 }
 
-/// Prints the loss curve for docs/reference/performance.md. Takes minutes.
+/// Prints the loss curve for examples/gpt2/README.md. Takes minutes.
 #[test]
 #[ignore = "takes minutes: all 600 steps of the example"]
 fn full_job_reaches_the_documented_loss() {
@@ -32,6 +32,6 @@ fn full_job_reaches_the_documented_loss() {
         }
     }
     let loss = evaluate(&mut trainer)["loss"];
-    // docs/reference/performance.md reports 1.567.
+    // examples/gpt2/README.md reports 1.567.
     assert!(loss < 1.57, "{loss}");
 }
