@@ -18,10 +18,10 @@ def placement_of(value: Any) -> list[bool]:
     return [is_on_device(tensor.device) for _, tensor in _tensors(value)]
 
 
-def placement_like(value: Any, template: Any) -> list[bool]:
-    """Return the placement that puts each tensor of ``value`` where ``template`` has the one with the same keys."""
+def place_like(value: Any, template: Any, device: torch.device) -> Any:
+    """Return ``value`` with a tensor on ``device`` wherever ``template`` has one there."""
     paths = {path for path, tensor in _tensors(template) if is_on_device(tensor.device)}
-    return [path in paths for path, _ in _tensors(value)]
+    return place(value, [path in paths for path, _ in _tensors(value)], device)
 
 
 def device_bytes(value: Any) -> int:

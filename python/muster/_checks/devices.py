@@ -27,5 +27,5 @@ def warn_about_large_objects(device_bytes: int, warnings: Warnings) -> None:
         warnings.warn(
             "large objects",
             f"run.state and the objects with a state_dict hold {device_bytes >> 20} MiB on the GPU, which every step"
-            " copies to the host; keep large tensors as buffers of an nn.Module, and pass that to muster.Run",
+            " copies to the host; keep large tensors in an nn.Module, and pass that to muster.Run",
         )

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from muster._memory import is_on_device, map_file, num_values, release_freed_memory, reserve_heap, split
-from muster._placement import device_bytes, place, placement_like, placement_of
+from muster._placement import device_bytes, place_like
 from muster._serialize import dumps, dumps_loadable, loads, require_serializable
 from muster._state.appendix import Appendix
 from muster._state.buffers import Buffers
@@ -140,8 +140,7 @@ class State:
         reserve_bytes = 0 if self._journal else self._reserve_bytes
         if self._appendix:
             reserve_bytes += self._appendix.reserve_bytes
-        # The layout must be the same on every kind of device.
-        self._object_area = ObjectArea(len(self._serialize(with_placement=False)), description, reserve_bytes)
+        self._object_area = ObjectArea(len(self._serialize()), description, reserve_bytes)
         model = [(name, tensor.shape, torch.float32) for name, tensor in [*self.parameters, *self.buffers.named]]
         slots = [
             (f"optimizer.{number}.{self._name_of(id(slot.parameter))}.{slot.key}", slot.shape, slot.dtype)
@@ -165,7 +164,7 @@ class State:
 
     def serialized_device_bytes(self) -> int:
         """Return the size of the tensors on a device that each :meth:`save` reads and serializes."""
-        return device_bytes(self._current_objects())
+        return device_bytes([self.values, *(other.state_dict() for other in self.others if not _is_adapter(other))])
 
     def weights(self) -> dict[str, Any]:
         """Return the merged ``state_dict`` of all modules, with the same tensor names as in the state."""
@@ -229,7 +228,7 @@ class State:
             weight.save()
         for state in self.optimizer_states:
             state.save()
-        self._fields = self._serialize(with_placement=is_on_device(self.device))
+        self._fields = self._serialize()
         self._metrics = dumps((self.means, self.evaluation))
         self._order, self.checksum = self.describe_order(), zlib.crc32(self._fields)
         free_bytes = self._object_area.free_bytes(len(self._fields) + len(self._metrics))
@@ -385,9 +384,7 @@ class State:
                 " muster.Run, or start over with --fresh"
             )
         if is_on_device(self.device):
-            objects = self._user_objects(saved["values"], saved["others"])
-            # A state from the CPU or from an earlier release has no placement.
-            place(objects, saved.get("placement") or placement_like(objects, self._current_objects()), self.device)
+            self._place_objects(saved)
         self.notices += self._settings.apply(saved)
         is_present = iter(saved["has_state"])
         for state, *fields in zip(self.optimizer_states, saved["optimizer_state"], saved["groups"], added, strict=True):
@@ -396,15 +393,19 @@ class State:
             other.load_state_dict(state_dict)
         self._settings.reschedule()
 
-    def _user_objects(self, values: dict[str, Any], state_dicts: list[Any]) -> list[Any]:
-        """Return ``values``, and the states of the other parts except an adapter's, which places its own tensors."""
-        pairs = zip(self.others, state_dicts, strict=True)
-        return [values, *(state_dict for other, state_dict in pairs if not _is_adapter(other))]
+    def _place_objects(self, saved: dict[str, Any]) -> None:
+        """Move each loaded tensor to the device if the program has its current value there.
 
-    def _current_objects(self) -> list[Any]:
-        return [self.values, *(other.state_dict() for other in self.others if not _is_adapter(other))]
+        The devices are not saved: a ``load_state_dict`` may move tensors, and the ranks' states would then differ.
+        """
+        saved["values"] = place_like(saved["values"], self.values, self.device)
+        # An adapter places its own tensors.
+        saved["others"] = [
+            state_dict if _is_adapter(other) else place_like(state_dict, other.state_dict(), self.device)
+            for other, state_dict in zip(self.others, saved["others"], strict=True)
+        ]
 
-    def _serialize(self, with_placement: bool) -> bytes:
+    def _serialize(self) -> bytes:
         """Serialize the state that has no tensor slot: learning rates, counters, scheduler state and user values."""
         is_trainable = [parameter.requires_grad for _, parameter in self.parameters]
         fields: dict[str, Any] = {
@@ -426,8 +427,6 @@ class State:
         if self.position:
             fields["position"] = dict(sorted(self.position.items()))
         try:
-            if with_placement and (placement := placement_of(self._user_objects(self.values, fields["others"]))):
-                fields["placement"] = placement
             return dumps_loadable(fields)
         except Exception:
             self._require_serializable()

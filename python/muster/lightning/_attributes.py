@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
+import torch
 from lightning.pytorch import LightningDataModule, LightningModule, Trainer
 from lightning.pytorch.callbacks import ProgressBar
 from torch import Tensor, nn
@@ -18,6 +19,7 @@ from torchmetrics import Metric
 
 from muster._adapter.owners import Attribute, local_keys
 from muster._checks.clocks import clock_of
+from muster._memory import is_on_device
 from muster.lightning._code import is_library, reads_collection
 from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import pack_placed, unpack_placed
@@ -97,6 +99,8 @@ class Attributes:
         self.collections: set[Attribute] = set()
         # Whether each list receives items per sample, rather than per batch.
         self._is_per_sample: dict[str, bool] = {}
+        # Version 0.3.0 collected all tensors on the CPU. Its jobs keep doing so, or their lists would mix devices.
+        self._collects_on_cpu = False
 
     def can_grow(self) -> bool:
         """Return whether any attribute may collect outputs or hold a copy of the model."""
@@ -151,25 +155,31 @@ class Attributes:
     def replay(self, micro_batches: Sequence[Sequence[Change]], merger: Merger) -> None:
         """Apply the additions of a batch's micro-batches."""
         appended: dict[Path, list[list[Any]]] = defaultdict(lambda: [[] for _ in micro_batches])
+        device = torch.device("cpu") if self._collects_on_cpu else self._module.device
         for number, changes in enumerate(micro_batches):
             for kind, path, data in changes:
                 self.collections.add((path[0], path[1]))
                 if kind == "append":
-                    appended[path][number] = unpack_placed(data, self._module.device)
+                    appended[path][number] = unpack_placed(data, device)
                 elif path[-1] in self._find(path[:-1]):
                     raise _step_error(f"several micro-batches set {_describe(path)}")
                 else:
-                    self._find(path[:-1])[path[-1]] = unpack_placed(data, self._module.device)
+                    self._find(path[:-1])[path[-1]] = unpack_placed(data, device)
         for path, lists in appended.items():
             self._find(path, create=True).extend(self._merge_items(path, lists, merger))
 
     def state_dict(self) -> dict[str, Any]:
         """Return how the items of each list are merged."""
-        return {"is_per_sample": sorted(self._is_per_sample.items())}
+        state: dict[str, Any] = {"is_per_sample": sorted(self._is_per_sample.items())}
+        if self._collects_on_cpu:
+            state["on_cpu"] = True
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state returned by :meth:`state_dict`."""
         self._is_per_sample = dict(state["is_per_sample"])
+        is_earlier_release = "values" in state
+        self._collects_on_cpu = "on_cpu" in state or (is_earlier_release and is_on_device(self._module.device))
 
     def _merge_items(self, path: Path, lists: list[list[Any]], merger: Merger) -> list[Any]:
         """Return the items that the whole batch would have appended."""

@@ -69,9 +69,9 @@ class HostCopyTest(unittest.TestCase):
         def resume(before, after):
             return run_program(lambda: train_with_average(before), [1], lambda: train_with_average(after))[0]
 
-        self.assertEqual(resume(DEVICE, DEVICE), ["sim", "cpu", "sim", "sim"])
+        # The initial tensors decide, so the late one arrives on the CPU.
+        self.assertEqual(resume(DEVICE, DEVICE), ["sim", "cpu", "cpu", "sim"])
         self.assertEqual(resume(DEVICE, "cpu"), ["cpu"] * 4)
-        # As in earlier releases, a state from the CPU has no placement, so the initial tensors decide.
         self.assertEqual(resume("cpu", DEVICE), ["sim", "cpu", "cpu", "sim"])
 
     def test_large_tensors_of_objects_cause_a_warning(self):

@@ -12,6 +12,8 @@ import torch
 import transformers
 from lightning.pytorch.accelerators import CPUAccelerator
 from loops import captured_warnings
+from muster.lightning._attributes import Attributes
+from muster.lightning._merge import Merger
 from simulated_device import DEVICE
 from torch import nn
 from torch.utils.data import DataLoader
@@ -79,6 +81,19 @@ class TrainerTest(unittest.TestCase):
     def test_lightning_hooks_receive_tensors_on_their_device(self):
         module, _ = self.fit()
         self.assertEqual(module.seen, {(name, "sim", "cpu") for name in ("training", "validation", "collected")})
+
+    def test_lightning_job_of_an_earlier_release_keeps_collecting_on_the_cpu(self):
+        def resume(state):
+            module = Module().to(DEVICE)
+            attributes = Attributes(mock.Mock(lightning_module=module, datamodule=None, callbacks=[]))
+            attributes.load_state_dict(state)
+            addition = ("append", ("Module", "collected"), [torch.ones(1, device=DEVICE)])
+            attributes.replay([attributes.pack([addition])], Merger([1]))
+            return module.collected[0].device.type, attributes.state_dict()
+
+        device, state = resume({"is_per_sample": [], "values": []})
+        self.assertEqual((device, resume(state)[0]), ("cpu", "cpu"))
+        self.assertEqual(resume({"is_per_sample": []})[0], "sim")
 
     def test_lightning_is_deterministic_unless_that_is_turned_off(self):
         cases = [(None, 2, "is ignored"), (False, 0, "vary from run to run")]
