@@ -63,6 +63,11 @@ pub trait ResidentState {
     /// Configures the next contribution. If `is_first`, the program discards its partial sums. With
     /// `overlap`, it starts that reduction during the backward pass.
     fn plan_contribution(&mut self, is_first: bool, overlap: Option<Holdings>);
+    /// Returns the mean time that the device took for a shard, if the program reported it with the
+    /// [`GroupOperation::Reduce`] that has just finished.
+    fn device_time_per_shard(&self) -> Option<Duration> {
+        None
+    }
 
     /// Copies the state to the host, where [`Training`](crate::Training) reads it.
     fn copy_to_host(&mut self) -> Result<(), Error>;

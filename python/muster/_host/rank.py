@@ -37,7 +37,7 @@ class ShardResult:
     num_samples: int = 0
     digest: bytes = bytes(32)
     payload: bytes = b""
-    # The metrics of an evaluation, in response to `COMBINE`.
+    # The metrics of an evaluation, in response to `COMBINE`, or the device's timings after a reduction.
     metrics: dict[str, float] = field(default_factory=dict)
 
 

@@ -21,6 +21,7 @@ from muster._host.numerics import numerics
 from muster._host.rank import (
     COMBINE,
     COMMAND,
+    COMPUTE,
     CONTINUE,
     EVALUATE,
     EVALUATED,
@@ -399,7 +400,9 @@ class OuterLoop:
                 self._finish_evaluation(reply.metrics)
                 result = self._status()
             else:
-                if reply.action == UPDATE and self._resident:
+                if reply.action == COMPUTE and self._resident:
+                    self._resident.exchange.timer.start()
+                elif reply.action == UPDATE and self._resident:
                     self._resident.begin_update()
                 elif reply.action == LOAD_STATE:
                     self._load_state(reply)

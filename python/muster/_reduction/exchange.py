@@ -17,6 +17,7 @@ from muster._reduction.gradient_area import HAS_GRADIENT_HOOK, GradientArea
 from muster._reduction.group import Group, GroupError
 from muster._reduction.overlap import CHANGED_BY_LOOP, Overlap
 from muster._state.state import State
+from muster._timestamps import ShardTimer
 
 # The number of reductions without overlap after one that had to be repeated.
 _OVERLAP_BACKOFF = 1000
@@ -79,6 +80,7 @@ class GroupExchange:
         self._state, self._num_shards, self._is_fast = state, num_shards, is_fast
         self._reads, self._warnings = reads, warnings
         self._worker = Worker(state.device)
+        self.timer = ShardTimer(state.device)
         self.group: Group | None = None
         self._free: list[GradientArea] = []
         self._sums: dict[Node, GradientArea] = {}
@@ -119,6 +121,7 @@ class GroupExchange:
             self._add_leaf()
         else:
             self._overlap.finish(area.pending_factor)
+        self.timer.stop()
         return b""
 
     def reduce(self, holdings: Sequence[Sequence[Sequence[int]]]) -> list[bytes]:

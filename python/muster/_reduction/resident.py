@@ -69,7 +69,8 @@ class Resident:
         try:
             if name == "reduce":
                 payloads = self.exchange.reduce(command["holdings"])
-                return ShardResult(0, payload=b"".join(struct.pack("<I", len(data)) + data for data in payloads))
+                payload = b"".join(struct.pack("<I", len(data)) + data for data in payloads)
+                return ShardResult(0, payload=payload, metrics=self.exchange.timer.take_metrics())
             if name == "connect":
                 self._connect(command)
             elif name == "gather":

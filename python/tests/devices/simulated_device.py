@@ -5,6 +5,7 @@ collectives reject host tensors. ``counters`` records the traffic to and from th
 """
 
 import threading
+import time
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
@@ -28,6 +29,53 @@ _READS = {aten._local_scalar_dense.default, aten.equal.default, aten.is_nonzero.
 
 # The keys are "bytes" (copied in either direction) and "waits" (for a value on the device).
 counters = Counter()
+
+
+class Stream:
+    """The device's queue. Operations compute their values at once, so only :meth:`launch` keeps it busy."""
+
+    _busy_until = 0.0
+
+    def launch(self, seconds):
+        """Queue a kernel of this duration, without waiting for it."""
+        self._busy_until = self.completion_time() + seconds
+
+    def completion_time(self):
+        return max(self._busy_until, time.monotonic())
+
+    def synchronize(self):
+        _sleep_until(self._busy_until)
+
+
+class Event:
+    """A ``torch.cuda.Event``."""
+
+    def __init__(self, enable_timing=False):
+        self._has_timing = enable_timing
+
+    def record(self, stream):
+        self._time = stream.completion_time()
+
+    def query(self):
+        return self._time <= time.monotonic()
+
+    def synchronize(self):
+        counters["waits"] += 1
+        _sleep_until(self._time)
+
+    def elapsed_time(self, end):
+        if not all(event._has_timing and event.query() for event in (self, end)):
+            raise RuntimeError("both events must have timing enabled, and be completed")
+        return (end._time - self._time) * 1000
+
+
+def _sleep_until(deadline):
+    while (seconds := deadline - time.monotonic()) > 0:
+        time.sleep(seconds)
+
+
+stream = Stream()
+torch.sim.Event, torch.sim.current_stream = Event, lambda device=None: stream
 
 
 class DeviceTensor(torch.Tensor):
@@ -75,9 +123,12 @@ class DeviceTensor(torch.Tensor):
         if target is not None:
             options["device"] = torch.device("cpu")
         result = func(*inner, **options)
-        counters["waits"] += func in _READS
+        if func in _READS:
+            counters["waits"] += 1
+            stream.synchronize()
         if (target is not None and torch.device(target).type == "cpu") or (is_copy and not isinstance(args[0], cls)):
             counters.update(bytes=result.nbytes, waits=1)
+            stream.synchronize()
             return result
         if is_copy and on_host:
             counters["bytes"] += result.nbytes
@@ -170,6 +221,7 @@ class SimulatedNccl:
         self._is_in_call = False
 
         def wait():
+            stream.synchronize()
             try:
                 if self.is_link_broken:
                     self._error = ErrorType.COMM_ERROR

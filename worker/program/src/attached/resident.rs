@@ -35,6 +35,7 @@ pub(super) struct Resident {
     /// Whether the shared memory has the current state.
     pub(super) is_on_host: bool,
     pub(super) next_shard: ShardPlan,
+    device_time_per_shard: Option<Duration>,
     /// `None` unless the optimizer state is sharded.
     pub(super) segments: Option<Segments>,
 }
@@ -66,6 +67,7 @@ impl Resident {
             has_partial_sums: false,
             is_on_host: true,
             next_shard: ShardPlan::default(),
+            device_time_per_shard: None,
             segments: is_sharded.then(Segments::default),
         }))
     }
@@ -217,6 +219,9 @@ impl ResidentState for ProgramTrainer {
             )));
         }
         let response = self.read_response()?;
+        let shard_ms = response.metrics.get("shard_ms");
+        self.resident_mut().device_time_per_shard =
+            shard_ms.and_then(|ms| Duration::try_from_secs_f64(ms / 1000.0).ok());
         self.resident_mut().is_connected = response.status.error.is_none();
         match response.status.error {
             Some(reason) => Ok(GroupOutcome::Failed(reason)),
@@ -234,6 +239,10 @@ impl ResidentState for ProgramTrainer {
     fn plan_contribution(&mut self, is_first: bool, overlap: Option<Holdings>) {
         let overlap = overlap.as_ref().map(to_pairs);
         self.resident_mut().next_shard = ShardPlan { is_first, overlap };
+    }
+
+    fn device_time_per_shard(&self) -> Option<Duration> {
+        self.resident.as_ref()?.device_time_per_shard
     }
 
     fn copy_to_host(&mut self) -> Result<(), Error> {

@@ -119,7 +119,7 @@ pub(super) struct Request {
     pub(super) num_samples: u32,
     pub(super) digest: [u8; 32],
     /// The metrics of the update or evaluation that the program has just combined. In version 0,
-    /// the sums over a shard's samples.
+    /// the sums over a shard's samples. After a reduction on a GPU, its time per shard.
     pub(super) metrics: BTreeMap<String, f64>,
     pub(super) payload: Vec<u8>,
     pub(super) status: Status,

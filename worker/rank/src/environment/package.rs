@@ -18,7 +18,7 @@ macro_rules! embed {
 /// would rebuild the binary whenever Python writes bytecode there.
 static FILES: &[(&str, &str)] = embed! {
     "__init__.py" "_host_reads.py" "_memory.py" "_placement.py" "_random.py" "_results.py" "_run.py"
-    "_serialize.py" "_training.py" "py.typed"
+    "_serialize.py" "_timestamps.py" "_training.py" "py.typed"
     "_adapter/__init__.py" "_adapter/attributes.py" "_adapter/changes.py" "_adapter/codec.py"
     "_adapter/constant_noise.py" "_adapter/folders.py" "_adapter/lists.py" "_adapter/owners.py"
     "_adapter/reports.py" "_adapter/rollback.py" "_adapter/run.py" "_adapter/split_effect.py"

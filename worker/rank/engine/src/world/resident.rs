@@ -51,7 +51,7 @@ impl<P: Process> TrainingLoop<P> {
         &mut self,
         links: &mut P::Links,
         world: &WorldPlan,
-        computed: &Computed,
+        computed: &mut Computed,
     ) -> Result<Reduced, RankError> {
         let reduce = GroupOperation::Reduce(self.holdings(world));
         let payloads = self.run_group_operation(links, world, reduce)?;
@@ -62,6 +62,7 @@ impl<P: Process> TrainingLoop<P> {
                 payloads.len()
             )));
         }
+        self.adopt_device_time(computed);
         self.metadata.sort_by_key(|metadata| metadata.shard);
         for (metadata, payload) in self.metadata.iter_mut().zip(payloads) {
             metadata.payload = payload;

@@ -47,7 +47,7 @@ impl<P: Process> TrainingLoop<P> {
         if world.plan.rank == 0 {
             wait_for(&self.process, |control| control.poll_record_capacity()).await?;
         }
-        let computed = match world.mode {
+        let mut computed = match world.mode {
             StepMode::Replicated => self.compute_replicated(links, world).await?,
             StepMode::Partitioned => self.compute_partitioned(links, world).await?,
             StepMode::Resident => self.compute_resident(world).await?,
@@ -61,7 +61,7 @@ impl<P: Process> TrainingLoop<P> {
         let reduced = match world.mode {
             StepMode::Replicated => self.reduce_replicated(links, world, &computed).await?,
             StepMode::Partitioned => self.reduce_partitioned(links, world, &computed).await?,
-            StepMode::Resident => self.reduce_resident(links, world, &computed).await?,
+            StepMode::Resident => self.reduce_resident(links, world, &mut computed).await?,
         };
         self.time_spent.straggler = links.straggler();
         if let Some(audit) = self.plan_audit(world) {

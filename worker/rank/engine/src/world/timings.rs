@@ -6,6 +6,7 @@ use muster_proto::v1;
 use muster_trainer::StepReport;
 use v1::step_record::Record;
 
+use super::step::Computed;
 use crate::metadata::RankTimings;
 use crate::process::Process;
 use crate::training_loop::{TimeSpent, TrainingLoop};
@@ -38,6 +39,21 @@ impl StepTimes {
 }
 
 impl<P: Process> TrainingLoop<P> {
+    /// Replaces the compute time with the one that the program has measured on its device. A program
+    /// reports a shard once it has launched the kernels, and waits for them only in the reduction.
+    pub(super) fn adopt_device_time(&mut self, computed: &mut Computed) {
+        let Some(per_shard) = self.resident().device_time_per_shard() else {
+            return;
+        };
+        let start = computed
+            .ended_at
+            .saturating_sub(self.time_spent.contributing);
+        let total = per_shard.saturating_mul(self.time_spent.num_contributed as u32);
+        // The mean may include slower shards from an earlier world.
+        self.time_spent.contributing = total.min(self.process.now() - start);
+        computed.ended_at = start + self.time_spent.contributing;
+    }
+
     /// Returns this rank's timings, which it sends to the other ranks with the step.
     pub(super) fn rank_timings(&mut self) -> RankTimings {
         let time_spent = &self.time_spent;

@@ -1,0 +1,20 @@
+"""Tests that the time of asynchronous kernels counts for the code that launched them."""
+
+import json
+from pathlib import Path
+from statistics import median
+
+from device_case import DEVICE, DeviceCase, server
+
+LOOP = Path(__file__).with_name("throttled_loop.py")
+
+
+class TimingTest(DeviceCase):
+    def test_throttled_device_is_slow_to_compute_and_not_to_reduce(self):
+        outcome = server().run(self.folder(), [LOOP], "2:2", ["--shards=2", "--json", *DEVICE])
+        self.assertEqual(outcome.code, 0, outcome.output)
+        steps = [json.loads(line) for line in outcome.output.splitlines() if '"event":"step"' in line]
+        self.assertGreaterEqual(min(step["contribute_ms"] for step in steps), 200)
+        self.assertLess(median(step["reduce_ms"] for step in steps), 200)
+        for step in steps:
+            self.assertLessEqual(step["contribute_ms"] + step["reduce_ms"] + step["update_ms"], step["wall_ms"])
