@@ -58,6 +58,7 @@ nav:
           - Transformers: guides/transformers.md
           - Lightning: guides/lightning.md
           - Check a program: guides/check.md
+          - Profile a program: guides/bench.md
           - torchrun scripts: guides/torchrun.md
           - Data pipelines: guides/pytorch-data.md
           - Phases and rounds: guides/pytorch-phases.md

@@ -106,8 +106,9 @@ say "|---|---|"
 part doctor 60 "$muster" doctor
 if [ "$device" = cpu ] || python3 -c 'import torch; assert torch.cuda.is_available()' 2>/dev/null; then
     part programs 150 sh "$root/scripts/gpu-check-programs.sh" "$muster" "$device"
+    part speed 150 sh "$root/scripts/gpu-check-speed.sh" "$muster" "$device"
 else
-    skipped programs "there is no PyTorch that sees a GPU"
+    skipped "programs and speed" "there is no PyTorch that sees a GPU"
 fi
 part operations 150 "$muster" doctor --compute
 part nccl 60 "$muster" doctor --nccl 2
@@ -256,6 +257,13 @@ if [ "$device" = cuda ]; then
 fi
 train digits-fast "$device" 2 60 --set train.reduction=fast
 
+if [ -f "$out/speed.log" ]; then
+    say ""
+    say "\`speed\`:"
+    say '```'
+    say "$(cat "$out/speed.log")"
+    say '```'
+fi
 for log in torch-gpt2-eager torch-gpt2-compile gpt2 gpt2-two gpt2-stages gpt2-two-fast torch-resnet18-eager torch-resnet18-compile resnet18; do
     [ -f "$out/$log.log" ] || continue
     say ""

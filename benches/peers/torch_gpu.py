@@ -113,13 +113,12 @@ def build(options, device):
     return Resnet(options.resnet_width).to(device), (images, labels), 1
 
 
-def measure(options, device, mode, precision):
+def prepare(options, device, mode, precision):
     is_cuda = device.type == "cuda"
     model, data, per_sample = build(options, device)
     if options.channels_last and options.model == "resnet18":
         model = model.to(memory_format=torch.channels_last)
         data = data[0].to(memory_format=torch.channels_last), data[1]
-    num_parameters = sum(parameter.numel() for parameter in model.parameters())
     groups = [
         {"params": [p for p in model.parameters() if p.dim() >= 2], "weight_decay": 0.1},
         {"params": [p for p in model.parameters() if p.dim() < 2], "weight_decay": 0.0},
@@ -134,17 +133,44 @@ def measure(options, device, mode, precision):
     autocast = contextlib.nullcontext()
     if precision == "bf16":
         autocast = torch.autocast(device.type, torch.bfloat16)
+
+    def backward():
+        with autocast:
+            loss = step_model(*data)
+        loss.backward()
+        return loss
+
+    return model, optimizer, backward, per_sample
+
+
+def update(model, optimizer):
+    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()
+    optimizer.zero_grad(set_to_none=True)
+
+
+def train_with_muster(options, device):
+    """Run the same steps for `muster bench`, with one batch per shard."""
+    from muster import Run
+
+    model, optimizer, backward, _ = prepare(options, device, options.mode, options.precision)
+    for step in Run(model, optimizer).steps(count=options.warmup + options.steps + 1):
+        for _ in step:
+            backward()
+        update(model, optimizer)
+
+
+def measure(options, device, mode, precision):
+    is_cuda = device.type == "cuda"
+    model, optimizer, backward, per_sample = prepare(options, device, mode, precision)
+    num_parameters = sum(parameter.numel() for parameter in model.parameters())
     if is_cuda:
         torch.cuda.reset_peak_memory_stats(device)
     times, losses = [], []
     for _ in range(options.warmup + options.steps):
         started_at = time.perf_counter()
-        with autocast:
-            loss = step_model(*data)
-        loss.backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        optimizer.step()
-        optimizer.zero_grad(set_to_none=True)
+        loss = backward()
+        update(model, optimizer)
         if is_cuda:
             torch.cuda.synchronize(device)
         times.append((time.perf_counter() - started_at) * 1e3)
@@ -180,6 +206,7 @@ def main():
     parser.add_argument("--batch", type=int, default=8, help="token windows or images per step and rank")
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--warmup", type=int, default=5)
+    parser.add_argument("--muster", action="store_true", help="train with muster.Run, for `muster bench`")
     parser.add_argument("--tf32", action="store_true")
     parser.add_argument("--channels-last", action="store_true", help="use the channels-last memory format for ResNet")
     sizes = {"layers": 12, "heads": 12, "width": 768, "context": 1024, "vocabulary": 50304, "resnet-width": 64}
@@ -195,6 +222,10 @@ def main():
         torch.cuda.set_device(device)
     torch.backends.cuda.matmul.allow_tf32 = options.tf32
     torch.backends.cudnn.allow_tf32 = options.tf32
+    if options.muster:
+        options.rank, options.world = 0, 1
+        train_with_muster(options, device)
+        return
     if options.world > 1:
         torch.distributed.init_process_group("nccl" if options.device == "cuda" else "gloo")
     variants = [(options.mode, options.precision)]

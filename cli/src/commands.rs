@@ -16,7 +16,7 @@ use self::access::{audit, login, token};
 use self::cluster::{chaos, coordinator, daemons, doctor, drain, nodes, policy, up};
 use self::jobs::{cancel, download, job, ledger, ps, scale, show, submit, update, wait};
 use self::observe::{compare, dashboard, logs, metrics, plot, runs, stacks, top, usage};
-use self::train::{check, data, init, plan, run};
+use self::train::{bench, check, data, init, plan, run};
 use crate::failure::{Failure, Outcome};
 use crate::render::output;
 use crate::startup::block_on;
@@ -49,6 +49,7 @@ pub(crate) enum Command {
     Plan(plan::Plan),
     Run(run::Run),
     Check(check::Check),
+    Bench(bench::Bench),
     Up(up::Up),
     Dashboard(dashboard::DashboardCommand),
     Coordinator(coordinator::CoordinatorCommand),
@@ -156,6 +157,7 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Train(train) => return block_on(train.run()),
         Command::Run(run) => return block_on(run.run()),
         Command::Check(check) => return block_on(check.run()),
+        Command::Bench(bench) => return block_on(bench.run()),
         Command::Up(up) => return block_on(up.run()),
         Command::Dashboard(dashboard) => return block_on(dashboard.run()),
         Command::Coordinator(coordinator) => return block_on(coordinator.run()),

@@ -13,6 +13,7 @@ import torch
 
 from muster._data.phases import Phase, Steps, create_source
 from muster._data.sources import LoaderSource
+from muster._host.launcher import bench_plan
 from muster._loop.evaluation import AT_END, ComputeMetrics, DatasetEvaluator, Measure
 from muster._loop.outer import OuterLoop
 from muster._loop.step import Step
@@ -56,7 +57,11 @@ class Run(OuterLoop):
         reject_wrappers(parts)
         state = State(parts, reserve_bytes, unfreeze)
         protect_from_swaps(state._weights)
-        if deterministic and any(is_on_device(parameter.device) for _, parameter in state.parameters):
+        override = bench_plan().get("deterministic")
+        if override is False:
+            torch.use_deterministic_algorithms(False)
+            torch.backends.cudnn.deterministic = False
+        elif override or (deterministic and any(is_on_device(parameter.device) for _, parameter in state.parameters)):
             _use_deterministic_algorithms()
         super().__init__(state, seed, shards, not_finite)
 

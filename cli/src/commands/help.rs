@@ -12,6 +12,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "train",
             "run",
             "check",
+            "bench",
             "plan",
             "data",
             "job-reference",

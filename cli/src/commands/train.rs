@@ -2,6 +2,7 @@
 //! on a temporary local cluster: it starts a coordinator and workers as child processes, submits
 //! the job, reports its events, and stops every process at the end.
 
+pub(crate) mod bench;
 pub(crate) mod check;
 pub(crate) mod data;
 pub(crate) mod init;
@@ -9,6 +10,7 @@ mod local_sweep;
 pub(crate) mod plan;
 pub(crate) mod run;
 pub(crate) mod sweep;
+mod trial;
 
 use std::path::Path;
 

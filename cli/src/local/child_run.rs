@@ -33,7 +33,16 @@ impl ChildRun {
     }
 
     /// Waits for the run's result. When `stop` completes, asks the run to checkpoint and exit.
-    pub(crate) async fn wait(mut self, stop: impl Future<Output = ()>) -> RunSummary {
+    pub(crate) async fn wait(self, stop: impl Future<Output = ()>) -> RunSummary {
+        self.follow(stop, |_: &str| {}).await
+    }
+
+    /// Like [`Self::wait`], but also passes each of the run's events to `on_event`, as JSON.
+    pub(crate) async fn follow(
+        mut self,
+        stop: impl Future<Output = ()>,
+        on_event: impl FnMut(&str),
+    ) -> RunSummary {
         // Keep standard input open, because the child exits when that pipe closes.
         let (_stdin, stdout, stderr) = (
             self.0.stdin.take(),
@@ -42,8 +51,8 @@ impl ChildRun {
         );
         let mut output = std::pin::pin!(async {
             tokio::join!(
-                last_line(stdout, r#""event":"finished""#),
-                last_line(stderr, "error: ")
+                last_line(stdout, r#""event":"finished""#, on_event),
+                last_line(stderr, "error: ", |_: &str| {})
             )
         });
         let ((event, error), state) = tokio::select! {
@@ -87,9 +96,14 @@ impl ChildRun {
 }
 
 /// Reads a pipe to its end and returns the last line that contains `pattern`.
-async fn last_line(pipe: Option<impl AsyncRead + Unpin>, pattern: &str) -> Option<String> {
+async fn last_line(
+    pipe: Option<impl AsyncRead + Unpin>,
+    pattern: &str,
+    mut on_line: impl FnMut(&str),
+) -> Option<String> {
     let (mut lines, mut last) = (BufReader::new(pipe?).lines(), None);
     while let Ok(Some(line)) = lines.next_line().await {
+        on_line(&line);
         if line.contains(pattern) {
             last = Some(line);
         }

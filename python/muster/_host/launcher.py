@@ -6,6 +6,7 @@
 import json
 import os
 import time
+from typing import Any
 
 import torch
 
@@ -32,6 +33,22 @@ def submission_id() -> str | None:
 def check_plan() -> str | None:
     """Return the plan for this run if ``muster check`` has started it."""
     return os.environ.get("MUSTER_CHECK")
+
+
+def bench_plan() -> dict[str, Any]:
+    """Return the plan for this run if ``muster bench`` has started it, and otherwise an empty one."""
+    return json.loads(os.environ.get("MUSTER_BENCH") or "{}")
+
+
+def is_trial() -> bool:
+    """Return whether this is a run of ``muster check`` or ``muster bench``, which must start from the first step."""
+    return bool(check_plan() or bench_plan())
+
+
+def scratch_path(name: str) -> str | None:
+    """Under ``muster bench``, return a temporary path that replaces one of the program's output paths."""
+    plan = bench_plan()
+    return os.path.join(plan["outputs"], name) if plan else None
 
 
 def has_process_group() -> bool:

@@ -7,9 +7,10 @@ import os
 from collections.abc import Callable
 
 from muster._checks.warnings import Warnings
-from muster._host.launcher import starts_as_first_rank
+from muster._host.launcher import scratch_path, starts_as_first_rank
 from muster._host.rank import FINISH, LOAD_STATE, UPDATE, Reply
 from muster._loop.barrier import BARRIER
+from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._state.export import write
 from muster._state.state import State
 
@@ -30,7 +31,8 @@ class FirstRank:
     def export(self, path: str | os.PathLike[str]) -> None:
         """Save the weights on rank 0. Other ranks remember the request, in case they take over."""
         if self.is_first:
-            write(path, self._state.weights())
+            with PROFILER.within(CHECKPOINTS):
+                write(scratch_path(os.path.basename(path)) or path, self._state.weights())
         else:
             self._exports[os.path.abspath(path)] = self._versions()
 

@@ -16,7 +16,7 @@ from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import DatasetSource
 from muster._host.console import claim_progress_display, has_progress_bar
-from muster._host.launcher import check_plan, is_on_rank
+from muster._host.launcher import bench_plan, check_plan, is_on_rank
 from muster._host.numerics import numerics
 from muster._host.rank import (
     COMBINE,
@@ -40,6 +40,7 @@ from muster._loop.first_rank import FirstRank
 from muster._loop.identity import Identity
 from muster._loop.step import Step, StepContext
 from muster._memory import is_on_device
+from muster._probe.profiler import BETWEEN_STEPS, EVALUATION, MUSTER, PROFILER, REDUCTION, UPDATING
 from muster._random import seed
 from muster._reduction.exchange import Exchange, GroupExchange, HostExchange
 from muster._reduction.resident import Resident, resident_problem
@@ -143,6 +144,8 @@ class OuterLoop:
             from muster._probe import probe
 
             self._probe = probe.Probe(plan, state, schedule, host.num_shards, has_evaluation=bool(self._evaluation))
+        if bench := bench_plan():
+            PROFILER.start(bench, state, host.num_shards)
         context = StepContext(
             state,
             host,
@@ -173,7 +176,8 @@ class OuterLoop:
     def _pause_update(self, number: int) -> None:
         """Wait in ``optimizer.step()`` until the ranks have exchanged the parameters that it has updated."""
         assert self._current is not None
-        reply = self._request(Status(self._state.means, {**self._current._gradients.status(), "pause": number}))
+        with PROFILER.within(REDUCTION):
+            reply = self._request(Status(self._state.means, {**self._current._gradients.status(), "pause": number}))
         assert reply.action == CONTINUE, reply
 
     def _attach(self, has_state: bool) -> None:
@@ -196,7 +200,9 @@ class OuterLoop:
             # The host is not contacted between phases, so the code before the next loop counts as part of this phase's
             # last update.
             while schedule.number == number and not schedule.may_begin_next_phase(self.step):
+                PROFILER.enter(BETWEEN_STEPS)
                 reply = self._request(self._status(**self._status_fields))
+                PROFILER.enter(MUSTER)
                 self._status_fields = {}
                 if reply.action == LOAD_STATE:
                     continue
@@ -208,12 +214,15 @@ class OuterLoop:
                     first_step = self.step
                 if self._probe:
                     self._probe.begin_step(self.step)
+                PROFILER.begin_step(self.step)
                 step._begin(reply)
                 step._monitor.watch()
                 self._is_counted = False
                 # Random numbers drawn before the inner loop must also be the same on every rank.
                 self._seed(_BEFORE_INNER_LOOP)
+                PROFILER.enter(UPDATING)
                 yield step
+                PROFILER.enter(MUSTER)
                 if step._is_inner_loop_pending:
                     raise RuntimeError("the inner loop must run to completion, but this step still has samples left")
                 if self._num_entered > number + 1:
@@ -279,10 +288,12 @@ class OuterLoop:
             # If the program exits instead of entering the next loop, the host keeps this step.
             self._report_loop_exit(self._status(**self._status_fields, left="after_update"))
         self._seed(_BETWEEN_PHASES)
+        PROFILER.enter(UPDATING)
 
     def _finish(self) -> None:
         assert self._host is not None
         self._has_finished = True
+        PROFILER.finish()
         if self._probe:
             self._probe.record_state(self.step)
         if self._resident:
@@ -369,7 +380,12 @@ class OuterLoop:
     def _report_shard(self, result: ShardResult) -> Reply:
         """Report a shard, and return the next action for the inner loop."""
         assert self._current is not None
+        PROFILER.enter(REDUCTION)
         reply = self._request(result)
+        if reply.action != UPDATE:
+            # The rank has only stored the shard.
+            PROFILER.part = MUSTER
+        PROFILER.enter(MUSTER)
         while reply.action == LOAD_STATE:
             reply = self._request(self._status())
             self._current._seek()
@@ -389,6 +405,10 @@ class OuterLoop:
                 return reply
             self._first_rank.on_reply(reply)
             if reply.action in (EVALUATE, COMBINE):
+                if reply.action == COMBINE:
+                    # A rank without a chunk of its own has been waiting for those of the others.
+                    PROFILER.part = EVALUATION
+                PROFILER.enter(EVALUATION)
                 try:
                     result = self._evaluate(reply, self._host.num_shards)
                 except Exception:
@@ -398,6 +418,7 @@ class OuterLoop:
                     raise
             elif reply.action == EVALUATED:
                 self._finish_evaluation(reply.metrics)
+                PROFILER.enter(BETWEEN_STEPS)
                 result = self._status()
             else:
                 if reply.action == COMPUTE and self._resident:

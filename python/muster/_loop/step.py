@@ -17,6 +17,7 @@ from muster._host.rank import COMPUTE, UPDATE, Host, Reply, ShardResult
 from muster._host_reads import HostReads
 from muster._loop.identity import Identity
 from muster._memory import is_on_device
+from muster._probe.profiler import COMPUTING, DATA, MUSTER, PROFILER, UPDATING
 from muster._reduction.exchange import Exchange
 from muster._reduction.gradients import Gradients
 from muster._reduction.tied_weights import find_tied_layers, summing_in_place
@@ -170,6 +171,7 @@ class Step:
                 "this step's micro-batches were already used, and a second loop over them is not possible; compute all"
                 " losses in one inner loop"
             )
+        PROFILER.enter(MUSTER)
         if self._gradients.are_parameters_modified():
             self._context.warnings.warn(
                 "early change",
@@ -185,12 +187,15 @@ class Step:
         self._enter_training_mode()
         self._receive([Results.decode(payload) for payload in self._reply.payloads])
         self._is_inner_loop_pending = False
+        PROFILER.enter(UPDATING)
 
     def _compute(self, shard: int) -> Generator[Any, None, ShardResult]:
         """Yield the micro-batches of a shard, and leave the sum of their gradients with the exchange."""
         context, state = self._context, self._context.state
         before, versions = state.buffers.snapshot(), self._versions()
+        PROFILER.enter(DATA)
         data, all_results = self._phase.source.read(shard), []
+        PROFILER.enter(MUSTER)
         if context.probe:
             context.probe.record_read()
         factor = self._current_factor if len(data.micro_batches) == 1 else None
@@ -204,7 +209,9 @@ class Step:
             moving_gradients = area.moving_gradients() if number == 0 else nullcontext()
             probing = context.probe.micro_batch(shard, number, batch, num_samples) if context.probe else nullcontext()
             with probing, moving_gradients, summing_in_place(self._tied_layers):
+                PROFILER.enter(COMPUTING)
                 yield batch
+                PROFILER.enter(MUSTER)
             self._results = None
             if self._versions() != versions:
                 raise RuntimeError(
@@ -259,8 +266,11 @@ class Step:
         """Combine the results of all shards."""
         context, state = self._context, self._context.state
         results = [result for shard in shards for result in shard]
-        cursor, ends_epoch = self._phase.source.advance([shard[-1].report for shard in shards], self._batch_position)
         num_samples = sum(result.num_samples for result in results)
+        PROFILER.end_step(context.step() + 1, num_samples)
+        PROFILER.enter(DATA)
+        cursor, ends_epoch = self._phase.source.advance([shard[-1].report for shard in shards], self._batch_position)
+        PROFILER.enter(MUSTER)
         self._progress = cursor, num_samples, ends_epoch, self._is_last_round()
         self._has_diverged = len({result.checksum for result in results}) > 1
         if self._has_diverged:
@@ -300,7 +310,9 @@ class Step:
 
     def _seek(self) -> None:
         """Select the data of the step that follows the current state."""
+        PROFILER.enter(DATA)
         self._phase, self._batch_position, self._round_number = self._context.schedule.seek(self._context.step())
+        PROFILER.enter(MUSTER)
 
     def _enter_training_mode(self) -> None:
         for optimizer in self._context.state.optimizer_states:

@@ -1,5 +1,7 @@
-"""The part of ``muster check`` that runs inside the training program. The command compares the records of its runs.
+"""The parts of ``muster check`` and ``muster bench`` that run inside the training program.
 
+- ``records``: the file through which a process reports to either command.
+- ``profiler``: times the parts of each step for ``muster bench``. The remaining modules serve ``muster check``.
 - ``probe``: records each step, and kills or ends the program at the planned steps.
 - ``values``: short descriptions of values, which are equal if the values are.
 - ``variables``: the script's own variables, among which the command looks for the cause of a difference.

@@ -4,7 +4,6 @@ The plan and the records match the Rust types ``Plan`` and ``Record``.
 """
 
 import json
-import logging
 import os
 import signal
 from collections.abc import Iterable, Iterator
@@ -16,6 +15,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import IndexedSource, IterableSource
+from muster._probe.records import Records
 from muster._probe.split import SplitMeasurement, has_drawn_since_seeding
 from muster._probe.values import describe_all
 from muster._probe.variables import describe_variables
@@ -29,6 +29,7 @@ class Probe:
     def __init__(self, plan: str, state: State, schedule: PhaseSchedule, num_shards: int, has_evaluation: bool) -> None:
         self._plan, self._state, self._schedule = json.loads(plan), state, schedule
         self._folder = Path(self._plan["folder"])
+        self._records = Records(self._plan["folder"])
         self._step = 0
         # The variables that exist before the first step. Later ones are the loop's temporary values.
         self._variable_names: set[str] | None = None
@@ -39,7 +40,7 @@ class Probe:
             if self._split and isinstance(source, IndexedSource):
                 # The use of random numbers can be observed only in this process.
                 source._workers = 0
-        self._write(
+        self._records.write(
             "program",
             num_shards=num_shards,
             has_default_shards="MUSTER_DEFAULT_SHARDS" in os.environ,
@@ -48,7 +49,6 @@ class Probe:
             has_batches=isinstance(sources[0], IndexedSource | IterableSource),
         )
         self._write_values(0, "weights", state.frozen)
-        logging.getLogger("muster").addFilter(self._record_warning)
 
     def record_state(self, step: int) -> None:
         """Record the state after ``step`` completed steps, and after their evaluation."""
@@ -71,14 +71,11 @@ class Probe:
         """Record the state after ``step`` completed steps. Exits if the plan ends there."""
         self._step = step + 1
         if self._variable_names is None:
-            self._write("started", step=step)
+            self._records.write("started", step=step)
         self.record_state(step)
         self._record_variables(step)
         if step >= self._plan["last_step"]:
-            self._write("stopped")
-            # The rank saves a checkpoint when its program fails between two steps. The code after the loop must not
-            # run, because it would save a model that is only partly trained.
-            os._exit(1)
+            self._records.stop_program()
 
     def record_read(self) -> None:
         """Observe that a shard was read."""
@@ -90,7 +87,7 @@ class Probe:
         """Record a micro-batch, and kill this process after computing it if that is planned."""
         place = f"shard {shard}" + (f", micro-batch {number}" if number else "")
         values = [(f"{name} of {place}", text) for name, text in describe_all("batch", batch).items()]
-        self._write("values", step=self._step, stage="data", values=values)
+        self._records.write("values", step=self._step, stage="data", values=values)
         with self._split.micro_batch(batch, num_samples) if self._split else nullcontext():
             yield
         self._is_random |= has_drawn_since_seeding()
@@ -103,7 +100,7 @@ class Probe:
         """Record the results of the inner loop."""
         state = self._state
         norms = (name for name, module in state.submodules if isinstance(module, _BatchNorm) and module.training)
-        self._write(
+        self._records.write(
             "step",
             step=self._step,
             phase=self._schedule.number,
@@ -115,7 +112,7 @@ class Probe:
         self._write_values(self._step, "gradient", [(name, parameter.grad) for name, parameter in state.parameters])
         self._write_values(self._step, "metrics", state.means.items())
         if self._split:
-            self._write("gradient", step=self._step, **self._split.take_gradient())
+            self._records.write("gradient", step=self._step, **self._split.take_gradient())
 
     def record_evaluation(self, step: int, metrics: dict[str, float]) -> None:
         """Record the metrics of an evaluation."""
@@ -128,17 +125,8 @@ class Probe:
         if self._variable_names is None:
             self._variable_names = set(variables)
         values = [(name, text) for name, text in variables.items() if name in self._variable_names]
-        self._write("values", step=step, stage="variables", values=values)
-
-    def _record_warning(self, record: logging.LogRecord) -> bool:
-        if (text := record.getMessage()).startswith("warning: "):
-            self._write("warning", text=text.removeprefix("warning: "))
-        return True
+        self._records.write("values", step=step, stage="variables", values=values)
 
     def _write_values(self, step: int, stage: str, named: Iterable[tuple[str, Any]]) -> None:
         values = [pair for name, value in named for pair in describe_all(name, value).items()]
-        self._write("values", step=step, stage=stage, values=values)
-
-    def _write(self, kind: str, **fields: Any) -> None:
-        with open(self._folder / f"{os.getpid()}.jsonl", "a") as file:
-            file.write(json.dumps({kind: fields}) + "\n")
+        self._records.write("values", step=step, stage=stage, values=values)

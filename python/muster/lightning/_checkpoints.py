@@ -14,7 +14,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
 from muster._adapter.folders import portable
-from muster._host.launcher import is_on_rank
+from muster._host.launcher import is_on_rank, scratch_path
+from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster.lightning._record import JobRecord
 
 # The attributes that `ModelCheckpoint` needs in order to resume, but does not save or restore through `state_dict`.
@@ -44,8 +45,10 @@ class Checkpoints:
         trainer, root = self._trainer, self._trainer.default_root_dir
         # With any other logger, `version` is available only on rank 0.
         has_version = trainer.logger is None or isinstance(trainer.logger, CSVLogger | TensorBoardLogger)
-        for callback in self._callbacks():
-            if callback.dirpath is None and not has_version:
+        for number, callback in enumerate(self._callbacks()):
+            if scratch := scratch_path(f"checkpoints {number}"):
+                callback.dirpath = scratch
+            elif callback.dirpath is None and not has_version:
                 callback.dirpath = os.path.join(root, self._record.job, "checkpoints")
             elif callback.dirpath is not None and "://" not in str(callback.dirpath):
                 folder = self._record.get_or_choose(callback.state_key, partial(portable, callback.dirpath))
@@ -137,6 +140,7 @@ class Checkpoints:
         if self._trainer.is_global_zero or not self.is_training:
             self.flush()
 
+    @PROFILER.within(CHECKPOINTS)
     def _execute(self, kind: str, path: str, arguments: Any) -> None:
         checkpoint_io = self._trainer.strategy.checkpoint_io
         # Write to a temporary file and rename it, so that a crash cannot leave a truncated checkpoint. Uploads to

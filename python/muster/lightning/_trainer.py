@@ -20,7 +20,7 @@ from lightning.pytorch.utilities.combined_loader import _SUPPORTED_MODES, Combin
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from muster._adapter.versions import warn_if_untested
-from muster._host.launcher import check_plan, is_on_rank, require_ranks
+from muster._host.launcher import is_on_rank, is_trial, require_ranks
 from muster._loop.barrier import BARRIER
 from muster._run import require_at_least
 from muster.lightning._attributes import Attributes
@@ -102,8 +102,7 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
 
     def _run(self, model: LightningModule, ckpt_path: Any = None, **kwargs: Any) -> Any:
         if self.state.fn == TrainerFn.FITTING:
-            if check_plan():
-                # Each run of `muster check` must start from the beginning, not from a checkpoint of the previous one.
+            if is_trial():
                 ckpt_path = None
             # Store the initial `ckpt_path`, so that a restart does not pick up a checkpoint that this run has written.
             ckpt_path = self._record.get_or_choose("ckpt_path", lambda: ckpt_path and str(ckpt_path))

@@ -64,6 +64,10 @@ class Callbacks(CallbackHandler):
         self._is_training = False
         return control
 
+    def remove_integrations(self) -> None:
+        """Remove the callbacks that report to TensorBoard or to an experiment tracker."""
+        self.callbacks[:] = [callback for callback in self.callbacks if not _is_integration(callback)]
+
     @contextmanager
     def muted(self) -> Iterator[None]:
         """Drop all events."""
@@ -108,7 +112,11 @@ class Callbacks(CallbackHandler):
 
 def _is_tracker(callback: Any) -> bool:
     """Return whether a callback is one of Transformers' integrations, progress bars or printers, or extends one."""
-    return isinstance(callback, ProgressCallback | PrinterCallback) or any(
+    return isinstance(callback, ProgressCallback | PrinterCallback) or _is_integration(callback)
+
+
+def _is_integration(callback: Any) -> bool:
+    return any(
         base.__module__.startswith(("transformers.integrations.", "transformers.utils.notebook"))
         for base in type(callback).__mro__
     )

@@ -16,6 +16,7 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
 from muster._host.launcher import submission_id
+from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._serialize import dumps, loads
 from muster.transformers._process import is_first, warn
 from muster.transformers._progress import Progress
@@ -122,6 +123,7 @@ class Checkpoints:
     def _path(self, step: int) -> str:
         return os.path.join(self._trainer.args.output_dir, f"checkpoint-{step}")
 
+    @PROFILER.within(CHECKPOINTS)
     def _write(self) -> None:
         trainer, path = self._trainer, Path(self._path(self._trainer.state.global_step))
         # Rebuild `stateful_callbacks`. The stock code would keep appending to the entry of a callback class that occurs

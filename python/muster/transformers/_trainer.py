@@ -8,7 +8,7 @@ import torch
 import transformers
 from transformers.trainer_utils import TrainOutput
 
-from muster._host.launcher import check_plan
+from muster._host.launcher import bench_plan, is_trial, scratch_path
 from muster._host.rank import Rank
 from muster._run import require_at_least
 from muster._state.state import Unfreezable
@@ -56,6 +56,7 @@ class TrainerMixin(transformers.Trainer):
         arguments = {**inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments, **kwargs}
         if isinstance(arguments.get("args"), transformers.TrainingArguments):
             check_arguments(arguments["args"])
+            _redirect_outputs(arguments["args"])
             batching = Batching.choose(arguments["args"], global_batch_size)
             # Relaunch now rather than in `train`, so that a subclass does not load its model and tokenize twice.
             if arguments.get("train_dataset") is not None:
@@ -66,8 +67,11 @@ class TrainerMixin(transformers.Trainer):
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> TrainOutput:
         """Train, as the stock trainer does. ``resume_from_checkpoint`` applies only if the job has no state yet."""
         # The stock method would load the checkpoint immediately, even on a restarted rank that already has the job's
-        # state. Each run of `muster check` must start from the beginning, not from a checkpoint of the previous one.
-        self._resume_from_checkpoint = None if check_plan() else resume_from_checkpoint
+        # state.
+        self._resume_from_checkpoint = None if is_trial() else resume_from_checkpoint
+        if bench_plan():
+            _redirect_outputs(self.args)
+            self.callback_handler.remove_integrations()
         return super().train(None, *args, **kwargs)
 
     def _inner_training_loop(
@@ -112,3 +116,9 @@ class Trainer(TrainerMixin):
 
 class Seq2SeqTrainer(TrainerMixin, transformers.Seq2SeqTrainer):
     """A fault-tolerant ``transformers.Seq2SeqTrainer``. See :class:`TrainerMixin` for its additional arguments."""
+
+
+def _redirect_outputs(args: Any) -> None:
+    """Keep a run of ``muster bench`` from replacing, deleting or publishing checkpoints of the real job."""
+    if folder := scratch_path("trainer"):
+        args.output_dir, args.push_to_hub = folder, False

@@ -119,6 +119,14 @@ class ForkServer:
         self._process.wait()
         self._folder.cleanup()
 
+    def bench(self, folder, arguments, options):
+        """Measure steps 3 and 4 of a script with ``muster bench OPTIONS``, and return the report."""
+        program = [sys.executable, "-S", __file__, "start", self._address, *map(str, arguments)]
+        command = [MUSTER, "bench", "--json", "--warmup=2", "--steps=2", *options, "--", *program]
+        result = subprocess.run(command, cwd=folder, env=self._environment, capture_output=True, timeout=TIMEOUT_S)
+        assert result.returncode == 0, result.stderr.decode()
+        return json.loads(result.stdout)
+
     def run(self, folder, arguments, ranks=0, options=(), kills=(), **variables):
         """Run a script in ``folder``: in a plain process, or with ``muster run --nproc RANKS OPTIONS``."""
         Path(folder).mkdir(parents=True, exist_ok=True)
@@ -203,6 +211,14 @@ def _run_script(connection):
         connection.recv(1)
         os.killpg(0, signal.SIGKILL)
 
+    def report_exit(code):
+        if os.getpid() != script_pid:
+            exit_at_once(code)
+        connection.sendall(bytes([code]))
+        os.killpg(0, signal.SIGKILL)
+
+    # The client would take an unreported exit for a kill.
+    script_pid, exit_at_once, os._exit = os.getpid(), os._exit, report_exit
     threading.Thread(target=exit_with_client, daemon=True).start()
     code = 0
     try:
@@ -214,8 +230,7 @@ def _run_script(connection):
     except BaseException:
         traceback.print_exc()
         code = 1
-    connection.sendall(bytes([code]))
-    os.killpg(0, signal.SIGKILL)
+    report_exit(code)
 
 
 if __name__ == "__main__":

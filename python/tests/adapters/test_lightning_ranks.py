@@ -135,3 +135,9 @@ class Ranks(unittest.TestCase):
                 # A run without a checkpoint starts another log folder.
                 if saved_step:
                     self.assertEqual(result, self.expected)
+
+    def test_bench_leaves_no_logs_or_checkpoints(self):
+        (folder := self.root / "bench").mkdir()
+        report = self.server.bench(folder, [SCRIPT, "tensorboard"], ["--nproc=2"])
+        self.assertEqual(report["checkpoints"], 1)
+        self.assertEqual(os.listdir(folder), ["prepared"])

@@ -6,7 +6,7 @@ import unittest
 from collections import Counter
 
 from kills import MUSTER, plan, seeds
-from transformers_case import TransformersTest, checkpoints
+from transformers_case import SCRIPT, TransformersTest, checkpoints, server
 
 # A run with dropout and every stateful feature. It stops early, after 24 of 30 steps.
 ALL_FEATURES = {
@@ -159,3 +159,10 @@ class RanksTest(TransformersTest):
         self.train(folder, ranks=2, options=["--shards", "2"], args={**constant, "num_train_epochs": 1})
         actual = self.train(folder, ranks=1, options=["--shards", "2"], args=constant)
         self.assert_identical(actual, self.train(args=constant))
+
+    def test_bench_leaves_the_checkpoints_of_the_real_job_alone(self):
+        settings = {"with": ["finds checkpoint"], "args": {"save_steps": 2, "save_total_limit": 1}}
+        (saved := self.folder() / "out/checkpoint-1").mkdir(parents=True)
+        report = server().bench(saved.parents[1], [SCRIPT, json.dumps(settings)], ["--nproc=2"])
+        self.assertEqual(report["checkpoints"], 1)
+        self.assertEqual(list(saved.parent.iterdir()), [saved])

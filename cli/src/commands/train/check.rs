@@ -14,15 +14,15 @@ mod runner;
 mod scenarios;
 mod split;
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
 
-use crate::failure::{INTERRUPTED, Outcome};
+use super::trial::Trials;
+use crate::failure::Outcome;
 use crate::render::output::eprint_line;
 use report::Report;
-use runner::{Abort, Runner};
+use runner::Runner;
 
 /// Test whether failures, ranks or shards change a program's results
 #[derive(Debug, Args)]
@@ -57,7 +57,7 @@ pub(crate) struct Check {
 impl Check {
     pub(crate) async fn run(self) -> Outcome {
         let timeout = Duration::from_secs(self.timeout);
-        let mut runner = Runner::new(self.command, self.shards, timeout)?;
+        let mut runner = Runner::new(Trials::new("check", self.command, timeout)?, self.shards);
         eprint_line(&format!(
             "running up to {} steps of the program several times, with temporary job state\n\
              note: the program's own output files, such as logs and checkpoints, will be written, \
@@ -67,11 +67,7 @@ impl Check {
         let mut report = Report::new(self.json);
         match scenarios::run_all(&mut runner, self.steps, self.nproc, &mut report).await {
             Ok(()) => Ok(report.finish()),
-            Err(Abort::Failed(failure)) => Err(failure),
-            Err(Abort::Interrupted) => {
-                eprint_line("interrupted; the check is incomplete");
-                Ok(ExitCode::from(INTERRUPTED))
-            }
+            Err(abort) => abort.into_outcome("check"),
         }
     }
 }

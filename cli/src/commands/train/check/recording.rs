@@ -2,10 +2,10 @@
 //! is the initial state.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+
+use crate::commands::train::trial::Trial;
 
 /// The records of all processes of a run.
 #[derive(Debug, Default)]
@@ -84,7 +84,7 @@ pub(super) struct Gradient {
 /// One line of a process's file.
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Record {
+pub(super) enum Record {
     Program(Program),
     Started {
         step: u64,
@@ -103,28 +103,13 @@ enum Record {
 }
 
 impl Recording {
-    /// Reads the files of all processes.
-    pub(super) fn read(folder: &Path) -> io::Result<Self> {
-        let files = fs::read_dir(folder)?.map(|file| Ok(file?.path()));
-        let mut files = files.collect::<io::Result<Vec<_>>>()?;
-        files.sort();
+    pub(super) fn new(trial: Trial<Record>) -> Self {
         let mut recording = Self::default();
-        for file in files {
-            let text = fs::read_to_string(file)?;
-            // A process that was killed may have written a part of its last line.
-            for line in text
-                .split_inclusive('\n')
-                .filter(|line| line.ends_with('\n'))
-            {
-                recording.add(serde_json::from_str(line).map_err(|error| {
-                    io::Error::other(format!(
-                        "invalid record ({error}); install the same version of the muster command \
-                         and the Python package"
-                    ))
-                })?);
-            }
+        for record in trial.records.into_iter().flatten() {
+            recording.add(record);
         }
-        Ok(recording)
+        recording.error = trial.error.filter(|_| !recording.is_stopped);
+        recording
     }
 
     /// Returns the last step whose gradient was computed, or else the step at which the run began.

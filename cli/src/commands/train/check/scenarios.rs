@@ -6,8 +6,9 @@ use super::difference::Reference;
 use super::interruptions::Interruptions;
 use super::recording::{Program, Recording, Stage};
 use super::report::{Report, Scenario, Verdict};
-use super::runner::{Abort, Plan, Runner};
+use super::runner::{Plan, Runner};
 use super::split::{self, Comparison};
+use crate::commands::train::trial::{Abort, NO_TRAINING};
 
 /// The number of steps that are compared between numbers of shards. One is not enough, because
 /// samples of equal lengths can hide a wrong weighting.
@@ -67,14 +68,11 @@ pub(super) async fn run_all(
 fn require_training(recording: &Recording) -> Result<Program, Abort> {
     let reason = match (&recording.error, recording.program) {
         (Some(error), _) => &format!("it fails even when undisturbed: {error}"),
-        (None, None) => {
-            "it exited without training with muster.Run, muster.transformers or muster.lightning, \
-             or its muster package is older than this command"
-        }
+        (None, None) => NO_TRAINING,
         (None, Some(_)) if recording.last_step() < 2 => "it trains for fewer than 2 steps",
         (None, Some(program)) => return Ok(program),
     };
-    Err(Abort::cannot_check(reason))
+    Err(Abort::Failed(reason.to_owned()))
 }
 
 struct Scenarios<'a> {
@@ -268,9 +266,10 @@ impl Scenarios<'_> {
     async fn run(&mut self, plan: &Plan) -> Result<Recording, Abort> {
         let run = self.runner.run(plan).await?;
         if run.num_skipped() > self.reference.recording.num_skipped() {
-            return Err(Abort::cannot_check(
+            return Err(Abort::Failed(
                 "it resumed from a checkpoint of its own that an earlier run of this check wrote; \
-                 turn off saving or resuming in the program for the check",
+                 turn off saving or resuming in the program for the check"
+                    .to_owned(),
             ));
         }
         Ok(run)

@@ -1,0 +1,204 @@
+//! Short runs of a program under `muster run` with temporary job state, for `muster check` and
+//! `muster bench`. The package `muster._probe` receives a plan, and writes records in return.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use muster_proto::JobState;
+use serde::de::DeserializeOwned;
+use tempfile::TempDir;
+
+use super::run::program::{ProgramKind, resolve_command};
+use crate::failure::{Failure, INTERRUPTED, Outcome};
+use crate::local::child_run::ChildRun;
+use crate::local::signals::Signals;
+use crate::render::output::eprint_line;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The time that a stopped run has to end its processes before it is abandoned, which kills them.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The explanation for a run that succeeded without writing records.
+pub(super) const NO_TRAINING: &str = "it exited without training with muster.Run, \
+    muster.transformers or muster.lightning, or its muster package is older than this command";
+
+/// The reason that a command ends without a result.
+#[derive(Debug)]
+pub(super) enum Abort {
+    Interrupted,
+    Failed(String),
+}
+
+impl Abort {
+    /// Ends the command. `task` is "check" or "benchmark".
+    pub(super) fn into_outcome(self, task: &str) -> Outcome {
+        match self {
+            Self::Failed(reason) => Err(Failure::bad_input(format!(
+                "cannot {task} the program: {reason}"
+            ))),
+            Self::Interrupted => {
+                eprint_line(&format!("interrupted; the {task} is incomplete"));
+                Ok(ExitCode::from(INTERRUPTED))
+            }
+        }
+    }
+}
+
+impl From<io::Error> for Abort {
+    fn from(error: io::Error) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+impl From<Failure> for Abort {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure.text)
+    }
+}
+
+/// The result of one run.
+pub(super) struct Trial<R> {
+    /// The records of each process.
+    pub(super) records: Vec<Vec<R>>,
+    /// The reason, if the job failed. It also fails when the plan ends the program.
+    pub(super) error: Option<String>,
+}
+
+/// Starts runs one at a time, because they write the same output files.
+pub(super) struct Trials {
+    /// The subcommand, which names the job and the plan's variable: `MUSTER_CHECK` or `MUSTER_BENCH`.
+    name: &'static str,
+    program: Vec<String>,
+    timeout: Duration,
+    folder: TempDir,
+    signals: Signals,
+}
+
+impl Trials {
+    pub(super) fn new(
+        name: &'static str,
+        program: Vec<String>,
+        timeout: Duration,
+    ) -> Result<Self, Failure> {
+        resolve_command(
+            &program,
+            ProgramKind::Detect,
+            &std::env::current_dir()?,
+            false,
+        )?;
+        let folder = TempDir::with_prefix(format!("muster-{name}-")).map_err(|error| {
+            Failure::bad_input(format!(
+                "cannot create a temporary directory: {error}; set TMPDIR"
+            ))
+        })?;
+        Ok(Self {
+            name,
+            program,
+            timeout,
+            folder,
+            signals: Signals::new()?,
+        })
+    }
+
+    /// Returns a new folder in the temporary directory.
+    pub(super) fn create_folder(&self) -> io::Result<TempDir> {
+        TempDir::new_in(&self.folder)
+    }
+
+    /// Makes the next run start from the beginning.
+    pub(super) fn discard_state(&self) -> io::Result<()> {
+        match self.state_folder().exists() {
+            true => fs::remove_dir_all(self.state_folder()),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns a `muster run` command, to which the caller adds options.
+    pub(super) fn command(&self) -> Result<Command, Failure> {
+        let mut command = ChildRun::command("run")?;
+        command
+            .env("MUSTER_STATE", self.state_folder())
+            .arg(format!("--name=muster-{}", self.name))
+            .args(["--standalone", "--max-restarts=0"])
+            // A busy machine must not add failures that were not planned.
+            .arg("--detect-ms=20000");
+        Ok(command)
+    }
+
+    /// Runs the program. `on_event` receives the job's events as JSON.
+    pub(super) async fn run<R: DeserializeOwned>(
+        &mut self,
+        mut command: Command,
+        mut plan: serde_json::Value,
+        on_event: impl FnMut(&str),
+    ) -> Result<Trial<R>, Abort> {
+        let records = self.create_folder()?;
+        plan["folder"] = records.path().to_string_lossy().into();
+        let variable = format!("MUSTER_{}", self.name.to_uppercase());
+        command
+            .env(variable, plan.to_string())
+            .arg("--")
+            .args(&self.program);
+        let child = ChildRun::start(command)?;
+        let stop = tokio::sync::Notify::new();
+        let mut summary = Box::pin(child.follow(stop.notified(), on_event));
+        let ended = tokio::select! {
+            summary = &mut summary => Ok(summary),
+            _ = self.signals.next() => Err(Abort::Interrupted),
+            () = wait_for_stall(records.path(), self.timeout) => Err(Abort::Failed(format!(
+                "it made no step of a muster.Run for {} s; if it is only slow, raise --timeout",
+                self.timeout.as_secs()
+            ))),
+        };
+        if ended.is_err() {
+            stop.notify_one();
+            let _ = tokio::time::timeout(STOP_TIMEOUT, summary).await;
+        }
+        let summary = ended?;
+        let files = fs::read_dir(&records)?.map(|file| Ok(file?.path()));
+        let mut files = files.collect::<io::Result<Vec<_>>>()?;
+        files.sort();
+        let processes = files.iter().map(|file| read_records(file));
+        Ok(Trial {
+            records: processes.collect::<io::Result<_>>()?,
+            error: (summary.state != JobState::Completed).then_some(summary.reason),
+        })
+    }
+
+    fn state_folder(&self) -> PathBuf {
+        self.folder.path().join("state")
+    }
+}
+
+fn read_records<R: DeserializeOwned>(file: &Path) -> io::Result<Vec<R>> {
+    let text = fs::read_to_string(file)?;
+    // A process that was killed may have written a part of its last line.
+    let lines = text
+        .split_inclusive('\n')
+        .filter(|line| line.ends_with('\n'));
+    let records: Result<Vec<R>, _> = lines.map(serde_json::from_str).collect();
+    records.map_err(|error| {
+        io::Error::other(format!(
+            "invalid record ({error}); install the same version of the muster command and the \
+             Python package"
+        ))
+    })
+}
+
+/// Waits until the files in `folder` have not grown for `timeout`.
+async fn wait_for_stall(folder: &Path, timeout: Duration) {
+    let (mut last_size, mut last_change) = (0, Instant::now());
+    while last_change.elapsed() < timeout {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let files = fs::read_dir(folder).into_iter().flatten().flatten();
+        let size: u64 = files
+            .filter_map(|file| Some(file.metadata().ok()?.len()))
+            .sum();
+        if size != last_size {
+            (last_size, last_change) = (size, Instant::now());
+        }
+    }
+}
