@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use muster_cluster::job::spec::CheckpointInterval;
+
 use crate::failure::Failure;
 
 /// The default port of a coordinator.
@@ -38,6 +40,11 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
         .ok()
         .filter(|duration| *duration >= Duration::from_millis(1))
         .ok_or_else(expected)
+}
+
+/// Validates a value for the job key `checkpoint.every`.
+pub(crate) fn parse_checkpoint_interval(text: &str) -> Result<String, &'static str> {
+    text.parse::<CheckpointInterval>().map(|_| text.to_owned())
 }
 
 /// Parses the number of coordinators in a group.

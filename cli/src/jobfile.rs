@@ -16,7 +16,7 @@ use muster_cluster::job::Override;
 use muster_cluster::job::spec::WorkersSpec;
 use muster_job::{JobFile, PreparedJob, model_at_path, read_text};
 
-use crate::arguments::parse_size;
+use crate::arguments::{parse_checkpoint_interval, parse_size};
 use crate::failure::Failure;
 use crate::render::output::eprint_line;
 use crate::run_locator::RunLocator;
@@ -36,6 +36,10 @@ pub(crate) struct JobArguments {
     /// Discard any earlier run with this name and start over
     #[arg(long)]
     pub(crate) fresh: bool,
+    /// The checkpoint interval, in steps (500) or time (10m); overrides the job file [default: 5m,
+    /// or the interval that a resumed job had]
+    #[arg(long, value_name = "INTERVAL", value_parser = parse_checkpoint_interval)]
+    pub(crate) checkpoint_every: Option<String>,
     /// Size limit for a local data.source or model.from that is sent to other machines. A larger
     /// one must already exist on them [default: 1GB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
@@ -111,7 +115,14 @@ pub(crate) fn prepare_text(
     let (name, name_owner) = name::default_for_file(&origin, runs_dir);
     let base_dir = origin.parent().unwrap_or(Path::new("/"));
     let display_path = arguments.file.display().to_string();
-    let overrides = [overrides(&arguments.set)?, arguments.flags.clone()].concat();
+    let mut overrides = [overrides(&arguments.set)?, arguments.flags.clone()].concat();
+    if let Some(interval) = &arguments.checkpoint_every {
+        overrides.push(Override::for_flag(
+            "--checkpoint-every",
+            "checkpoint.every",
+            interval,
+        ));
+    }
     let mut file = JobFile::parse(text, &display_path, base_dir, &name, &overrides)?;
     if arguments.is_standalone {
         file.ignore_queue();

@@ -6,7 +6,9 @@ use crate::command::{Command, SUBMISSION_RULES_VERSION, Submission};
 use crate::device::{Device, DeviceSpec, Gpu, NumericsClass};
 use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, Step, WorkerName};
 use crate::job::queue::{Condition, QueueSpec, parse_label, parse_time_limit_ms};
-use crate::job::spec::{CheckpointSpec, Partition, Redundancy, StopSpec, WorkersSpec};
+use crate::job::spec::{
+    CheckpointInterval, CheckpointSpec, Partition, Redundancy, StopSpec, WorkersSpec,
+};
 use crate::job::table::identity;
 use crate::job::{Affects, JobSpec, Table, TrainingSettings};
 use crate::state::{DeviceLocation, Manifest, Node, Outcome, OutcomeKind, Placement};
@@ -30,7 +32,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
         },
         checkpoint: CheckpointSpec {
             folder: None,
-            every_steps: 100,
+            every: Some(CheckpointInterval::Steps(100)),
             keep: 2,
         },
         restarts: None,
@@ -70,6 +72,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             "array" => spec.queue.array = Some(job(value)),
             "array_limit" => spec.queue.array_limit = Some(value.parse().unwrap()),
             "workers.encrypt" => spec.work.table.set(key, value, Affects::Nothing),
+            "checkpoint.every" => spec.checkpoint.every = value.parse().ok(),
             "checkpoint.folder" => spec.checkpoint.folder = Some(value.into()),
             "model.width" | "train.seed" => spec.work.table.set(key, value, Affects::State),
             "train.steps" => {

@@ -94,7 +94,7 @@ class RanksTest(unittest.TestCase):
     def test_checkpoints_written_in_place_equal_those_written_from_a_copy(self):
         files = []
         for setting in ("always", "never"):
-            outcome = self.run_job(options=["--copy-state", setting], epochs=26)
+            outcome = self.run_job(options=["--copy-state", setting, "--checkpoint-every", "100"], epochs=26)
             self.assertEqual(outcome.steps("checkpoint"), [100, 104])
             files.append({path.name: path.read_bytes() for path in self.folder.glob("state/**/step-*.safetensors")})
             shutil.rmtree(self.folder / "state")

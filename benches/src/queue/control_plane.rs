@@ -11,7 +11,7 @@ use muster_cluster::device::{DeviceSpec, Gpu, NumericsClass};
 use muster_cluster::ids::ProcessId;
 use muster_cluster::job::queue::QueueSpec;
 use muster_cluster::job::spec::{
-    CheckpointSpec, MAX_STEPS, Partition, Redundancy, StopSpec, WorkersSpec,
+    CheckpointInterval, CheckpointSpec, MAX_STEPS, Partition, Redundancy, StopSpec, WorkersSpec,
 };
 use muster_cluster::job::{JobSpec, TrainingSettings};
 use muster_cluster::plan::Observed;
@@ -128,7 +128,7 @@ impl ControlPlane {
             },
             checkpoint: CheckpointSpec {
                 folder: None,
-                every_steps: MAX_STEPS,
+                every: Some(CheckpointInterval::Steps(MAX_STEPS)),
                 keep: 1,
             },
             restarts: None,

@@ -14,7 +14,7 @@ use crate::access::{Actor, JobSecrets};
 use crate::command::{JobUpdate, Submission};
 use crate::ids::{Generation, History, ProcessId, Step};
 use crate::job::JobSpec;
-use crate::job::spec::{ENCRYPT_PATH, StopSpec, WorkersSpec};
+use crate::job::spec::{CheckpointInterval, ENCRYPT_PATH, StopSpec, WorkersSpec};
 use crate::job::table::{Change, Table};
 use crate::state::{ClusterState, FoundCheckpoints, Job, OutcomeKind, Phase, QueueState};
 
@@ -81,9 +81,11 @@ impl ClusterState {
         effect.filter(|effect| matches!(effect, Effect::AlreadyFinished { .. }))
     }
 
-    fn submit_spec(&mut self, submission: Submission, spec: JobSpec) -> CommandResult {
+    fn submit_spec(&mut self, submission: Submission, mut spec: JobSpec) -> CommandResult {
         let is_fresh = submission.fresh;
         if submission.rules_version == 0 {
+            let default = CheckpointInterval::Steps(CheckpointInterval::LEGACY_STEPS);
+            spec.checkpoint.every.get_or_insert(default);
             return self.submit_by_legacy_rules(is_fresh, spec);
         }
         let name = spec.name.clone();
@@ -104,6 +106,9 @@ impl ClusterState {
             self.insert_job(name.clone(), job);
             return Ok(Effect::Queued { job: name, from });
         };
+        if !is_fresh {
+            spec.checkpoint.every = spec.checkpoint.every.or(job.spec.checkpoint.every);
+        }
         let changes = job.spec.table().changed(spec.table());
         let checkpoints = match !is_fresh && (job.has_ended() || has_no_processes) {
             true => job.checkpoints_to_import(&spec, found),

@@ -72,7 +72,8 @@ impl JobDraft {
     /// name of the file's folder) becomes the job's name if the text sets none.
     ///
     /// An override replaces the value in the text. An override of `train.steps` also removes the
-    /// text's `train.epochs`, and vice versa, because a job has only one stop condition.
+    /// text's `train.epochs`, and vice versa, because a job has only one stop condition. The same
+    /// applies to `checkpoint.every` and `checkpoint.every_steps`.
     ///
     /// # Errors
     /// Returns an error for invalid TOML, unknown sections and keys, and values of the wrong type,

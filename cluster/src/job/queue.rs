@@ -210,7 +210,8 @@ fn parse_gpu_model(text: &str) -> Result<String, &'static str> {
         .ok_or("expected 1 to 63 printable ASCII characters, such as \"H100\"")
 }
 
-fn parse<T>(
+/// Parses an optional key, and records an error if it is invalid.
+pub(super) fn parse<T>(
     resolved: &mut Resolved<'_>,
     path: &str,
     parse: fn(&str) -> Result<T, &'static str>,

@@ -2,8 +2,7 @@
 //!
 //! The training settings are a table that is opaque to the control plane ([`super::table`]).
 
-use std::path::PathBuf;
-
+use super::checkpoint;
 use super::error::Error;
 use super::key::{Affects, Key, Kind};
 use super::queue::{self, QueueSpec};
@@ -12,6 +11,7 @@ use super::schema::Section;
 use super::table::{Table, TableError};
 use crate::ids::JobName;
 
+pub use super::checkpoint::{CheckpointInterval, CheckpointSpec};
 pub use crate::device::DeviceSpec;
 
 /// The maximum number of logical shards. It exceeds any cluster's device count.
@@ -137,18 +137,6 @@ pub enum Partition {
     Auto,
 }
 
-/// The checkpoint policy of a job.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CheckpointSpec {
-    /// The absolute path of the folder that contains one subfolder per job. `None` selects the
-    /// default inside the state folder.
-    pub folder: Option<PathBuf>,
-    /// The checkpoint interval in steps. A checkpoint is also always written at the end.
-    pub every_steps: u64,
-    /// The number of most recent checkpoints to keep.
-    pub keep: u32,
-}
-
 const WORKERS_KEYS: [Key; 8] = [
     Key::integer("min", 1, MAX_SHARDS as u64, "1")
         .default_to_example()
@@ -194,21 +182,6 @@ const WORKERS_KEYS: [Key; 8] = [
         ),
 ];
 
-const CHECKPOINT_KEYS: [Key; 3] = [
-    Key::of("folder", Kind::Path, "\"checkpoints\"")
-        .optional()
-        .about(
-            "Checkpoint folder, relative to this file, or a URL such as s3://bucket/runs, with one \
-             subfolder per job; default: inside the state folder.",
-        ),
-    Key::integer("every_steps", 1, MAX_STEPS, "100")
-        .default_to_example()
-        .about("Checkpoint interval in steps; a checkpoint is also saved at the end."),
-    Key::integer("keep", 1, 1000, "3")
-        .default_to_example()
-        .about("Number of most recent checkpoints to keep."),
-];
-
 /// Returns the top-level section of a job file.
 #[must_use]
 pub fn top_level() -> Section {
@@ -235,7 +208,7 @@ pub fn sections() -> [Section; 3] {
     };
     [
         section("workers", &WORKERS_KEYS),
-        section("checkpoint", &CHECKPOINT_KEYS),
+        section("checkpoint", &checkpoint::KEYS),
         section("queue", &queue::KEYS),
     ]
 }
@@ -275,8 +248,8 @@ impl JobSpec {
             let message = "stages requires partition = \"stages\"; set that, or remove stages";
             resolved.refuse("workers.stages", message);
         }
-        let settings = ControlPlaneSettings::from_table(&resolved.table, num_shards);
-        if let Ok(ControlPlaneSettings { workers, .. }) = &settings {
+        let workers = WorkersSpec::from_table(&resolved.table, num_shards);
+        if let Ok(workers) = &workers {
             let WorkersSpec { min, max, .. } = workers;
             if *max > num_shards {
                 let message = format!("max = {max} is more than logical_shards = {num_shards}");
@@ -290,13 +263,12 @@ impl JobSpec {
                 resolved.refuse("workers.partition", problem);
             }
         }
+        let checkpoint = CheckpointSpec::read(&mut resolved);
         let queue = QueueSpec::read(&mut resolved);
         let mut table = resolved.finish()?;
         let invalid = |error: &dyn std::fmt::Display| Error::new("the job", error);
-        let ControlPlaneSettings {
-            workers,
-            checkpoint,
-        } = settings.map_err(|error| invalid(&error))?;
+        let workers = workers.map_err(|error| invalid(&error))?;
+        let checkpoint = checkpoint.map_err(|error| invalid(&error))?;
         let is_encrypted = table.get(ENCRYPT_PATH) == Some("true");
         table.remove("name");
         for section in sections() {
@@ -336,6 +308,19 @@ impl JobSpec {
 }
 
 impl WorkersSpec {
+    fn from_table(table: &Table, num_shards: u32) -> Result<Self, TableError> {
+        Ok(Self {
+            min: table.value("workers.min")?,
+            max: table.optional("workers.max")?.unwrap_or(num_shards),
+            spares: table.value("workers.spares")?,
+            redundancy: table.value("workers.redundancy")?,
+            partition: table
+                .value::<Partition>("workers.partition")?
+                .with_stages(table.optional("workers.stages")?),
+            device: table.value("workers.device")?,
+        })
+    }
+
     /// Returns an error message if the partition conflicts with the redundancy.
     fn partition_error(&self) -> Option<String> {
         let name = self.partition.name();
@@ -345,34 +330,6 @@ impl WorkersSpec {
                  \"full\" replicates all of its state on every rank; set redundancy = \
                  \"shadow\" or \"none\""
             )
-        })
-    }
-}
-
-/// The values of the control plane's own sections.
-struct ControlPlaneSettings {
-    workers: WorkersSpec,
-    checkpoint: CheckpointSpec,
-}
-
-impl ControlPlaneSettings {
-    fn from_table(table: &Table, num_shards: u32) -> Result<Self, TableError> {
-        Ok(Self {
-            workers: WorkersSpec {
-                min: table.value("workers.min")?,
-                max: table.optional("workers.max")?.unwrap_or(num_shards),
-                spares: table.value("workers.spares")?,
-                redundancy: table.value("workers.redundancy")?,
-                partition: table
-                    .value::<Partition>("workers.partition")?
-                    .with_stages(table.optional("workers.stages")?),
-                device: table.value("workers.device")?,
-            },
-            checkpoint: CheckpointSpec {
-                folder: table.get("checkpoint.folder").map(PathBuf::from),
-                every_steps: table.value("checkpoint.every_steps")?,
-                keep: table.value("checkpoint.keep")?,
-            },
         })
     }
 }

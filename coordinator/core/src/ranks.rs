@@ -34,8 +34,8 @@ pub struct WorldTracker {
     pub addresses: BTreeMap<ProcessId, v1::Ready>,
     /// The progress that each standby last reported.
     pub standby_progress: BTreeMap<ProcessId, v1::Following>,
-    /// The durable files of incomplete checkpoints, by step.
-    pub checkpoint_parts: BTreeMap<Step, Vec<v1::CheckpointPart>>,
+    /// The durable files of incomplete checkpoints, by step and number of files.
+    pub checkpoint_parts: BTreeMap<(Step, u32), Vec<v1::CheckpointPart>>,
     /// The final report of each rank that has finished the job.
     pub final_reports: BTreeMap<ProcessId, v1::Done>,
     /// The reason that the job cannot continue on any machine, if a rank reported one.
@@ -322,7 +322,11 @@ impl WorldTracker {
     /// corruption, or machines that were wrongly assumed to produce bitwise-identical results.
     pub fn record_part(&mut self, part: v1::CheckpointPart) -> Result<(), String> {
         let step = Step(part.step);
-        let parts = self.checkpoint_parts.entry(step).or_default();
+        // A program's state may be saved both in slices and whole. Those files must not be mixed.
+        let parts = self
+            .checkpoint_parts
+            .entry((step, part.num_files))
+            .or_default();
         let disagree = |subject: &str, left: &str, right: &str| {
             Err(format!(
                 "the ranks disagree on the state after step {step}: {subject} {left} and {right}"
@@ -362,7 +366,7 @@ impl WorldTracker {
     /// `committed`.
     pub fn manifest(&mut self, history: History, committed: Option<Step>) -> Option<Manifest> {
         self.checkpoint_parts
-            .retain(|step, _| committed.is_none_or(|committed| *step > committed));
+            .retain(|(step, _), _| committed.is_none_or(|committed| *step > committed));
         let is_complete = |parts: &Vec<v1::CheckpointPart>| {
             let first = parts.first();
             first.is_some_and(|first| parts.len() >= first.num_files as usize)

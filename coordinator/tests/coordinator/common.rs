@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use muster_cluster::JobName;
 use muster_cluster::command::Submission;
 use muster_cluster::job::spec::{
-    CheckpointSpec, DeviceSpec, Partition, Redundancy, StopSpec, WorkersSpec,
+    CheckpointInterval, CheckpointSpec, DeviceSpec, Partition, Redundancy, StopSpec, WorkersSpec,
 };
 use muster_cluster::job::{self, JobSpec, TrainingSettings};
 use muster_coordinator::{Error, Group, Options, serve};
@@ -410,7 +410,7 @@ fn resolve_job(
         },
         checkpoint: CheckpointSpec {
             folder: None,
-            every_steps: 100,
+            every: Some(CheckpointInterval::Steps(100)),
             keep: 3,
         },
         restarts: None,

@@ -9,6 +9,7 @@
 //! - A partitioned model has a metadata-only `head` file, plus the files `segment.00` and so on.
 //!   Each holds one segment's parameters and optimizer state, because a rank has only its own
 //!   segments.
+//! - A program's periodic checkpoints may use the same names for slices of its state (`sliced`).
 //!
 //! All are safetensors files that PyTorch can read. A JSON manifest next to them (`description`)
 //! lets another machine discover the checkpoint (`search`). The coordinator and the ranks decide
@@ -29,6 +30,7 @@ mod reader;
 mod removal;
 mod saved;
 mod search;
+mod sliced;
 mod streamed;
 mod tensors;
 
@@ -49,6 +51,7 @@ pub use reader::{tensor, tensor_len};
 pub use removal::{Commit, remove_replaced, remove_retired};
 pub use saved::{ParameterChoice, SavedError, SavedModel, StoredTensor, export};
 pub use search::{newer_than, newest};
+pub use sliced::StateSlice;
 pub use streamed::StreamedFile;
 pub use tensors::NamedTensor;
 
@@ -69,7 +72,7 @@ pub fn restore_flat_params_in_parts(
     write: impl FnMut(usize, &[f32]) + Send,
 ) -> Result<Progress, CheckpointError> {
     let reader = Reader::new(files, layout, identity)?;
-    load::load_in_parts(files, &reader.parameters(0..layout.len())?, write)?;
+    load::load_in_parts(files, &reader.flat_state()?, write)?;
     Ok(reader.progress())
 }
 

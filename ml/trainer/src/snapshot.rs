@@ -8,7 +8,7 @@ use muster_cluster::Step;
 use muster_data::table::TableStats;
 
 use crate::best::Score;
-use crate::checkpoint::ModelCard;
+use crate::checkpoint::{ModelCard, StateSlice};
 use crate::flat_params::Layout;
 use crate::optimizer::State;
 use crate::shared_values::SharedValues;
@@ -27,6 +27,8 @@ pub struct Snapshot {
     pub(crate) layout: Layout,
     /// The parameters; `None` if only optimizer state was copied.
     pub(crate) flat_params: Option<SharedValues>,
+    /// For a sliced checkpoint: the ranges of the state that `flat_params` has, in order.
+    pub(crate) slices: Vec<StateSlice>,
     /// For a partitioned model: the parameters of the copied segments. In that case,
     /// `parameter_hash` holds the hash of the whole model's parameters.
     pub(crate) partitioned: BTreeMap<u32, Vec<f32>>,
@@ -70,6 +72,7 @@ impl Snapshot {
             partitioned: BTreeMap::new(),
             parameter_hash: None,
             hashed_len: None,
+            slices: Vec::new(),
             optimizer: State {
                 vector_names: &[],
                 segments: segments.collect(),
@@ -96,6 +99,18 @@ impl Snapshot {
             hashed_len: Some(len),
             ..self
         }
+    }
+
+    /// Declares that the values are not the whole state, but the concatenation of `slices`.
+    #[must_use]
+    pub fn with_slices(self, slices: Vec<StateSlice>) -> Self {
+        Self { slices, ..self }
+    }
+
+    /// Whether the snapshot belongs to a sliced checkpoint.
+    #[must_use]
+    pub fn is_sliced(&self) -> bool {
+        !self.slices.is_empty()
     }
 
     /// Returns the number of completed steps.

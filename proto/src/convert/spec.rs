@@ -5,7 +5,9 @@
 
 use std::path::PathBuf;
 
-use muster_cluster::job::spec::{CheckpointSpec, Partition, StopSpec, WorkersSpec};
+use muster_cluster::job::spec::{
+    CheckpointInterval, CheckpointSpec, Partition, StopSpec, WorkersSpec,
+};
 use muster_cluster::job::table::Entry;
 use muster_cluster::job::{Affects, JobSpec, Table, TrainingSettings};
 use v1::job::Stop;
@@ -172,10 +174,16 @@ pub(super) fn workers_from_proto(
 
 fn checkpoint_to_proto(checkpoint: &CheckpointSpec) -> v1::CheckpointSpec {
     let folder = checkpoint.folder.as_ref();
+    let (every_steps, every_ms) = match checkpoint.every {
+        Some(CheckpointInterval::Steps(steps)) => (steps, None),
+        Some(CheckpointInterval::Milliseconds(ms)) => (CheckpointInterval::LEGACY_STEPS, Some(ms)),
+        None => (CheckpointInterval::LEGACY_STEPS, Some(0)),
+    };
     v1::CheckpointSpec {
         // The path came from a string, so the conversion is lossless.
         folder: folder.map(|folder| folder.to_string_lossy().into_owned()),
-        every_steps: checkpoint.every_steps,
+        every_steps,
+        every_ms,
         keep: checkpoint.keep,
     }
 }
@@ -186,7 +194,11 @@ pub(super) fn checkpoint_from_proto(
     let checkpoint = message.ok_or(BadMessage::Missing("checkpoint"))?;
     Ok(CheckpointSpec {
         folder: checkpoint.folder.map(PathBuf::from),
-        every_steps: checkpoint.every_steps,
+        every: match checkpoint.every_ms {
+            None => Some(CheckpointInterval::Steps(checkpoint.every_steps)),
+            Some(0) => None,
+            Some(ms) => Some(CheckpointInterval::Milliseconds(ms)),
+        },
         keep: checkpoint.keep,
     })
 }

@@ -27,6 +27,7 @@ mod memory;
 mod process;
 mod resident;
 mod segments;
+mod slices;
 mod state;
 mod training;
 mod wire;

@@ -111,7 +111,8 @@ const PROGRAM_KEYS: [Key; 11] = [
     .affects(Affects::Nothing)
     .about(
         "Whether ranks copy the state of muster.Run to undo a failed update and to write \
-             checkpoints in the background; default: \"auto\", which does so up to 256 MiB.",
+             checkpoints in the background; default: \"auto\", which with several ranks undoes \
+             updates only up to 256 MiB.",
     ),
     Key::choice(
         "state_location",

@@ -161,6 +161,9 @@ impl Train {
         );
         command.arg(format!("--ranks-per-gpu={}", self.ranks_per_gpu));
         command.args(self.job.fresh.then_some("--fresh"));
+        if let Some(interval) = &self.job.checkpoint_every {
+            command.arg(format!("--checkpoint-every={interval}"));
+        }
         self.local.forward_to(&mut command);
         command.arg("--").arg(&self.job.file);
         ChildRun::start(command)

@@ -17,7 +17,7 @@ use std::num::NonZero;
 use clap::Args;
 use muster_program::environment::Framework;
 
-use crate::arguments::parse_nonzero;
+use crate::arguments::{parse_checkpoint_interval, parse_nonzero};
 use crate::failure::{Failure, Outcome};
 use crate::local::local_job::LocalOptions;
 use crate::local::tasks::run_on_all_tasks;
@@ -71,6 +71,10 @@ pub(crate) struct Run {
     /// over
     #[arg(long)]
     fresh: bool,
+    /// For a program that trains with muster.Run: the checkpoint interval, in steps (500) or time
+    /// (10m) [default: 5m, or the interval that a resumed job had]
+    #[arg(long, value_name = "INTERVAL", value_parser = parse_checkpoint_interval)]
+    checkpoint_every: Option<String>,
     /// OMP_NUM_THREADS for each rank [default: its current value, or else 1; unset for a torchrun
     /// script with one rank per node]
     #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
@@ -84,7 +88,8 @@ pub(crate) struct Run {
     #[arg(long, value_name = "MODULE", value_delimiter = ',')]
     preload: Option<Vec<String>>,
     /// For a program that trains with muster.Run: whether ranks copy its state to undo a failed
-    /// update and to write checkpoints in the background [default: auto, up to 256 MiB of state]
+    /// update and to write checkpoints in the background [default: auto, which with several ranks
+    /// undoes updates only up to 256 MiB of state]
     #[arg(long, value_name = "WHEN", value_parser = ["auto", "always", "never"])]
     copy_state: Option<String>,
     /// For a program that trains with muster.Run: keep its state on the device and reduce over NCCL
@@ -138,6 +143,7 @@ impl Run {
             name: self.name,
             shards: self.shards,
             is_fresh: self.fresh,
+            checkpoint_every: self.checkpoint_every,
             threads: self.threads,
             requirements: self.requirements,
             preload: self.preload,

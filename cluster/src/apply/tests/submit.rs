@@ -388,3 +388,22 @@ fn running_job_keeps_its_encryption_and_a_stopped_job_may_change_it() {
     let message = "workers.encrypt changed from unset to true; run `muster cancel a`";
     assert!(refusal.to_string().contains(message), "{refusal}");
 }
+
+#[test]
+fn resumed_job_keeps_its_checkpoint_interval_unless_another_is_set() {
+    let mut state = ClusterState::default();
+    for (interval, is_fresh, expected) in [
+        ("100", false, "100"),
+        ("", false, "100"),
+        ("1h", false, "1h"),
+        ("", true, "5m"),
+    ] {
+        let setting = format!("checkpoint.every={interval}");
+        submit_as(&mut state, &[&setting], |submission| {
+            (submission.fresh, submission.has_no_processes) = (is_fresh, true);
+        })
+        .unwrap();
+        let checkpoint = &state.jobs[&job("a")].spec.checkpoint;
+        assert_eq!(Ok(checkpoint.interval()), expected.parse());
+    }
+}

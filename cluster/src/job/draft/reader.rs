@@ -110,13 +110,15 @@ impl DraftReader<'_> {
 
     /// Applies overrides, which replace the values from the file.
     pub(super) fn apply_overrides(&mut self, overrides: &[Override]) {
-        let stop_keys = ["train.epochs", "train.steps"];
-        if overrides
-            .iter()
-            .any(|setting| stop_keys.contains(&setting.path.as_str()))
-        {
-            for key in stop_keys {
-                self.draft.values.remove(key);
+        for alternatives in [
+            ["train.epochs", "train.steps"],
+            ["checkpoint.every", "checkpoint.every_steps"],
+        ] {
+            if overrides
+                .iter()
+                .any(|setting| alternatives.contains(&setting.path.as_str()))
+            {
+                self.draft.remove_keys(|path| alternatives.contains(&path));
             }
         }
         for setting in overrides {

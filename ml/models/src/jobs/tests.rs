@@ -203,7 +203,7 @@ fn omitted_keys_get_defaults() {
             },
             CheckpointSpec {
                 folder: None,
-                every_steps: 100,
+                every: None,
                 keep: 3,
             },
         )

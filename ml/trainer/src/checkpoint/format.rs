@@ -31,7 +31,7 @@ use muster_cluster::ids::{History, JobName};
 use muster_data::table::TableStats;
 use serde::{Deserialize, Serialize};
 
-use super::{File, FileKind, ModelCard, NamedTensor, tensors};
+use super::{File, FileKind, ModelCard, NamedTensor, sliced, tensors};
 use crate::best::Score;
 use crate::flat_params::{Entry, Group, Layout};
 use crate::segments::SegmentLayout;
@@ -77,6 +77,7 @@ pub fn encode<'a>(snapshot: &'a Snapshot, kind: FileKind, meta: &Meta) -> File<'
     let layout = &snapshot.layout;
     let vectors = snapshot.optimizer.vector_names;
     let mut tensors: Vec<NamedTensor<'a>> = match kind {
+        _ if snapshot.is_sliced() => sliced::tensors(snapshot, kind),
         FileKind::Params => {
             let flat_params = snapshot
                 .flat_params
@@ -128,6 +129,10 @@ pub fn encode<'a>(snapshot: &'a Snapshot, kind: FileKind, meta: &Meta) -> File<'
     let mut metadata = BTreeMap::from([(METADATA_KEY, header)]);
     if let (Some(card), FileKind::Params | FileKind::Head) = (&snapshot.card, kind) {
         metadata.insert(ModelCard::KEY, card.to_json());
+    }
+    if snapshot.is_sliced() && kind == FileKind::Head {
+        let shapes = serde_json::json!(sliced::shapes(layout));
+        metadata.insert(sliced::SHAPES_KEY, shapes.to_string());
     }
     tensors::file(&metadata, tensors)
 }

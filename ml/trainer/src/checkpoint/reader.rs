@@ -10,6 +10,7 @@ use serde::Deserialize;
 
 use super::format::{BEST_VECTOR, Header, METADATA_KEY, TensorSlice, VERSION, tensor_slices};
 use super::load::{Extent, Located, load};
+use super::sliced::{self, FoundSlices, Shapes};
 use super::{CheckpointError, Content, FileKind, Files};
 use crate::flat_params::Layout;
 use crate::segments::{self, SegmentLayout};
@@ -37,15 +38,7 @@ impl<'a> Reader<'a> {
         layout: &'a Layout,
         identity: &str,
     ) -> Result<Self, CheckpointError> {
-        let is_partitioned = files.contains_key(&FileKind::Head.to_string());
-        let primary = ParsedFile::new(
-            files,
-            if is_partitioned {
-                FileKind::Head
-            } else {
-                FileKind::Params
-            },
-        )?;
+        let primary = ParsedFile::primary(files)?;
         primary.check_equal("the identity", identity, &primary.header.identity)?;
         let Header { step, trace, .. } = &primary.header;
         if *step > MAX_STEP {
@@ -53,10 +46,9 @@ impl<'a> Reader<'a> {
         }
         let trace = blake3::Hash::from_hex(trace)
             .map_err(|_| primary.malformed(format!("the trace {trace:?} is not 64 hex digits")))?;
-        primary.check_tensor_count(if is_partitioned {
-            0
-        } else {
-            layout.entries().len()
+        primary.check_tensor_count(match primary.file {
+            FileKind::Head => usize::from(primary.sliced_shapes().is_some()),
+            _ => layout.entries().len(),
         })?;
         Ok(Self {
             files,
@@ -72,6 +64,45 @@ impl<'a> Reader<'a> {
             trace: self.trace,
             best: self.primary.header.best,
         }
+    }
+
+    /// Locates a state that is a single vector, which may be stored in slices.
+    pub(super) fn flat_state(&self) -> Result<Located, CheckpointError> {
+        let (head, len) = (&self.primary, self.layout.len());
+        let (Some(shapes), Some((last, entries))) =
+            (head.sliced_shapes(), self.layout.entries().split_last())
+        else {
+            return self.parameters(0..len);
+        };
+        let counts = [entries.len(), shapes.len()].map(|count| (count + 1).to_string());
+        head.check_equal("the number of tensors", &counts[0], &counts[1])?;
+        let files = segments::all().map(|segment| self.open(FileKind::Partitioned(segment)));
+        let files = files.collect::<Result<Vec<_>, _>>()?;
+        let mut found = FoundSlices::new(files.iter().flat_map(|file| {
+            let names = file.metadata.tensors().into_keys();
+            names.map(move |name| (name.clone(), (file, name)))
+        }));
+        let mut extents = Vec::new();
+        for entry in entries {
+            let shape = shapes
+                .get(&entry.name)
+                .ok_or_else(|| head.missing_tensor(&entry.name))?;
+            head.check_shape(&entry.name, &entry.shape, shape)?;
+            let slices = found.take(&entry.name, shape);
+            for (range, (file, name)) in slices.map_err(|reason| head.malformed(reason))? {
+                extents.push(Extent {
+                    file: file.file,
+                    offset: file.offset_of(&name, &[range.len()])?,
+                    values: entry.offset + range.start..entry.offset + range.end,
+                });
+            }
+        }
+        extents.extend(head.locate(
+            tensor_slices(self.layout, None, last.range()),
+            &(0..len),
+            0,
+        )?);
+        Ok(Located { len, extents })
     }
 
     /// Locates the `requested` range of the parameter buffer.
@@ -199,27 +230,25 @@ fn intersect(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
     a.start.max(b.start)..a.end.min(b.end)
 }
 
-/// Returns the number of values of one tensor in a checkpoint's `params` file.
+/// Returns the number of values of one tensor in a checkpoint's `params` or `head` file.
 ///
 /// # Errors
 /// Returns an error if the file is missing or invalid, or has no such tensor.
 pub fn tensor_len(files: &Files, name: &str) -> Result<usize, CheckpointError> {
-    let (start, end) = ParsedFile::new(files, FileKind::Params)?
-        .info(name)?
-        .data_offsets;
+    let (start, end) = ParsedFile::primary(files)?.info(name)?.data_offsets;
     Ok((end - start) / size_of::<f32>())
 }
 
-/// Returns the bytes of one tensor in a checkpoint's `params` file.
+/// Returns the bytes of one tensor in a checkpoint's `params` or `head` file.
 ///
 /// # Errors
 /// Returns the same errors as [`tensor_len`].
 pub fn tensor(files: &Files, name: &str) -> Result<Vec<u8>, CheckpointError> {
-    let params = ParsedFile::new(files, FileKind::Params)?;
+    let primary = ParsedFile::primary(files)?;
     let len = tensor_len(files, name)?;
     let extents = vec![Extent {
-        file: FileKind::Params,
-        offset: params.data_start + params.info(name)?.data_offsets.0,
+        file: primary.file,
+        offset: primary.data_start + primary.info(name)?.data_offsets.0,
         values: 0..len,
     }];
     let loaded = load(files, &[Located { len, extents }])?;
@@ -282,6 +311,18 @@ impl<'a> ParsedFile<'a> {
             metadata,
             data_start,
         })
+    }
+
+    /// Parses the `head` file if there is one, and otherwise `params`.
+    fn primary(files: &'a Files) -> Result<Self, CheckpointError> {
+        match files.contains_key(&FileKind::Head.to_string()) {
+            true => Self::new(files, FileKind::Head),
+            false => Self::new(files, FileKind::Params),
+        }
+    }
+
+    fn sliced_shapes(&self) -> Option<Shapes> {
+        sliced::stored_shapes(self.metadata.metadata().as_ref()?)
     }
 
     /// Checks that this file belongs to the same checkpoint as the header `primary`.
@@ -367,7 +408,21 @@ impl<'a> ParsedFile<'a> {
 
     fn info(&self, name: &str) -> Result<&TensorInfo, CheckpointError> {
         let info = self.metadata.info(name);
-        info.ok_or_else(|| self.malformed(format!("it has no tensor {name:?}")))
+        info.ok_or_else(|| self.missing_tensor(name))
+    }
+
+    fn missing_tensor(&self, name: &str) -> CheckpointError {
+        self.malformed(format!("it has no tensor {name:?}"))
+    }
+
+    fn check_shape(
+        &self,
+        name: &str,
+        expected: &[usize],
+        found: &[usize],
+    ) -> Result<(), CheckpointError> {
+        let [expected, found] = [expected, found].map(|shape| format!("{shape:?}"));
+        self.check_equal(&format!("the shape of {name}"), &expected, &found)
     }
 
     /// Checks a tensor's type and shape, and returns its offset in the file. Parsing the header has
@@ -379,11 +434,7 @@ impl<'a> ParsedFile<'a> {
             "F32",
             &format!("{:?}", tensor.dtype),
         )?;
-        self.check_equal(
-            &format!("the shape of {name}"),
-            &format!("{shape:?}"),
-            &format!("{:?}", tensor.shape),
-        )?;
+        self.check_shape(name, shape, &tensor.shape)?;
         Ok(self.data_start + tensor.data_offsets.0)
     }
 }

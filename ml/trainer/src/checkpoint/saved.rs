@@ -12,6 +12,7 @@ use muster_cluster::{Step, error_chain};
 use safetensors::tensor::{Dtype, SafeTensors};
 
 use super::format::{BEST_VECTOR, Header, METADATA_KEY};
+use super::sliced::{self, FoundSlices, Shapes};
 use super::{
     Bytes, CheckpointError, FileKind, ModelCard, NamedTensor, description, files, tensors,
 };
@@ -233,6 +234,9 @@ impl SavedModel {
         };
         let is_primary = |content| matches!(content, FileKind::Params | FileKind::Head);
         let (metadata, mut tensors) = read(&is_primary)?.pop().unwrap_or_default();
+        if let Some(shapes) = sliced::stored_shapes(&metadata) {
+            tensors.extend(join_slices(read(&|content| !is_primary(content))?, shapes)?);
+        }
         let mut card = metadata
             .get(ModelCard::KEY)
             .map(|text| ModelCard::from_json(text))
@@ -339,6 +343,28 @@ fn reassemble(
     }
     tensors.retain(|_, tensor| tensor.is_complete());
     tensors
+}
+
+/// Reassembles the tensors of a sliced checkpoint.
+fn join_slices(
+    files: Vec<ParsedFile>,
+    shapes: Shapes,
+) -> Result<BTreeMap<String, StoredTensor>, String> {
+    let mut found = FoundSlices::new(files.into_iter().flat_map(|(_, tensors)| tensors));
+    let mut tensors = BTreeMap::new();
+    for (name, shape) in shapes {
+        let slices = found.take(&name, &shape)?.into_iter();
+        let tensor = StoredTensor {
+            shape,
+            dtype: Dtype::F32,
+            parts: slices.flat_map(|(_, slice)| slice.parts).collect(),
+        };
+        if !tensor.is_complete() {
+            return Err(format!("a slice of the tensor {name:?} has the wrong size"));
+        }
+        tensors.insert(name, tensor);
+    }
+    Ok(tensors)
 }
 
 /// An integrity hash over a model card and tensors sorted by name.

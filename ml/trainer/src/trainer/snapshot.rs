@@ -70,6 +70,7 @@ impl Trainer {
             partitioned,
             parameter_hash: None,
             hashed_len: None,
+            slices: Vec::new(),
             optimizer: State {
                 vector_names: self.optimizer.vector_names(),
                 segments,

@@ -7,6 +7,7 @@ use crate::early_end::{EarlyEnd, StopVote};
 use crate::metadata::ShardMetadata;
 use crate::resident::ResidentState;
 use crate::shared_values::SharedValues;
+use crate::snapshot::Snapshot;
 use crate::trainer::Error;
 
 /// A trainer that is a user's program in a separate process.
@@ -34,6 +35,10 @@ pub trait Program {
     /// Whether snapshots borrow the state instead of copying it, so that training must wait until
     /// they are dropped.
     fn snapshots_in_place(&self) -> bool;
+    /// Whether periodic checkpoints use [`Self::sliced_snapshot`]. All ranks return the same value.
+    fn slices_checkpoints(&self) -> bool;
+    /// Copies only the state for the `head` file and for the files of `segments`.
+    fn sliced_snapshot(&mut self, segments: &[u32]) -> Result<Snapshot, Error>;
 
     /// Returns this rank's request to end training at the current step, if any.
     fn requested_end(&self) -> Option<EarlyEnd>;

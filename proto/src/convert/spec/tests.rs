@@ -27,7 +27,7 @@ pub(in crate::convert) fn spec() -> JobSpec {
         },
         checkpoint: CheckpointSpec {
             folder: Some(PathBuf::from("/kept")),
-            every_steps: 9,
+            every: Some(CheckpointInterval::Steps(9)),
             keep: 2,
         },
         restarts: None,
@@ -46,11 +46,14 @@ fn job_round_trips() {
         restarts: Some(0),
         checkpoint: CheckpointSpec {
             folder: None,
+            every: None,
             ..spec().checkpoint
         },
         ..spec()
     };
-    for spec in [spec(), other] {
+    let mut timed = spec();
+    timed.checkpoint.every = Some(CheckpointInterval::Milliseconds(7));
+    for spec in [spec(), other, timed] {
         assert_eq!(job_from_proto(job_to_proto(&spec)), Ok(spec));
     }
 }

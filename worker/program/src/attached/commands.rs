@@ -58,6 +58,11 @@ pub(super) enum Command {
     },
     LocateSegments,
     CopyToHost,
+    /// Concatenate these ranges of the state in the file `memory`.
+    Snapshot {
+        memory: String,
+        ranges: Vec<(usize, usize)>,
+    },
     UseHostCopy,
 }
 

@@ -1,17 +1,21 @@
 //! The copies of a program's state that a rank may keep, as set by `program.copy_state`.
 //!
 //! An *undo copy* restores the state after an interrupted update. A *checkpoint copy* lets training
-//! continue while a checkpoint is written. Each takes as much memory as the state.
+//! continue while a checkpoint is written. Each takes as much memory as the state, but the ranks
+//! divide a large checkpoint copy among themselves.
 
-/// The maximum size of a state that is copied by default.
+/// The maximum size of a state that is copied whole by default.
 const MAX_AUTO_BYTES: usize = 256 << 20;
+
+/// The size above which the ranks divide a periodic checkpoint. Each file then has about 1 MiB.
+const MAX_UNSLICED_BYTES: usize = 32 << 20;
 
 /// Selects which copies of the state a rank keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CopyPolicy {
     All,
-    /// Only an undo copy, and only in a single-rank job, where no other rank could supply the
-    /// state.
+    /// Slices for periodic checkpoints, and an undo copy only in a single-rank job, where no other
+    /// rank could supply the state.
     SingleRankUndo,
     None,
 }
@@ -25,6 +29,11 @@ impl CopyPolicy {
             _ if num_bytes <= MAX_AUTO_BYTES => Self::All,
             _ => Self::SingleRankUndo,
         }
+    }
+
+    /// Whether each rank copies and writes a part of each periodic checkpoint.
+    pub(super) fn slices_checkpoints(self, num_bytes: usize) -> bool {
+        self != Self::None && num_bytes > MAX_UNSLICED_BYTES
     }
 
     /// Whether a process keeps an undo copy. `world_size` is 0 for a standby process.

@@ -5,16 +5,19 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
-use muster_trainer::Error;
 use muster_trainer::resident::{GroupOperation, GroupOutcome, Holdings, ResidentState};
+use muster_trainer::{Error, SharedValues};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::abort::AbortPipe;
 use super::commands::{Command, ResidentSettings, ShardPlan, split_payloads, to_pairs};
+use super::memory::Memory;
 use super::segments::Segments;
+use super::slices::allocation_error;
 use super::wire::{Hello, Reply, Request};
 use super::{CallError, Position, ProgramTrainer, invalid_message, unavailable};
 use crate::store::Store;
@@ -34,6 +37,8 @@ pub(super) struct Resident {
     pub(super) has_partial_sums: bool,
     /// Whether the shared memory has the current state.
     pub(super) is_on_host: bool,
+    /// The target of snapshots. It is reused, because allocating and pinning it is slow.
+    snapshot_memory: Option<Memory>,
     pub(super) next_shard: ShardPlan,
     device_time_per_shard: Option<Duration>,
     /// `None` unless the optimizer state is sharded.
@@ -66,6 +71,7 @@ impl Resident {
             is_connected: false,
             has_partial_sums: false,
             is_on_host: true,
+            snapshot_memory: None,
             next_shard: ShardPlan::default(),
             device_time_per_shard: None,
             segments: is_sharded.then(Segments::default),
@@ -131,6 +137,36 @@ impl ProgramTrainer {
             }
             None => Ok(()),
         }
+    }
+
+    /// Has the program copy `ranges` of a state that is only on its device. Returns `None` if they
+    /// must be read from the host copy instead.
+    pub(super) fn copy_from_device(
+        &mut self,
+        ranges: &[Range<usize>],
+    ) -> Result<Option<SharedValues>, Error> {
+        if !self.hello.is_on_device || self.resident.as_ref().is_none_or(|own| own.is_on_host) {
+            return Ok(None);
+        }
+        let len: usize = ranges.iter().map(Range::len).sum();
+        let previous = self.resident_mut().snapshot_memory.take();
+        let memory = match previous.filter(|memory| memory.len() == len) {
+            Some(memory) => memory,
+            None => Memory::new(len).map_err(|error| allocation_error(&error))?,
+        };
+        memory.reclaim(0..len);
+        let response = self.run_command(&Command::Snapshot {
+            memory: memory.path(),
+            ranges: ranges
+                .iter()
+                .map(|range| (range.start, range.end))
+                .collect(),
+        })?;
+        let memory = self.resident_mut().snapshot_memory.insert(memory);
+        Ok(response
+            .status
+            .has_snapshot
+            .then(|| memory.borrow_range(0..len)))
     }
 
     fn send_command(&mut self, command: &Command) -> Result<(), Error> {

@@ -42,7 +42,7 @@ impl ProgramTrainer {
     }
 
     /// Returns the ranges of a segment, or with `None`, those that all ranks hold.
-    fn part_ranges(&self, segment: Option<u32>) -> Vec<Range<usize>> {
+    pub(super) fn part_ranges(&self, segment: Option<u32>) -> Vec<Range<usize>> {
         match self.segments() {
             Some(segments) => segments.ranges_of(segment),
             None => Vec::from_iter(segment.is_none().then_some(0..self.layout.len())),

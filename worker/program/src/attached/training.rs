@@ -363,6 +363,15 @@ impl Program for ProgramTrainer {
         self.copy_policy != CopyPolicy::All
     }
 
+    fn slices_checkpoints(&self) -> bool {
+        self.copy_policy
+            .slices_checkpoints(self.layout.len() * size_of::<f32>())
+    }
+
+    fn sliced_snapshot(&mut self, segments: &[u32]) -> Result<Snapshot, Error> {
+        self.copy_slices(segments)
+    }
+
     fn requested_end(&self) -> Option<EarlyEnd> {
         let exhausted = self.is_exhausted.then_some(EarlyEnd::Requested);
         self.requested_end.max(exhausted)

@@ -153,6 +153,8 @@ pub(super) struct Status {
     pub(super) pause: Option<u32>,
     /// The reason why an operation of the program's process group failed.
     pub(super) error: Option<String>,
+    /// Whether the program has taken the requested snapshot. Older versions ignore the command.
+    pub(super) has_snapshot: bool,
     /// The ranges of the state that each segment of a sharded optimizer covers.
     pub(super) segments: Vec<Vec<(usize, usize)>>,
 }

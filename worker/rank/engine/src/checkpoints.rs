@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_cluster::job::spec::CheckpointInterval;
+use muster_cluster::segments::NUM_SEGMENTS;
 use muster_cluster::{Step, error_chain};
 use muster_proto::v1;
 use muster_trainer::checkpoint::{self, CheckpointError, File, FileKind};
@@ -12,7 +14,7 @@ use muster_trainer::{DeviceError, Program, Snapshot};
 use v1::rank_report::Report;
 
 use crate::control::Control;
-use crate::error::{RankError, fatal};
+use crate::error::{RankError, fatal, rank_error};
 use crate::machine::RankMachine;
 use crate::process::task::{CheckpointWrite, Purpose};
 use crate::process::{LifecyclePoint, Process, Task, wait_for};
@@ -85,6 +87,42 @@ impl<P: Process> TrainingLoop<P> {
             purpose,
             destination: Arc::clone(&self.checkpoints),
         }))
+    }
+
+    /// Like [`Self::write`], for the files of `segments` in a program's sliced checkpoint.
+    pub(crate) async fn write_slices(
+        &mut self,
+        segments: &[u32],
+        has_head: bool,
+    ) -> Result<(), RankError> {
+        let mut files = Vec::from_iter(has_head.then_some(FileKind::Head));
+        files.extend(segments.iter().copied().map(FileKind::Partitioned));
+        if files.is_empty() {
+            return Ok(());
+        }
+        self.process.reach(LifecyclePoint::Snapshot).await;
+        wait_for(&self.process, Control::begin_writing).await?;
+        let program = self.trainer.as_program_mut();
+        let program = program.expect("only programs slice their checkpoints");
+        let snapshot = program.sliced_snapshot(segments).map_err(|error| {
+            // The rank may still save its state before it fails.
+            self.process.update(Control::finish_writing);
+            rank_error(&error)
+        })?;
+        self.process.start(Task::Write(CheckpointWrite {
+            snapshot,
+            files,
+            purpose: Purpose::Periodic,
+            destination: Arc::clone(&self.checkpoints),
+        }))
+    }
+
+    /// Returns the time between checkpoints, unless the interval is a number of steps.
+    pub(crate) fn checkpoint_period(&self) -> Option<Duration> {
+        match self.spec.checkpoint.interval() {
+            CheckpointInterval::Milliseconds(ms) => Some(Duration::from_millis(ms)),
+            CheckpointInterval::Steps(_) => None,
+        }
     }
 
     /// Writes a whole checkpoint if `error` is a failure of the user's program that ends the job,
@@ -254,7 +292,10 @@ impl CheckpointWrite {
         v1::CheckpointPart {
             step: self.step(),
             file: None,
-            num_files: destination.num_files,
+            num_files: match snapshot.is_sliced() {
+                true => 1 + NUM_SEGMENTS,
+                false => destination.num_files,
+            },
             folder: destination.folder.clone(),
             arena_hash: snapshot.parameter_hash().unwrap_or_default(),
             segment_digests,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use muster_cluster::ids::{History, ProcessId};
 use muster_cluster::job::JobSpec;
+use muster_cluster::job::spec::CheckpointInterval;
 use muster_cluster::segments;
 use muster_collective::Pool;
 use muster_proto::v1;
@@ -98,7 +99,10 @@ async fn prepare<P: Process>(
     let has_state = restore(&process, assignment, &spec.workers, &mut *trainer).await?;
     let settings = JobSettings {
         total_steps: trainer.total_steps(),
-        checkpoint_every: spec.checkpoint.every_steps,
+        checkpoint_every: match spec.checkpoint.interval() {
+            CheckpointInterval::Steps(steps) => steps,
+            CheckpointInterval::Milliseconds(_) => u64::MAX,
+        },
         checkpoint_keep: spec.checkpoint.keep,
         evaluate_every: train.evaluate_every_steps,
         num_files: u32::try_from(files.len()).unwrap_or(u32::MAX),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! step    = flags: u8 (1 stop, 2 pause, 4 contributes the audited shard, 8 audits it, 16 tickets,
-//!           32 leaving, 64 uploading),
+//!           32 leaving, 64 uploading, 128 checkpoint),
 //!           acked step: u64, acked evaluation: u8, timings,
 //!           the pause reason (u16 length, UTF-8) if pausing,
 //!           32 bytes for each hash of the audited shard,
@@ -27,8 +27,11 @@ pub(crate) struct StepMetadata {
     pub(crate) pause: Option<String>,
     /// The number of ranks that were asked to exit; 0 or 1 in a single rank's metadata.
     pub(crate) num_leaving: u32,
-    /// Whether a rank is still writing a checkpoint to a bucket. All ranks then postpone the next.
+    /// Whether a rank is still writing a checkpoint that is timed or goes to a bucket. All ranks
+    /// then postpone the next.
     pub(crate) is_uploading: bool,
+    /// Whether a timed checkpoint is due by a rank's clock. All ranks then take it after this step.
+    pub(crate) wants_checkpoint: bool,
     /// The newest metrics record known to be durable: its step, and whether it is an evaluation.
     pub(crate) acked: (u64, bool),
     /// The timings of each rank; one entry in a single rank's metadata.
@@ -74,6 +77,7 @@ const AUDIT_FLAGS: [u8; 2] = [4, 8];
 const TICKETS_FLAG: u8 = 16;
 const LEAVING_FLAG: u8 = 32;
 const UPLOADING_FLAG: u8 = 64;
+const CHECKPOINT_FLAG: u8 = 128;
 
 impl StepMetadata {
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -85,6 +89,7 @@ impl StepMetadata {
         flags += u8::from(!self.tickets.is_empty()) * TICKETS_FLAG;
         flags += u8::from(self.num_leaving > 0) * LEAVING_FLAG;
         flags += u8::from(self.is_uploading) * UPLOADING_FLAG;
+        flags += u8::from(self.wants_checkpoint) * CHECKPOINT_FLAG;
         let mut out = vec![flags];
         out.extend(self.acked.0.to_le_bytes());
         out.push(u8::from(self.acked.1));
@@ -128,6 +133,7 @@ impl StepMetadata {
             stop: flags & STOP_FLAG != 0,
             num_leaving: u32::from(flags & LEAVING_FLAG != 0),
             is_uploading: flags & UPLOADING_FLAG != 0,
+            wants_checkpoint: flags & CHECKPOINT_FLAG != 0,
             acked: (step, evaluated != 0),
             rank_timings: vec![RankTimings::decode(&mut bytes)?],
             ..Self::default()
@@ -173,6 +179,7 @@ impl StepMetadata {
             merged.pause = merged.pause.or(metadata.pause);
             merged.num_leaving += metadata.num_leaving;
             merged.is_uploading |= metadata.is_uploading;
+            merged.wants_checkpoint |= metadata.wants_checkpoint;
             merged.acked = merged.acked.max(metadata.acked);
             merged.rank_timings.extend(metadata.rank_timings);
             for (hash, other) in merged.audit.iter_mut().zip(metadata.audit) {
@@ -270,6 +277,7 @@ mod tests {
             pause: Some("w12 is being drained".to_owned()),
             num_leaving: 1,
             is_uploading: true,
+            wants_checkpoint: true,
             acked: (7, false),
             rank_timings: vec![timings(2)],
             audit: [None, Some([4; 32])],
@@ -283,6 +291,7 @@ mod tests {
             pause: second.pause.clone(),
             num_leaving: 1,
             is_uploading: true,
+            wants_checkpoint: true,
             acked: (7, true),
             rank_timings: vec![timings(1), timings(2)],
             audit: [Some([3; 32]), Some([4; 32])],

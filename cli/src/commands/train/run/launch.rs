@@ -36,6 +36,7 @@ pub(super) struct JobOptions {
     pub(super) name: Option<String>,
     pub(super) shards: Option<u32>,
     pub(super) is_fresh: bool,
+    pub(super) checkpoint_every: Option<String>,
     pub(super) threads: Option<NonZero<u32>>,
     pub(super) requirements: Option<String>,
     pub(super) preload: Option<Vec<String>>,
@@ -301,6 +302,7 @@ impl<'a> Launch<'a> {
             let redundancy = options.shards_optimizer.then_some("shadow");
             let settings = [
                 ("program.state_location", options.state_location.as_deref()),
+                ("checkpoint.every", options.checkpoint_every.as_deref()),
                 ("workers.redundancy", redundancy),
                 ("train.reduction", options.reduction.as_deref()),
             ];

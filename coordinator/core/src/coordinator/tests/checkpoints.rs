@@ -135,3 +135,19 @@ fn two_files_with_the_same_content_count_as_one() {
         assert_eq!(count_events(&harness, "checkpoint"), expected, "{file}");
     }
 }
+
+#[test]
+fn sliced_and_whole_checkpoints_of_one_step_are_not_mixed() {
+    let (mut harness, ranks) = start_running_job();
+    let (session, key) = ranks[0].clone();
+    for (file, num_files, hash, expected) in [
+        ("params-0a", 2, "whole", 0),
+        ("head-0b", 33, "sample", 0),
+        ("optimizer-0c", 2, "whole", 1),
+    ] {
+        let mut part = checkpoint_part(1, &format!("{file}.safetensors"), hash);
+        part.num_files = num_files;
+        harness.report(session, &key, Report::CheckpointPart(part));
+        assert_eq!(count_events(&harness, "checkpoint"), expected, "{file}");
+    }
+}

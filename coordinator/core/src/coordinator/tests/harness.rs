@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use muster_cluster::command::{SUBMISSION_RULES_VERSION, Submission};
 use muster_cluster::job::spec::{
-    CheckpointSpec, DeviceSpec, Partition, Redundancy, StopSpec, WorkersSpec,
+    CheckpointInterval, CheckpointSpec, DeviceSpec, Partition, Redundancy, StopSpec, WorkersSpec,
 };
 use muster_cluster::job::{Affects, Error, JobSpec, Table, TrainingSettings};
 use muster_cluster::segments::NUM_SEGMENTS;
@@ -440,7 +440,9 @@ pub(super) fn resolve_job(
     };
     let checkpoint = CheckpointSpec {
         folder: None,
-        every_steps: take("checkpoint.every_steps").parse().unwrap_or(100),
+        every: Some(CheckpointInterval::Steps(
+            take("checkpoint.every_steps").parse().unwrap_or(100),
+        )),
         keep: take("checkpoint.keep").parse().unwrap_or(3),
     };
     Ok(JobSpec {

@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobSettings {
     pub total_steps: u64,
-    /// The number of steps between checkpoints; at least 1.
+    /// The number of steps between checkpoints; at least 1, and `u64::MAX` if they are timed.
     pub checkpoint_every: u64,
     /// The number of checkpoints to keep. Periodic checkpoints are skipped while more than this
     /// many are waiting to be committed.

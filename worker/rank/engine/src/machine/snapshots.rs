@@ -2,24 +2,45 @@
 //! earlier ones are waiting to be committed, and postponed while an earlier one is being uploaded.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
-use super::{JobSettings, RankPlan};
+use super::{JobSettings, RankMachine, RankPlan};
 
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
     /// The newest step whose checkpoint was written, started or skipped.
     last: Option<u64>,
     /// Whether a checkpoint is overdue. Either the set of ranks changed before the last one was
-    /// committed, the job's only checkpoint belongs to another cluster, or one was postponed.
+    /// committed, the job's only checkpoint belongs to another cluster, one was postponed, or the
+    /// ranks have agreed on a timed one.
     is_overdue: bool,
-    /// Whether a rank may still be uploading a checkpoint to a bucket. Waiting for it would let a
-    /// slow store stop training.
+    /// Whether a rank may still be writing a checkpoint that is timed or goes to a bucket. Waiting
+    /// for it would let a slow store stop training.
     is_uploading: bool,
     /// The steps of the snapshots that cannot be committed yet. Each waits until all ranks know
     /// that the step records before it are durable.
     waiting: VecDeque<u64>,
     /// The step of the newest committed checkpoint.
     committed: Option<u64>,
+    /// The time of the first step after the last snapshot.
+    timer_start: Option<Duration>,
+    /// The step of the last snapshot, if the set of ranks has changed since. A writer may be gone.
+    interrupted: Option<u64>,
+}
+
+impl RankMachine {
+    /// Returns whether this rank wants a timed checkpoint, and starts the timer if necessary. The
+    /// result differs between ranks, so it takes effect only through [`Self::request_checkpoint`].
+    pub(crate) fn poll_checkpoint_timer(&mut self, now: Duration, period: Duration) -> bool {
+        let snapshots = &mut self.snapshots;
+        let start = *snapshots.timer_start.get_or_insert(now);
+        now.saturating_sub(start) >= period || snapshots.interrupted > snapshots.committed
+    }
+
+    /// Schedules a checkpoint after the current step. All ranks must call this in the same step.
+    pub(crate) fn request_checkpoint(&mut self) {
+        self.snapshots.mark_overdue();
+    }
 }
 
 impl Snapshots {
@@ -29,8 +50,7 @@ impl Snapshots {
         self.committed = self.last;
     }
 
-    /// Schedules a checkpoint after the next step, because the restored one belongs to another
-    /// cluster.
+    /// Schedules a checkpoint after the next step.
     pub(super) fn mark_overdue(&mut self) {
         self.is_overdue = true;
     }
@@ -43,6 +63,7 @@ impl Snapshots {
         self.is_uploading = false;
         if plan.recovery_evaluated.is_some() {
             let step = plan.first_step;
+            self.interrupted = self.interrupted.max(self.last);
             self.last = committed.filter(|committed| *committed == step);
             let every = settings.checkpoint_every.max(1);
             self.is_overdue = step / every * every > plan.committed;
@@ -79,6 +100,7 @@ impl Snapshots {
 
     pub(super) fn mark_handled(&mut self, step: Option<u64>) {
         self.last = step;
+        (self.timer_start, self.interrupted) = (None, None);
         self.is_overdue = false;
     }
 
@@ -99,5 +121,31 @@ impl Snapshots {
     /// Whether the checkpoint of a step, or a newer one, is committed.
     pub(super) fn is_committed(&self, step: u64) -> bool {
         self.committed >= Some(step)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timed_checkpoint_is_wanted_after_its_period_or_if_the_last_one_may_be_incomplete() {
+        let wants = |machine: &mut RankMachine, now_s| {
+            machine.poll_checkpoint_timer(Duration::from_secs(now_s), Duration::from_secs(10))
+        };
+        let mut machine = RankMachine::new(1);
+        let wanted = [50, 59, 60, 61].map(|now_s| wants(&mut machine, now_s));
+        assert_eq!(wanted, [false, false, true, true]);
+        machine.snapshots.on_taken(Some(7));
+        assert!(!wants(&mut machine, 62));
+        let plan = RankPlan {
+            first_step: 8,
+            recovery_evaluated: Some(false),
+            ..RankPlan::default()
+        };
+        machine.snapshots.enter(&plan, &machine.settings);
+        assert!(wants(&mut machine, 63));
+        machine.on_committed(7);
+        assert!(!wants(&mut machine, 64));
     }
 }

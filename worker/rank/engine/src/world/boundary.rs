@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::ids::{RankId, ShardId};
+use muster_cluster::segments::NUM_SEGMENTS;
 use muster_proto::v1;
 use muster_trainer::checkpoint::FileKind;
 use muster_trainer::{Program, ShardMetadata};
@@ -26,6 +27,9 @@ impl<P: Process> TrainingLoop<P> {
         is_last: bool,
     ) -> Result<(), RankError> {
         let program = self.trainer.as_program();
+        if !is_last && program.is_some_and(Program::slices_checkpoints) {
+            return self.checkpoint_in_slices(world).await;
+        }
         let is_in_place = program.is_some_and(Program::snapshots_in_place);
         let waits_for_snapshot = is_in_place
             || (world.parallel_plan.as_ref()).is_some_and(|plan| plan.waits_for_checkpoints);
@@ -69,6 +73,23 @@ impl<P: Process> TrainingLoop<P> {
         if is_in_place && !is_last {
             wait_for(&self.process, |control| control.poll_snapshot_dropped()).await?;
         }
+        self.time_spent.snapshot += self.process.now() - start;
+        Ok(())
+    }
+
+    /// Copies this rank's part of a program's state, and starts writing it.
+    async fn checkpoint_in_slices(&mut self, world: &WorldPlan) -> Result<(), RankError> {
+        let (start, rank, size) = (self.process.now(), world.plan.rank, world.plan.size);
+        self.begin(ActivityKind::Checkpointing);
+        let segments: Vec<u32> = match &world.segments {
+            Some(plan) => plan.owned().into_iter().collect(),
+            // With more ranks than files, this spreads the writers over the machines.
+            None => (0..NUM_SEGMENTS)
+                .filter(|segment| segment * size / NUM_SEGMENTS == rank)
+                .collect(),
+        };
+        self.write_slices(&segments, rank == 0).await?;
+        self.machine(RankMachine::on_snapshot_taken);
         self.time_spent.snapshot += self.process.now() - start;
         Ok(())
     }

@@ -124,7 +124,7 @@ impl<P: Process> TrainingLoop<P> {
         self.receive(state, world).await
     }
 
-    /// Copies all segments, if there are any, to the host memory of rank 0, which writes the
+    /// Copies all segments, if there are any, to the host memory of rank 0, which writes unsliced
     /// checkpoints. They are therefore the same as without sharding.
     pub(super) async fn consolidate(
         &mut self,

@@ -81,11 +81,15 @@ impl<P: Process> TrainingLoop<P> {
     pub(super) fn announce_step(&mut self, computed: &Computed) -> Vec<u8> {
         let timings = self.rank_timings();
         let tickets = self.process.feed(|feed| feed.tickets());
+        let (now, period) = (self.process.now(), self.checkpoint_period());
         let mut metadata = self.process.update(|control| StepMetadata {
             stop: control.is_stopped(),
             pause: control.pause_reason(),
             num_leaving: u32::from(control.leave_requested_at().is_some()),
-            is_uploading: control.is_writing() && self.process.uploads_checkpoints(),
+            is_uploading: control.is_writing()
+                && (period.is_some() || self.process.uploads_checkpoints()),
+            wants_checkpoint: period
+                .is_some_and(|period| control.machine().poll_checkpoint_timer(now, period)),
             acked: control.machine().last_acked(),
             rank_timings: vec![timings],
             audit: computed.audit_hashes,
@@ -150,6 +154,9 @@ impl<P: Process> TrainingLoop<P> {
         self.machine(|machine| {
             machine.on_acked_by_all(metadata.acked);
             machine.set_uploading(metadata.is_uploading);
+            if metadata.wants_checkpoint && !metadata.is_uploading {
+                machine.request_checkpoint();
+            }
             machine.set_leave_outcome(leave_outcome);
         });
         self.apply(world.mode, last_step, metadata.stop, metadata.pause, &times)

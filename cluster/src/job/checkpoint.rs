@@ -1,0 +1,109 @@
+//! The `[checkpoint]` section of a job file: where and how often the job saves its state.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use super::key::{Key, Kind};
+use super::queue::parse;
+use super::resolve::Resolved;
+use super::spec::MAX_STEPS;
+use super::table::TableError;
+use crate::quantity::parse_duration_ms;
+
+/// The checkpoint policy of a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckpointSpec {
+    /// The absolute path of the folder that contains one subfolder per job. `None` selects the
+    /// default inside the state folder.
+    pub folder: Option<PathBuf>,
+    /// The interval, if the job sets one. A checkpoint is also always written at the end.
+    pub every: Option<CheckpointInterval>,
+    /// The number of most recent checkpoints to keep.
+    pub keep: u32,
+}
+
+/// The interval between periodic checkpoints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckpointInterval {
+    /// A checkpoint is due at each multiple of this number of steps.
+    Steps(u64),
+    /// A checkpoint is due after this much training time.
+    Milliseconds(u64),
+}
+
+pub(super) const KEYS: [Key; 4] = [
+    Key::of("folder", Kind::Path, "\"checkpoints\"")
+        .optional()
+        .about(
+            "Checkpoint folder, relative to this file, or a URL such as s3://bucket/runs, with one \
+             subfolder per job; default: inside the state folder.",
+        ),
+    Key::of("every", Kind::TextOrNumber, "\"5m\"").optional().about(
+        "Checkpoint interval, as a duration or a number of steps; a checkpoint is also saved at \
+         the end; default: \"5m\", or the interval that a resumed job had.",
+    ),
+    Key::integer("every_steps", 1, MAX_STEPS, "100")
+        .optional()
+        .about("Checkpoint interval in steps; an alternative to every."),
+    Key::integer("keep", 1, 1000, "3")
+        .default_to_example()
+        .about("Number of most recent checkpoints to keep."),
+];
+
+impl CheckpointSpec {
+    /// Returns the interval that applies.
+    #[must_use]
+    pub fn interval(&self) -> CheckpointInterval {
+        self.every.unwrap_or(CheckpointInterval::DEFAULT)
+    }
+
+    /// Reads the section, and records an error for an invalid interval.
+    pub(super) fn read(resolved: &mut Resolved<'_>) -> Result<Self, TableError> {
+        let every = parse(resolved, "checkpoint.every", CheckpointInterval::from_str);
+        let steps: Option<u64> = resolved.table.optional("checkpoint.every_steps")?;
+        if every.is_some() && steps.is_some() {
+            let message = "every and every_steps both set the checkpoint interval; keep one";
+            resolved.refuse("checkpoint.every", message);
+        }
+        Ok(Self {
+            folder: resolved.table.get("checkpoint.folder").map(PathBuf::from),
+            every: every.or(steps.map(CheckpointInterval::Steps)),
+            keep: resolved.table.value("checkpoint.keep")?,
+        })
+    }
+}
+
+impl CheckpointInterval {
+    const DEFAULT: Self = Self::Milliseconds(5 * 60_000);
+    /// The default number of steps before version 0.4.0.
+    pub const LEGACY_STEPS: u64 = 100;
+}
+
+impl FromStr for CheckpointInterval {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match (text.parse(), parse_duration_ms(text)) {
+            (Ok(steps @ 1..=MAX_STEPS), _) => Ok(Self::Steps(steps)),
+            (_, Ok(ms @ 1..)) => Ok(Self::Milliseconds(ms)),
+            _ => Err("expected a positive number of steps or duration, such as 500 or \"10m\""),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interval_is_a_positive_number_of_steps_or_duration() {
+        assert_eq!("500".parse(), Ok(CheckpointInterval::Steps(500)));
+        assert_eq!(
+            "1m30s".parse(),
+            Ok(CheckpointInterval::Milliseconds(90_000))
+        );
+        for text in ["", "0", "0s", "-1", "1.5", "often", "1000000000001"] {
+            assert!(CheckpointInterval::from_str(text).is_err(), "{text}");
+        }
+    }
+}
