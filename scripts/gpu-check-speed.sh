@@ -24,4 +24,4 @@ echo "PyTorch, with deterministic algorithms off; step_ms is the median:"
 "$muster" run --nproc "$ranks" --max-restarts 0 -- "$@"
 printf '\nMuster:\n'
 "$muster" bench --nproc "$ranks" --shards "$ranks" --device "$device" --state-location device --warmup 10 --steps 30 \
-    --compare-determinism -- "$@" --muster
+    --checkpoint-every 35 --compare-determinism -- "$@" --muster

@@ -24,6 +24,18 @@ class BenchTest(LauncherTest):
         self.assertEqual(result.returncode, code, result.stdout + result.stderr)
         return result.stderr if code else result.stdout
 
+    def test_each_delay_counts_for_its_part(self):
+        expected = {"data": 30, "compute": 60, "reduction": 40, "update": 50, "muster": 20}
+        delays = [f"{part}={ms}" for part, ms in expected.items()] + ["checkpoints=200", "evaluation=100"]
+        options = ["--json", "--nproc=2", "--state-location=device", "--checkpoint-every=3"]
+        report = json.loads(self.bench(*options, LOOP, *delays))
+        self.assertEqual((report["ranks"], report["steps"], report["checkpoints"]), (2, 4, 1))
+        self.assertAlmostEqual(sum(report["parts_ms"].values()), report["step_ms"])
+        # A busy machine can only add time. A delay that counted for the wrong part would be missing from its own.
+        for part, ms in {**expected, "checkpoints": 200 / 4, "evaluation": 100 / 2}.items():
+            self.assertGreater(report["parts_ms"][part], 0.8 * ms, (part, report))
+        self.assertEqual(list(self.directory.iterdir()), [])
+
     def test_short_program_is_measured_without_its_warmup_and_the_code_after_its_loop(self):
         report = json.loads(self.bench("--json", LOOP, "steps=3", "warmup=500"))
         self.assertEqual(report["steps"], 1)

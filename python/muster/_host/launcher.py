@@ -37,7 +37,7 @@ def check_plan() -> str | None:
 
 def bench_plan() -> dict[str, Any]:
     """Return the plan for this run if ``muster bench`` has started it, and otherwise an empty one."""
-    return json.loads(os.environ.get("MUSTER_BENCH") or "{}")
+    return json.loads(os.environ.get("MUSTER_BENCH_PLAN") or "{}")
 
 
 def is_trial() -> bool:

@@ -88,7 +88,7 @@ struct RunOptions {
 impl Bench {
     pub(crate) async fn run(self) -> Outcome {
         let timeout = Duration::from_secs(self.timeout);
-        let mut trials = Trials::new("bench", self.command.clone(), timeout)?;
+        let mut trials = Trials::new("bench", "MUSTER_BENCH_PLAN", self.command.clone(), timeout)?;
         eprint_line(&format!(
             "running {} warm-up steps and measuring the next {}, with temporary job state\n\
              note: files that the program's own code writes, such as with torch.save, may replace \

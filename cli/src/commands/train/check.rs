@@ -57,7 +57,8 @@ pub(crate) struct Check {
 impl Check {
     pub(crate) async fn run(self) -> Outcome {
         let timeout = Duration::from_secs(self.timeout);
-        let mut runner = Runner::new(Trials::new("check", self.command, timeout)?, self.shards);
+        let trials = Trials::new("check", "MUSTER_CHECK", self.command, timeout)?;
+        let mut runner = Runner::new(trials, self.shards);
         eprint_line(&format!(
             "running up to {} steps of the program several times, with temporary job state\n\
              note: the program's own output files, such as logs and checkpoints, will be written, \

@@ -69,8 +69,9 @@ pub(super) struct Trial<R> {
 
 /// Starts runs one at a time, because they write the same output files.
 pub(super) struct Trials {
-    /// The subcommand, which names the job and the plan's variable: `MUSTER_CHECK` or `MUSTER_BENCH`.
+    /// The subcommand, which names the job.
     name: &'static str,
+    plan_variable: &'static str,
     program: Vec<String>,
     timeout: Duration,
     folder: TempDir,
@@ -80,6 +81,7 @@ pub(super) struct Trials {
 impl Trials {
     pub(super) fn new(
         name: &'static str,
+        plan_variable: &'static str,
         program: Vec<String>,
         timeout: Duration,
     ) -> Result<Self, Failure> {
@@ -96,6 +98,7 @@ impl Trials {
         })?;
         Ok(Self {
             name,
+            plan_variable,
             program,
             timeout,
             folder,
@@ -137,9 +140,8 @@ impl Trials {
     ) -> Result<Trial<R>, Abort> {
         let records = self.create_folder()?;
         plan["folder"] = records.path().to_string_lossy().into();
-        let variable = format!("MUSTER_{}", self.name.to_uppercase());
         command
-            .env(variable, plan.to_string())
+            .env(self.plan_variable, plan.to_string())
             .arg("--")
             .args(&self.program);
         let child = ChildRun::start(command)?;
