@@ -88,7 +88,6 @@ def main() -> None:
         ("8 ranks on 1 machine", full[:8], 8),
         ("256 ranks on 32 machines", full, 256),
         ("the same, after the last rank fails", full[:-1], 256),
-        ("the same, after the first rank is replaced", full[1:] + full[:1], 256),
     ]:
         measured = "1" if "1" in machines else "0"
         ranks = [rank for rank, machine in enumerate(machines) if machine == measured]

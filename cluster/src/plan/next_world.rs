@@ -200,14 +200,16 @@ impl<'a> NextWorld<'a> {
             holders = assignment.holders;
             recovery.moves = assignment.moves;
         }
-        World {
+        let mut world = World {
             history: self.closed_world.history,
             generation: self.closed_world.generation.next(),
             first_step: self.step,
             ranks: ranks.collect(),
             recovery: Some(recovery),
             segments: holders,
-        }
+        };
+        rank_order::regroup(&mut world, job, self.running.state);
+        world
     }
 
     fn is_at_step(&self, survivor: &Survivor<'_>) -> bool {

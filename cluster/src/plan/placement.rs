@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::devices::{self, Devices, Kind};
 use super::locality;
 use super::observed_world::ObservedWorld;
-use super::rank_order::group_by_machine;
+use super::rank_order::{contiguous_order, group_by_machine};
 use super::reservations::QueuePosition;
 use super::segments;
 use super::timeouts::Timeouts;
@@ -336,8 +336,9 @@ impl WorldRequest<'_> {
             });
         let mut devices: Vec<_> = devices.take(ranges.len()).collect();
         group_by_machine(&mut devices, job, state);
-        devices
+        contiguous_order(devices.iter().map(|(worker, _)| *worker), job, state)
             .into_iter()
+            .map(|index| devices[index])
             .zip(ranges)
             .zip(job.newest_process.0 + 1..)
             .map(|(((worker, device), shards), process)| Placement {

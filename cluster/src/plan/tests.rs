@@ -65,6 +65,7 @@ scenarios! {
     machine_cannot_run_the_job
     daemon_restarts_during_a_failure
     bad_link
+    contiguous_shards
     recoveries_without_progress
     all_ranks_gone
     abandoned_state

@@ -6,6 +6,7 @@
 mod devices;
 mod interrupted_step;
 mod joining;
+mod machines;
 mod regressions;
 
 use std::collections::BTreeSet;
@@ -383,6 +384,7 @@ impl Cluster {
             .filter(|rank| !world.segments.is_empty() && !is_holder(*rank))
             .count();
         prop_assert!((min..=max + num_leaving).contains(&size));
+        machines::check(&self.state, job_state, world)?;
         let processes: BTreeSet<_> = world.ranks.iter().map(|rank| rank.process).collect();
         prop_assert_eq!(processes.len(), size);
         let mut next = 0;
