@@ -12,6 +12,7 @@ mod connectivity;
 mod devices;
 mod exclusion;
 mod interrupted_step;
+mod isolation;
 mod locality;
 mod next_world;
 mod observed;
@@ -35,6 +36,7 @@ mod verdict;
 mod workers;
 mod world_reason;
 
+pub use isolation::Isolation;
 pub use observed::Observed;
 pub use observed_world::{CloseReport, Failures, ObservedWorld, Standby, SuspectSamples};
 pub use pass::{MAX_WORLDS_WITHOUT_PROGRESS, Plan, plan};

@@ -7,8 +7,8 @@
 use super::rank_status::RunningJob;
 use crate::command::Command;
 use crate::device::Device;
-use crate::ids::{JobName, WorkerName};
-use crate::state::{Job, Placement, World};
+use crate::ids::JobName;
+use crate::state::{Placement, World};
 
 /// Returns a command that excludes one more worker, if a rank has reported that the worker computes
 /// incorrect results.
@@ -45,10 +45,4 @@ fn exclude_command(job: &JobName, world: &World, placement: &Placement, reason: 
         worker: placement.location.worker.clone(),
         reason: format!("{reason}{gpu_suffix}"),
     }
-}
-
-/// Returns the reason why the job excludes this worker, if it does.
-pub(super) fn exclusion_reason(job: &Job, worker: &WorkerName) -> Option<String> {
-    let reason = job.excluded_workers.get(worker)?;
-    Some(format!("{worker} is excluded because {reason}"))
 }

@@ -227,11 +227,23 @@ impl<'a> NextWorld<'a> {
         self.survivors.iter().all(|survivor| survivor.report.paused)
     }
 
+    fn has_found_bad_link(&self) -> bool {
+        let mut reports = self.survivors.iter().map(|survivor| survivor.report);
+        reports.any(|report| !report.isolated.is_empty())
+    }
+
+    /// Returns the time since the world began to close.
+    fn waited_ms(&self) -> u64 {
+        let observed_world = self.running.observed_world;
+        let since = observed_world.and_then(|observations| observations.closing_since_ms);
+        since.map_or(0, |since| self.running.now_ms.saturating_sub(since))
+    }
+
     /// Returns the number of consecutive worlds, including this one, that completed no step even
-    /// though no rank was lost.
+    /// though no rank was lost and no bad link was found.
     fn num_without_progress(&self) -> u32 {
         let all_survived = self.survivors.len() == self.closed_world.ranks.len();
-        if self.progressed() || self.is_planned() || !all_survived {
+        if self.progressed() || self.is_planned() || !all_survived || self.has_found_bad_link() {
             0
         } else {
             self.running.job.num_worlds_without_progress + 1
@@ -251,13 +263,7 @@ impl<'a> NextWorld<'a> {
             let suspect_shards = running.job.suspect_shards.clone();
             return Some(Verdict::FallBack(self.reason.clone(), suspect_shards));
         }
-        let since = running
-            .observed_world
-            .and_then(|observations| observations.closing_since_ms);
-        let waited_ms = running
-            .now_ms
-            .saturating_sub(since.unwrap_or(running.now_ms));
-        (waited_ms < pause_ms).then(|| {
+        (self.waited_ms() < pause_ms).then(|| {
             self.wait(format!(
                 "{}; retrying in {pause_ms} ms after {num_without_progress} consecutive attempts \
                  completed no step",

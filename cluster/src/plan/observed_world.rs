@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::isolation::{self, Isolation};
 use super::straggler::WorldTimings;
 use super::timeouts::Timeouts;
 use crate::ids::{Generation, Incarnation, ProcessId, RankId, Step, WorkerName};
@@ -42,6 +43,8 @@ pub struct ObservedWorld {
     pub failures: BTreeMap<WorkerName, Failures>,
     /// The hosts that cannot run the job until the user fixes something, each with the problem.
     pub unusable_hosts: BTreeMap<String, String>,
+    /// The workers whose machines had a bad link in an earlier world.
+    pub isolations: BTreeMap<WorkerName, Isolation>,
     /// The measured speed of the ranks.
     pub speed: WorldTimings,
     /// The last output lines of the process that exited most recently.
@@ -80,6 +83,8 @@ pub struct CloseReport {
     pub lost: Vec<RankId>,
     /// The ranks with incorrect results, possibly including the reporting rank.
     pub suspects: Vec<RankId>,
+    /// The ranks of a machine with a bad link. The programs' process group works only without them.
+    pub isolated: Vec<RankId>,
     /// The number of steps that the rank has applied; `None` if it has no training state.
     pub step: Option<Step>,
     /// The shards of that step that the rank has computed or is about to finish.
@@ -202,6 +207,7 @@ impl ObservedWorld {
         next.speed.step_us = self.speed.step_us;
         let Some(old) = old else { return next };
         next.exits = self.exits_in(old, new);
+        next.isolations = isolation::for_next_world(self, old, new, now_ms);
         if self.progressed || new.first_step > old.first_step {
             next.failures.retain(|worker, failures| {
                 let is_newer = |rank: &Placement| rank.process > failures.process;

@@ -7,12 +7,13 @@
 
 use std::collections::BTreeSet;
 
+use super::isolation;
 use super::observed::Observed;
 use super::observed_world::{CloseReport, ObservedWorld, Standby};
 use super::timeouts::Timeouts;
 use super::workers::Workers;
 use crate::ids::{JobName, ProcessId, RankId, WorkerName};
-use crate::state::{ClusterState, DeviceLocation, Job, Placement, ProgramFailure, World};
+use crate::state::{ClusterState, DeviceLocation, Job, Node, Placement, ProgramFailure, World};
 
 /// A job that has a world, with all inputs for its next decision.
 pub(super) struct RunningJob<'a> {
@@ -27,6 +28,8 @@ pub(super) struct RunningJob<'a> {
     pub(super) now_ms: u64,
     /// The queue's limit on the job's processes, if it has set one.
     pub(super) limit: Option<Limit<'a>>,
+    /// The addresses of the machines that the job avoids because of a bad link.
+    pub(super) isolated_hosts: BTreeSet<&'a str>,
 }
 
 /// A limit on the number of a job's processes.
@@ -68,16 +71,21 @@ impl<'a> RunningJob<'a> {
         (timeouts, now_ms): (Timeouts, u64),
     ) -> Self {
         let observed_world = observed.worlds.get(name);
+        let observed_world = observed_world.filter(|world| world.generation == job.generation);
+        let isolated_hosts = observed_world
+            .zip(job.world.as_ref())
+            .map(|(observations, world)| isolation::hosts(observations, world, state, now_ms));
         Self {
             name,
             job,
-            observed_world: observed_world.filter(|world| world.generation == job.generation),
+            observed_world,
             state,
             observed,
             workers,
             timeouts,
             now_ms,
             limit: None,
+            isolated_hosts: isolated_hosts.unwrap_or_default(),
         }
     }
 
@@ -303,10 +311,26 @@ impl<'a> RunningJob<'a> {
         })
     }
 
-    /// Returns whether the job must leave a worker, because an operator is draining it or the job
-    /// has excluded it.
+    /// Returns whether the job must leave a worker, because an operator is draining it, the job
+    /// has excluded it, or its machine has a bad link.
     pub(super) fn must_leave(&self, worker: &WorkerName) -> bool {
         (self.state.draining.contains(worker) && !self.state.auto_drains.contains_key(worker))
             || self.job.excluded_workers.contains_key(worker)
+            || self.is_isolated(worker)
+    }
+
+    /// Returns whether the job avoids a worker because its machine has a bad link.
+    pub(super) fn is_isolated(&self, worker: &WorkerName) -> bool {
+        let is_listed = |node: &Node| self.isolated_hosts.contains(node.host.as_str());
+        !self.isolated_hosts.is_empty() && self.state.nodes.get(worker).is_some_and(is_listed)
+    }
+
+    /// Returns the reason why the job must leave a worker.
+    pub(super) fn leave_reason(&self, worker: &WorkerName) -> String {
+        match self.job.excluded_workers.get(worker) {
+            Some(reason) => format!("{worker} is excluded because {reason}"),
+            None if self.is_isolated(worker) => format!("{worker} has a bad link"),
+            None => format!("{worker} is being drained"),
+        }
     }
 }

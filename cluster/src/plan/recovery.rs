@@ -140,9 +140,16 @@ fn failure_reason(
             RankStatus::Closed(report) => Some(report),
             _ => None,
         });
-        // Prefer the report of a rank that lost a peer. Break ties by the shortest reason, because
-        // a rank that was ordered to close repeats the original reason with a prefix.
-        let first = reports.min_by_key(|report| (report.lost.is_empty(), report.reason.len()));
+        // Prefer the report of a rank that found a bad link or lost a peer. Break ties by the
+        // shortest reason, because a rank that was ordered to close repeats the original reason
+        // with a prefix.
+        let first = reports.min_by_key(|report| {
+            (
+                report.isolated.is_empty(),
+                report.lost.is_empty(),
+                report.reason.len(),
+            )
+        });
         first.map(|report| report.reason.clone())
     };
     gone.or_else(unreachable)
@@ -177,7 +184,7 @@ fn reconfiguration_reason(
         && staying.len() + ready.len() >= min
         && can_hand_over
     {
-        return Some(format!("{} is being drained", first.location.worker));
+        return Some(running.leave_reason(&first.location.worker));
     }
     if size > max {
         let ranks = format_count(max as u64, "rank");

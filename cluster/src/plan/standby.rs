@@ -7,10 +7,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::devices::{Devices, Kind};
+use super::locality;
 use super::observed_world::{ObservedWorld, Standby};
 use super::rank_status::{RankStatus, RunningJob};
 use super::workers::Worker;
-use super::{exclusion, locality};
 use crate::command::Command;
 use crate::device::{Device, DeviceSpec, NumericsClass};
 use crate::ids::{ProcessId, RankId, WorkerName};
@@ -96,11 +96,9 @@ fn unusable_reason(
     }
     let leave_reason = || {
         let worker = &location.worker;
-        let drained = || format!("{worker} is being drained");
-        let exclusion = exclusion::exclusion_reason(running.job, worker);
         running
             .must_leave(worker)
-            .then(|| exclusion.unwrap_or_else(drained))
+            .then(|| running.leave_reason(worker))
     };
     running.unavailable_reason(location).or_else(leave_reason)
 }

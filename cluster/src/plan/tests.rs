@@ -65,6 +65,9 @@ scenarios! {
     machine_cannot_run_the_job
     daemon_restarts_during_a_failure
     bad_link
+    isolated_machine
+    isolated_machine_below_min
+    isolated_machine_with_sharded_state
     contiguous_shards
     recoveries_without_progress
     all_ranks_gone

@@ -275,6 +275,7 @@ impl WorldTracker {
             paused: closed.paused,
             lost: closed.lost.into_iter().map(RankId).collect(),
             suspects: closed.suspects.into_iter().map(RankId).collect(),
+            isolated: closed.isolated.into_iter().map(RankId).collect(),
             step: holdings.step.map(Step),
             shards: convert::ranges_from_proto(holdings.shards)?,
             has_reduced: holdings.reduced,

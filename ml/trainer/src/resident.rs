@@ -23,6 +23,16 @@ pub enum GroupOperation {
         /// The result of [`ResidentState::open_store`] on rank 0.
         store: String,
     },
+    /// Discards the process group, and searches for a machine without which a group works. The
+    /// result has one payload for each rank of that machine: its index, as a little-endian u32.
+    FindBadLink {
+        /// The index of this rank.
+        rank: u32,
+        /// The number of ranks.
+        size: u32,
+        /// The result of [`ResidentState::open_store`] on rank 0.
+        store: String,
+    },
     /// All-reduces the gradients of the next step. Each program keeps its partial sums, and does
     /// not use the result before the update.
     Reduce(Holdings),

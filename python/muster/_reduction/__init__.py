@@ -6,6 +6,7 @@
 
 The other modules apply only if the state stays on a device, so that the programs reduce among themselves.
 
+- ``link_search``: finds the machine that makes the process group fail.
 - ``resident``: executes the rank's commands.
 - ``group``: the ``torch.distributed`` group. ``nccl`` makes its NCCL backend safe to abort.
 - ``all_reduce``: the all-reduce in a fixed order. ``overlap`` starts it during the backward pass.

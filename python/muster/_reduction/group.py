@@ -13,7 +13,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -58,13 +58,17 @@ class Group:
         self._failure: str | None = None
         self._lock, self._is_settled = threading.Lock(), threading.Event()
 
-    def connect(self, store: str, host: str) -> None:
-        """Form the group through the key-value store at ``store``. ``host`` is this machine's address."""
+    def connect(self, store: str, host: str, prefix: str = "", num_values: int = 1) -> None:
+        """Form the group through the key-value store at ``store``, and exchange ``num_values`` with each peer.
+
+        ``host`` is this machine's address. Groups that share a store need different values of ``prefix``.
+        """
         if self.size > 1:
             if not self._is_gloo:
                 nccl.set_variables(_CONNECT_TIMEOUT)
             # Nothing can interrupt a backend's constructor, so it runs in a thread that can be abandoned.
-            threading.Thread(target=self._open, args=(store, host), name="muster-connect", daemon=True).start()
+            arguments = store, host, prefix, num_values
+            threading.Thread(target=self._open, args=arguments, name="muster-connect", daemon=True).start()
             if not self._is_settled.wait(_CONNECT_TIMEOUT.total_seconds()):
                 self.abort(f"the ranks did not connect within {_CONNECT_TIMEOUT.seconds} s")
         self.check()
@@ -150,20 +154,18 @@ class Group:
             self.abort(message.partition("\n")[0] or type(error).__name__)
             self.check()
 
-    def _open(self, address: str, host: str) -> None:
+    def _open(self, address: str, host: str, prefix: str, num_values: int) -> None:
         with suppress(GroupError), self._operation():
-            name, _, port = address.rpartition(":")
-            store = dist.TCPStore(name.strip("[]"), int(port), is_master=False, timeout=_STORE_TIMEOUT)
-            # The rank's store recognizes the protocol of PyTorch 1 by this request.
-            store.add("clients", 1)
-            store.set_timeout(_CONNECT_TIMEOUT)
-            self.machines = _gather_hosts(store, host, self.rank, self.size)
+            store = open_store(address)
+            if prefix:
+                store = dist.PrefixStore(prefix, store)
+            self.machines = gather_hosts(store, host, self.rank, self.size)
             self._register(self._create_backend(store, host))
             # If this thread is abandoned, the default stream must not be left waiting for a peer.
             is_cuda = self._device.type == "cuda"
             with torch.cuda.stream(torch.cuda.Stream(self._device)) if is_cuda else nullcontext():
                 # NCCL connects to the peers in the first call.
-                outputs, inputs = (torch.zeros(self.size, device=self._device).split(1) for _ in range(2))
+                outputs, inputs = (torch.zeros(self.size, num_values, device=self._device).unbind() for _ in range(2))
                 self.exchange(outputs, inputs)
                 self.synchronize()
         self._is_settled.set()
@@ -186,7 +188,17 @@ class Group:
         return nccl.Communicator(self._device, store, self.rank, self.size, _NO_TIMEOUT, on_error=self.abort)
 
 
-def _gather_hosts(store: Any, host: str, rank: int, size: int) -> list[str]:
+def open_store(address: str) -> Any:
+    """Connect to the rank's key-value store."""
+    name, _, port = address.rpartition(":")
+    store = dist.TCPStore(name.strip("[]"), int(port), is_master=False, timeout=_STORE_TIMEOUT)
+    # The rank's store recognizes the protocol of PyTorch 1 by this request.
+    store.add("clients", 1)
+    store.set_timeout(_CONNECT_TIMEOUT)
+    return store
+
+
+def gather_hosts(store: Any, host: str, rank: int, size: int) -> list[str]:
     """Publish this rank's address, and return those of all ranks."""
     keys = [f"host/{peer}" for peer in range(size)]
     store.set(keys[rank], host)
@@ -195,20 +207,28 @@ def _gather_hosts(store: Any, host: str, rank: int, size: int) -> list[str]:
     return [value.decode() for value in values]
 
 
+class Abortable(Protocol):
+    """A group, or an operation that forms groups."""
+
+    generation: int
+
+    def abort(self) -> None: ...
+
+
 class AbortListener:
     """A thread that aborts groups on the rank's request. The main thread may be blocked in an operation."""
 
     def __init__(self, pipe: str, aborted: int) -> None:
         """The rank writes generations to ``pipe``. It has already aborted those up to ``aborted``."""
         self._aborted, self._pid = aborted, os.getpid()
-        self._group: Group | None = None
+        self._group: Abortable | None = None
         descriptor = os.open(pipe, os.O_RDONLY)
         threading.Thread(target=self._listen, args=(descriptor,), name="muster-abort", daemon=True).start()
         # These run in reverse order.
         atexit.register(nccl.wait_for_aborts)
         atexit.register(self.release)
 
-    def watch(self, group: Group) -> None:
+    def watch(self, group: Abortable) -> None:
         """Abort the previous group, and watch ``group`` instead."""
         self.release()
         self._group = group

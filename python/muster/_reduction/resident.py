@@ -14,6 +14,7 @@ from torch import Tensor
 from muster._host.rank import ShardResult, Status
 from muster._reduction.exchange import GroupExchange
 from muster._reduction.group import AbortListener, Group, GroupError, backend_problem
+from muster._reduction.link_search import LinkSearch
 from muster._state.sharding import NUM_SEGMENTS
 from muster._state.state import State
 
@@ -68,9 +69,10 @@ class Resident:
         name, fields = command["name"], {}
         try:
             if name == "reduce":
-                payloads = self.exchange.reduce(command["holdings"])
-                payload = b"".join(struct.pack("<I", len(data)) + data for data in payloads)
+                payload = _pack(self.exchange.reduce(command["holdings"]))
                 return ShardResult(0, payload=payload, metrics=self.exchange.timer.take_metrics())
+            if name == "find_bad_link":
+                return ShardResult(0, payload=_pack([struct.pack("<I", rank) for rank in self._find_bad_link(command)]))
             if name == "connect":
                 self._connect(command)
             elif name == "gather":
@@ -100,6 +102,12 @@ class Resident:
         self.exchange.group = group
         group.connect(command["store"], self._host)
 
+    def _find_bad_link(self, command: dict[str, Any]) -> list[int]:
+        search = LinkSearch(self._state.device, command["generation"], command["store"], self._host)
+        self._listener.watch(search)
+        self.exchange.cancel()
+        return search.run(command["rank"], command["size"])
+
     def _exchange_parameters(self, masks: Sequence[int | None]) -> None:
         """Send the updated slices of each segment from its holders to the other ranks that have a mask."""
         group = self.exchange.group
@@ -125,6 +133,10 @@ class Resident:
             for values, new_values in received:
                 values.copy_(new_values)
         group.synchronize()
+
+
+def _pack(payloads: Sequence[bytes]) -> bytes:
+    return b"".join(struct.pack("<I", len(data)) + data for data in payloads)
 
 
 class Transfer(NamedTuple):

@@ -36,12 +36,12 @@ impl<'a> NextWorld<'a> {
         let mut survivors = self.survivors.clone();
         let mut joining = self.choose_joining(min);
         let min_survivors = min.saturating_sub(joining.len());
-        let disconnected = if num_without_progress > 0 {
+        let mut disconnected = if num_without_progress > 0 {
             self.remove_disconnected(&mut survivors, min_survivors)
         } else {
             Vec::new()
         };
-        // The job leaves draining and excluded workers only if it keeps its minimum size.
+        // The job leaves a worker only if it keeps its minimum size.
         if self.num_staying(&survivors) >= min_survivors {
             let sender = self.state_sender(&survivors);
             survivors
@@ -51,6 +51,8 @@ impl<'a> NextWorld<'a> {
                 // more ranks than shards.
                 max = max.max(num_shards.min(2));
             }
+        } else if self.has_found_bad_link() && self.expects_standbys() {
+            return Err(format!("{}; waiting for a replacement", self.reason));
         }
         // Up-to-date ranks are the last to be dropped. The remaining ranks keep their order,
         // because the lowest-numbered rank holds step records that the coordinator has not
@@ -80,12 +82,32 @@ impl<'a> NextWorld<'a> {
                 self.reason
             ));
         }
+        for survivor in &self.survivors {
+            let is_same = |other: &Survivor<'_>| other.rank == survivor.rank;
+            if self
+                .running
+                .is_isolated(&survivor.placement.location.worker)
+                && !survivors.iter().chain(&disconnected).any(is_same)
+            {
+                disconnected.push(*survivor);
+            }
+        }
         Ok(Members {
             survivors,
             joining,
             disconnected,
             leaving,
         })
+    }
+
+    /// Returns whether standbys are starting, or have not yet had the time to be placed.
+    fn expects_standbys(&self) -> bool {
+        let running = self.running;
+        let limit_ms = match running.ready_standbys().len() < running.job.standbys.len() {
+            true => running.timeouts.fallback_after_ms,
+            false => running.timeouts.gather_ms + running.timeouts.report_timeout_ms(0),
+        };
+        self.waited_ms() < limit_ms
     }
 
     /// Adds dropped survivors back to `selected` if they have the only copy of a segment of the
@@ -167,7 +189,7 @@ impl<'a> NextWorld<'a> {
         newest.is_none_or(|manifest| manifest.bytes() <= SMALL_STATE_BYTES)
     }
 
-    /// Returns whether a survivor's worker is draining, or excluded by the job.
+    /// Returns whether the job must leave a survivor's worker.
     fn must_leave(&self, survivor: &Survivor<'_>) -> bool {
         self.running.must_leave(&survivor.placement.location.worker)
     }

@@ -153,6 +153,7 @@ impl Ranks {
             paused: false,
             lost: Vec::new(),
             suspects: Vec::new(),
+            isolated: Vec::new(),
             step: state.step,
             shards: state.shards,
             has_reduced: state.has_reduced,

@@ -28,7 +28,8 @@
 //!                                     a rank closed its world and reports its state;
 //!                                     step=none: it has no state; keeps=0..16: its optimizer
 //!                                     state segments; partial: it is missing parameters;
-//!                                     suspects=1: these ranks compute incorrect results
+//!                                     suspects=1: these ranks compute incorrect results;
+//!                                     isolated=2,3: the machine of these ranks has a bad link
 //! ready j1 p5                         a standby is initialized
 //! follows j1 p5 [reaches=1,2]         it follows the steps and reaches these processes, or all
 //! standby-gone j1 p5 signal 9         a worker observed its exit

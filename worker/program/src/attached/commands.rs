@@ -1,6 +1,6 @@
 //! The JSON messages to a program that keeps its state and gradients on its device. They extend the
-//! protocol in [`super::wire`]. The program answers a [`Command`] with a status, or with the
-//! payloads of its shards after a successful reduction.
+//! protocol in [`super::wire`]. The program answers a [`Command`] with a status, or with
+//! payloads after a successful reduction or search for a bad link.
 //!
 //! A set of segments (fixed slices of the optimizer state) is a bit mask.
 
@@ -40,6 +40,12 @@ pub(super) struct ShardPlan {
 #[serde(tag = "name", rename_all = "snake_case")]
 pub(super) enum Command {
     Connect {
+        generation: u64,
+        rank: u32,
+        size: u32,
+        store: String,
+    },
+    FindBadLink {
         generation: u64,
         rank: u32,
         size: u32,

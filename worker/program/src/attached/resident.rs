@@ -226,6 +226,12 @@ impl ResidentState for ProgramTrainer {
                 size,
                 store,
             },
+            GroupOperation::FindBadLink { rank, size, store } => Command::FindBadLink {
+                generation: self.resident_mut().generation,
+                rank,
+                size,
+                store,
+            },
             GroupOperation::Reduce(holdings) => Command::Reduce {
                 holdings: to_pairs(&holdings),
             },

@@ -85,6 +85,8 @@ pub(crate) struct GroupFailures {
     /// The processes of the world in which the failures occurred.
     pub(crate) processes: Vec<u64>,
     pub(crate) count: u32,
+    /// The number of searches for a bad link that these failures have caused.
+    pub(crate) num_searches: u32,
     /// The reason for the last failure.
     pub(crate) reason: String,
 }

@@ -37,7 +37,7 @@ static FILES: &[(&str, &str)] = embed! {
     "_reduction/__init__.py" "_reduction/all_reduce.py" "_reduction/exchange.py"
     "_reduction/gradient_area.py" "_reduction/gradients.py" "_reduction/group.py"
     "_reduction/nccl.py" "_reduction/overlap.py" "_reduction/reducer.py" "_reduction/resident.py"
-    "_reduction/schedule.py" "_reduction/tied_weights.py"
+    "_reduction/link_search.py" "_reduction/schedule.py" "_reduction/tied_weights.py"
     "_state/__init__.py" "_state/appendix.py" "_state/buffers.py" "_state/experiment.py"
     "_state/export.py" "_state/fingerprints.py" "_state/journal.py" "_state/moving_average.py"
     "_state/object_area.py" "_state/optimizer_modes.py" "_state/optimizer_slots.py"

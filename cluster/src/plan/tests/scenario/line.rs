@@ -76,6 +76,7 @@ impl<'a> Line<'a> {
     pub(super) fn close_report(&self) -> CloseReport {
         const FLAGS: [&str; 4] = ["reduced", "evaluated", "paused", "partial"];
         let numbers = |key| self.find(key).into_iter().flat_map(|list| list.split(','));
+        let ranks = |key| numbers(key).map(|rank| RankId(rank.parse().unwrap()));
         let ranges = |key| {
             let ranges = numbers(key).map(|range| {
                 let (start, end) = range.split_once("..").unwrap();
@@ -93,12 +94,9 @@ impl<'a> Line<'a> {
         CloseReport {
             reason: plain.copied().collect::<Vec<_>>().join(" "),
             paused: self.has("paused"),
-            lost: numbers("lost")
-                .map(|rank| RankId(rank.parse().unwrap()))
-                .collect(),
-            suspects: numbers("suspects")
-                .map(|rank| RankId(rank.parse().unwrap()))
-                .collect(),
+            lost: ranks("lost").collect(),
+            suspects: ranks("suspects").collect(),
+            isolated: ranks("isolated").collect(),
             step: (self.find("step") != Some("none")).then(|| Step(self.required_number("step"))),
             shards: ranges("has"),
             has_reduced: self.has("reduced"),

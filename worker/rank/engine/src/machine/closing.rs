@@ -14,6 +14,8 @@ pub struct Cause {
     pub lost: Vec<u32>,
     /// The ranks that computed wrong results, possibly including this one.
     pub suspects: Vec<u32>,
+    /// The ranks of a machine with a bad link, possibly including this one.
+    pub isolated: Vec<u32>,
     /// A human-readable description.
     pub reason: String,
     /// Whether all ranks were ordered to close the world after the same step.
@@ -64,6 +66,7 @@ impl RankMachine {
         self.closed = Some(v1::Closed {
             lost: cause.lost,
             suspects: cause.suspects,
+            isolated: cause.isolated,
             reason: cause.reason,
             holdings: Some(self.holdings.to_proto()),
             paused: cause.paused,

@@ -24,8 +24,13 @@ use crate::training_loop::{GroupFailures, TrainingLoop};
 /// The interval at which a rank checks its peers while its program runs an operation.
 const WATCH_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The number of consecutive failures among the same processes after which the group is given up.
+/// The number of consecutive failures among the same processes after which they search for a bad
+/// link. The group is given up unless that leads to other processes.
 const MAX_FAILURES: u32 = 2;
+
+/// The time limit for that search, in multiples of the limit for other operations. It forms several
+/// groups in turn, each of which may time out.
+const SEARCH_TIMEOUT_FACTOR: u32 = 4;
 
 /// The first byte of a rank's message before connecting. The store's address or a reason follows.
 const CONNECT: u8 = 0;
@@ -68,6 +73,7 @@ impl<P: Process> TrainingLoop<P> {
             metadata.payload = payload;
         }
         self.group_failures.count = 0;
+        self.group_failures.num_searches = 0;
         self.confirm_sums(links, world, computed).await
     }
 
@@ -137,14 +143,8 @@ impl<P: Process> TrainingLoop<P> {
             return Ok(());
         }
         self.begin(ActivityKind::Connecting);
-        let process = self.process.update(|control| control.key().process);
-        let processes = self.all_gather_words(links, &[process]).await?.concat();
-        if processes != self.group_failures.processes {
-            // The loss of a process explains the earlier failures.
-            self.group_failures = GroupFailures {
-                processes,
-                ..GroupFailures::default()
-            };
+        if self.agree_on_failures(links).await? {
+            self.isolate_bad_link(links, world).await?;
         }
         let (rank, size) = (world.plan.rank, world.plan.size);
         let (count, reason) = (
@@ -192,6 +192,69 @@ impl<P: Process> TrainingLoop<P> {
         self.run_group_operation(links, world, connect).map(drop)
     }
 
+    /// Shares the ranks' counts of failures. Returns whether to search for a bad link.
+    async fn agree_on_failures(&mut self, links: &mut P::Links) -> Result<bool, RankError> {
+        let process = self.process.update(|control| control.key().process);
+        let processes = self.all_gather_words(links, &[process]).await?.concat();
+        if processes != self.group_failures.processes {
+            // The loss of a process explains the earlier failures.
+            self.group_failures = GroupFailures {
+                processes,
+                ..GroupFailures::default()
+            };
+        }
+        // The same processes form one more world if some must hand over their segments.
+        let max_searches = 1 + u32::from(self.settings.is_optimizer_sharded);
+        let may_search =
+            self.as_resident().is_some() && self.group_failures.num_searches < max_searches;
+        let words = [self.group_failures.count.into(), may_search.into()];
+        let gathered = self.all_gather_words(links, &words).await?;
+        let counts = gathered.iter().filter_map(|words| words.first().copied());
+        let highest = counts.max().unwrap_or_default();
+        if highest > 0 {
+            // The first rank to see a failure aborts the others, and may not be the first again.
+            self.group_failures.count = self.group_failures.count.max(1);
+        }
+        let may_all_search = gathered.iter().all(|words| words.get(1) == Some(&1));
+        Ok(highest >= u64::from(MAX_FAILURES) && may_all_search)
+    }
+
+    /// Has the programs search for a machine with a bad link. If there is one, closes the world so
+    /// that the planner can drop it.
+    async fn isolate_bad_link(
+        &mut self,
+        links: &mut P::Links,
+        world: &WorldPlan,
+    ) -> Result<(), RankError> {
+        let (rank, size) = (world.plan.rank, world.plan.size);
+        let address = (rank == 0).then(|| self.resident().open_store());
+        let address = address.transpose().map_err(|error| rank_error(&error))?;
+        let gathered = links.all_gather(address.unwrap_or_default().into()).await;
+        let gathered = gathered.map_err(|error| self.close_on_error(&error))?;
+        let store = String::from_utf8_lossy(&gathered.concat()).into_owned();
+        self.group_failures.num_searches += 1;
+        let search = GroupOperation::FindBadLink { rank, size, store };
+        let payloads = self.run_group_operation(links, world, search)?.into_iter();
+        let isolated: Vec<u32> = payloads
+            .filter_map(|bytes| bytes.try_into().ok().map(u32::from_le_bytes))
+            .collect();
+        // The store must stay open until all programs have the result.
+        self.all_gather_words(links, &[]).await?;
+        let Some(first) = isolated.first() else {
+            return Ok(());
+        };
+        let cause = Cause {
+            reason: format!(
+                "the programs' process group works only without the machine of rank {first} \
+                 (check its network and NCCL_SOCKET_IFNAME)"
+            ),
+            isolated,
+            ..Cause::default()
+        };
+        self.machine(|machine| machine.close(world.plan.generation, cause));
+        Err(RankError::Closed)
+    }
+
     fn use_host_copy(&mut self, problem: &str) -> Result<(), RankError> {
         let Some(program) = self.as_resident() else {
             return Ok(());
@@ -216,7 +279,11 @@ impl<P: Process> TrainingLoop<P> {
         world: &WorldPlan,
         operation: GroupOperation,
     ) -> Result<Vec<Vec<u8>>, RankError> {
-        let deadline = self.process.now() + world.collective_timeout;
+        let factor = match operation {
+            GroupOperation::FindBadLink { .. } => SEARCH_TIMEOUT_FACTOR,
+            _ => 1,
+        };
+        let deadline = self.process.now() + world.collective_timeout * factor;
         let started = self.resident().start_operation(operation);
         started.map_err(|error| rank_error(&error))?;
         let mut interruption = None;
