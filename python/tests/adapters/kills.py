@@ -72,9 +72,30 @@ def kill_point(point, step, is_first=True):
                 marker.write_text(str(os.getpid()))
                 os.kill(int(os.environ["KILLS_RANK_PID"]), signal.SIGSTOP)
                 signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
-            if kill["whole_rank"]:
+            if kill.get("whole_machine"):
+                _kill_machine(int(os.environ["KILLS_RANK_PID"]), with_launcher=kill["with_launcher"])
+            elif kill["whole_rank"]:
                 os.kill(int(os.environ["KILLS_RANK_PID"]), signal.SIGKILL)
             os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _children(pid):
+    for children in Path(f"/proc/{pid}/task").glob("*/children"):
+        # The thread may have exited.
+        with suppress(OSError):
+            yield from map(int, children.read_text().split())
+
+
+def _kill_machine(rank, with_launcher):
+    """Kill all ranks of this rank's launcher. The first launcher runs the coordinator, and so is always spared."""
+    launcher = int(os.environ["KILLS_LAUNCHER_PID"])
+    daemons = list(_children(launcher))
+    pids = [launcher, *daemons] if with_launcher and os.environ["MACHINE"] != "0" else []
+    pids += [pid for daemon in daemons for pid in _children(daemon)]
+    # This process exits with its own rank.
+    for pid in sorted(pids, key=lambda pid: pid == rank):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
 
 
 @dataclass(frozen=True)
@@ -128,11 +149,15 @@ class ForkServer:
         return json.loads(result.stdout)
 
     def run(self, folder, arguments, ranks=0, options=(), kills=(), **variables):
-        """Run a script in ``folder``: in a plain process, or with ``muster run --nproc RANKS OPTIONS``."""
+        """Run a script in ``folder``: in a plain process, or with ``muster run --nproc RANKS OPTIONS``.
+
+        If ``ranks`` is a list, each entry is for a simulated machine: a launcher with its own loopback address, whose
+        number is in ``MACHINE``. The result then has the first launcher's exit code, and the output of all.
+        """
         Path(folder).mkdir(parents=True, exist_ok=True)
         command = [sys.executable, "-S", __file__, "start", self._address, *map(str, arguments)]
-        if ranks:
-            command = [MUSTER, "run", "--name", "job", "--nproc", str(ranks), *options, "--", *command]
+        launcher = ["sh", "-c", 'export KILLS_LAUNCHER_PID=$$; exec "$@"', "sh", MUSTER, "run", "--name", "job"]
+        commands = [[*launcher, *own, *options, "--", *command] for own in _launchers(ranks)]
         with tempfile.TemporaryDirectory() as markers, tempfile.TemporaryFile("w+", errors="replace") as log:
             environment = {
                 **self._environment,
@@ -141,10 +166,14 @@ class ForkServer:
                 "KILLS_FOLDER": markers,
                 **variables,
             }
-            process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
-            try:
-                process.wait(TIMEOUT_S)
-            except subprocess.TimeoutExpired:
+            processes = [
+                subprocess.Popen(own, cwd=folder, env=environment | {"MACHINE": str(number)}, stdout=log, stderr=log)
+                for number, own in enumerate(commands or [command])
+            ]
+            with suppress(subprocess.TimeoutExpired):
+                for process in processes:
+                    process.wait(TIMEOUT_S)
+            for process in processes:
                 process.kill()
                 process.wait()
             # A stopped process cannot notice that its client has exited.
@@ -152,7 +181,19 @@ class ForkServer:
                 with suppress(ProcessLookupError):
                     os.kill(int(pid), signal.SIGKILL)
             log.seek(0)
-            return RunResult(process.returncode, log.read(), len(os.listdir(markers)))
+            return RunResult(processes[0].returncode, log.read(), len(os.listdir(markers)))
+
+
+def _launchers(ranks):
+    """Return the options of each launcher."""
+    if not isinstance(ranks, list):
+        return [["--nproc", str(ranks)]] if ranks else []
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        shared = [f"--nnodes={len(ranks)}", f"--master-port={free.getsockname()[1]}"]
+    return [
+        [*shared, f"--node-rank={number}", f"--local-addr=127.0.0.{number + 1}", f"--nproc={count}"]
+        for number, count in enumerate(ranks)
+    ]
 
 
 def _start(address, arguments):

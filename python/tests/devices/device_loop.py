@@ -18,7 +18,7 @@ import torch.nn.functional as F
 from kills import kill_point
 from muster import _memory
 from muster._host.rank import Rank
-from muster._reduction import all_reduce, exchange, nccl
+from muster._reduction import all_reduce, exchange, nccl, reducer
 from muster._reduction.group import Group
 from muster._reduction.resident import Resident
 from torch import nn
@@ -42,6 +42,8 @@ DEFAULTS = {
     "broken_from": None,
     # The step in which NCCL has a network error on rank 1. No abort of that group ever returns.
     "network_error_at": None,
+    # The address of a machine that reaches no other from step 3 on. Only its peers see errors.
+    "bad_machine": None,
     # What the loop does in step 7: "raise", "raise-in-evaluation", "break", "break-on-one" or "save-optimizer".
     "event": None,
 }
@@ -53,7 +55,7 @@ if settings.device == "sim":
 elif settings.device == "unshared":
     settings.device, _memory._HOST_DEVICE_TYPE = "cpu", "none"
 all_reduce._BUCKET_SIZE = 40 * settings.width
-num_exchanges = 0
+num_exchanges = num_second_stages = 0
 if settings.ranks_per_machine:
     connect = Group.connect
     Group.connect = lambda group, store, _: connect(
@@ -72,12 +74,22 @@ def point(name):
 
 def install_kill_points():
     transfer, execute, send = Group.exchange, Resident.execute, Rank._send
+    reduce_scatter = reducer._StageBuffer.reduce_scatter
     is_reducing = False
+
+    def reduce_scatter_with_point(buffer, sums):
+        global num_second_stages
+        if any(buffer in buffers[1:] for buffers in run._resident.exchange._worker.reducer._buffers.values()):
+            point("between stages")
+            num_second_stages += 1
+        reduce_scatter(buffer, sums)
 
     def exchange_with_points(group, outputs, inputs):
         global num_exchanges
         if settings.broken_from is not None and run.step >= settings.broken_from and group.rank == 0:
             group.abort("the network is broken")
+        if settings.bad_machine in group.machines and run.step >= 2:
+            group._backend._backend.is_link_broken = group.machines[group.rank] != settings.bad_machine
         transfer(group, outputs, inputs)
         num_exchanges += 1
         if num_exchanges % 3 == 0:
@@ -102,7 +114,7 @@ def install_kill_points():
             point("commit")
 
     Group.exchange, Resident.execute = exchange_with_points, execute_with_points
-    Rank._send = send_with_point
+    Rank._send, reducer._StageBuffer.reduce_scatter = send_with_point, reduce_scatter_with_point
 
 
 def break_link(group):
@@ -211,6 +223,8 @@ for step in run.steps(data, 36, count=settings.steps, micro_batch_size=settings.
         break
     shared_bytes = 512 * os.fstat(run._host.memory_file).st_blocks
     measurements.update(optimizer_bytes=optimizer_bytes(), shared_bytes=shared_bytes, total=dict(counters))
+    if run._resident and run._resident.exchange.group:
+        measurements.update(machines=run._resident.exchange.group.machines, second_stages=num_second_stages)
     report("step", step=run.step + 1, pid=os.getpid(), **measurements)
 
 digest = hashlib.sha256()

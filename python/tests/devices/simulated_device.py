@@ -16,7 +16,6 @@ import torch.distributed as dist
 from muster._state import weights
 from torch._C._distributed_c10d import ErrorType
 from torch.utils._python_dispatch import return_and_correct_aliasing
-from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 _setup_privateuseone_for_python_backend("sim")
@@ -115,10 +114,17 @@ class DeviceTensor(torch.Tensor):
     @classmethod
     def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
         kwargs, is_copy = kwargs or {}, func is aten.copy_.default
-        on_host = [t for t in tree_leaves((args, kwargs)) if isinstance(t, torch.Tensor) and not isinstance(t, cls)]
+        on_host = []
+
+        def unwrap(tensor):
+            if isinstance(tensor, cls):
+                return tensor.values_
+            on_host.append(tensor)
+            return tensor
+
+        inner, options = _map_tensors(unwrap, args), {key: _map_tensors(unwrap, value) for key, value in kwargs.items()}
         if not (is_copy or func in _INDEXING) and any(tensor.dim() for tensor in on_host):
             raise RuntimeError(f"{func}: expected all tensors to be on the same device, but found sim:0 and cpu")
-        inner, options = tree_map(lambda value: value.values_ if isinstance(value, cls) else value, (args, kwargs))
         target = options.get("device")
         if target is not None:
             options["device"] = torch.device("cpu")
@@ -132,8 +138,15 @@ class DeviceTensor(torch.Tensor):
             return result
         if is_copy and on_host:
             counters["bytes"] += result.nbytes
-        result = tree_map(lambda value: cls(value) if isinstance(value, torch.Tensor) else value, result)
+        result = _map_tensors(cls, result)
         return return_and_correct_aliasing(func, args, kwargs, result)
+
+
+def _map_tensors(function, value):
+    """Like PyTorch's ``tree_map``, which would take most of the time of an operation."""
+    if isinstance(value, (list, tuple)):
+        return type(value)([_map_tensors(function, item) for item in value])
+    return function(value) if isinstance(value, torch.Tensor) else value
 
 
 def _on_device(factory):
