@@ -18,6 +18,7 @@ _LIBC = ctypes.CDLL(None)
 _MFD_CLOEXEC = 1
 _M_TRIM_THRESHOLD = -1
 _MADV_REMOVE = 9
+_MADV_HUGEPAGE = 14
 
 # With the rank's default settings, malloc does not grow the heap for blocks of this size or more.
 _MMAP_THRESHOLD_BYTES = 32 << 20
@@ -45,6 +46,17 @@ def map_file(descriptor: int, is_shared: bool) -> Tensor:
     """Map a file as float32 values. Without ``is_shared``, a write copies its page and leaves the file unchanged."""
     access = mmap.ACCESS_WRITE if is_shared else mmap.ACCESS_COPY
     return torch.frombuffer(mmap.mmap(descriptor, 0, access=access), dtype=torch.float32)
+
+
+def allocate_vector(length: int, device: torch.device) -> Tensor:
+    """Return uninitialized float32 values for long-term use, which do not fill the space of :func:`reserve_heap`."""
+    if is_on_device(device):
+        return torch.empty(length, dtype=torch.float32, device=device)
+    memory = mmap.mmap(-1, 4 * length, flags=mmap.MAP_PRIVATE)
+    # The kernel may have no transparent huge pages.
+    with suppress(OSError):
+        memory.madvise(_MADV_HUGEPAGE)
+    return torch.frombuffer(memory, dtype=torch.float32)
 
 
 def num_values(shape: Sequence[int], dtype: torch.dtype) -> int:

@@ -1,9 +1,14 @@
 """Compares the all-reduce with the plain tree sum, with threads as ranks."""
 
+import gc
 import os
 import random
 import unittest
+import weakref
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from itertools import product
 from queue import SimpleQueue
 from unittest import mock
 
@@ -12,6 +17,7 @@ from muster._host.tree import children
 from muster._reduction import all_reduce
 from muster._reduction.all_reduce import AllReduce, Term, Worker
 from muster._reduction.gradient_area import GradientArea
+from muster._reduction.overlap import checksum
 from muster._reduction.schedule import plan_additions, plan_stages
 
 NUM_SEEDS = int(os.environ.get("REDUCE_SEEDS", "30"))
@@ -114,6 +120,31 @@ class AllReduceTest(unittest.TestCase):
             self.assertEqual(attempt.result.flat.view(torch.int32).tolist(), mean.view(torch.int32).tolist())
             self.assertEqual(norm[2], torch.linalg.vector_norm(mean[:BUCKET_SIZE]))
         self.assertTrue(torch.equal(torch.cat(inputs), before), "another group could not repeat the all-reduce")
+
+    def test_failed_task_is_freed_without_the_garbage_collector(self):
+        gc.disable()
+        self.addCleanup(gc.enable)
+        worker, buffer = Worker(torch.device("cpu")), torch.zeros(2)
+        reference = weakref.ref(buffer)
+        worker.submit(partial(lambda values: values[2], buffer))
+        del buffer
+        # `assertRaises` would clear the frames of the traceback.
+        with suppress(IndexError):
+            worker.join()
+            self.fail("the error was lost")
+        self.assertIsNone(reference())
+
+    def test_checksum_notices_single_bits_signs_and_order(self):
+        for dtype, offset, length in product([torch.float32, torch.bfloat16], [0, 1], [2, 8 * 1021, 20_002]):
+            # The sum is zero, and half of the signs are set.
+            half = torch.arange(1, 1 + length // 2)
+            values = torch.cat([torch.zeros(offset), torch.stack([half, -half], 1).flatten()]).to(dtype)[offset:]
+            checksums = [checksum([values]), checksum([values.neg_()]), checksum([values.mul_(2)])]
+            checksums.append(checksum([values.copy_(values.flip(0))]))
+            for index in (0, length // 2, -1):
+                values.view(torch.uint8)[index] ^= 1
+                checksums.append(checksum([values]))
+            self.assertEqual(len({bytes(each.numpy()) for each in checksums}), len(checksums))
 
     def test_full_machines_send_one_sum_and_add_each_level_at_once(self):
         holdings = [[(rank, rank + 1)] for rank in range(256)]

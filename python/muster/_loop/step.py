@@ -205,8 +205,7 @@ class Step:
             self._results = results = Results(num_samples, checksum=state.checksum, num_samples=num_samples)
             batch_size = self._batch_position.batch_size or num_samples * self.num_shards
             self._monitor.begin_micro_batch(context.step(), num_samples, batch_size)
-            # For later micro-batches, the area holds the sum so far.
-            moving_gradients = area.moving_gradients() if number == 0 else nullcontext()
+            moving_gradients = area.moving_gradients(is_first=number == 0)
             probing = context.probe.micro_batch(shard, number, batch, num_samples) if context.probe else nullcontext()
             with probing, moving_gradients, summing_in_place(self._tied_layers):
                 PROFILER.enter(COMPUTING)

@@ -8,6 +8,7 @@ The other modules apply only if the state stays on a device, so that the program
 
 - ``link_search``: finds the machine that makes the process group fail.
 - ``resident``: executes the rank's commands.
+- ``area_pool``: the areas of the partial sums. A ``compact_area`` saves memory with half-precision parameters.
 - ``group``: the ``torch.distributed`` group. ``nccl`` makes its NCCL backend safe to abort.
 - ``all_reduce``: the all-reduce in a fixed order. ``overlap`` starts it during the backward pass.
 - ``schedule``: plans its transfers and additions, first within each machine. ``reducer`` carries them out.

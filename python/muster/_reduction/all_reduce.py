@@ -15,7 +15,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from muster._reduction.gradient_area import GradientArea
+from muster._reduction.compact_area import CompactArea
+from muster._reduction.gradient_area import Area, GradientArea
 from muster._reduction.group import Group
 from muster._reduction.reducer import Reducer, Views
 from muster._reduction.schedule import Holdings
@@ -47,13 +48,18 @@ def split_into_buckets(area: GradientArea) -> list[Bucket]:
 class Term:
     """The partial sum of a tree node: ``area``, with its gradients times ``factor``, plus each of ``addends``."""
 
-    area: GradientArea
+    area: Area
     factor: float = 1.0
     addends: list[GradientArea] = field(default_factory=list)
 
     def read(self, bucket: Bucket, reducer: Reducer, scratch: Views) -> Views:
         """Return the values of a bucket. If they must be computed, they are written to ``scratch``."""
-        values = reducer.views(self.area, bucket.start, bucket.end)
+        if isinstance(self.area, GradientArea):
+            values = reducer.views(self.area, bucket.start, bucket.end)
+        else:
+            assert isinstance(self.area, CompactArea)
+            self.area.copy_to(scratch.whole, bucket.start)
+            values = scratch
         if bucket.has_gradients and self.factor != 1:
             torch.mul(values.whole, self.factor, out=scratch.whole)
             values = scratch
@@ -85,9 +91,12 @@ class Worker:
         self._tasks.join()
         if self._stream is not None:
             self._current_stream().wait_stream(self._stream)
-        error, self._error = self._error, None
-        if error is not None:
-            raise error
+        # In a local variable, the error would form a cycle with its traceback, which refers to the tasks' buffers.
+        try:
+            if self._error is not None:
+                raise self._error
+        finally:
+            self._error = None
 
     def _current_stream(self) -> torch.cuda.Stream:
         return torch.cuda.current_stream(self._device)

@@ -13,7 +13,8 @@ from muster._host.tree import Node, parent_and_sibling
 from muster._host_reads import HostReads
 from muster._memory import is_on_device, pin
 from muster._reduction.all_reduce import AllReduce, Term, Worker
-from muster._reduction.gradient_area import HAS_GRADIENT_HOOK, GradientArea
+from muster._reduction.area_pool import AreaPool
+from muster._reduction.gradient_area import HAS_GRADIENT_HOOK, Area, GradientArea
 from muster._reduction.group import Group, GroupError
 from muster._reduction.overlap import CHANGED_BY_LOOP, Overlap
 from muster._state.state import State
@@ -33,7 +34,7 @@ Encode = Callable[[], bytes]
 class Exchange(Protocol):
     """Takes the gradients of this process's shards, and provides the mean over all shards."""
 
-    def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> GradientArea:
+    def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> Area:
         """Return the area for a shard. ``current_factor`` is given if the shard has only one micro-batch."""
 
     def end_shard(self, encode: Encode) -> bytes:
@@ -55,7 +56,7 @@ class HostExchange:
         if state.device.type == "cuda":
             pin(memory, state.device, self)
 
-    def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> GradientArea:
+    def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> Area:
         return self._area
 
     def end_shard(self, encode: Encode) -> bytes:
@@ -77,16 +78,17 @@ class GroupExchange:
     """
 
     def __init__(self, state: State, num_shards: int, is_fast: bool, reads: HostReads, warnings: Warnings) -> None:
-        self._state, self._num_shards, self._is_fast = state, num_shards, is_fast
+        self._num_shards, self._is_fast = num_shards, is_fast
         self._reads, self._warnings = reads, warnings
         self._worker = Worker(state.device)
         self.timer = ShardTimer(state.device)
         self.group: Group | None = None
-        self._free: list[GradientArea] = []
-        self._sums: dict[Node, GradientArea] = {}
+        self._pool = AreaPool(state.parameters, state.buffers.shapes, state.device)
+        # The sum of the newest shard alone may be compact.
+        self._sums: dict[Node, Area] = {}
         self._encoders: dict[int, Encode] = {}
         # The newest shard, until it has been added to the sums.
-        self._leaf: tuple[int, GradientArea] | None = None
+        self._leaf: tuple[int, Area] | None = None
         self._running: AllReduce | None = None
         self._overlap: Overlap | None = None
         self._backoff = 0
@@ -96,17 +98,19 @@ class GroupExchange:
         # The norm of the result, if that is valid.
         self._norm: float | None = None
 
-    def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> GradientArea:
+    def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> Area:
         self.cancel()
         self._release_result()
         if plan["is_first"]:
             self._release_sums()
-        area = self._take()
+        sums = {node: self._pool.to_float32(area) for node, area in self._sums.items()}
+        self._sums.update(sums)
+        area = self._pool.take_for_shard(is_one_micro_batch=current_factor is not None)
         self._leaf = shard, area
         may_overlap = HAS_GRADIENT_HOOK and not self._backoff and self.group is not None and self.group.size > 1
         if plan["overlap"] and current_factor and self._used and may_overlap:
             node, siblings = self._merge_path(shard)
-            term = Term(area, addends=[self._sums[sibling] for sibling in siblings])
+            term = Term(area, addends=[sums[sibling] for sibling in siblings])
             self._running = self._all_reduce(plan["overlap"], {node: term})
             self._overlap = Overlap(self._running, term, current_factor, self._used)
             area.on_gradient = self._overlap.on_gradient
@@ -135,6 +139,10 @@ class GroupExchange:
         except GroupError:
             self.cancel()
             raise
+        if self._leaf is not None and self._norm is not None and not math.isfinite(self._norm):
+            _, area = self._leaf
+            area.settle()
+            self._reads.flush()
         self._backoff = max(0, self._backoff - 1)
         return [self._encoders[shard]() for start, end in holdings[self.group.rank] for shard in range(start, end)]
 
@@ -143,6 +151,13 @@ class GroupExchange:
         self._release_sums()
         norm, self._norm = self._norm, None
         return self._result, norm
+
+    def spare_views(self) -> list[Tensor] | None:
+        """Return an unused float32 tensor for each parameter, if there are any. Do not call this during an update."""
+        if self._running is None and self._norm is None:
+            self._release_result()
+        area = self._pool.spare()
+        return area.views if area else None
 
     def cancel(self) -> None:
         """Stop any all-reduce that is in progress, and keep the sums."""
@@ -158,16 +173,17 @@ class GroupExchange:
         self.cancel()
         self._release_sums()
         self._release_result()
-        self._free.clear()
+        self._pool.clear()
         self._worker.reducer = None
 
     def _all_reduce(self, holdings: Sequence[Sequence[Sequence[int]]], terms: dict[Node, Term]) -> AllReduce:
         """Prepare an all-reduce of ``terms`` and of this rank's other sums."""
         assert self.group is not None
         nodes = [[(start, end) for start, end in pairs] for pairs in holdings]
-        own = [terms.get(node) or Term(self._sums[node]) for node in nodes[self.group.rank]]
+        terms = {node: Term(area, area.pending_factor) for node, area in self._sums.items()} | terms
+        own = [terms[node] for node in nodes[self.group.rank]]
         self._release_result()
-        self._result = self._take()
+        self._result = self._pool.take()
         return AllReduce(self.group, self._worker, nodes, own, self._result, self._is_fast)
 
     def _finish(self, all_reduce: AllReduce) -> bool:
@@ -205,27 +221,21 @@ class GroupExchange:
         area.settle()
         node, siblings = self._merge_path(shard)
         for addend in map(self._sums.pop, siblings):
+            assert isinstance(addend, GradientArea)
+            area = self._pool.to_float32(area)
             area.flat.add_(addend.flat)
-            self._free.append(addend)
+            self._pool.release(addend)
         self._sums[node] = area
 
-    def _take(self) -> GradientArea:
-        if not self._free:
-            state = self._state
-            flat = torch.empty(state.num_elements + 1, dtype=torch.float32, device=state.device)
-            self._free.append(GradientArea(state.parameters, state.buffers.shapes, flat))
-        area = self._free.pop()
-        area.reset()
-        return area
-
     def _release_sums(self) -> None:
-        self._free += self._sums.values()
+        for area in self._sums.values():
+            self._pool.release(area)
         if self._leaf is not None:
             _, area = self._leaf
-            self._free.append(area)
+            self._pool.release(area)
         self._sums, self._encoders, self._leaf = {}, {}, None
 
     def _release_result(self) -> None:
         if self._result is not None:
-            self._free.append(self._result)
+            self._pool.release(self._result)
         self._result = self._norm = None

@@ -4,8 +4,9 @@ It is in the memory that the program shares with its Muster rank, or on the mode
 """
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 
 import torch
@@ -22,47 +23,65 @@ _BLOCK_SIZE = 1 << 17
 # Gradients smaller than this are copied after the backward pass, because a hook would cost more than it saves.
 _MIN_MOVED_SIZE = 1 << 14
 
+NamedParameters = Sequence[tuple[str, nn.Parameter]]
 
-class GradientArea:
-    """The vector ``flat``. It has one of ``views`` per parameter, then ``buffer_views``, and optionally a ``flag``."""
 
-    def __init__(self, named: Sequence[tuple[str, nn.Parameter]], buffers: Sequence[torch.Size], flat: Tensor) -> None:
-        sizes = [*(parameter.numel() for _, parameter in named), *(shape.numel() for shape in buffers)]
-        *chunks, self.flag = flat.split_with_sizes([*sizes, len(flat) - sum(sizes)])
-        self.named, self.flat = named, flat
-        self.gradients = flat[: sum(sizes[: len(named)])]
-        self.views = [like(parameter, chunk) for (_, parameter), chunk in zip(named, chunks, strict=False)]
-        self.buffer_views = [chunk.view(shape) for chunk, shape in zip(chunks[len(named) :], buffers, strict=True)]
-        self.is_on_device = is_on_device(flat.device)
-        self._blocks = [self.gradients] if self.is_on_device else self.gradients.split(_BLOCK_SIZE)
-        self._addresses = range(flat.data_ptr(), flat.data_ptr() + flat.numel() * flat.element_size())
+class Area(ABC):
+    """Storage with one of ``views`` per parameter, then ``buffer_views``, and optionally a ``flag``."""
+
+    def __init__(self, named: NamedParameters, buffers: Sequence[torch.Size], tail: Tensor) -> None:
+        """``tail`` holds the buffers and the flag."""
+        sizes = [shape.numel() for shape in buffers]
+        *chunks, self.flag = tail.split_with_sizes([*sizes, len(tail) - sum(sizes)])
+        self.named = named
+        self.views: list[Tensor] = []
+        self.buffer_views = [chunk.view(shape) for chunk, shape in zip(chunks, buffers, strict=True)]
+        self.is_on_device = is_on_device(tail.device)
         # The parameters whose gradient the backward pass has produced, and those whose `.grad` is now a view.
         self._seen: set[int] = set()
         self._moved: set[int] = set()
         self.on_gradient: Callable[[int], None] | None = None
         """If set, this is called when a parameter's gradient is in the area, which is from then on being read."""
+        self.pending_check: Callable[[], None] | None = None
+        """A search for non-finite gradients. It is not needed if their mean turns out to be finite."""
+        self.staging: Area | None = None
+        """If set, this holds each micro-batch's ``.grad`` until it is stored or added here."""
         self.pending_factor = 1.0
-        """The factor of the gradients that :meth:`settle` applies."""
+        """The factor that has yet to be applied to the gradients."""
         self.used: list[int] = []
         """The parameters that had a gradient in the last call of :meth:`store`."""
 
+    @abstractmethod
+    def pieces(self, start: int, end: int) -> list[Tensor]:
+        """Return the vectors that together hold a range of the area."""
+
     def reset(self) -> None:
         """Prepare the area for a new shard."""
-        self.on_gradient, self.pending_factor = None, 1.0
+        self.on_gradient = self.pending_check = self.staging = None
+        self.pending_factor = 1.0
         self.flag.zero_()
 
     def settle(self) -> None:
-        """Apply the pending factor, once the area is no longer being read."""
-        if self.pending_factor != 1:
-            self.gradients.mul_(self.pending_factor)
+        """Run the pending check, and apply the pending factor if possible, once the area is no longer being read."""
+        if self.pending_check:
+            self.pending_check()
+        factor = self.pending_factor
         self.reset()
+        self.scale(factor)
+
+    def moving_gradients(self, is_first: bool) -> AbstractContextManager[None]:
+        """Move each ``.grad`` of a micro-batch into an area, as soon as the backward pass produces it.
+
+        The loop can still read and change ``.grad``, which is then a view of that area.
+        """
+        if self.staging:
+            return self.staging.moving_gradients(is_first=True)
+        # For later micro-batches, this area holds the sum so far.
+        return self._moving_gradients() if is_first else nullcontext()
 
     @contextmanager
-    def moving_gradients(self) -> Iterator[None]:
-        """Move each ``.grad`` into the area as soon as the backward pass produces it. This overwrites the area.
-
-        The loop can still read and change ``.grad``, which is then a view of the area.
-        """
+    def _moving_gradients(self) -> Iterator[None]:
+        self._seen.clear()
         min_size = 0 if self.on_gradient else _MIN_MOVED_SIZE
         hooks: list[RemovableHandle] = [
             parameter.register_post_accumulate_grad_hook(partial(self._move, index))
@@ -90,7 +109,6 @@ class GradientArea:
             elif not (self._moved and _is_alias(gradient, view)):
                 view.copy_(gradient)
         self.used = [index for index, gradient in enumerate(gradients) if gradient is not None]
-        self._seen.clear()
         self._moved.clear()
 
     def add(self, gradients: Sequence[Tensor | None], factor: float) -> None:
@@ -100,23 +118,29 @@ class GradientArea:
                 view.add_((gradient.to_dense() if gradient.is_sparse else gradient).to(view.device), alpha=factor)
 
     def scale(self, factor: float) -> None:
-        """Multiply the gradients by ``factor``. While the area is being read, this is deferred."""
-        if self.on_gradient:
+        """Multiply the gradients by ``factor``, or else make it the pending factor."""
+        if self._defers_scaling():
             self.pending_factor = factor
         elif factor != 1:
-            self.gradients.mul_(factor)
+            for run in self._runs:
+                run.mul_(factor)
+
+    def sum_gradients(self) -> Tensor:
+        """Return the sum of the gradients, without the pending factor."""
+        return torch.stack([block.sum(dtype=torch.float32) for block in self._blocks]).sum()
 
     def scale_and_check(self, factor: float) -> str:
         """Multiply the area by ``factor``. Returns a description of its first non-finite value, or an empty string."""
-        if self.on_gradient:
-            self.pending_factor, factor = factor, 1
         # Summing detects non-finite values without allocating memory. If the sum merely overflows, the search below
         # finds nothing.
         total = 0.0
-        for block in self._blocks:
-            if factor != 1:
-                block.mul_(factor)
-            total += float(block.sum())
+        if self._defers_scaling():
+            self.pending_factor, total = factor, float(self.sum_gradients())
+        else:
+            for block in self._blocks:
+                if factor != 1:
+                    block.mul_(factor)
+                total += float(block.sum())
         if math.isfinite(total):
             return ""
         for (name, _), view in zip(self.named, self.views, strict=True):
@@ -126,6 +150,17 @@ class GradientArea:
                 value = str(float(view.flatten()[element])).replace("nan", "NaN")
                 return f"{value} in {name}, element {element}"
         return ""
+
+    def _place_gradients(self, memory: Tensor, runs: Sequence[Tensor], sizes: Sequence[list[int]]) -> None:
+        """Keep the gradients in ``runs``, which are vectors in ``memory``. Each holds gradients of its ``sizes``."""
+        chunks = [chunk for run, parts in zip(runs, sizes, strict=True) for chunk in run.split_with_sizes(parts)]
+        self.views = [like(parameter, chunk) for (_, parameter), chunk in zip(self.named, chunks, strict=True)]
+        self._runs = runs
+        self._blocks = runs if self.is_on_device else [block for run in runs for block in run.split(_BLOCK_SIZE)]
+        self._addresses = range(memory.data_ptr(), memory.data_ptr() + memory.numel() * memory.element_size())
+
+    def _defers_scaling(self) -> bool:
+        return self.on_gradient is not None
 
     def _move(self, index: int, parameter: Tensor) -> None:
         gradient, view = parameter.grad, self.views[index]
@@ -146,6 +181,19 @@ class GradientArea:
         if not self._moved or gradient.is_sparse:
             return False
         return gradient.data_ptr() in self._addresses and not _is_alias(gradient, view)
+
+
+class GradientArea(Area):
+    """An area that is the float32 vector ``flat``."""
+
+    def __init__(self, named: NamedParameters, buffers: Sequence[torch.Size], flat: Tensor) -> None:
+        sizes = [parameter.numel() for _, parameter in named]
+        super().__init__(named, buffers, tail=flat[sum(sizes) :])
+        self.flat, self.gradients = flat, flat[: sum(sizes)]
+        self._place_gradients(flat, [self.gradients], [sizes])
+
+    def pieces(self, start: int, end: int) -> list[Tensor]:
+        return [self.flat[start:end]]
 
 
 def _is_alias(gradient: Tensor, view: Tensor) -> bool:

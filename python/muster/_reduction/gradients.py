@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from muster._host_reads import HostReads
-from muster._reduction.gradient_area import GradientArea
+from muster._reduction.gradient_area import Area, GradientArea
 from muster._results import Results
 from muster._state.state import State
 from muster._state.weights import set_gradient
@@ -105,7 +105,7 @@ class Gradients:
                 parameter.grad = None
 
     def write_contribution(
-        self, area: GradientArea, results: Results, unit_weight: float, is_first: bool, is_last: bool
+        self, area: Area, results: Results, unit_weight: float, is_first: bool, is_last: bool
     ) -> None:
         """Scale a micro-batch's gradient by ``results.weight / unit_weight``, and move it to ``area``.
 
@@ -131,9 +131,16 @@ class Gradients:
             factor = 1
         if not (is_last and results.num_samples):
             area.scale(factor)
-        elif area.is_on_device:
+        elif area.on_gradient:
             area.scale(factor)
-            self._reads.add(area.gradients.sum(), partial(_check_sum, results))
+            area.pending_check = partial(self._scale_and_check, area, factor, results)
+        else:
+            self._scale_and_check(area, factor, results)
+
+    def _scale_and_check(self, area: Area, factor: float, results: Results) -> None:
+        if area.is_on_device:
+            area.scale(factor)
+            self._reads.add(area.sum_gradients(), partial(_check_sum, results))
         else:
             results.not_finite = area.scale_and_check(factor)
 

@@ -5,17 +5,19 @@ afterwards, with a second backward pass or through ``.grad``, or may change thei
 bucket therefore carries a flag that tells all ranks whether to repeat the all-reduce.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 
 import torch
 from torch import Tensor
 
-from muster._memory import as_integers
 from muster._reduction.all_reduce import AllReduce, Term
 
 # The values of the flag. The first is for a gradient that was not expected, and the second for any other change. The
 # sum over all ranks shows whether the second occurred.
 _NEW_GRADIENT, CHANGED_BY_LOOP = 1, 1 << 20
+
+# The number of sums in a checksum. It is prime, so that it does not line up with the rows of a weight matrix.
+_NUM_COLUMNS = 1021
 
 
 class Overlap:
@@ -45,7 +47,7 @@ class Overlap:
                 self._num_missing[number] += 1
             start = end
         self._flag_value = CHANGED_BY_LOOP
-        self._checksums: list[tuple[Tensor, Tensor]] = []
+        self._checksums: list[Tensor] = []
 
     def on_gradient(self, index: int) -> None:
         """Record that a parameter's gradient is in the area, and send the buckets that are complete."""
@@ -70,17 +72,34 @@ class Overlap:
         elif factor != self._term.factor:
             flag.fill_(CHANGED_BY_LOOP)
         else:
-            final = [self._checksum(number) for number in range(len(self._checksums))]
-            before, after = (
-                torch.stack([value.long() for pair in checksums for value in pair])
-                for checksums in (self._checksums, final)
-            )
-            # An `if` on this comparison would wait for the device.
-            flag.copy_((before != after).any() * self._flag_value)
+            before = torch.cat(self._checksums)
+            after = torch.cat([self._checksum(number) for number in range(len(self._checksums))])
+            if len(before) == len(after):
+                # An `if` on this comparison would wait for the device.
+                flag.copy_((before != after).any() * self._flag_value)
+            else:
+                flag.fill_(CHANGED_BY_LOOP)
 
-    def _checksum(self, number: int) -> tuple[Tensor, Tensor]:
-        """Return two sums. That of the bit patterns notices tiny changes, and that of the values changed signs."""
+    def _checksum(self, number: int) -> Tensor:
         start, end, _ = self._all_reduce.buckets[number]
-        values = self._term.area.flat[start:end]
-        integers = as_integers(values)
-        return integers.sum(dtype=integers.dtype), values.sum().view(torch.int32)
+        return checksum(self._term.area.pieces(start, end))
+
+
+def checksum(vectors: Sequence[Tensor]) -> Tensor:
+    """Read each vector once, as a matrix of 64-bit integers. Returns the bytes of its column sums and of the remainder.
+
+    A single sum would miss values that are reordered, and often changed signs.
+    """
+    parts = []
+    for vector in vectors:
+        data = vector.view(torch.uint8)
+        start = -int(data.storage_offset()) % 8
+        num_rows = max(0, len(data) - start) // (8 * _NUM_COLUMNS)
+        end = start + num_rows * 8 * _NUM_COLUMNS
+        parts += [data[:start], data[end:]]
+        if num_rows:
+            matrix = data[start:end].view(torch.int64).view(num_rows, _NUM_COLUMNS)
+            # NumPy sums columns faster than PyTorch does on a CPU.
+            sums = torch.from_numpy(matrix.numpy().sum(0)) if matrix.device.type == "cpu" else matrix.sum(0)
+            parts.append(sums.view(torch.uint8))
+    return torch.cat(parts)
