@@ -21,6 +21,7 @@ case ${1:-} in
     tests="
         test_aborts
         test_host_copy
+        test_memory
         test_trainers
         test_resident.ResidentTest.test_step_copies_little_waits_twice_and_overlaps
         test_kills.KillTest.test_kills_in_and_after_a_collective_cost_no_step

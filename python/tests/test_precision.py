@@ -132,6 +132,15 @@ class PrecisionTest(unittest.TestCase):
             self.assertEqual(train_with_tiny_updates(4, after=change, crashes=[2]), [0.25 - 2 * 2**-10, 1 - 2**-8])
             self.assertEqual(train_with_tiny_updates(4, before=change, crashes=[2]), [0.25 - 3 * 2**-10, 1 - 2**-8])
 
+    def test_change_that_is_undone_before_the_next_update_counts_with_and_without_restarts(self):
+        def negate(parameter, _):
+            parameter.data.neg_()
+
+        self.addCleanup(torch.use_deterministic_algorithms, False)
+        with mock.patch("muster._memory._HOST_DEVICE_TYPE", "none"):
+            for crashes in ([], range(1, 8)):
+                self.assertEqual(train_with_tiny_updates(8, negate, negate, crashes), [1, 1])
+
     def test_optimizer_keeps_working_in_float32_after_the_loop(self):
         model, optimizer = muster_loop(torch.bfloat16, OPTIMIZERS[0])
         saved, before = copy.deepcopy(optimizer.state_dict()), flat_weights(model)

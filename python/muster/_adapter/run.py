@@ -12,6 +12,7 @@ from muster._loop.evaluation import Evaluator
 from muster._loop.step import Step
 from muster._run import Run
 from muster._serialize import loads
+from muster._state.weights import Baseline
 
 
 class AdapterRun(Run):
@@ -57,7 +58,8 @@ class AdapterRun(Run):
         """Compute all chunks of the evaluator in this process, with the same seeds as if the ranks divided them."""
         assert self._evaluation is not None and self._host is not None
         requests = [Reply(EVALUATE, chunk) for chunk in range(self._evaluation.evaluator.num_chunks)]
-        return [loads(self._evaluate(request, self._host.num_shards).payload) for request in requests]
+        baseline = Baseline()
+        return [loads(self._evaluate(request, self._host.num_shards, baseline).payload) for request in requests]
 
     def skip_to(self, batch: int, epoch: int, index: int) -> None:
         """Skip to the batch at which a framework's checkpoint was saved. Call this before the first step completes."""
@@ -80,7 +82,7 @@ class AdapterRun(Run):
     def protecting_parameters(self) -> AbstractContextManager[None]:
         """Return a context that undoes changes to the parameters, for hooks that run on only one rank."""
         assert self._host is not None
-        return self._state.protecting_parameters(self._host.memory_file)
+        return self._state.protecting_parameters(self._host.memory_file, Baseline())
 
     def find_undeclared_parameter(self) -> str | None:
         """Return the name of a parameter that has become trainable, but was not declared with ``unfreeze``."""

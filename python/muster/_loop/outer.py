@@ -45,6 +45,7 @@ from muster._random import seed
 from muster._reduction.exchange import Exchange, GroupExchange, HostExchange
 from muster._reduction.resident import Resident, resident_problem
 from muster._state.state import State
+from muster._state.weights import Baseline
 
 if TYPE_CHECKING:
     from muster._probe.probe import Probe
@@ -394,9 +395,14 @@ class OuterLoop:
     def _request(self, result: ShardResult | Status) -> Reply:
         """Return the next action for the training loop. Executes evaluations, commands and `LOAD_STATE` itself."""
         assert self._host is not None
+        baseline: Baseline | None = None
         while True:
             self._first_rank.on_request(self.step)
             reply = self._host.request(self.step, result)
+            if reply.action != EVALUATE:
+                baseline = None
+            elif baseline is None:
+                baseline = Baseline(self._resident.exchange.spare_views() if self._resident else None)
             if reply.action == COMMAND:
                 assert self._resident is not None
                 result = self._resident.execute(reply.details)
@@ -410,7 +416,7 @@ class OuterLoop:
                     PROFILER.part = EVALUATION
                 PROFILER.enter(EVALUATION)
                 try:
-                    result = self._evaluate(reply, self._host.num_shards)
+                    result = self._evaluate(reply, self._host.num_shards, baseline)
                 except Exception:
                     if self._resident:
                         # Let the rank save a checkpoint before the job fails.
@@ -440,12 +446,14 @@ class OuterLoop:
         if self._identity:
             self._identity.check_loaded(self.step)
 
-    def _evaluate(self, reply: Reply, num_shards: int) -> ShardResult:
+    def _evaluate(self, reply: Reply, num_shards: int, baseline: Baseline | None) -> ShardResult:
         evaluation = self._evaluation
         assert evaluation is not None and self._host is not None
         self._seed(num_shards + 1 + reply.shard)
         if reply.action == EVALUATE:
-            with self._state.protecting_parameters(self._host.memory_file):
+            assert baseline is not None
+            # Each batch is checked, or the later batches of the same rank would see its changes.
+            with self._state.protecting_parameters(self._host.memory_file, baseline):
                 return evaluation.chunk(reply.shard, self._state.modules)
         metrics, evaluator = evaluation.combine(reply.payloads), evaluation.evaluator
         if isinstance(evaluator, DatasetEvaluator) and evaluator.compute_metrics is None and evaluator.num_chunks > 1:

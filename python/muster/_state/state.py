@@ -34,7 +34,7 @@ from muster._state.optimizers import UNFREEZE_ADVICE, OptimizerState, require_no
 from muster._state.settings import InitialSettings, groups_of
 from muster._state.sharding import Gather, OptimizerShards, cut, shardable_slots
 from muster._state.structure import FrozenParameters, ModuleMembers, probe
-from muster._state.weights import Weight, create_weight, discarding_changes
+from muster._state.weights import Baseline, Weight, create_weight, discarding_changes
 
 Unfreezable: TypeAlias = nn.Module | Tensor
 
@@ -308,15 +308,15 @@ class State:
             state.detach(list(islice(private, len(state.slots))))
         release_freed_memory()
 
-    def protecting_parameters(self, memory_file: int) -> AbstractContextManager[None]:
+    def protecting_parameters(self, memory_file: int, baseline: Baseline) -> AbstractContextManager[None]:
         """Return a context for code that must leave the parameters as they were saved, such as an evaluation."""
-        if not self._has_weights_on_host:
+        if baseline.backups is None and not self._has_weights_on_host:
             # A changed weight is restored from the shared memory.
             for weight in self._weights:
                 weight.copy_to_host()
             self._has_host_copy = self._has_weights_on_host = True
         private = split(map_file(memory_file, is_shared=False)[self._offset :], self._layout[: len(self._weights)])
-        return discarding_changes(self._weights, private, self.frozen, self.optimizers)
+        return discarding_changes(self._weights, private, self.frozen, self.optimizers, baseline)
 
     def versions(self) -> list[Any]:
         """Return values that change whenever a parameter or ``values`` is modified, or a scheduler steps."""

@@ -7,6 +7,7 @@ rounded copy.
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
@@ -44,19 +45,23 @@ class Weight:
 
     def copy_to_host(self) -> None:
         """Copy the values to the shared memory if they are on a device. Call :meth:`save` first."""
+        self.back_up(self._view)
+
+    def back_up(self, target: Tensor) -> None:
+        """Copy the saved values to a float32 tensor, if they are on a device."""
         if self._is_on_device:
-            self._view.copy_(self.parameter.data if self._saved is None else self._saved)
+            target.copy_(self.parameter.data if self._saved is None else self._saved)
 
     def release_host_copy(self) -> None:
         """Free the memory that :meth:`copy_to_host` has written."""
         if self._is_on_device:
             release_pages(self._view)
 
-    def load(self) -> None:
-        """Load the values from the shared memory."""
+    def load(self, backup: Tensor | None = None) -> None:
+        """Load the values from the shared memory, or from the target of :meth:`back_up`."""
         self._saved = None
         if self._is_on_device:
-            self.parameter.data.copy_(self._view)
+            self.parameter.data.copy_(self._view if backup is None else backup)
         else:
             self.parameter.data = self._view
 
@@ -116,13 +121,13 @@ class HalfWeight(Weight):
         if not self._is_on_device and self._master is not self._view:
             self._master = self._view.copy_(self._master)
 
-    def copy_to_host(self) -> None:
+    def back_up(self, target: Tensor) -> None:
         if self._is_on_device and self._master is not None:
-            self._view.copy_(self._master if self._saved is None else self._saved)
+            target.copy_(self._master if self._saved is None else self._saved)
 
-    def load(self) -> None:
-        self._saved = None
-        self._master = self._view.to(self._rounded.device, copy=True) if self._is_on_device else self._view
+    def load(self, backup: Tensor | None = None) -> None:
+        self._saved, source = None, self._view if backup is None else backup
+        self._master = source.to(self._rounded.device, copy=True) if self._is_on_device else self._view
         self.parameter.data = self._rounded.copy_(self._master)
 
     def detach(self, private: Tensor) -> None:
@@ -167,7 +172,8 @@ class HalfWeight(Weight):
     def _copy_changes_to_master(self, master: Tensor) -> None:
         """Copy the elements that the program has changed, for example by clamping, to the master weights.
 
-        The values are compared, because version counters miss changes through ``.data``.
+        The values are compared, because version counters miss changes through ``.data``. Both the update and the save
+        must compare them: a change that is undone in between would otherwise count only if the program restarts.
         """
         if self.parameter.data_ptr() != self._rounded.data_ptr():
             self.parameter.data = self._rounded.copy_(self.parameter.data)
@@ -203,18 +209,34 @@ def set_gradient(parameter: Tensor, gradient: Tensor) -> None:
         parameter.grad.data = gradient
 
 
+@dataclass
+class Baseline:
+    """Work that consecutive uses of :func:`discarding_changes` share. No parameter may change between them."""
+
+    # Unused memory on the device, for a backup of each weight. Without it, the shared memory must have the weights.
+    backups: Sequence[Tensor] | None = None
+    is_backed_up: bool = False
+    fingerprints: list[tuple[int, int]] | None = None
+
+
 @contextmanager
 def discarding_changes(
     weights: Sequence[Weight],
     private: Sequence[Tensor],
     frozen: Sequence[tuple[str, Tensor]],
-    optimizers: Sequence[Optimizer] = (),
+    optimizers: Sequence[Optimizer],
+    baseline: Baseline,
 ) -> Iterator[None]:
     """Undo any change to the saved ``weights``, and raise an error if a ``frozen`` parameter is changed.
 
     ``private`` is a copy-on-write mapping of the weights, so the shared memory is unchanged even after a crash. The
     settings of ``optimizers`` are restored too, because they may record which form the weights have.
     """
+    backups = dict(zip(weights, baseline.backups or (), strict=False))
+    if not baseline.is_backed_up:
+        for weight, backup in backups.items():
+            weight.back_up(backup)
+        baseline.is_backed_up = True
     groups = [(group, dict(group)) for optimizer in optimizers for group in optimizer.param_groups]
     provisional = {}
     for weight in weights:
@@ -224,7 +246,7 @@ def discarding_changes(
     external = [weight for weight in weights if not weight.is_in_shared_memory()]
     parameters = [*(weight.parameter for weight in external), *(parameter for _, parameter in frozen)]
     originals = [parameter.data for parameter in parameters]
-    before = _fingerprints(parameters)
+    before = baseline.fingerprints or _fingerprints(parameters)
     for weight, copy in zip(weights, private, strict=True):
         if weight.is_in_shared_memory():
             weight.detach(copy)
@@ -235,9 +257,10 @@ def discarding_changes(
             parameter.data = original
         pairs = zip(parameters, before, _fingerprints(parameters), strict=True)
         changed = {id(tensor) for tensor, old, new in pairs if old != new}
+        baseline.fingerprints = None if changed else before
         for weight in weights:
             if weight.is_in_shared_memory() or weight.is_provisional or id(weight.parameter) in changed:
-                weight.load()
+                weight.load(backups.get(weight))
         for weight, original in provisional.items():
             with weight.changing_provisionally() as values:
                 values.copy_(original)
@@ -254,7 +277,7 @@ def discarding_changes(
 def _copy_changed_elements(exact: Tensor, rounded: Tensor) -> None:
     """Overwrite the elements of ``exact`` that no longer round to those of ``rounded``."""
     is_unchanged = exact.to(rounded.dtype).view(torch.int16) == rounded.view(torch.int16)
-    exact.copy_(torch.where(is_unchanged, exact, rounded.float()))
+    torch.where(is_unchanged, exact, rounded.float(), out=exact)
 
 
 def _metadata(tensor: Tensor) -> tuple[torch.device, torch.dtype, torch.Size]:

@@ -34,13 +34,21 @@ class ResidentTest(DeviceCase):
         self.assertLess(max(cost["bytes"] for cost in step_costs(large)), step_costs(small)[0]["bytes"] + 200)
         steps = [step for step in lines(large, "step") if step["step"] % 4 != 1]
         self.assertLess(max(step["shared_bytes"] for step in steps), 500_000)
+        # An evaluation copies only its batches and results, and not the weights, which take 1 MB.
+        copied = {
+            step["step"]: step["total"]["bytes"] for step in lines(large, "step") if step["pid"] == steps[0]["pid"]
+        }
+        self.assertLess(copied[9] - copied[8], 50_000)
         self.assertNotIn("cannot overlap", large.output)
         self.assertGreater(min(step["early_buckets"] for step in steps if step["step"] % 3 != 1), 10)
 
     def test_other_dtypes_layouts_and_micro_batches(self):
         for settings in [{"half": True}, {"channels_last": True}, {"micro_batch_size": 4}, {"late": "nan"}]:
             with self.subTest(**settings):
-                self.assert_result(self.train("3:3", DEVICE, **settings), **settings)
+                outcome = self.train("3:3", DEVICE, **settings)
+                self.assert_result(outcome, **settings)
+                if "late" in settings:
+                    self.assertIn("shard 1", outcome.output)
 
     def test_gradient_changed_after_the_backward_pass_is_reduced_again(self):
         for late in ["weigh", "backward", "data", "negate"]:

@@ -1,0 +1,98 @@
+"""Runs a loop in one process with the gradient exchange of a resident state, and counts its memory on the device."""
+
+import weakref
+from contextlib import contextmanager
+from unittest import mock
+
+import muster
+import torch
+from muster._loop.outer import OuterLoop
+from muster._reduction import all_reduce, overlap
+from muster._reduction.exchange import GroupExchange
+from muster._reduction.group import Group
+from simulated_device import DEVICE, DeviceTensor
+from torch import nn
+
+WIDTH = 128
+
+
+class IdlePeer(Group):
+    """A group whose second rank has no shards. It only divides its half of each bucket, and sends that back."""
+
+    def __init__(self, device, num_shards):
+        super().__init__(device, generation=0, rank=0, size=2)
+        self._divisor = torch.tensor(float(num_shards))
+
+    def exchange(self, outputs, inputs):
+        if outputs[1] is None:
+            self._received = inputs[1].to("cpu", copy=True)
+        else:
+            outputs[1].copy_(self._received / self._divisor)
+
+
+class LocalExchange(GroupExchange):
+    """Gives itself the plans and the commands that a rank would send."""
+
+    def __init__(self, run):
+        super().__init__(run._state, run._host.num_shards, False, run._reads, run._warnings)
+        self.group = IdlePeer(run._state.device, self._num_shards)
+        self._holdings = [[(0, self._num_shards)], []]
+
+    def begin_shard(self, shard, _, current_factor):
+        plan = {"is_first": shard == 0, "overlap": self._holdings if shard + 1 == self._num_shards else None}
+        return super().begin_shard(shard, plan, current_factor)
+
+    def end_shard(self, encode):
+        super().end_shard(encode)
+        self._reads.flush()
+        return encode()
+
+    def mean(self):
+        self.reduce(self._holdings)
+        return super().mean()
+
+
+@contextmanager
+def reducing_on_device():
+    with (
+        mock.patch.object(OuterLoop, "_create_exchange", lambda run: LocalExchange(run)),
+        mock.patch.object(all_reduce, "_BUCKET_SIZE", WIDTH * WIDTH),
+        # A checksum shrinks in proportion to its bucket.
+        mock.patch.object(overlap, "_NUM_COLUMNS", 5),
+    ):
+        yield
+
+
+def peak_bytes(program):
+    """Return the most bytes that the tensors of ``program`` on the simulated device take at once, on all threads."""
+    live, totals, create = {}, [], DeviceTensor.__new__
+
+    def create_and_count(cls, values):
+        storage = values.untyped_storage()
+        if id(storage) not in live:
+            live[id(storage)] = storage.nbytes()
+            weakref.finalize(storage, live.pop, id(storage))
+            totals.append(sum(live.copy().values()))
+        return create(cls, values)
+
+    with mock.patch.object(DeviceTensor, "__new__", create_and_count):
+        program()
+    return max(totals)
+
+
+def bytes_per_parameter(dtype, num_shards, num_micro_batches, **adamw_options):
+    """Return the growth of the peak with the depth of a model, which leaves out buffers of a fixed size."""
+
+    def train(depth):
+        model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False, dtype=dtype) for _ in range(depth))).to(DEVICE)
+        optimizer = torch.optim.AdamW(model.parameters(), **adamw_options)
+        data = torch.ones(num_shards * num_micro_batches, WIDTH, dtype=dtype)
+        run = muster.Run(model, optimizer, shards=num_shards, deterministic=False)
+        for step in run.steps(data, len(data), count=3, micro_batch_size=1):
+            for batch in step:
+                model(batch.to(DEVICE)).mean().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+
+    with reducing_on_device():
+        return (peak_bytes(lambda: train(depth=10)) - peak_bytes(lambda: train(depth=6))) / (4 * WIDTH * WIDTH)
