@@ -2,15 +2,23 @@
 
     python benches/batches.py [--batch-size 64] [--workers 1] [--steps 40] [--rounds 5]
 
-Both loops run in this process in turn, with a rank's allocator settings, and read every byte of each batch once.
+Both loops run in one process in turn, and read every byte of each batch once. There is one such process with a rank's
+allocator settings, and one with glibc's defaults. The last column counts the bytes per batch that Muster's training
+thread receives from sockets, plus the whole batch if it is a copy and not the memory that the reader has filled.
 """
 
 import argparse
 import os
+import socket
 import statistics
+import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import muster
 import torch
@@ -48,13 +56,31 @@ def step_times(loader: DataLoader[Tensor], uses_muster: bool) -> Iterator[float]
         yield time.perf_counter()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    for name, default in {"batch-size": 64, "workers": 1, "steps": 40, "rounds": 5}.items():
-        parser.add_argument(f"--{name}", type=int, default=default)
-    args = parser.parse_args()
-    if "GLIBC_TUNABLES" not in os.environ:
-        os.execve(sys.executable, sys.orig_argv, {**os.environ, **allocator_variables()})
+def is_in_memory_file(tensor: Tensor) -> bool:
+    ranges = (
+        line.split()[0].split("-") for line in Path("/proc/self/maps").read_text().splitlines() if "memfd:" in line
+    )
+    return any(int(start, 16) <= tensor.data_ptr() < int(end, 16) for start, end in ranges)
+
+
+def bytes_on_training_thread(loader: DataLoader[Tensor]) -> float:
+    """Return the bytes per batch that the training thread reads before the loop gets the batch."""
+    counts, receive = [], socket.socket.recv
+
+    def receive_and_count(*args: Any) -> bytes:
+        data = receive(*args)
+        if threading.current_thread() is threading.main_thread():
+            counts.append(len(data))
+        return data
+
+    with mock.patch.object(socket.socket, "recv", receive_and_count):
+        for step in muster.Run(nn.Linear(3, 1), shards=1).steps(loader, count=WARMUP_STEPS):
+            counts += [images.nbytes for images in step if not is_in_memory_file(images)]
+    return sum(counts) / WARMUP_STEPS
+
+
+def measure(args: argparse.Namespace) -> None:
+    """Print the row for the allocator settings of this process."""
     torch.set_num_threads(1)
     dataset = Images(args.batch_size * (WARMUP_STEPS + args.steps))
     loader = DataLoader(dataset, args.batch_size, num_workers=args.workers)
@@ -65,8 +91,26 @@ def main() -> None:
 
     rounds = [(step_ms(uses_muster=False), step_ms(uses_muster=True)) for _ in range(args.rounds)]
     stock_ms, muster_ms = map(statistics.median, zip(*rounds, strict=True))
-    print(format_header("Muster, ms", "DataLoader, ms", "speedup"))
-    print(format_row(f"{muster_ms:.1f}", f"{stock_ms:.1f}", Spread.of(stock / ours for stock, ours in rounds)))
+    speedup = Spread.of(stock / ours for stock, ours in rounds)
+    print(
+        format_row(args.row, f"{muster_ms:.1f}", f"{stock_ms:.1f}", speedup, f"{bytes_on_training_thread(loader):.0f}")
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    for name, default in {"batch-size": 64, "workers": 1, "steps": 40, "rounds": 5}.items():
+        parser.add_argument(f"--{name}", type=int, default=default)
+    parser.add_argument("--row", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.row:
+        measure(args)
+        return
+    columns = "allocator settings", "Muster, ms", "DataLoader, ms", "speedup", "bytes read on the training thread"
+    print(format_header(*columns), flush=True)
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("GLIBC_", "MALLOC_"))}
+    for row, variables in [("a rank's", allocator_variables()), ("glibc's", {})]:
+        subprocess.run([sys.executable, *sys.argv, f"--row={row}"], env=inherited | variables, check=True)
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ _HOST_DEVICE_TYPE = "cpu"
 _LIBC = ctypes.CDLL(None)
 _MFD_CLOEXEC = 1
 _M_TRIM_THRESHOLD = -1
+_M_MMAP_MAX = -4
 _MADV_REMOVE = 9
 _MADV_HUGEPAGE = 14
 
@@ -151,8 +152,22 @@ def reserve_heap(parameters: Iterable[Tensor]) -> None:
             _LIBC.free(ctypes.c_void_p(block))
 
 
+def reuse_freed_memory() -> None:
+    """Make malloc reuse large blocks instead of faulting in new ones, unless it has been configured.
+
+    This suits a process that frees each batch before it reads the next, so that its heap does not fragment.
+    """
+    mallopt = getattr(_LIBC, "mallopt", None)
+    if mallopt and "GLIBC_TUNABLES" not in os.environ and not _has_malloc_variables():
+        mallopt(_M_MMAP_MAX, 0)
+        mallopt(_M_TRIM_THRESHOLD, 1 << 30)
+
+
+def _has_malloc_variables() -> bool:
+    return any(name.startswith("MALLOC_") and not name.startswith("MALLOC_ARENA_") for name in os.environ)
+
+
 def _has_default_malloc() -> bool:
     """Return whether the rank's allocator settings are in effect. A wrapper script may have replaced them."""
     defaults = os.environ.get("MUSTER_PROGRAM_TUNABLES")
-    is_configured = any(name.startswith("MALLOC_") and not name.startswith("MALLOC_ARENA_") for name in os.environ)
-    return defaults is not None and defaults == os.environ.get("GLIBC_TUNABLES") and not is_configured
+    return defaults is not None and defaults == os.environ.get("GLIBC_TUNABLES") and not _has_malloc_variables()

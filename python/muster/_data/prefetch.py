@@ -28,6 +28,7 @@ import torch
 
 from muster._data.transfer import Message, receive, receive_exactly
 from muster._host.signals import STOP_SIGNALS, install_noop_handler
+from muster._memory import reuse_freed_memory
 
 # The step and shard that identify a batch.
 BatchKey = tuple[int, int]
@@ -139,6 +140,7 @@ def _serve(
     for other_connection in inherited:
         other_connection.close()
     torch.set_num_threads(1)
+    reuse_freed_memory()
     while True:
         try:
             step, shard = _KEY.unpack(receive_exactly(connection, _KEY.size))
