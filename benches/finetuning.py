@@ -1,10 +1,13 @@
 """Compare Muster with DDP under torchrun when fine-tuning distilgpt2 on two ranks.
 
-PYTHONPATH=python python benches/finetuning.py MUSTER {memory,speed,pause} [--api ...] [--method ...] [--rounds N]
+PYTHONPATH=python python benches/finetuning.py MUSTER {memory,speed,pause,both} [--api ...] [--method ...] [--rounds N]
 
 The loop is a muster.Run with one shard per rank. The trainer is muster.transformers.Trainer with its default shards,
-beside transformers.Trainer at the same global batch. The two systems alternate, and ratios are taken within a round.
-Memory is measured in separate runs, because sampling it slows them down. Both systems get Muster's allocator settings.
+or with one per rank if the state is on the device, beside transformers.Trainer at the same global batch. The two
+systems alternate, and ratios are taken within a round. Both systems get Muster's allocator settings.
+
+Sampling memory slows a run down. `both` therefore samples it only before and after the steps that it times. Its CPU
+time is that of one training process. One snapshot of the state of full fine-tuning has 0.98 GB.
 """
 
 import argparse
@@ -16,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Container, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,7 +32,8 @@ BATCH_SIZES = {"loop": 2, "trainer": 8}
 # The first steps allocate memory, and are not timed.
 WARM_UP_STEPS = 2
 KILL_AT_STEP = 5
-SAMPLING_INTERVAL_S = 0.05
+SAMPLING_INTERVAL_S = 0.1
+CLOCK_LINE = re.compile(r"clock (\d+) (\d+) ([\d.]+) ([\d.]+) ([\d.]+)")
 
 
 @dataclass(frozen=True)
@@ -49,7 +54,9 @@ class Result:
 
     step_s: dict[int, float]
     compute_s: dict[int, float]
-    peak_bytes: int
+    cpu_s: dict[int, float]
+    # Step 1 includes the launch, and the step after the last stands for the exit.
+    peak_bytes: dict[int, int]
 
 
 def descendants(root: int) -> list[int]:
@@ -79,42 +86,55 @@ def memory_bytes(root: int) -> int:
     return private + sum(memfds.values())
 
 
-def run(case: Case, system: str, *, samples_memory: bool = False, kills: bool = False) -> Result:
-    """Run the script to completion under one of the two launchers."""
+def current_step(log: Path) -> int:
+    return 1 + max((int(step) for _, step, *_ in CLOCK_LINE.findall(log.read_text())), default=0)
+
+
+def run(
+    case: Case, system: str, *, sampled_steps: Container[int] = (), kills: bool = False, options: Sequence[str] = ()
+) -> Result:
+    """Run the script to completion under one of the two launchers, and sample its memory in ``sampled_steps``."""
     if system == "muster":
         shards = ["--shards", "2"] if case.api == "loop" else []
         launcher = [case.muster, "run", "--nproc", "2", *shards, f"--state-location={case.state_location}"]
-        launcher += ["--", sys.executable]
+        launcher += [] if kills else ["--detect-ms=20000"]
+        launcher += [*options, "--", sys.executable]
     else:
         launcher = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
     with tempfile.TemporaryDirectory() as folder:
         command = [*launcher, str(SCRIPT), system, case.api, case.method, f"--folder={folder}"]
         command += [f"--batch-size={case.batch_size}", f"--steps={case.num_steps}"]
         command += [f"--kill-at={KILL_AT_STEP}"] if kills else []
+        command += ["--one-shard-per-rank"] if case.state_location == "device" else []
         paths = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
         variables = {"MUSTER_STATE": f"{folder}/state", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
         variables |= allocator_variables()
-        if not samples_memory:
+        if not sampled_steps:
             # The trainer measures split batches in its first step, which is not timed.
             variables["MUSTER_MEASURE_SPLIT"] = "0"
-        log, peak_bytes = Path(folder, "log"), 0
+        log, peak_bytes = Path(folder, "log"), {}
         with log.open("w") as output:
             process = subprocess.Popen(command, stdout=output, stderr=output, cwd=folder, env=os.environ | variables)
-        while samples_memory and process.poll() is None:
-            peak_bytes = max(peak_bytes, memory_bytes(process.pid))
+        while sampled_steps and process.poll() is None:
+            if current_step(log) in sampled_steps:
+                # A sample that ends in the next step may include that step's checkpoint.
+                num_bytes, step = memory_bytes(process.pid), current_step(log)
+                peak_bytes[step] = max(peak_bytes.get(step, 0), num_bytes)
             time.sleep(SAMPLING_INTERVAL_S)
         if process.wait() != 0 or kills != Path(folder, "killed").exists():
             sys.exit(f"{' '.join(command)} failed:\n{log.read_text()}")
-        lines = re.findall(r"clock (\d+) (\d+) ([\d.]+) ([\d.]+)", log.read_text())
+        lines = CLOCK_LINE.findall(log.read_text())
     survivor = statistics.mode(pid for pid, *_ in lines)
-    times = {int(step): (float(end), float(compute)) for pid, step, end, compute in lines if pid == survivor}
+    times = {int(step): list(map(float, values)) for pid, step, *values in lines if pid == survivor}
     steps = range(WARM_UP_STEPS + 1, case.num_steps + 1)
     step_s = {step: times[step][0] - times[step - 1][0] for step in steps}
-    return Result(step_s, {step: times[step][1] for step in steps}, peak_bytes)
+    cpu_s = {step: times[step][2] - times[step - 1][2] for step in steps}
+    return Result(step_s, {step: times[step][1] for step in steps}, cpu_s, peak_bytes)
 
 
 def measure_memory(case: Case) -> dict[str, float]:
-    ddp, muster = (run(case, system, samples_memory=True).peak_bytes / 1e9 for system in ("ddp", "muster"))
+    results = (run(case, system, sampled_steps=range(case.num_steps + 2)) for system in ("ddp", "muster"))
+    ddp, muster = (max(result.peak_bytes.values()) / 1e9 for result in results)
     return {"Muster, GB": muster, "DDP, GB": ddp, "Muster / DDP": muster / ddp}
 
 
@@ -123,6 +143,30 @@ def measure_speed(case: Case) -> dict[str, float]:
         case.batch_size / statistics.median(run(case, system).step_s.values()) for system in ("ddp", "muster")
     )
     return {"Muster, samples/s": muster, "DDP, samples/s": ddp, "speedup": muster / ddp}
+
+
+def measure_both(case: Case) -> dict[str, float]:
+    """Sample memory during the warm-up and the last two steps. Muster saves a checkpoint after each of those two."""
+    last = case.num_steps
+    timed = range(WARM_UP_STEPS + 1, last - 1)
+    sampled = set(range(last + 2)) - set(timed)
+    ddp = run(case, "ddp", sampled_steps=sampled)
+    muster = run(case, "muster", sampled_steps=sampled, options=[f"--checkpoint-every={last - 1}"])
+    print(f"DDP: {ddp}\nMuster: {muster}", file=sys.stderr)
+
+    def typical(seconds: dict[int, float]) -> float:
+        return statistics.median(seconds[step] for step in timed)
+
+    ddp_bytes = max(ddp.peak_bytes.values())
+    muster_bytes = max(num_bytes for step, num_bytes in muster.peak_bytes.items() if step < last)
+    return {
+        "speedup": typical(ddp.step_s) / typical(muster.step_s),
+        "CPU time / DDP": typical(muster.cpu_s) / typical(ddp.cpu_s),
+        "DDP, GB": ddp_bytes / 1e9,
+        "memory / DDP": muster_bytes / ddp_bytes,
+        "added by a checkpoint, GB": max(0, muster.peak_bytes[last] - muster_bytes) / 1e9,
+        "added at the exit, GB": max(0, muster.peak_bytes[last + 1] - muster_bytes) / 1e9,
+    }
 
 
 def measure_pause(case: Case) -> dict[str, float]:
@@ -142,7 +186,7 @@ def measure_pause(case: Case) -> dict[str, float]:
 
 
 def main() -> None:
-    measures = {"memory": measure_memory, "speed": measure_speed, "pause": measure_pause}
+    measures = {"memory": measure_memory, "speed": measure_speed, "pause": measure_pause, "both": measure_both}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("muster", type=os.path.abspath)
     parser.add_argument("measure", choices=list(measures))
@@ -153,7 +197,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=8)
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
-    min_steps = 1 + (KILL_AT_STEP if options.measure == "pause" else WARM_UP_STEPS)
+    min_steps = 1 + {"pause": KILL_AT_STEP, "both": WARM_UP_STEPS + 2}.get(options.measure, WARM_UP_STEPS)
     if options.steps < min_steps or options.rounds < 1:
         parser.error(f"{options.measure} needs at least {min_steps} steps and one round")
     for index, (api, method) in enumerate(itertools.product(options.api, options.method)):

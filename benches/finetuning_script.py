@@ -15,7 +15,7 @@ NUM_RANKS, NUM_TOKENS = 2, 64
 
 
 class Clock:
-    """Prints when each step ends, and how long this process spent in forward and backward passes."""
+    """Prints when each step ends, how long this process spent in forward and backward passes, and its CPU time."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._options, self._compute_s = options, 0.0
@@ -30,7 +30,9 @@ class Clock:
 
     def on_step(self, step: int) -> None:
         """Print a line for ``finetuning.py``."""
-        os.write(1, f"\nclock {os.getpid()} {step} {time.monotonic()} {self._compute_s}\n".encode())
+        os.write(
+            1, f"\nclock {os.getpid()} {step} {time.monotonic()} {self._compute_s} {time.process_time()}\n".encode()
+        )
         self._compute_s = 0.0
 
 
@@ -89,6 +91,9 @@ def with_trainer(model: nn.Module, tokens: Tensor, options: argparse.Namespace) 
         import muster.transformers
 
         base: Any = muster.transformers.Trainer
+        if options.one_shard_per_rank:
+            os.environ["MUSTER_GLOBAL_BATCH_SIZE"] = str(batch_size)
+            batch_size //= NUM_RANKS
     else:
         base, batch_size = transformers.Trainer, batch_size // NUM_RANKS
 
@@ -129,6 +134,7 @@ def main() -> None:
     parser.add_argument("--batch-size", type=int, required=True)
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--kill-at", type=int)
+    parser.add_argument("--one-shard-per-rank", action="store_true")
     options = parser.parse_args()
     torch.manual_seed(0)
     torch.set_num_threads(1)

@@ -42,9 +42,10 @@ SECTIONS = (
     Section("commits", "muster-bench control commits 3", ("etcd",)),
     Section("built-in-models", "muster-bench peers 3 steps", TORCH, tunes_allocator=True),
     Section("finetuning-memory", f"{FINETUNING} memory --api trainer --steps 3 --rounds 1", TRAINER),
+    Section("device-memory", "python benches/device_memory.py", TORCH),
     Section("finetuning-pause", f"{FINETUNING} pause --api loop --method full --steps 6", TRAINER),
     Section(
-        "finetuning-device", f"{FINETUNING} speed --api loop --method full --steps 5 --state-location device", TRAINER
+        "finetuning-device", f"{FINETUNING} both --method full --steps 8 --rounds 1 --state-location device", TRAINER
     ),
     Section("batches", "python benches/batches.py --steps 30 --rounds 3", TORCH),
     Section("memory", "muster-bench memory"),
