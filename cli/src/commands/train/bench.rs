@@ -92,7 +92,7 @@ impl Bench {
         eprint_line(&format!(
             "running {} warm-up steps and measuring the next {}, with temporary job state\n\
              note: files that the program's own code writes, such as with torch.save, may replace \
-             those of an earlier run",
+             those of an earlier run, as may all output of a script that does not train with Muster",
             self.warmup, self.steps
         ));
         match self.report(&mut trials).await {

@@ -136,7 +136,7 @@ impl Trials {
         &mut self,
         mut command: Command,
         mut plan: serde_json::Value,
-        on_event: impl FnMut(&str),
+        mut on_event: impl FnMut(&str),
     ) -> Result<Trial<R>, Abort> {
         let records = self.create_folder()?;
         plan["folder"] = records.path().to_string_lossy().into();
@@ -146,10 +146,26 @@ impl Trials {
             .args(&self.program);
         let child = ChildRun::start(command)?;
         let stop = tokio::sync::Notify::new();
+        let stepped = tokio::sync::Notify::new();
+        let on_event = |line: &str| {
+            if line.contains(r#""event":"step""#) {
+                stepped.notify_one();
+            }
+            on_event(line);
+        };
+        // A package that ignores the plan would train to the end, and write the real outputs.
+        let ignores_plan = async {
+            stepped.notified().await;
+            fs::read_dir(records.path()).is_ok_and(|mut files| files.next().is_none())
+        };
         let mut summary = Box::pin(child.follow(stop.notified(), on_event));
         let ended = tokio::select! {
             summary = &mut summary => Ok(summary),
             _ = self.signals.next() => Err(Abort::Interrupted),
+            true = ignores_plan => Err(Abort::Failed(
+                "its muster package is older than this command; install the same version of both"
+                    .to_owned()
+            )),
             () = wait_for_stall(records.path(), self.timeout) => Err(Abort::Failed(format!(
                 "it made no step of a muster.Run for {} s; if it is only slow, raise --timeout",
                 self.timeout.as_secs()
