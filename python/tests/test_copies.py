@@ -11,6 +11,7 @@ import muster
 import torch
 from loops import DATA, classify, start, train, two_layers
 from muster._state.optimizer_slots import ELEMENTWISE, find_slots
+from muster._state.weights import Baseline
 from restart_simulation import flat_weights
 from torch import nn, optim
 from torch.profiler import profile
@@ -61,7 +62,7 @@ class CopiesTest(unittest.TestCase):
         def program():
             run = muster.Run(model, optimizer, shards=1)
             next(run.steps(count=1))
-            with run._state.protecting_parameters(run._host.memory_file):
+            with run._state.protecting_parameters(run._host.memory_file, Baseline()):
                 model.weight.sum()
             run._detach()
 
