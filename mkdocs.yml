@@ -125,6 +125,7 @@ nav:
           - Data formats: reference/data.md
           - Model formats: reference/models.md
       - Clusters:
+          - Checkpoints: reference/checkpoints.md
           - Failures and signals: reference/failures.md
           - Cluster options: reference/cluster.md
           - Code snapshots: reference/code.md

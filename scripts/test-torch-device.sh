@@ -20,6 +20,7 @@ case ${1:-} in
     fi
     tests="
         test_aborts
+        test_checkpoints.SlicedCheckpointTest.test_ranks_copy_only_their_parts_and_train_while_the_disk_is_slow
         test_host_copy
         test_memory
         test_trainers

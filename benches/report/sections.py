@@ -48,6 +48,7 @@ SECTIONS = (
         "finetuning-device", f"{FINETUNING} both --method full --steps 8 --rounds 1 --state-location device", TRAINER
     ),
     Section("batches", "python benches/batches.py --steps 30 --rounds 3", TORCH),
+    Section("checkpoints", "python benches/checkpoints.py muster", TORCH),
     Section("memory", "muster-bench memory"),
     Section("encryption", "muster-bench peers 3 encryption"),
     Section("stop", "muster-bench stop 1000"),

@@ -85,6 +85,9 @@ class Resident:
             fields["segments"] = [self._state.segment_ranges(segment) for segment in range(NUM_SEGMENTS)]
         elif name == "copy_to_host":
             self._state.copy_to_host()
+        elif name == "snapshot":
+            self._state.take_snapshot(command["memory"], command["plan"])
+            return Status(fields={"has_snapshot": True})
         elif name == "use_host_copy":
             self.close()
             self._use_host_copy()

@@ -4,6 +4,7 @@
 - ``weights``, ``buffers`` and ``optimizers``: its tensors. ``optimizer_slots`` finds those of an optimizer, and
   ``sharding`` divides them among ranks.
 - ``object_area`` and ``journal``: its Python objects.
+- ``snapshot``: the copy of a rank's part for a checkpoint.
 - ``settings``: hyperparameters that have changed when a run resumes.
 - ``experiment``: the record of what the run trains. ``fingerprints`` summarizes its data and weights.
 - ``structure``: changes to a model that the state cannot hold.

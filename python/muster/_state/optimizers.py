@@ -139,17 +139,17 @@ class OptimizerState:
         self.is_present = bytes(is_present)
         self._is_attached = True
 
-    def copy_to_host(self) -> None:
-        """Copy the tensors on a device to the shared memory. Call :meth:`save` first."""
+    def device_tensors(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield the view in the shared memory and the values of each tensor on a device. Call :meth:`save` first."""
         for parameter, key, *_ in self.slots:
             value = self.optimizer.state.get(parameter, {}).get(key)
             if torch.is_tensor(value) and is_on_device(value.device):
-                self._view_of(parameter, key).copy_(value)
+                yield self._view_of(parameter, key), value
         if self.shards:
-            self.shards.copy_to_host()
+            yield from self.shards.device_tensors()
 
     def release_host_copy(self) -> None:
-        """Free the memory that :meth:`copy_to_host` has written."""
+        """Free the shared memory of the tensors on a device."""
         for parameter, key, device, *_ in self.slots:
             if is_on_device(device):
                 release_pages(self._view_of(parameter, key))

@@ -114,12 +114,12 @@ class OptimizerShards:
                 if not is_on_device(tensor.device) and tensor is not (view := self.views[location][key]):
                     tensors[key] = view.copy_(tensor)
 
-    def copy_to_host(self) -> None:
-        """Copy the pieces on a device to the shared memory."""
+    def device_tensors(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield the view in the shared memory and the values of each piece on a device."""
         for location, tensors in self._tensors.items():
             for key, tensor in tensors.items():
                 if is_on_device(tensor.device):
-                    self.views[location][key].copy_(tensor)
+                    yield self.views[location][key], tensor
 
     def release_host_copy(self) -> None:
         """Free the shared memory of the pieces that are not used from there."""

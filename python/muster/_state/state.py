@@ -12,7 +12,7 @@ The parts are the objects that were passed to ``muster.Run``: models, optimizers
 
 import math
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Any, Protocol, TypeAlias, runtime_checkable
@@ -33,6 +33,7 @@ from muster._state.optimizer_slots import parameters_of
 from muster._state.optimizers import UNFREEZE_ADVICE, OptimizerState, require_no_optimizer
 from muster._state.settings import InitialSettings, groups_of
 from muster._state.sharding import Gather, OptimizerShards, cut, shardable_slots
+from muster._state.snapshot import Plan, SnapshotBuffer
 from muster._state.structure import FrozenParameters, ModuleMembers, probe
 from muster._state.weights import Baseline, Weight, create_weight, discarding_changes
 
@@ -84,6 +85,7 @@ class State:
         self.is_resident = self.is_sharded = False
         # Whether the memory has the tensors of a resident state, or at least its weights.
         self._has_host_copy = self._has_weights_on_host = False
+        self._snapshot_buffer: SnapshotBuffer | None = None
         # The settings that determine which samples each step reads.
         self.order: dict[str, int] = {}
         # The position in the data, and a function that describes it for the job's audit record. See `_data.phases`.
@@ -194,13 +196,13 @@ class State:
             for (_, piece), views in shards.views.items():
                 if piece.segment == segment:
                     for view in views.values():
-                        start = (view.data_ptr() - self._address) // 4
+                        start = (view.data_ptr() - self._memory.data_ptr()) // 4
                         ranges.append((start, start + len(view)))
         return ranges
 
     def attach(self, memory: Tensor, has_state: bool) -> None:
         """Move the state into ``memory``, or load it from there if ``has_state`` is true."""
-        self._offset, self._address = memory.storage_offset(), memory.data_ptr()
+        self._offset, self._memory = memory.storage_offset(), memory
         start = self.length - self._object_area.num_values
         self._object_area.attach(memory[start : self.length])
         if self._journal:
@@ -246,6 +248,17 @@ class State:
         if self.is_resident:
             self._write_to_host(self._buffer_snapshot)
 
+    def take_snapshot(self, path: str, plan: Plan) -> None:
+        """Store a snapshot of a resident state, as it was at the last :meth:`save`, in the file at ``path``."""
+        if not (self._snapshot_buffer and self._snapshot_buffer.maps(path)):
+            # Free the old buffer before pinning the new one.
+            self._snapshot_buffer = None
+            self._snapshot_buffer = SnapshotBuffer(path, self.device)
+        self._write_buffers_and_objects(self._buffer_snapshot)
+        self._snapshot_buffer.fill(plan, self._memory, self._device_tensors())
+        # Reading the slots that have no value yet has allocated their pages.
+        self._has_host_copy = True
+
     def release_host_copy(self) -> None:
         """Free the shared memory's copy of a resident state, which the next update makes obsolete."""
         if self.is_resident and self._has_host_copy:
@@ -254,9 +267,12 @@ class State:
             self._has_host_copy = self._has_weights_on_host = False
 
     def _write_to_host(self, buffers: Sequence[Tensor] | None) -> None:
-        for part in self._tensor_holders():
-            part.copy_to_host()
+        for view, values in self._device_tensors():
+            view.copy_(values)
         self._has_host_copy = self._has_weights_on_host = True
+        self._write_buffers_and_objects(buffers)
+
+    def _write_buffers_and_objects(self, buffers: Sequence[Tensor] | None) -> None:
         fields = self._fields
         if exact_buffers := self.buffers.save(self._buffer_views, buffers):
             fields = dumps({**loads(fields), "buffers": exact_buffers})
@@ -343,6 +359,10 @@ class State:
 
     def _tensor_holders(self) -> list[Weight | OptimizerState]:
         return [*self._weights, *self.optimizer_states]
+
+    def _device_tensors(self) -> Iterator[tuple[Tensor, Tensor]]:
+        for part in self._tensor_holders():
+            yield from part.device_tensors()
 
     def _shards(self) -> list[OptimizerShards]:
         return [state.shards for state in self.optimizer_states if state.shards]

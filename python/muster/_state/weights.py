@@ -49,8 +49,8 @@ class Weight:
 
     def back_up(self, target: Tensor) -> None:
         """Copy the saved values to a float32 tensor, if they are on a device."""
-        if self._is_on_device:
-            target.copy_(self.parameter.data if self._saved is None else self._saved)
+        for _, values in self.device_tensors():
+            target.copy_(values)
 
     def release_host_copy(self) -> None:
         """Free the memory that :meth:`copy_to_host` has written."""
@@ -73,6 +73,11 @@ class Weight:
     def is_in_shared_memory(self) -> bool:
         """Return whether the model computes directly with the values in the shared memory."""
         return not self._is_on_device
+
+    def device_tensors(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield the view in the shared memory and the saved values, if they are on a device."""
+        if self._is_on_device:
+            yield self._view, self.parameter.data if self._saved is None else self._saved
 
     @property
     def is_provisional(self) -> bool:
@@ -121,10 +126,6 @@ class HalfWeight(Weight):
         if not self._is_on_device and self._master is not self._view:
             self._master = self._view.copy_(self._master)
 
-    def back_up(self, target: Tensor) -> None:
-        if self._is_on_device and self._master is not None:
-            target.copy_(self._master if self._saved is None else self._saved)
-
     def load(self, backup: Tensor | None = None) -> None:
         self._saved, source = None, self._view if backup is None else backup
         self._master = source.to(self._rounded.device, copy=True) if self._is_on_device else self._view
@@ -136,6 +137,10 @@ class HalfWeight(Weight):
 
     def is_in_shared_memory(self) -> bool:
         return False
+
+    def device_tensors(self) -> Iterator[tuple[Tensor, Tensor]]:
+        if self._is_on_device and self._master is not None:
+            yield self._view, self._master if self._saved is None else self._saved
 
     def make_provisional(self) -> None:
         if self._master is not None and self._saved is None:

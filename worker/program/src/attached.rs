@@ -28,6 +28,7 @@ mod process;
 mod resident;
 mod segments;
 mod slices;
+mod snapshot_plan;
 mod state;
 mod training;
 mod wire;

@@ -77,7 +77,7 @@ pub(crate) fn run_lifecycle(
         store,
         device,
         heap,
-        is_on_gpu: assignment.cuda.is_some(),
+        is_on_gpu: assignment.cuda.is_some() && !spec.is_program(),
         feed,
         identity,
         feed_clients: Mutex::default(),

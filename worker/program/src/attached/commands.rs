@@ -9,6 +9,8 @@ use std::io;
 use muster_trainer::resident::Holdings;
 use serde::Serialize;
 
+use super::snapshot_plan::SnapshotPlan;
+
 /// [`Holdings`], with each node as its first shard and its end.
 pub(super) type HoldingPairs = Vec<Vec<(u32, u32)>>;
 
@@ -64,10 +66,10 @@ pub(super) enum Command {
     },
     LocateSegments,
     CopyToHost,
-    /// Concatenate these ranges of the state in the file `memory`.
+    /// Write a snapshot to the file `memory`.
     Snapshot {
         memory: String,
-        ranges: Vec<(usize, usize)>,
+        plan: SnapshotPlan,
     },
     UseHostCopy,
 }

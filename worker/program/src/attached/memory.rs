@@ -4,13 +4,13 @@
 #![allow(unsafe_code, reason = "the memory is shared with another process")]
 
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd as _;
 use std::slice;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-use memmap2::{Advice, MmapMut, MmapOptions, MmapRaw};
+use memmap2::{Advice, MmapOptions, MmapRaw};
 use muster_trainer::SharedValues;
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags, fallocate, fcntl_add_seals, memfd_create};
 
@@ -36,9 +36,6 @@ struct BorrowedRange {
     mapping: Arc<Mapping>,
     range: Range<usize>,
 }
-
-/// Values in private pages, which return to the system when they are dropped.
-struct PrivateCopy(MmapMut);
 
 impl Memory {
     /// Maps `len` zeroed values. Pages take memory only once they are used or allocated.
@@ -81,19 +78,6 @@ impl Memory {
 
     pub(super) fn len(&self) -> usize {
         self.mapping.len
-    }
-
-    /// Returns a copy of the concatenated `ranges`.
-    pub(super) fn copy_ranges(&self, ranges: &[Range<usize>]) -> io::Result<SharedValues> {
-        let len: usize = ranges.iter().map(Range::len).sum();
-        let mut copy = MmapMut::map_anon(len * size_of::<f32>())?;
-        // With small pages, the page faults take longer than the copy.
-        let _ = copy.advise(Advice::HugePage);
-        let mut remaining = &mut copy[..];
-        for range in ranges {
-            remaining.write_all(bytemuck::cast_slice(&self.borrow_range(range.clone())))?;
-        }
-        Ok(SharedValues::new(PrivateCopy(copy)))
     }
 
     /// Writes `values`, after waiting for the borrows that overlap them.
@@ -159,12 +143,6 @@ impl AsRef<[f32]> for BorrowedRange {
         // reclaims a range before it writes there or lets the program do so. Every bit pattern is a
         // valid f32, so a program that writes at the wrong time corrupts only its own results.
         unsafe { slice::from_raw_parts(start, self.range.len()) }
-    }
-}
-
-impl AsRef<[f32]> for PrivateCopy {
-    fn as_ref(&self) -> &[f32] {
-        bytemuck::cast_slice(&self.0)
     }
 }
 

@@ -5,7 +5,6 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::ops::Range;
 use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
@@ -17,7 +16,7 @@ use super::abort::AbortPipe;
 use super::commands::{Command, ResidentSettings, ShardPlan, split_payloads, to_pairs};
 use super::memory::Memory;
 use super::segments::Segments;
-use super::slices::allocation_error;
+use super::snapshot_plan::{SnapshotPlan, allocation_error};
 use super::wire::{Hello, Reply, Request};
 use super::{CallError, Position, ProgramTrainer, invalid_message, unavailable};
 use crate::store::Store;
@@ -139,16 +138,16 @@ impl ProgramTrainer {
         }
     }
 
-    /// Has the program copy `ranges` of a state that is only on its device. Returns `None` if they
-    /// must be read from the host copy instead.
+    /// Has the program take a snapshot of a state that is only on its device. Returns `None` if the
+    /// host copy must be read instead.
     pub(super) fn copy_from_device(
         &mut self,
-        ranges: &[Range<usize>],
+        plan: &SnapshotPlan,
     ) -> Result<Option<SharedValues>, Error> {
         if !self.hello.is_on_device || self.resident.as_ref().is_none_or(|own| own.is_on_host) {
             return Ok(None);
         }
-        let len: usize = ranges.iter().map(Range::len).sum();
+        let len = plan.num_values();
         let previous = self.resident_mut().snapshot_memory.take();
         let memory = match previous.filter(|memory| memory.len() == len) {
             Some(memory) => memory,
@@ -157,10 +156,7 @@ impl ProgramTrainer {
         memory.reclaim(0..len);
         let response = self.run_command(&Command::Snapshot {
             memory: memory.path(),
-            ranges: ranges
-                .iter()
-                .map(|range| (range.start, range.end))
-                .collect(),
+            plan: plan.clone(),
         })?;
         let memory = self.resident_mut().snapshot_memory.insert(memory);
         Ok(response

@@ -10,66 +10,50 @@ use muster_trainer::checkpoint::{FileKind, StateSlice};
 use muster_trainer::resident::ResidentState as _;
 use muster_trainer::{Error, SharedValues, Snapshot};
 
-use super::{ProgramTrainer, unavailable};
-
-/// The number of values of each model tensor that all writers hash, to detect diverged ranks.
-const NUM_COMPARED: usize = 1024;
+use super::ProgramTrainer;
+use super::snapshot_plan::SnapshotPlan;
 
 impl ProgramTrainer {
-    /// Copies a sample of the model, the Python objects, and the ranges of `segments`.
+    /// Copies the Python objects and the ranges of `segments`. The hash covers all replicated
+    /// values, so that the slices of ranks that have diverged are not combined.
     pub(super) fn copy_slices(&mut self, segments: &[u32]) -> Result<Snapshot, Error> {
         let entries = self.layout.entries();
         let objects = entries.last().map_or(0, |entry| entry.offset)..self.layout.len();
-        let mut slices = Vec::new();
-        for entry in entries.iter().take(self.hello.num_of_model) {
-            let Range { start, end } = entry.range();
-            let margin = (end - start).saturating_sub(NUM_COMPARED) / 2;
-            slices.push(StateSlice {
-                file: None,
-                range: start + margin..end - margin,
-            });
-        }
-        let num_sampled: usize = slices.iter().map(|slice| slice.range.len()).sum();
-        slices.push(StateSlice {
-            file: Some(FileKind::Head),
-            range: objects.clone(),
-        });
         let mut replicated = self.part_ranges(None);
+        let mut summed = Vec::new();
         for range in &mut replicated {
             range.end = range.end.min(objects.start);
+            summed.extend(self.layout.entries_in(range.clone()).map(|(_, part)| part));
         }
+        let mut slices = vec![StateSlice {
+            file: Some(FileKind::Head),
+            range: objects.clone(),
+        }];
         for &segment in segments {
             let file = Some(FileKind::Partitioned(segment));
             let ranges = [share(&replicated, segment), self.part_ranges(Some(segment))].concat();
             slices.extend(ranges.into_iter().map(|range| StateSlice { file, range }));
         }
-        let ranges: Vec<_> = slices.iter().map(|slice| slice.range.clone()).collect();
-        let values = self.copy_ranges(&ranges)?;
+        let copied = slices.iter().map(|slice| slice.range.clone()).collect();
+        let plan = SnapshotPlan { summed, copied };
+        let values = self.take_snapshot(&plan)?;
+        // The checksums come first, and no file stores them.
+        let range = 0..plan.num_checksums();
+        slices.insert(0, StateSlice { file: None, range });
         let snapshot =
             Snapshot::from_shared_values(self.progress, self.layout.clone(), Some(values));
-        let hashed_len = num_sampled + self.compared_len() - objects.start;
+        let hashed_len = plan.num_checksums() + self.compared_len() - objects.start;
         Ok(snapshot.with_slices(slices).with_hashed_len(hashed_len))
     }
 
-    fn copy_ranges(&mut self, ranges: &[Range<usize>]) -> Result<SharedValues, Error> {
-        if let Some(values) = self.copy_from_device(ranges)? {
+    fn take_snapshot(&mut self, plan: &SnapshotPlan) -> Result<SharedValues, Error> {
+        if let Some(values) = self.copy_from_device(plan)? {
             return Ok(values);
         }
         self.copy_to_host()?;
-        let ranges: Vec<_> = ranges
-            .iter()
-            .map(|range| self.state_range(range.clone()))
-            .collect();
-        self.memory
-            .copy_ranges(&ranges)
-            .map_err(|error| allocation_error(&error))
+        let state = self.state_range(0..self.layout.len());
+        plan.read(&self.memory.borrow_range(state))
     }
-}
-
-pub(super) fn allocation_error(error: &std::io::Error) -> Error {
-    unavailable(format!(
-        "cannot allocate memory for a checkpoint: {error}; set program.copy_state to \"never\""
-    ))
 }
 
 /// Returns a segment's equal share of `ranges`.

@@ -136,7 +136,8 @@ impl ProgramTrainer {
         files: &Files,
         identity: &str,
     ) -> Result<Progress, CheckpointError> {
-        let file = FileKind::Params.to_string();
+        let head = Some(FileKind::Head.to_string()).filter(|head| files.contains_key(head));
+        let file = head.unwrap_or_else(|| FileKind::Params.to_string());
         let stored_len = checkpoint::tensor_len(files, extra::NAME)?;
         let mut stored = self.hello.clone();
         if let Some((_, shape)) = stored.tensors.last_mut() {

@@ -10,7 +10,7 @@ use muster_cluster::segments::NUM_SEGMENTS;
 use muster_cluster::{Step, error_chain};
 use muster_proto::v1;
 use muster_trainer::checkpoint::{self, CheckpointError, File, FileKind};
-use muster_trainer::{DeviceError, Program, Snapshot};
+use muster_trainer::{DeviceError, Error, Program, Snapshot};
 use v1::rank_report::Report;
 
 use crate::control::Control;
@@ -104,11 +104,25 @@ impl<P: Process> TrainingLoop<P> {
         wait_for(&self.process, Control::begin_writing).await?;
         let program = self.trainer.as_program_mut();
         let program = program.expect("only programs slice their checkpoints");
-        let snapshot = program.sliced_snapshot(segments).map_err(|error| {
-            // The rank may still save its state before it fails.
-            self.process.update(Control::finish_writing);
-            rank_error(&error)
-        })?;
+        let snapshot = match program.sliced_snapshot(segments) {
+            Ok(snapshot) => snapshot,
+            Err(error) => {
+                self.process.update(Control::finish_writing);
+                // Only a failed allocation leaves the program running.
+                let Error::Device(DeviceError(reason)) = error else {
+                    return Err(rank_error(&error));
+                };
+                let step = self.trainer.step().0;
+                let report = Report::CheckpointWriteFailed(v1::CheckpointWriteFailed {
+                    step,
+                    reason,
+                    out_of_space: false,
+                });
+                self.process
+                    .update(|control| control.report_best_effort(report));
+                return Ok(());
+            }
+        };
         self.process.start(Task::Write(CheckpointWrite {
             snapshot,
             files,

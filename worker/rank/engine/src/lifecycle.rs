@@ -123,6 +123,9 @@ async fn prepare<P: Process>(
         if has_foreign_checkpoint(assignment) {
             machine.mark_foreign_checkpoint();
         }
+        if has_state && (assignment.history > 1 || assignment.source.is_some()) {
+            machine.mark_restarted();
+        }
         machine.set_segments(held_segments);
     });
     if let Some(step) = state {

@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! step    = flags: u8 (1 stop, 2 pause, 4 contributes the audited shard, 8 audits it, 16 tickets,
-//!           32 leaving, 64 uploading, 128 checkpoint),
+//!           32 leaving, 64 uploading, 128 timed checkpoints),
 //!           acked step: u64, acked evaluation: u8, timings,
+//!           the milliseconds until a checkpoint (u64) if they are timed,
 //!           the pause reason (u16 length, UTF-8) if pausing,
 //!           32 bytes for each hash of the audited shard,
 //!           tickets (u16 count) if there are any, shard metadata
@@ -30,8 +31,8 @@ pub(crate) struct StepMetadata {
     /// Whether a rank is still writing a checkpoint that is timed or goes to a bucket. All ranks
     /// then postpone the next.
     pub(crate) is_uploading: bool,
-    /// Whether a timed checkpoint is due by a rank's clock. All ranks then take it after this step.
-    pub(crate) wants_checkpoint: bool,
+    /// The shortest time until a rank's checkpoint timer expires, if checkpoints are timed.
+    pub(crate) checkpoint_in_ms: Option<u64>,
     /// The newest metrics record known to be durable: its step, and whether it is an evaluation.
     pub(crate) acked: (u64, bool),
     /// The timings of each rank; one entry in a single rank's metadata.
@@ -89,7 +90,7 @@ impl StepMetadata {
         flags += u8::from(!self.tickets.is_empty()) * TICKETS_FLAG;
         flags += u8::from(self.num_leaving > 0) * LEAVING_FLAG;
         flags += u8::from(self.is_uploading) * UPLOADING_FLAG;
-        flags += u8::from(self.wants_checkpoint) * CHECKPOINT_FLAG;
+        flags += u8::from(self.checkpoint_in_ms.is_some()) * CHECKPOINT_FLAG;
         let mut out = vec![flags];
         out.extend(self.acked.0.to_le_bytes());
         out.push(u8::from(self.acked.1));
@@ -101,6 +102,9 @@ impl StepMetadata {
             .to_array()
         {
             out.extend(number.to_le_bytes());
+        }
+        if let Some(ms) = self.checkpoint_in_ms {
+            out.extend(ms.to_le_bytes());
         }
         if let Some(reason) = &self.pause {
             let length = u16::try_from(reason.len()).unwrap_or(u16::MAX);
@@ -133,11 +137,13 @@ impl StepMetadata {
             stop: flags & STOP_FLAG != 0,
             num_leaving: u32::from(flags & LEAVING_FLAG != 0),
             is_uploading: flags & UPLOADING_FLAG != 0,
-            wants_checkpoint: flags & CHECKPOINT_FLAG != 0,
             acked: (step, evaluated != 0),
             rank_timings: vec![RankTimings::decode(&mut bytes)?],
             ..Self::default()
         };
+        if flags & CHECKPOINT_FLAG != 0 {
+            metadata.checkpoint_in_ms = Some(u64::from_le_bytes(read_array(&mut bytes)?));
+        }
         if flags & PAUSE_FLAG != 0 {
             let length = usize::from(u16::from_le_bytes(read_array(&mut bytes)?));
             let (reason, rest) = bytes
@@ -179,7 +185,8 @@ impl StepMetadata {
             merged.pause = merged.pause.or(metadata.pause);
             merged.num_leaving += metadata.num_leaving;
             merged.is_uploading |= metadata.is_uploading;
-            merged.wants_checkpoint |= metadata.wants_checkpoint;
+            let timers = [merged.checkpoint_in_ms, metadata.checkpoint_in_ms];
+            merged.checkpoint_in_ms = timers.into_iter().flatten().min();
             merged.acked = merged.acked.max(metadata.acked);
             merged.rank_timings.extend(metadata.rank_timings);
             for (hash, other) in merged.audit.iter_mut().zip(metadata.audit) {
@@ -265,6 +272,7 @@ mod tests {
             parts: 2,
         };
         let first = StepMetadata {
+            checkpoint_in_ms: Some(9),
             acked: (7, true),
             rank_timings: vec![timings(1)],
             audit: [Some([3; 32]), None],
@@ -277,7 +285,7 @@ mod tests {
             pause: Some("w12 is being drained".to_owned()),
             num_leaving: 1,
             is_uploading: true,
-            wants_checkpoint: true,
+            checkpoint_in_ms: Some(5),
             acked: (7, false),
             rank_timings: vec![timings(2)],
             audit: [None, Some([4; 32])],
@@ -291,7 +299,7 @@ mod tests {
             pause: second.pause.clone(),
             num_leaving: 1,
             is_uploading: true,
-            wants_checkpoint: true,
+            checkpoint_in_ms: Some(5),
             acked: (7, true),
             rank_timings: vec![timings(1), timings(2)],
             audit: [Some([3; 32]), Some([4; 32])],
@@ -303,7 +311,7 @@ mod tests {
         for end in 0..bytes.len() {
             let truncated = StepMetadata::merge(&[bytes[..end].to_vec()]);
             assert!(
-                truncated.is_err() || end == 10 + 24 + 2 + 20 + 32 + 2 + 18,
+                truncated.is_err() || end == 10 + 24 + 8 + 2 + 20 + 32 + 2 + 18,
                 "cut at {end}: {truncated:?}"
             );
         }

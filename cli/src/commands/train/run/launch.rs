@@ -192,6 +192,12 @@ impl<'a> Launch<'a> {
             let name = self.name(true)?;
             return self.run_with_shards(&name, shards, rendezvous).await;
         }
+        if self.options.checkpoint_every.is_some() {
+            eprint_line(
+                "warning: unless the program trains with muster.Run, --checkpoint-every has no \
+                 effect, and the program must save its own checkpoints",
+            );
+        }
         let name = self.name(false)?;
         let folder = self.options.local.runs_dir(false)?.join(&name);
         let file = folder.join(format!("shards-{}.json", secret()?));

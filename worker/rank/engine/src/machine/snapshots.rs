@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use super::{JobSettings, RankMachine, RankPlan};
 
+/// The time until the first timed checkpoint of a job that has resumed or fallen back.
+const PERIOD_AFTER_RESTART: Duration = Duration::from_secs(30);
+
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
     /// The newest step whose checkpoint was written, started or skipped.
@@ -22,24 +25,38 @@ pub(super) struct Snapshots {
     waiting: VecDeque<u64>,
     /// The step of the newest committed checkpoint.
     committed: Option<u64>,
-    /// The time of the first step after the last snapshot.
-    timer_start: Option<Duration>,
+    /// The time at which a timed checkpoint is due. The first step after a snapshot sets it.
+    due_at: Option<Duration>,
+    /// The limit on the next period after a restart. It doubles with each checkpoint.
+    max_period: Option<Duration>,
     /// The step of the last snapshot, if the set of ranks has changed since. A writer may be gone.
     interrupted: Option<u64>,
 }
 
 impl RankMachine {
-    /// Returns whether this rank wants a timed checkpoint, and starts the timer if necessary. The
-    /// result differs between ranks, so it takes effect only through [`Self::request_checkpoint`].
-    pub(crate) fn poll_checkpoint_timer(&mut self, now: Duration, period: Duration) -> bool {
-        let snapshots = &mut self.snapshots;
-        let start = *snapshots.timer_start.get_or_insert(now);
-        now.saturating_sub(start) >= period || snapshots.interrupted > snapshots.committed
+    /// Shortens the first periods, so that a job advances even if it keeps losing all of its ranks.
+    pub(crate) fn mark_restarted(&mut self) {
+        self.snapshots.max_period = Some(PERIOD_AFTER_RESTART);
     }
 
-    /// Schedules a checkpoint after the current step. All ranks must call this in the same step.
-    pub(crate) fn request_checkpoint(&mut self) {
-        self.snapshots.mark_overdue();
+    /// Returns the time until this rank wants a checkpoint, and starts the timer if necessary.
+    pub(crate) fn checkpoint_in_ms(&mut self, now: Duration, period: Duration) -> u64 {
+        let snapshots = &mut self.snapshots;
+        if snapshots.interrupted > snapshots.committed {
+            return 0;
+        }
+        let period = snapshots.max_period.map_or(period, |max| max.min(period));
+        let due_at = *snapshots.due_at.get_or_insert(now + period);
+        u64::try_from(due_at.saturating_sub(now).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Adopts the lowest [`Self::checkpoint_in_ms`] of all ranks, so that the timer outlives each
+    /// of them. At 0, all take a checkpoint after this step, unless one is still writing.
+    pub(crate) fn set_checkpoint_timer(&mut self, now: Duration, remaining_ms: u64) {
+        let snapshots = &mut self.snapshots;
+        let shared = now.saturating_add(Duration::from_millis(remaining_ms));
+        snapshots.due_at = Some(snapshots.due_at.map_or(shared, |own| own.min(shared)));
+        snapshots.is_overdue |= remaining_ms == 0 && !snapshots.is_uploading;
     }
 }
 
@@ -100,7 +117,8 @@ impl Snapshots {
 
     pub(super) fn mark_handled(&mut self, step: Option<u64>) {
         self.last = step;
-        (self.timer_start, self.interrupted) = (None, None);
+        (self.due_at, self.interrupted) = (None, None);
+        self.max_period = self.max_period.and_then(|max| max.checked_mul(2));
         self.is_overdue = false;
     }
 
@@ -128,10 +146,33 @@ impl Snapshots {
 mod tests {
     use super::*;
 
+    const PERIOD: Duration = Duration::from_secs(100);
+
+    #[test]
+    fn joining_rank_adopts_the_timer_of_the_others() {
+        let mut machine = RankMachine::new(1);
+        assert_eq!(machine.checkpoint_in_ms(Duration::ZERO, PERIOD), 100_000);
+        machine.set_checkpoint_timer(Duration::ZERO, 3_000);
+        assert_eq!(
+            machine.checkpoint_in_ms(Duration::from_secs(1), PERIOD),
+            2_000
+        );
+    }
+
+    #[test]
+    fn period_is_short_after_a_restart_and_then_doubles() {
+        let mut machine = RankMachine::new(1);
+        machine.mark_restarted();
+        for (step, expected) in [(1, 30_000), (2, 60_000), (3, 100_000)] {
+            assert_eq!(machine.checkpoint_in_ms(Duration::ZERO, PERIOD), expected);
+            machine.snapshots.on_taken(Some(step));
+        }
+    }
+
     #[test]
     fn timed_checkpoint_is_wanted_after_its_period_or_if_the_last_one_may_be_incomplete() {
         let wants = |machine: &mut RankMachine, now_s| {
-            machine.poll_checkpoint_timer(Duration::from_secs(now_s), Duration::from_secs(10))
+            machine.checkpoint_in_ms(Duration::from_secs(now_s), Duration::from_secs(10)) == 0
         };
         let mut machine = RankMachine::new(1);
         let wanted = [50, 59, 60, 61].map(|now_s| wants(&mut machine, now_s));

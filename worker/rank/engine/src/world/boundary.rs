@@ -27,10 +27,11 @@ impl<P: Process> TrainingLoop<P> {
         is_last: bool,
     ) -> Result<(), RankError> {
         let program = self.trainer.as_program();
-        if !is_last && program.is_some_and(Program::slices_checkpoints) {
+        let is_in_place = program.is_some_and(Program::snapshots_in_place);
+        let may_slice = !is_last && program.is_some_and(Program::slices_checkpoints);
+        if may_slice && (!is_in_place || self.all_have_memory_for_slices(links).await?) {
             return self.checkpoint_in_slices(world).await;
         }
-        let is_in_place = program.is_some_and(Program::snapshots_in_place);
         let waits_for_snapshot = is_in_place
             || (world.parallel_plan.as_ref()).is_some_and(|plan| plan.waits_for_checkpoints);
         let purpose = match is_last {
@@ -75,6 +76,23 @@ impl<P: Process> TrainingLoop<P> {
         }
         self.time_spent.snapshot += self.process.now() - start;
         Ok(())
+    }
+
+    /// Whether every rank sees enough free memory for twice the state. All ranks may share one
+    /// machine, and their steps need memory during the write.
+    async fn all_have_memory_for_slices(&self, links: &mut P::Links) -> Result<bool, RankError> {
+        let needed_bytes = (2 * self.trainer.num_state_values() * size_of::<f32>()) as u64;
+        let free_bytes = self.process.resources().host.free_bytes;
+        self.begin(ActivityKind::Reducing);
+        let gathered = self.all_gather_words(links, &[free_bytes]).await?;
+        if free_bytes < needed_bytes {
+            tracing::warn!(
+                free_bytes,
+                needed_bytes,
+                "too little memory is free to copy the state, so training waits for the checkpoint"
+            );
+        }
+        Ok(gathered.iter().flatten().all(|free| *free >= needed_bytes))
     }
 
     /// Copies this rank's part of a program's state, and starts writing it.

@@ -88,8 +88,7 @@ impl<P: Process> TrainingLoop<P> {
             num_leaving: u32::from(control.leave_requested_at().is_some()),
             is_uploading: control.is_writing()
                 && (period.is_some() || self.process.uploads_checkpoints()),
-            wants_checkpoint: period
-                .is_some_and(|period| control.machine().poll_checkpoint_timer(now, period)),
+            checkpoint_in_ms: period.map(|period| control.machine().checkpoint_in_ms(now, period)),
             acked: control.machine().last_acked(),
             rank_timings: vec![timings],
             audit: computed.audit_hashes,
@@ -154,8 +153,8 @@ impl<P: Process> TrainingLoop<P> {
         self.machine(|machine| {
             machine.on_acked_by_all(metadata.acked);
             machine.set_uploading(metadata.is_uploading);
-            if metadata.wants_checkpoint && !metadata.is_uploading {
-                machine.request_checkpoint();
+            if let Some(ms) = metadata.checkpoint_in_ms {
+                machine.set_checkpoint_timer(times.reduced, ms);
             }
             machine.set_leave_outcome(leave_outcome);
         });

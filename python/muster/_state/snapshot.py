@@ -1,0 +1,83 @@
+"""Copies a rank's part of a state on a device to host memory, from which the rank writes a checkpoint.
+
+The contents are defined in the rank's Rust module ``attached::snapshot_plan``.
+"""
+
+import os
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+
+import torch
+from torch import Tensor
+
+from muster._memory import map_file, pin
+
+Plan = dict[str, list[dict[str, int]]]
+_Piece = tuple[int, Tensor, Tensor]
+
+_BLOCK_LEN = 1023
+
+
+class SnapshotBuffer:
+    """A mapping of the rank's memory for snapshots. For a GPU it is pinned, which is slow, so it should be reused."""
+
+    def __init__(self, path: str, device: torch.device) -> None:
+        with open(path, "r+b") as file:
+            self._stat = os.fstat(file.fileno())
+            self._bytes = map_file(file.fileno(), is_shared=True).view(torch.uint8)
+        if device.type == "cuda":
+            with torch.cuda.device(device):
+                pin(self._bytes, device, owner=self)
+
+    def maps(self, path: str) -> bool:
+        """Return whether ``path`` still names this memory."""
+        return os.path.samestat(self._stat, os.stat(path))
+
+    def fill(self, plan: Plan, memory: Tensor, on_device: Iterable[tuple[Tensor, Tensor]]) -> None:
+        """Take a snapshot of the state's ``memory``. ``on_device`` pairs its outdated views with their values."""
+        pieces = list(_pieces(memory, on_device))
+        checksums = (_checksums([*_read(pieces, **bounds)]) for bounds in plan["summed"])
+        copies = (data for bounds in plan["copied"] for data in _read(pieces, **bounds))
+        position, gpus = 0, set()
+        for data in chain(checksums, copies):
+            self._bytes[position : position + len(data)].copy_(data, non_blocking=data.is_cuda)
+            position += len(data)
+            if data.is_cuda:
+                gpus.add(data.device)
+        for gpu in gpus:
+            torch.cuda.current_stream(gpu).synchronize()
+
+
+def _read(pieces: Sequence[_Piece], start: int, end: int) -> Iterator[Tensor]:
+    """Yield the bytes of a range of the state, from wherever they are."""
+    start, end = 4 * start, 4 * end
+    while start < end:
+        offset, view, values = pieces[bisect_right(pieces, start, key=lambda piece: piece[0]) - 1]
+        data = values.detach().to(view.dtype).expand(view.shape).contiguous().view(-1).view(torch.uint8)
+        data = data[start - offset : end - offset]
+        yield data
+        start += len(data)
+
+
+def _checksums(parts: Sequence[Tensor]) -> Tensor:
+    """Return the bytes of the wrapping sum of each block of a tensor. Its padding may be a separate part."""
+    data = parts[0]
+    if len(parts) > 1 or data.storage_offset() % 4:
+        data = torch.cat([part.to(data.device) for part in parts])
+    words = data.view(torch.int32)
+    num_blocks = (len(words) - 1) // _BLOCK_LEN
+    blocks = words[: num_blocks * _BLOCK_LEN].view(num_blocks, _BLOCK_LEN), words[num_blocks * _BLOCK_LEN :].view(1, -1)
+    return torch.cat([rows.sum(1, dtype=torch.int32) for rows in blocks]).view(torch.uint8)
+
+
+def _pieces(memory: Tensor, on_device: Iterable[tuple[Tensor, Tensor]]) -> Iterator[_Piece]:
+    """Divide all of ``memory`` into views. Yield each one in order, with its offset in bytes and its current values."""
+    data, end = memory.view(torch.uint8), 0
+    by_offset = {view.data_ptr() - memory.data_ptr(): (view, values) for view, values in on_device if view.numel()}
+    for start, (view, values) in sorted(by_offset.items()):
+        if end < start:
+            yield end, data[end:start], data[end:start]
+        yield start, view, values
+        end = start + view.numel() * view.element_size()
+    yield end, data[end:], data[end:]

@@ -1,0 +1,39 @@
+"""A training script with cheap steps, whose state is large enough for sliced checkpoints.
+
+``DEVICE`` is "sim" or "cpu". With ``DIVERGES``, one value of the first rank's optimizer differs from the others'.
+"""
+
+import json
+import os
+import sys
+
+import muster
+import torch
+from kills import kill_point
+from muster._host.rank import Status
+from muster._reduction.resident import Resident
+from torch import nn
+from torch.utils.data import TensorDataset
+
+device, counters = os.environ["DEVICE"], {"bytes": 0}
+if device == "sim":
+    sys.path.append(os.path.dirname(__file__))
+    from simulated_device import counters
+
+torch.manual_seed(0)
+data = TensorDataset(torch.randn(12, 1500))
+model = nn.Sequential(nn.Linear(1500, 1501), nn.BatchNorm1d(1501), nn.Linear(1501, 3).bfloat16()).to(device)
+optimizer = torch.optim.AdamW(model.parameters(), amsgrad=True, foreach=False)
+run = muster.Run(model, optimizer, shards=3)
+if "OLD_PACKAGE" in os.environ and run.is_first:
+    # An older package ignores this command, so the rank takes the snapshot from the host copy.
+    execute = Resident.execute
+    Resident.execute = lambda self, command: Status() if command["name"] == "snapshot" else execute(self, command)
+for step in run.steps(data, 12, count=int(os.environ["STEPS"])):
+    for (x,) in step:
+        kill_point("forward", run.step + 1, run.is_first)
+        model[2](model[:2](x.to(device)).bfloat16()).float().square().mean().backward()
+    optimizer.step()
+    if "DIVERGES" in os.environ and run.is_first:
+        optimizer.state[model[0].weight]["exp_avg"][7, 7].add_(1)
+    print("step", json.dumps({"step": run.step + 1, "pid": os.getpid(), "bytes": counters["bytes"]}), flush=True)
