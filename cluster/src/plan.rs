@@ -36,7 +36,6 @@ mod verdict;
 mod workers;
 mod world_reason;
 
-pub use isolation::Isolation;
 pub use observed::Observed;
 pub use observed_world::{CloseReport, Failures, ObservedWorld, Standby, SuspectSamples};
 pub use pass::{MAX_WORLDS_WITHOUT_PROGRESS, Plan, plan};

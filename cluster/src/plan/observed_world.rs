@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::isolation::{self, Isolation};
+use super::isolation;
 use super::straggler::WorldTimings;
 use super::timeouts::Timeouts;
 use crate::ids::{Generation, Incarnation, ProcessId, RankId, Step, WorkerName};
@@ -44,7 +44,7 @@ pub struct ObservedWorld {
     /// The hosts that cannot run the job until the user fixes something, each with the problem.
     pub unusable_hosts: BTreeMap<String, String>,
     /// The workers whose machines had a bad link in an earlier world.
-    pub isolations: BTreeMap<WorkerName, Isolation>,
+    pub isolations: BTreeSet<WorkerName>,
     /// The measured speed of the ranks.
     pub speed: WorldTimings,
     /// The last output lines of the process that exited most recently.
@@ -207,7 +207,7 @@ impl ObservedWorld {
         next.speed.step_us = self.speed.step_us;
         let Some(old) = old else { return next };
         next.exits = self.exits_in(old, new);
-        next.isolations = isolation::for_next_world(self, old, new, now_ms);
+        next.isolations = isolation::for_next_world(self, old, new);
         if self.progressed || new.first_step > old.first_step {
             next.failures.retain(|worker, failures| {
                 let is_newer = |rank: &Placement| rank.process > failures.process;

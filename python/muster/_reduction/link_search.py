@@ -12,9 +12,12 @@ from typing import Any
 
 import torch
 
+from muster._reduction import nccl
 from muster._reduction.group import Group, GroupError, gather_hosts, open_store
 
 _POLL_INTERVAL_S = 0.05
+# A communicator that is still connecting is aborted only when that call times out.
+_ABORT_TIMEOUT_S = 120.0
 # The size of a trial's messages. They span many packets, because a bad link may still deliver small ones.
 _NUM_VALUES = 1 << 14
 
@@ -65,7 +68,11 @@ class LinkSearch:
             hosts = gather_hosts(store, self._host, rank, size)
 
             def works(machines: frozenset[str]) -> bool:
-                return self._run_trial(store, rank, [peer for peer, host in enumerate(hosts) if host in machines])
+                has_passed = self._run_trial(store, rank, [peer for peer, host in enumerate(hosts) if host in machines])
+                # No rank may start the next group while another is still freeing this one.
+                nccl.wait_for_aborts(extra_s=_ABORT_TIMEOUT_S)
+                self._count(store, f"freed/{self._num_trials}", [1], size)
+                return has_passed
 
             # If either end of a link could be dropped, this order keeps the one with more ranks.
             bad = find_bad_machine([host for host, _ in Counter(hosts).most_common()], works)
@@ -93,11 +100,14 @@ class LinkSearch:
         if group is not None:
             threading.Thread(target=connect, args=(group,), name="muster-trial", daemon=True).start()
         try:
-            while not self._has_ended.wait(_POLL_INTERVAL_S):
-                total = store.add(key, votes.pop() if votes else 0)
-                if total >= size:
-                    return total == size
-            raise GroupError("it was aborted")
+            return self._count(store, key, votes, size) == size
         finally:
             if group is not None:
                 group.abort()
+
+    def _count(self, store: Any, key: str, votes: list[int], minimum: int) -> int:
+        """Add ``votes`` to a shared counter as they arrive, and return its value once it has reached ``minimum``."""
+        while not self._has_ended.wait(_POLL_INTERVAL_S):
+            if (total := store.add(key, votes.pop() if votes else 0)) >= minimum:
+                return total
+        raise GroupError("it was aborted")

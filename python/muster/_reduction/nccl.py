@@ -111,9 +111,9 @@ def set_variables(connect_timeout: timedelta) -> None:
     os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(connect_timeout.seconds))
 
 
-def wait_for_aborts() -> None:
+def wait_for_aborts(extra_s: float = 0.0) -> None:
     """Wait for a limited time until the aborted communicators have been freed."""
-    deadline = time.monotonic() + _FREE_TIMEOUT_S
+    deadline = time.monotonic() + _FREE_TIMEOUT_S + extra_s
     for thread in _aborting.copy():
         thread.join(max(0.0, deadline - time.monotonic()))
 

@@ -54,9 +54,8 @@ impl<'a> NextWorld<'a> {
         } else if self.has_found_bad_link() && self.expects_standbys() {
             return Err(format!("{}; waiting for a replacement", self.reason));
         }
-        // Up-to-date ranks are the last to be dropped. The remaining ranks keep their order,
-        // because the lowest-numbered rank holds step records that the coordinator has not
-        // acknowledged yet.
+        // Up-to-date ranks are the last to be dropped. The remaining ranks keep their order here,
+        // so that rank 0 stays the same if it survives.
         survivors.sort_by_key(|survivor| {
             let is_preempted = self.running.is_preempted(survivor.placement.process);
             (
