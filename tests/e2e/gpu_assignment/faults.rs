@@ -69,6 +69,19 @@ fn nvlink_error_takes_a_gpu_out_of_service_only_if_it_needs_a_reset() {
 }
 
 #[test]
+fn mig_instance_fails_with_its_gpu_but_not_with_another_instance() {
+    let sandbox = Sandbox::new(BINARY);
+    let machine = Machine::new(&sandbox, 1);
+    let mut run = machine.run("--nproc gpu", WAIT);
+    let run = run.env("STANDIN_MIG", "true").spawn();
+    machine.wait_for_file("on-1-of-1");
+    // If the contained ECC error counted, it would be the reported fault.
+    machine.write("0.xid", "119 94");
+    let (_, error) = finish(run.unwrap(), 1);
+    assert!(error.contains("GSP firmware error (Xid 119)"), "{error}");
+}
+
+#[test]
 fn errors_of_the_script_take_no_gpu_out_of_service() {
     let sandbox = Sandbox::new(BINARY);
     let machine = Machine::new(&sandbox, 2);

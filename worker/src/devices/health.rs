@@ -11,6 +11,7 @@ use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError};
 use nvml_wrapper::enums::device::SampleValue;
 use nvml_wrapper::enums::event::XidError;
 use nvml_wrapper::error::NvmlError;
+use nvml_wrapper::struct_wrappers::event::EventData;
 use nvml_wrapper::structs::device::FieldId;
 use nvml_wrapper::sys_exports::field_id::NVML_FI_DEV_GET_GPU_RECOVERY_ACTION;
 use nvml_wrapper::{Device, EventSet, Nvml};
@@ -97,6 +98,8 @@ pub(crate) fn watch_health(
 struct WatchedGpu<'a> {
     index: u32,
     device: Device<'a>,
+    /// The physical GPU, if the device is a MIG instance. Only a physical GPU has events.
+    parent: Option<Device<'a>>,
     /// `None` if the GPU does not support events. Each GPU has its own set, because a failed
     /// registration destroys the set.
     events: Option<EventSet<'a>>,
@@ -107,10 +110,12 @@ struct WatchedGpu<'a> {
 impl<'a> WatchedGpu<'a> {
     fn new(nvml: &'a Nvml, index: u32, uuid: &str) -> Result<Self, NvmlError> {
         let device = nvml.device_by_uuid(uuid)?;
+        let parent = device.mig_parent_device().ok();
         let subscribe = || {
+            let gpu = parent.as_ref().unwrap_or(&device);
             let wanted = EventTypes::CRITICAL_XID_ERROR | EventTypes::DOUBLE_BIT_ECC_ERROR;
-            let kinds = device.supported_event_types()? & wanted;
-            let events = device.register_events(kinds, nvml.create_event_set()?);
+            let kinds = gpu.supported_event_types()? & wanted;
+            let events = gpu.register_events(kinds, nvml.create_event_set()?);
             events.map_err(|error| error.error)
         };
         let events = subscribe().inspect_err(|error| {
@@ -121,6 +126,7 @@ impl<'a> WatchedGpu<'a> {
             events: events.ok(),
             num_ecc_errors: count_ecc_errors(&device),
             device,
+            parent,
         })
     }
 
@@ -130,8 +136,12 @@ impl<'a> WatchedGpu<'a> {
         const MAX_EVENTS: usize = 64;
         let events = self.events.as_ref()?;
         let pending = std::iter::from_fn(|| events.wait(0).ok()).take(MAX_EVENTS);
+        // NVML's bindings do not say which instance an event is for. A rank reports an ECC error
+        // in its own instance when it exits.
+        let pending = pending.filter(|event| self.parent.is_none() || !is_instance_error(event));
+        let gpu = self.parent.as_ref().unwrap_or(&self.device);
         let faults = pending.filter_map(|event| match event.event_data {
-            Some(XidError::Value(xid)) => describe_xid(xid, &self.device).or_else(|| {
+            Some(XidError::Value(xid)) => describe_xid(xid, gpu).or_else(|| {
                 tracing::warn!(
                     "GPU {} reported Xid {xid}, and stays in service",
                     self.index
@@ -155,6 +165,12 @@ impl<'a> WatchedGpu<'a> {
         let previous = self.num_ecc_errors.replace(count)?;
         (count > previous).then(|| ECC_ERROR.to_owned())
     }
+}
+
+/// Returns whether an event is an ECC error that may affect only one of a GPU's MIG instances.
+fn is_instance_error(event: &EventData<'_>) -> bool {
+    matches!(event.event_data, Some(XidError::Value(48 | 94)))
+        || event.event_type.contains(EventTypes::DOUBLE_BIT_ECC_ERROR)
 }
 
 fn count_ecc_errors(device: &Device<'_>) -> Option<u64> {

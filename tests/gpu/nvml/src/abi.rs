@@ -23,6 +23,9 @@ pub(crate) const ARGUMENT_VERSION_MISMATCH: Status = 25;
 /// `nvmlDevice_t` and `nvmlEventSet_t`: opaque pointers, which are never null.
 pub(crate) type Handle = usize;
 
+/// The bit that turns a GPU's handle into that of its MIG instance, which most functions reject.
+pub(crate) const INSTANCE: Handle = 1 << 16;
+
 /// A pointer to a result.
 pub(crate) type Out<'a, T> = Option<&'a mut MaybeUninit<T>>;
 

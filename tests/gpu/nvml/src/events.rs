@@ -59,8 +59,9 @@ fn current_events(gpu: Gpu) -> Vec<(u64, u64)> {
     if gpu.fault("ecc").is_some() {
         events.extend([(DOUBLE_BIT_ECC, 0), (XID, 48)]);
     }
-    let xid = gpu.fault("xid").and_then(|number| number.parse().ok());
-    let xids = xid.into_iter().chain(gpu.fault("lost").map(|_| 79));
+    let numbers = gpu.fault("xid").unwrap_or_default();
+    let xids = numbers.split(' ').filter_map(|number| number.parse().ok());
+    let xids = xids.chain(gpu.fault("lost").map(|_| 79));
     events.extend(xids.map(|xid| (XID, xid)));
     events
 }

@@ -9,6 +9,7 @@
 //! | `STANDIN_MEMORY_MIB` | Their total memory, 6144 by default |
 //! | `STANDIN_USED_MIB` | The memory that other processes use, 0 by default |
 //! | `STANDIN_ACCESSIBLE` | The GPUs that a control group exposes, such as `2,3`; all by default |
+//! | `STANDIN_MIG` | If `true`, each GPU has one MIG instance, whose UUID starts with `MIG-` |
 //! | `STANDIN_MACHINE` | A number for the first group of every UUID, 0 by default |
 //! | `STANDIN_FAULTS` | A directory of injected faults, which is read on every call |
 //!
@@ -19,7 +20,7 @@
 //! | file | fault |
 //! |---|---|
 //! | `<i>.ecc` | An uncorrectable ECC error: the counter is 1, and an ECC event and Xid 48 follow |
-//! | `<i>.xid` | One Xid event with the number in the file, each time the number changes |
+//! | `<i>.xid` | One Xid event for each new number in the file |
 //! | `<i>.recovery` | The driver requests the recovery action with this number |
 //! | `<i>.lost` | The GPU has fallen off the bus: its queries fail, and Xid 79 follows |
 //! | `<function>.error` | The function, such as `nvmlInit_v2`, returns the code in the file |

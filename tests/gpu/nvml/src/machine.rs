@@ -17,6 +17,10 @@ impl Gpu {
         format!("GPU-{machine:08x}-0000-0000-0000-{:012x}", self.bus())
     }
 
+    pub(crate) fn instance_uuid(self) -> String {
+        self.uuid().replace("GPU-", "MIG-")
+    }
+
     /// Returns the contents of this GPU's fault file with the extension `kind`, if it exists.
     pub(crate) fn fault(self, kind: &str) -> Option<String> {
         fault(&format!("{}.{kind}", self.0))
@@ -32,6 +36,10 @@ pub(crate) fn gpus() -> Vec<Gpu> {
     };
     let all = 0..setting("STANDIN_GPUS", 1);
     all.filter(is_accessible).map(Gpu).collect()
+}
+
+pub(crate) fn has_mig() -> bool {
+    setting("STANDIN_MIG", false)
 }
 
 /// Returns the compute capability: major and minor.

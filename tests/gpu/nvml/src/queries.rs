@@ -1,11 +1,11 @@
-//! The functions that describe the driver and its GPUs. MIG and NVLink are unsupported, as on the
-//! model that the stand-in reports. Unlike that model, the GPUs count ECC errors.
+//! The functions that describe the driver and its GPUs. NVLink is unsupported, as on the model
+//! that the stand-in reports. Unlike that model, the GPUs count ECC errors, and can use MIG.
 
 use std::ffi::{CStr, c_char, c_int, c_uint};
 
 use crate::abi::{
-    ARGUMENT_VERSION_MISMATCH, Buffer, Handle, INVALID_ARGUMENT, NOT_FOUND, NOT_SUPPORTED, Out,
-    SUCCESS, Status, call, gpu, handle, write,
+    ARGUMENT_VERSION_MISMATCH, Buffer, Handle, INSTANCE, INVALID_ARGUMENT, NOT_FOUND,
+    NOT_SUPPORTED, Out, SUCCESS, Status, call, gpu, handle, write,
 };
 use crate::machine;
 
@@ -79,6 +79,9 @@ export! {
         }
         // SAFETY: NVML's interface requires a string that ends with a zero byte.
         let uuid = unsafe { CStr::from_ptr(uuid) }.to_string_lossy();
+        if let Some(parent) = machine::gpus().into_iter().find(|gpu| gpu.instance_uuid() == uuid) {
+            return write(device, handle(parent) | INSTANCE);
+        }
         let found = machine::gpus().into_iter().find(|gpu| gpu.uuid() == uuid);
         write(device, handle(gpu(handle(found.ok_or(NOT_FOUND)?))?))
     }
@@ -87,7 +90,10 @@ export! {
         buffer.write(length, "NVIDIA GeForce GTX 1660")
     }
     nvmlDeviceGetUUID(device: Handle, buffer: Buffer, length: c_uint) {
-        buffer.write(length, &gpu(device)?.uuid())
+        match device & INSTANCE {
+            0 => buffer.write(length, &gpu(device)?.uuid()),
+            _ => buffer.write(length, &gpu(device ^ INSTANCE)?.instance_uuid()),
+        }
     }
     nvmlDeviceGetMinorNumber(device: Handle, minor: Out<'_, c_uint>) {
         write(minor, gpu(device)?.0)
@@ -120,8 +126,21 @@ export! {
         (memory.reserved, memory.free) = (0, memory.total - memory.used);
         Ok(())
     }
-    nvmlDeviceGetMigMode(device: Handle, _current: Out<'_, c_uint>, _pending: Out<'_, c_uint>) {
-        gpu(device).and(Err(NOT_SUPPORTED))
+    nvmlDeviceGetMigMode(device: Handle, current: Out<'_, c_uint>, pending: Out<'_, c_uint>) {
+        gpu(device)?;
+        match machine::has_mig() {
+            true => write(current, 1).and(write(pending, 1)),
+            false => Err(NOT_SUPPORTED),
+        }
+    }
+    nvmlDeviceGetMaxMigDeviceCount(device: Handle, count: Out<'_, c_uint>) {
+        gpu(device).and_then(|_| write(count, machine::has_mig().into()))
+    }
+    nvmlDeviceGetMigDeviceHandleByIndex(device: Handle, _index: c_uint, instance: Out<'_, Handle>) {
+        gpu(device).and_then(|_| write(instance, device | INSTANCE))
+    }
+    nvmlDeviceGetDeviceHandleFromMigDeviceHandle(instance: Handle, parent: Out<'_, Handle>) {
+        write(parent, handle(gpu(instance ^ INSTANCE)?))
     }
     nvmlDeviceGetP2PStatus(device: Handle, other: Handle, _capability: c_uint, status: Out<'_, c_uint>) {
         gpu(device).and(gpu(other))?;
