@@ -12,8 +12,8 @@
 //!   secure group compared with an open one.
 //! - `peers`: all-reduce compared with Open MPI, and step time compared with PyTorch. Its table
 //!   `encryption` shows the cost of `workers.encrypt`.
-//! - `scale`: start-up, step time, recovery and shutdown on up to 64 ranks.
-//! - `scale-kills`: repeated failures on 32 ranks.
+//! - `scale`: start-up, step time, recovery and shutdown on up to 256 ranks.
+//! - `scale-kills`: repeated failures in a large world.
 //! - `queue-replay`: a job trace under Muster's queue, FIFO, backfill and kill-based preemption.
 //! - `queue-pass`: the time of one planning pass over 10,000 waiting jobs and 10,000 devices.
 //!
@@ -43,7 +43,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const USAGE: &str = "usage: cargo run --release -p muster-bench -- overhead [ROUNDS=5] \
 | faults [STEPS=200] [\"0.3 s\" | \"2 s\"] | pause [KILLS=50] \
 | join [STATE_MB=100] | stop [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps | mlp | cnn | gpt | large | hosts | encryption] \
-| scale [ROUNDS=3] | scale-kills [KILLS=100] \
+| scale [ROUNDS=3] | scale-kills [KILLS=100] [RANKS=32] \
 | queue-replay TRACE.csv [GPUS...] | queue-pass [PASSES=21] \
 | control [commits | failover | steps | submit | workers | jobs | pages] [NUMBER] \
 | control --secure [commits | failover] [NUMBER]";
@@ -98,7 +98,8 @@ fn measure(arguments: &[&str]) -> Option<Result<String, String>> {
         }
         "scale-kills" => {
             let kills = size(number(100)?)?;
-            muster().and_then(|muster| scale::kills(&muster, kills))
+            let ranks = rest.get(1).map_or(Some(32), |text| text.parse().ok())?;
+            muster().and_then(|muster| scale::kills(&muster, kills, ranks))
         }
         "queue-replay" => queue::replay_trace(rest)?,
         "queue-pass" => queue::time_passes(size(number(21)?)?),

@@ -1,4 +1,4 @@
-//! Benchmarks scaling to 64 ranks on one machine. The model is tiny and all traffic uses TCP, so
+//! Benchmarks scaling to 256 ranks on one machine. The model is tiny and all traffic uses TCP, so
 //! the times measure the overhead of Muster's protocols.
 
 use std::path::Path;
@@ -10,16 +10,22 @@ use serde_json::Value;
 use crate::faults::{kill, now_s};
 use crate::run::{Rng, Run, WaitOutcome, median, number};
 
-const WORLD_SIZES: [usize; 5] = [8, 16, 32, 48, 64];
+const WORLD_SIZES: [usize; 5] = [8, 16, 32, 64, 256];
 const NUM_TIMED_STEPS: usize = 60;
 /// The timeout for each event.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Starts a 610-parameter MLP with 64 logical shards on exactly `num_ranks` ranks.
-fn start(muster: &Path, num_ranks: usize, num_steps: u64) -> Result<Run, String> {
+/// Starts a 610-parameter MLP on exactly `num_ranks` ranks, with one sample per shard.
+fn start(
+    muster: &Path,
+    num_ranks: usize,
+    num_shards: usize,
+    num_steps: u64,
+) -> Result<Run, String> {
     let settings = format!(
-        "model.hidden=[8] train.logical_shards=64 workers.min={num_ranks} workers.max={num_ranks} \
-         train.steps={num_steps} schedule.kind=constant"
+        "model.hidden=[8] train.logical_shards={num_shards} train.global_batch_size={num_shards} \
+         workers.min={num_ranks} workers.max={num_ranks} train.steps={num_steps} \
+         schedule.kind=constant"
     );
     let settings = settings.split(' ').flat_map(|setting| ["--set", setting]);
     let mut arguments = vec!["--workers".to_owned(), num_ranks.to_string()];
@@ -61,7 +67,7 @@ fn kill_and_recover(run: &mut Run, rng: &mut Rng) -> Result<f64, String> {
 /// seconds.
 fn measure(muster: &Path, num_ranks: usize, rng: &mut Rng) -> Result<[f64; 4], String> {
     let started_at = now_s();
-    let mut run = start(muster, num_ranks, 1_000_000)?;
+    let mut run = start(muster, num_ranks, num_ranks, 1_000_000)?;
     let start_up = number(&next(&mut run, "step")?, "time")? - started_at;
     let steps = (0..NUM_TIMED_STEPS).map(|_| number(&next(&mut run, "step")?, "wall_ms"));
     let step_ms = median(steps.collect::<Result<Vec<_>, _>>()?.into_iter());
@@ -77,23 +83,27 @@ pub(crate) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
             rounds.push(measure(muster, *num_ranks, &mut rng)?);
         }
     }
-    let mut table = "| ranks | step, ms | first step, s | kill to next step, s | Ctrl-C, s |\n\
-                     |---|---|---|---|---|"
+    let mut table = "| ranks | step, ms | per rank, ms | first step, s | kill to next step, s \
+                     | Ctrl-C, s |\n|---|---|---|---|---|---|"
         .to_owned();
     for (num_ranks, rounds) in WORLD_SIZES.iter().zip(rounds) {
         let [step, start_up, recovery, stop] =
             std::array::from_fn(|column| median(rounds.iter().map(|round| round[column])));
-        table +=
-            &format!("\n| {num_ranks} | {step:.1} | {start_up:.2} | {recovery:.2} | {stop:.2} |");
+        let per_rank = step / *num_ranks as f64;
+        table += &format!(
+            "\n| {num_ranks} | {step:.1} | {per_rank:.2} | {start_up:.2} | {recovery:.2} \
+             | {stop:.2} |"
+        );
     }
     Ok(table)
 }
 
-/// Kills ranks of a 32-rank job. Fails unless every step is applied exactly once, and runs on 1, 3,
-/// 17 and 64 ranks end in the same state.
-pub(crate) fn kills(muster: &Path, num_kills: usize) -> Result<String, String> {
+/// Kills ranks of a job. Fails unless every step is applied exactly once, and runs on 1, 3, 17
+/// and 64 ranks end in the same state.
+pub(crate) fn kills(muster: &Path, num_kills: usize, num_ranks: usize) -> Result<String, String> {
     let num_steps = 20 * num_kills as u64 + 100;
-    let (mut run, mut rng) = (start(muster, 32, num_steps)?, Rng(1));
+    let num_shards = num_ranks.max(64);
+    let (mut run, mut rng) = (start(muster, num_ranks, num_shards, num_steps)?, Rng(1));
     next(&mut run, "step")?;
     let pauses = (0..num_kills).map(|_| kill_and_recover(&mut run, &mut rng));
     let pauses = pauses.collect::<Result<Vec<_>, _>>()?;
@@ -112,13 +122,15 @@ pub(crate) fn kills(muster: &Path, num_kills: usize) -> Result<String, String> {
         Ok::<_, String>(["arena_hash", "optimizer_hash", "trace"].map(|name| end[name].clone()))
     };
     for num_ranks in [1, 3, 17, 64] {
-        if hashes(&start(muster, num_ranks, num_steps)?.finish()?)? != hashes(&events)? {
+        if hashes(&start(muster, num_ranks, num_shards, num_steps)?.finish()?)? != hashes(&events)?
+        {
             return Err(format!("the result on {num_ranks} ranks is different"));
         }
     }
     Ok(format!(
-        "{num_kills} kills at 32 ranks: all {num_steps} steps applied once, with the same result \
-         as on 1, 3, 17 and 64 ranks. Kill to next step: median {:.2} s, worst {:.2} s.",
+        "{num_kills} kills at {num_ranks} ranks: all {num_steps} steps applied once, with the \
+         same result as on 1, 3, 17 and 64 ranks. Kill to next step: median {:.2} s, \
+         worst {:.2} s.",
         median(pauses.iter().copied()),
         pauses.iter().copied().fold(0.0, f64::max),
     ))
