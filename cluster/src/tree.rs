@@ -63,6 +63,15 @@ pub fn split(range: IndexRange) -> Option<(IndexRange, IndexRange)> {
     ))
 }
 
+/// Returns whether `range` is a node of the tree over `0..num_shards`. Each node is an aligned block
+/// of a power of two, cut off at the last shard.
+#[must_use]
+pub fn is_node(num_shards: u32, range: IndexRange) -> bool {
+    let (start, end) = (u64::from(range.start), u64::from(range.end));
+    let block = end.saturating_sub(start).next_power_of_two();
+    start < end && start & (block - 1) == 0 && end == (start + block).min(num_shards.into())
+}
+
 /// Returns the fewest nodes of the tree over `0..num_shards` that exactly cover `range`, in order.
 ///
 /// A rank that holds `range` sends one vector per node.
@@ -90,6 +99,10 @@ pub fn subtrees(num_shards: u32, range: IndexRange) -> Vec<IndexRange> {
 /// These are the partial sums that a rank with those shards can form.
 #[must_use]
 pub fn cover(num_shards: u32, shards: &[IndexRange]) -> Vec<IndexRange> {
+    // Every rank covers the shards of every other rank in each step, and this is the usual case.
+    if matches!(shards, [range] if is_node(num_shards, *range)) {
+        return shards.to_vec();
+    }
     let shards = union(shards);
     let nodes = shards.iter().flat_map(|range| subtrees(num_shards, *range));
     nodes.collect()
@@ -210,6 +223,17 @@ mod tests {
         assert_eq!(format_subtrees(8, 3, 6), "3..4 4..6");
         assert_eq!(format_subtrees(6, 0, 6), "0..6");
         assert_eq!(format_subtrees(6, 4, 6), "4..6");
+    }
+
+    #[test]
+    fn range_is_a_node_if_it_is_its_own_only_subtree() {
+        for num_shards in 1..35 {
+            for (start, end) in (0..37).flat_map(|start| (0..37).map(move |end| (start, end))) {
+                let range = IndexRange { start, end };
+                let expected = start < end && subtrees(num_shards, range) == [range];
+                assert_eq!(is_node(num_shards, range), expected, "{range}");
+            }
+        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use muster_worker_core::agent::process_key;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -36,8 +36,10 @@ use spawn::{Request, Spawned, spawn};
 /// The time limit for the last output of an exited rank to pass through the masking process.
 const MASK_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval for polling a process's log and memory use.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A process's log and memory use are polled after a tenth of the time since either grew, within
+/// these limits.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The exit reason for a process that an earlier daemon started: only the parent gets the exit
 /// code.
@@ -239,8 +241,7 @@ impl Supervisor {
         tail: LogTail,
     ) -> Exit {
         let mut log = self.forwarder(tail);
-        let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
-        poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut changed_at, mut next_poll) = (Instant::now(), Instant::now());
         let mut detector = OomDetector::new();
         let (mut is_kill_sent, mut is_leaving) = (false, false);
         let wait_result = loop {
@@ -260,9 +261,15 @@ impl Supervisor {
                     mask = None;
                     process.kill();
                 }
-                _ = poll_timer.tick() => {
-                    process.pid().into_iter().for_each(|pid| detector.sample(pid));
+                () = tokio::time::sleep_until(next_poll) => {
+                    let has_grown = process.pid().is_some_and(|pid| detector.sample(pid));
                     log.read_new_lines();
+                    let now = Instant::now();
+                    if has_grown || log.has_unsent() {
+                        changed_at = now;
+                    }
+                    let interval = (now - changed_at) / 10;
+                    next_poll = now + interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
                 }
                 () = log.send_unsent(), if log.has_unsent() => {}
             }

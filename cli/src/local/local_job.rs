@@ -25,13 +25,16 @@ use crate::local::{
 use crate::render::output::eprint_line;
 use crate::render::report::{EventFormatter, OutputFormat, Reporter};
 
+const MAX_DETECT_MS: u64 = 20_000;
+
 /// The options shared by all commands that run a job on this machine.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct LocalOptions {
     /// Heartbeat timeout after which the other ranks continue without a silent rank; raise it on
-    /// machines where processes stall for long periods
-    #[arg(long, value_name = "MS", default_value_t = Timeouts::default().detect_ms, value_parser = clap::value_parser!(u64).range(200..=20_000))]
-    detect_ms: u64,
+    /// machines where processes stall for long periods [default: 1000, or that much for every 16
+    /// ranks per CPU]
+    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(200..=MAX_DETECT_MS))]
+    detect_ms: Option<u64>,
     /// Directory for job state and, by default, checkpoints [default: muster in the XDG state
     /// directory]
     #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
@@ -64,9 +67,18 @@ impl LocalOptions {
         self.json
     }
 
+    /// Returns the heartbeat timeout for a run with `num_ranks` ranks on this machine. With a fixed
+    /// default, the heartbeats of hundreds of ranks would leave a few CPUs no time for training.
+    fn detect_ms(&self, num_ranks: u32) -> u64 {
+        let num_cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let factor = u64::from(num_ranks).div_ceil(16 * num_cpus as u64).max(1);
+        let default = MAX_DETECT_MS.min(factor * Timeouts::default().detect_ms);
+        self.detect_ms.unwrap_or(default)
+    }
+
     /// Forwards these options to a child run.
     pub(crate) fn forward_to(&self, command: &mut std::process::Command) {
-        command.arg(format!("--detect-ms={}", self.detect_ms));
+        command.args(self.detect_ms.map(|ms| format!("--detect-ms={ms}")));
         if let Some(state) = &self.state {
             command.arg("--state").arg(state);
         }
@@ -172,7 +184,7 @@ impl LocalJob<'_> {
             gpus: &self.gpus,
             task_gpus: &self.task_gpus,
             shares_gpus: self.shares_gpus,
-            detect_ms: self.options.detect_ms,
+            detect_ms: self.options.detect_ms(self.workers),
             coordinators: self.coordinators.unwrap_or(num_coordinators),
             rendezvous: self.rendezvous,
             threads: self.threads,

@@ -240,7 +240,7 @@ impl Transport for Links {
     ) -> TakeStatus {
         let prefers_blocking = self.prefers_blocking();
         let max_idle = if prefers_blocking {
-            BLOCK_DURATION
+            self.context.host.scale_interval(BLOCK_DURATION)
         } else {
             YIELD_DURATION
         };

@@ -16,6 +16,9 @@ use crate::shared::{RecordMessage, Shared};
 /// The interval at which the records of fast steps are batched. Each message wakes a worker, the
 /// coordinators and any watching clients, which takes CPU time away from the ranks.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// Every rank receives the acknowledgement, so a large world has a longer interval.
+const BATCH_INTERVAL_PER_RANK: Duration = Duration::from_millis(4);
+const MAX_BATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the sender and receiver threads for the records connection.
 pub(crate) fn start(
@@ -39,6 +42,7 @@ fn send(records: &Receiver<RecordMessage>, bulk: TcpStream) {
     let mut bulk = Some(bulk);
     // The first record is sent immediately, because the user is waiting to see the job run.
     let (mut buffer, mut flush_at) = (Vec::new(), Instant::now());
+    let mut interval = BATCH_INTERVAL;
     loop {
         let next = if buffer.is_empty() {
             records.recv().map_err(|_| RecvTimeoutError::Disconnected)
@@ -54,6 +58,9 @@ fn send(records: &Receiver<RecordMessage>, bulk: TcpStream) {
                 continue;
             }
             Ok(RecordMessage::Record(record)) => {
+                if let Some(v1::step_record::Record::Applied(step)) = &record.record {
+                    interval = BATCH_INTERVAL_PER_RANK * step.rank_timings.len() as u32;
+                }
                 let message = v1::FromRank {
                     message: Some(v1::from_rank::Message::Record(record)),
                 };
@@ -68,7 +75,7 @@ fn send(records: &Receiver<RecordMessage>, bulk: TcpStream) {
             // A lost record is never acknowledged, so it is resent over the next connection.
             bulk = bulk.and_then(|mut stream| stream.write_all(&buffer).ok().map(|()| stream));
             buffer.clear();
-            flush_at = Instant::now() + BATCH_INTERVAL;
+            flush_at = Instant::now() + interval.clamp(BATCH_INTERVAL, MAX_BATCH_INTERVAL);
         }
         if is_disconnected {
             return;

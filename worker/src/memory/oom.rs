@@ -110,8 +110,10 @@ impl OomDetector {
         }
     }
 
-    /// Samples the running process's memory use and the OOM counters.
-    pub(crate) fn sample(&mut self, pid: u32) {
+    /// Samples the running process's memory use and the OOM counters. Returns whether the process
+    /// has grown by more than a tenth since the last sample.
+    pub(crate) fn sample(&mut self, pid: u32) -> bool {
+        let previous = self.resident_bytes;
         // An exiting process has already released its memory.
         let resident = resident_bytes(pid).filter(|bytes| *bytes > 0);
         self.resident_bytes = resident.unwrap_or(self.resident_bytes);
@@ -119,6 +121,7 @@ impl OomDetector {
             self.recent_counts = [self.recent_counts[1], self.counter.count()];
             self.counted_at = Instant::now();
         }
+        self.resident_bytes > previous + previous / 10
     }
 
     /// Returns the OOM kill, if there was one. Call this for a process killed by a signal that this

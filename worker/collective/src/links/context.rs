@@ -26,6 +26,12 @@ impl Host {
     pub(super) fn is_oversubscribed(self) -> bool {
         self.num_ranks > self.num_cpus
     }
+
+    /// Lengthens a polling interval in proportion to the ranks beyond 16 per CPU. Their wakeups
+    /// would otherwise leave little time for anything else.
+    pub(super) fn scale_interval(self, interval: Duration) -> Duration {
+        interval * self.num_ranks.div_ceil(16 * self.num_cpus).max(1) as u32
+    }
 }
 
 /// The rank's current activity, which determines whether the link threads must perform the IO.

@@ -69,6 +69,7 @@ pub(super) fn serve(links: &[Arc<Link>], waker: &Waker, num_rank_links: usize) {
     let now = Instant::now();
     let mut pumps: Vec<_> = links.iter().map(|link| LinkPump::new(link, now)).collect();
     let poll_interval = MAX_POLL_INTERVAL.min(POLL_INTERVAL * num_rank_links as u32);
+    let poll_interval = links[0].context.host.scale_interval(poll_interval);
     loop {
         // Set the flag before reading the rank's activity: either this thread sees that the rank is
         // asleep, or the rank sees the flag.

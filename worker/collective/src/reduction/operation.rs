@@ -119,10 +119,7 @@ pub(crate) fn holders(
     leaves.sort_unstable();
     let mut next = 0;
     for (range, rank) in &leaves {
-        if range.start >= range.end
-            || range.end > num_shards
-            || tree::subtrees(num_shards, *range) != [*range]
-        {
+        if !tree::is_node(num_shards, *range) {
             return Err(format!(
                 "rank {rank} holds {range}, which is not a node of the tree over {num_shards} \
                  shards"
