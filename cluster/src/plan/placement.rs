@@ -239,6 +239,7 @@ impl WorldRequest<'_> {
                 let is_new = !previous_workers.contains(worker.name);
                 (
                     is_host_unusable(worker.name),
+                    observed_world.is_some_and(|world| world.isolations.contains(worker.name)),
                     num_failures(worker.name),
                     is_new,
                 )

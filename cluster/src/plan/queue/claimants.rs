@@ -255,7 +255,10 @@ fn add_running<'a>(
         claimant.num_wanted = claimant.num_wanted.min(claimant.num_held);
     }
     if let Some(observed) = running.observed_world {
-        if !observed.failures.is_empty() || !observed.unusable_hosts.is_empty() {
+        if !observed.failures.is_empty()
+            || !observed.unusable_hosts.is_empty()
+            || !running.isolated_hosts.is_empty()
+        {
             // The job may be unable to use the devices that it is given.
             claimant.num_wanted = claimant.num_wanted.min(claimant.num_held + 1);
         }

@@ -87,6 +87,8 @@ pub(crate) struct GroupFailures {
     pub(crate) count: u32,
     /// The number of searches for a bad link that these failures have caused.
     pub(crate) num_searches: u32,
+    /// The ranks of the machine that those searches have found.
+    pub(crate) isolated: Vec<u32>,
     /// The reason for the last failure.
     pub(crate) reason: String,
 }

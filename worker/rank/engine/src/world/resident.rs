@@ -74,6 +74,7 @@ impl<P: Process> TrainingLoop<P> {
         }
         self.group_failures.count = 0;
         self.group_failures.num_searches = 0;
+        self.group_failures.isolated.clear();
         self.confirm_sums(links, world, computed).await
     }
 
@@ -235,11 +236,16 @@ impl<P: Process> TrainingLoop<P> {
         self.group_failures.num_searches += 1;
         let search = GroupOperation::FindBadLink { rank, size, store };
         let payloads = self.run_group_operation(links, world, search)?.into_iter();
-        let isolated: Vec<u32> = payloads
+        let found: Vec<u32> = payloads
             .filter_map(|bytes| bytes.try_into().ok().map(u32::from_le_bytes))
             .collect();
         // The store must stay open until all programs have the result.
         self.all_gather_words(links, &[]).await?;
+        // An intermittent link may pass the search that follows the hand-over of segments.
+        if !found.is_empty() {
+            self.group_failures.isolated = found;
+        }
+        let isolated = self.group_failures.isolated.clone();
         let Some(first) = isolated.first() else {
             return Ok(());
         };
