@@ -124,7 +124,7 @@ async fn prepare<P: Process>(
             machine.mark_foreign_checkpoint();
         }
         if has_state && (assignment.history > 1 || assignment.source.is_some()) {
-            machine.mark_restarted();
+            machine.snapshots().mark_restarted();
         }
         machine.set_segments(held_segments);
     });

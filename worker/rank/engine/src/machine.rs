@@ -173,6 +173,10 @@ impl RankMachine {
         self.snapshots.mark_overdue();
     }
 
+    pub(crate) fn snapshots(&mut self) -> &mut Snapshots {
+        &mut self.snapshots
+    }
+
     /// Records that the process has adopted another rank's state at `step`. Sharded optimizer state
     /// is not included, as it is transferred separately. If a close arrived since
     /// [`Self::begin_apply`] or [`Self::begin_follow`], it is reported with the new state.

@@ -4,13 +4,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::{JobSettings, RankMachine, RankPlan};
+use super::{JobSettings, RankPlan};
 
 /// The time until the first timed checkpoint of a job that has resumed or fallen back.
 const PERIOD_AFTER_RESTART: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(super) struct Snapshots {
+pub(crate) struct Snapshots {
     /// The newest step whose checkpoint was written, started or skipped.
     last: Option<u64>,
     /// Whether a checkpoint is overdue. Either the set of ranks changed before the last one was
@@ -33,34 +33,32 @@ pub(super) struct Snapshots {
     interrupted: Option<u64>,
 }
 
-impl RankMachine {
+impl Snapshots {
     /// Shortens the first periods, so that a job advances even if it keeps losing all of its ranks.
     pub(crate) fn mark_restarted(&mut self) {
-        self.snapshots.max_period = Some(PERIOD_AFTER_RESTART);
+        self.max_period = Some(PERIOD_AFTER_RESTART);
     }
 
     /// Returns the time until this rank wants a checkpoint, and starts the timer if necessary.
     pub(crate) fn checkpoint_in_ms(&mut self, now: Duration, period: Duration) -> u64 {
-        let snapshots = &mut self.snapshots;
-        if snapshots.interrupted > snapshots.committed {
+        if self.interrupted > self.committed {
             return 0;
         }
-        let period = snapshots.max_period.map_or(period, |max| max.min(period));
-        let due_at = *snapshots.due_at.get_or_insert(now + period);
-        u64::try_from(due_at.saturating_sub(now).as_millis()).unwrap_or(u64::MAX)
+        let period = self.max_period.map_or(period, |max| max.min(period));
+        let due_at = *self.due_at.get_or_insert(now + period);
+        // Rounding down would advance the shared timer in every step.
+        let remaining_ms = due_at.saturating_sub(now).as_nanos().div_ceil(1_000_000);
+        u64::try_from(remaining_ms).unwrap_or(u64::MAX)
     }
 
     /// Adopts the lowest [`Self::checkpoint_in_ms`] of all ranks, so that the timer outlives each
     /// of them. At 0, all take a checkpoint after this step, unless one is still writing.
     pub(crate) fn set_checkpoint_timer(&mut self, now: Duration, remaining_ms: u64) {
-        let snapshots = &mut self.snapshots;
         let shared = now.saturating_add(Duration::from_millis(remaining_ms));
-        snapshots.due_at = Some(snapshots.due_at.map_or(shared, |own| own.min(shared)));
-        snapshots.is_overdue |= remaining_ms == 0 && !snapshots.is_uploading;
+        self.due_at = Some(self.due_at.map_or(shared, |own| own.min(shared)));
+        self.is_overdue |= remaining_ms == 0 && !self.is_uploading;
     }
-}
 
-impl Snapshots {
     /// Records that the rank restored the checkpoint of `step`, or has initial values if it is 0.
     pub(super) fn on_restored(&mut self, step: u64) {
         self.last = (step > 0).then_some(step);
@@ -150,43 +148,62 @@ mod tests {
 
     #[test]
     fn joining_rank_adopts_the_timer_of_the_others() {
-        let mut machine = RankMachine::new(1);
-        assert_eq!(machine.checkpoint_in_ms(Duration::ZERO, PERIOD), 100_000);
-        machine.set_checkpoint_timer(Duration::ZERO, 3_000);
+        let mut snapshots = Snapshots::default();
+        assert_eq!(snapshots.checkpoint_in_ms(Duration::ZERO, PERIOD), 100_000);
+        snapshots.set_checkpoint_timer(Duration::ZERO, 3_000);
         assert_eq!(
-            machine.checkpoint_in_ms(Duration::from_secs(1), PERIOD),
+            snapshots.checkpoint_in_ms(Duration::from_secs(1), PERIOD),
             2_000
         );
     }
 
     #[test]
+    fn fast_steps_do_not_advance_the_timer() {
+        let mut snapshots = Snapshots::default();
+        for now in (0..1_000).map(|step| Duration::from_micros(100 * step)) {
+            let remaining_ms = snapshots.checkpoint_in_ms(now, PERIOD);
+            snapshots.set_checkpoint_timer(now, remaining_ms);
+        }
+        assert_eq!(snapshots.due_at, Some(PERIOD));
+    }
+
+    #[test]
     fn period_is_short_after_a_restart_and_then_doubles() {
-        let mut machine = RankMachine::new(1);
-        machine.mark_restarted();
+        let mut snapshots = Snapshots::default();
+        snapshots.mark_restarted();
         for (step, expected) in [(1, 30_000), (2, 60_000), (3, 100_000)] {
-            assert_eq!(machine.checkpoint_in_ms(Duration::ZERO, PERIOD), expected);
-            machine.snapshots.on_taken(Some(step));
+            assert_eq!(snapshots.checkpoint_in_ms(Duration::ZERO, PERIOD), expected);
+            snapshots.on_taken(Some(step));
         }
     }
 
     #[test]
     fn timed_checkpoint_is_wanted_after_its_period_or_if_the_last_one_may_be_incomplete() {
-        let wants = |machine: &mut RankMachine, now_s| {
-            machine.checkpoint_in_ms(Duration::from_secs(now_s), Duration::from_secs(10)) == 0
+        let wants = |snapshots: &mut Snapshots, now_s| {
+            snapshots.checkpoint_in_ms(Duration::from_secs(now_s), Duration::from_secs(10)) == 0
         };
-        let mut machine = RankMachine::new(1);
-        let wanted = [50, 59, 60, 61].map(|now_s| wants(&mut machine, now_s));
+        let mut snapshots = Snapshots::default();
+        let wanted = [50, 59, 60, 61].map(|now_s| wants(&mut snapshots, now_s));
         assert_eq!(wanted, [false, false, true, true]);
-        machine.snapshots.on_taken(Some(7));
-        assert!(!wants(&mut machine, 62));
+        snapshots.on_taken(Some(7));
+        assert!(!wants(&mut snapshots, 62));
         let plan = RankPlan {
             first_step: 8,
             recovery_evaluated: Some(false),
             ..RankPlan::default()
         };
-        machine.snapshots.enter(&plan, &machine.settings);
-        assert!(wants(&mut machine, 63));
-        machine.on_committed(7);
-        assert!(!wants(&mut machine, 64));
+        let settings = JobSettings {
+            total_steps: 10,
+            checkpoint_every: u64::MAX,
+            checkpoint_keep: 1,
+            evaluate_every: None,
+            num_files: 2,
+            is_optimizer_sharded: false,
+            is_partitioned: false,
+        };
+        snapshots.enter(&plan, &settings);
+        assert!(wants(&mut snapshots, 63));
+        snapshots.on_committed(7);
+        assert!(!wants(&mut snapshots, 64));
     }
 }

@@ -88,7 +88,8 @@ impl<P: Process> TrainingLoop<P> {
             num_leaving: u32::from(control.leave_requested_at().is_some()),
             is_uploading: control.is_writing()
                 && (period.is_some() || self.process.uploads_checkpoints()),
-            checkpoint_in_ms: period.map(|period| control.machine().checkpoint_in_ms(now, period)),
+            checkpoint_in_ms: period
+                .map(|period| control.machine().snapshots().checkpoint_in_ms(now, period)),
             acked: control.machine().last_acked(),
             rank_timings: vec![timings],
             audit: computed.audit_hashes,
@@ -154,7 +155,7 @@ impl<P: Process> TrainingLoop<P> {
             machine.on_acked_by_all(metadata.acked);
             machine.set_uploading(metadata.is_uploading);
             if let Some(ms) = metadata.checkpoint_in_ms {
-                machine.set_checkpoint_timer(times.reduced, ms);
+                machine.snapshots().set_checkpoint_timer(times.reduced, ms);
             }
             machine.set_leave_outcome(leave_outcome);
         });
