@@ -134,6 +134,7 @@ nav:
           - Roles and accounts: reference/security.md
       - Releases:
           - Performance: reference/performance.md
+          - Large jobs: reference/large-jobs.md
           - Compatibility: reference/compatibility.md
           - Upgrade notes: reference/upgrade-notes.md
           - Changelog: repository/CHANGELOG.md

@@ -1,8 +1,8 @@
-"""Measure Muster, and write the tables and charts of docs/reference/performance.md.
+"""Measure Muster, and write the tables and charts of docs/reference/performance.md and large-jobs.md.
 
-python -m benches.report               run every section of the page, then write the page
+python -m benches.report               run every section of the pages, then write the pages
 python -m benches.report SECTION...    run only these sections, and print their figures
-python -m benches.report --write       write the page from the stored results
+python -m benches.report --write       write the pages from the stored results
 
 Run it from the repository's root, on an idle machine.
 """
@@ -27,19 +27,20 @@ def main() -> None:
     parser.add_argument("names", nargs="*", metavar="SECTION", help=", ".join(sections))
     parser.add_argument("--binaries", type=Path, help="a folder with muster and muster-bench; default: build them")
     parser.add_argument("--results", type=Path, default=TARGET / "report", help="default: target/report")
-    parser.add_argument("--write", action="store_true", help="write the page, after running only the named sections")
+    parser.add_argument("--write", action="store_true", help="write the pages, after running only the named sections")
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in sections]:
         parser.error(f"unknown section {unknown[0]}; expected one of: {', '.join(sections)}")
     if not options.names and not options.write:
-        shown = page.section_names()
+        shown = {name for path in page.PAGES for name in page.section_names(path)}
         options.names, options.write = [name for name in sections if name in shown], True
     if options.names:
         binaries = options.binaries or build()
         measure_all([sections[name] for name in options.names], binaries.resolve(), options.results)
     if options.write:
-        page.write(results.load(options.results))
-        print(f"Wrote {page.PAGE}. Check its text and README.md against the new figures.")
+        for path in page.PAGES:
+            page.write(path, results.load(options.results))
+            print(f"Wrote {path}. Check its text and README.md against the new figures.")
 
 
 def build() -> Path:

@@ -37,6 +37,7 @@ SECTIONS = (
     Section("pause", "muster-bench pause 30"),
     Section("overhead", "muster-bench overhead 3"),
     Section("scale", "muster-bench scale 3"),
+    Section("scale-kills", "muster-bench scale-kills 10 256"),
     Section("queue-pass", "muster-bench queue-pass 11"),
     Section("failover", "muster-bench control failover 9", ("etcd",)),
     Section("commits", "muster-bench control commits 3", ("etcd",)),
