@@ -109,8 +109,8 @@ def main() -> None:
     columns = "allocator settings", "Muster, ms", "DataLoader, ms", "speedup", "bytes read on the training thread"
     print(format_header(*columns), flush=True)
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("GLIBC_", "MALLOC_"))}
-    for row, variables in [("a rank's", allocator_variables()), ("glibc's", {})]:
-        subprocess.run([sys.executable, *sys.argv, f"--row={row}"], env=inherited | variables, check=True)
+    for row, variables in [("a rank's", inherited | allocator_variables()), ("glibc's", inherited)]:
+        subprocess.run([sys.executable, *sys.argv, f"--row={row}"], env=variables, check=True)
 
 
 if __name__ == "__main__":
