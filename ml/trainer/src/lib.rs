@@ -42,6 +42,7 @@ pub mod device;
 mod early_end;
 pub mod finite;
 pub mod flat_params;
+pub mod group;
 pub mod inputs;
 pub mod learner;
 pub mod metadata;
