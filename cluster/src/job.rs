@@ -16,6 +16,7 @@ mod checkpoint;
 pub(crate) mod closest_match;
 pub mod draft;
 pub(crate) mod error;
+mod groups;
 mod inputs;
 pub mod key;
 pub mod queue;
@@ -29,6 +30,7 @@ pub mod variables;
 
 pub use draft::{JobDraft, Override, is_url};
 pub use error::Error;
+pub use groups::GroupSpec;
 pub use key::{Affects, Key, Kind};
 #[expect(deprecated, reason = "keeps the former name available")]
 pub use key::{Decides, Work};

@@ -4,6 +4,7 @@
 
 use super::checkpoint;
 use super::error::Error;
+use super::groups::GroupSpec;
 use super::key::{Affects, Key, Kind};
 use super::queue::{self, QueueSpec};
 use super::resolve::Resolved;
@@ -93,7 +94,7 @@ pub enum StopSpec {
 pub struct WorkersSpec {
     /// The minimum number of ranks.
     pub min: u32,
-    /// The maximum number of ranks; at most `num_shards`.
+    /// The maximum number of ranks; at most [`JobSpec::max_ranks`].
     pub max: u32,
     /// The number of hot spares: extra processes kept ready to replace failed ranks.
     pub spares: u32,
@@ -248,10 +249,19 @@ impl JobSpec {
             let message = "stages requires partition = \"stages\"; set that, or remove stages";
             resolved.refuse("workers.stages", message);
         }
-        let workers = WorkersSpec::from_table(&resolved.table, num_shards);
+        let groups = GroupSpec::from_table(&resolved.table);
+        let max_ranks = groups.map_or(num_shards, |groups| groups.max_ranks(num_shards));
+        let workers = WorkersSpec::from_table(&resolved.table, max_ranks);
         if let Ok(workers) = &workers {
             let WorkersSpec { min, max, .. } = workers;
-            if *max > num_shards {
+            if let Some(groups) = groups.filter(|_| *max > max_ranks) {
+                let message = format!(
+                    "max = {max} gives {} replica groups, but logical_shards = {num_shards}; each \
+                     group needs a shard: lower max or raise logical_shards",
+                    max.div_ceil(groups.size)
+                );
+                resolved.refuse("workers.max", message);
+            } else if *max > max_ranks {
                 let message = format!("max = {max} is more than logical_shards = {num_shards}");
                 let expected = "each rank needs a shard: lower max or raise logical_shards";
                 resolved.refuse("workers.max", format!("{message}; {expected}"));
@@ -296,22 +306,24 @@ impl JobSpec {
     /// holds the entire state, and sees the gradients.
     #[must_use]
     pub fn standbys_replicate_steps(&self) -> bool {
-        !self.workers.redundancy.shards_optimizer_state() && !self.has_resident_state()
+        !self.workers.redundancy.shards_optimizer_state()
+            && !self.has_resident_state()
+            && self.groups().is_none()
     }
 
     /// Returns whether the job's programs may keep their state and gradients on their devices.
     #[must_use]
     pub fn has_resident_state(&self) -> bool {
         let location = self.work.table.get("program.state_location");
-        location.is_some_and(|location| location != "host")
+        location.is_some_and(|location| location != "host") && self.groups().is_none()
     }
 }
 
 impl WorkersSpec {
-    fn from_table(table: &Table, num_shards: u32) -> Result<Self, TableError> {
+    fn from_table(table: &Table, max_ranks: u32) -> Result<Self, TableError> {
         Ok(Self {
             min: table.value("workers.min")?,
-            max: table.optional("workers.max")?.unwrap_or(num_shards),
+            max: table.optional("workers.max")?.unwrap_or(max_ranks),
             spares: table.value("workers.spares")?,
             redundancy: table.value("workers.redundancy")?,
             partition: table

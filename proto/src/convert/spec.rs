@@ -79,11 +79,11 @@ pub fn job_from_proto(message: v1::Job) -> Result<JobSpec, BadMessage> {
     Ok(spec)
 }
 
-/// Checks that `0 < min <= max <= num_shards`. Later code relies on this when it divides by the
+/// Checks that `0 < min <= max <= max_ranks`. Later code relies on this when it divides by the
 /// number of shards and splits the shards among the workers.
 pub(super) fn validate(spec: &JobSpec) -> Result<(), BadMessage> {
     let (shards, WorkersSpec { min, max, .. }) = (spec.num_shards, spec.workers);
-    if 0 < min && min <= max && max <= shards {
+    if 0 < min && min <= max && max <= spec.max_ranks() {
         return Ok(());
     }
     let reason = format!("cannot split {shards} shards among {min} to {max} workers");

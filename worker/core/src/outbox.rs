@@ -1,8 +1,8 @@
 //! Stores the reports that must be resent for a process after a daemon or coordinator restart. Four
 //! reports are kept: the newer checkpoints that the process has found, its progress as a standby
-//! (`Following`), its arrangement (parallel layout), and the outcome of its work in the current
-//! world. A `Closed` outcome describes the state that a rank holds after it stops training in its
-//! world.
+//! (`Following`), its arrangement (parallel layout or active replica groups), and the outcome of
+//! its work in the current world. A `Closed` outcome describes the state that a rank holds after it
+//! stops training in its world.
 
 use muster_proto::v1::rank_report::Report;
 
@@ -21,7 +21,9 @@ impl ReportOutbox {
         match (&self.outcome, &report) {
             (_, Report::NewerCheckpoints(_)) => self.newer_checkpoints = Some(report),
             (_, Report::Following(_)) => self.progress = Some(report),
-            (_, Report::Arrangement(_)) => self.arrangement = Some(report),
+            (_, Report::Arrangement(_) | Report::ActiveGroups(_)) => {
+                self.arrangement = Some(report)
+            }
             // A failure is final, whatever the process reports afterwards.
             (Some(Report::Failed(_)), _) => {}
             _ => self.outcome = Some(report),
