@@ -6,7 +6,7 @@ See https://github.com/huggingface/safetensors#format for the format.
 import json
 import os
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -61,7 +61,8 @@ def _identity_key(value: Any) -> Any:
     return (value.data_ptr(), value.shape, value.stride()) if is_dense else id(value)
 
 
-def _safetensors_dtype(name: str, value: Any) -> str:
+def safetensors_dtype(name: str, value: Any) -> str:
+    """Return the name of a tensor's dtype in a file, or raise an error if no file can hold the value."""
     kind = str(value.dtype).removeprefix("torch.") if isinstance(value, Tensor) else type(value).__name__
     if kind not in _TYPES or value.layout != torch.strided:
         layout_note = f" with layout {value.layout}" if isinstance(value, Tensor) else ""
@@ -72,13 +73,15 @@ def _safetensors_dtype(name: str, value: Any) -> str:
     return _TYPES[kind]
 
 
-def write(path: str | os.PathLike[str], tensors: Mapping[str, Any]) -> None:
-    """Write the tensors atomically: a concurrent reader sees the previous file until the new one is complete.
+def torch_dtype(stored: str) -> torch.dtype:
+    """Return the dtype that has this name in a file."""
+    return getattr(torch, {name: kind for kind, name in _TYPES.items()}[stored])
 
-    Tied tensors are written once per name, so that ``load_state_dict`` accepts the file with ``strict=True``.
-    """
-    header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
-    types = {name: _safetensors_dtype(name, tensor) for name, tensor in tensors.items()}
+
+def encode_header(tensors: Mapping[str, Any], metadata: Mapping[str, str]) -> tuple[bytes, list[str]]:
+    """Return the bytes that precede the data, and the names in the order in which their data must follow."""
+    header: dict[str, Any] = {"__metadata__": {"format": "pt", **metadata}}
+    types = {name: safetensors_dtype(name, tensor) for name, tensor in tensors.items()}
     # Write the widest dtypes first, so that every tensor is aligned to its element size.
     names = sorted(tensors, key=lambda name: -tensors[name].element_size())
     end = 0
@@ -87,13 +90,27 @@ def write(path: str | os.PathLike[str], tensors: Mapping[str, Any]) -> None:
         header[name] = {"dtype": types[name], "shape": list(tensors[name].shape), "data_offsets": [start, end]}
     encoded = json.dumps(header, separators=(",", ":")).encode()
     encoded += b" " * (-len(encoded) % 8)
+    return struct.pack("<Q", len(encoded)) + encoded, names
+
+
+def write(path: str | os.PathLike[str], tensors: Mapping[str, Any]) -> None:
+    """Write the tensors atomically: a concurrent reader sees the previous file until the new one is complete.
+
+    Tied tensors are written once per name, so that ``load_state_dict`` accepts the file with ``strict=True``.
+    """
+    header, names = encode_header(tensors, {})
+    write_pieces(path, header, (tensors[name] for name in names))
+
+
+def write_pieces(path: str | os.PathLike[str], header: bytes, pieces: Iterable[Tensor]) -> None:
+    """Atomically write a header, followed by the values of each piece."""
     path = Path(path)
     temporary = path.with_name(f"{path.name}.{os.getpid()}.part")
     try:
         with temporary.open("wb") as file:
-            file.write(struct.pack("<Q", len(encoded)) + encoded)
-            for name in names:
-                values = tensors[name].detach().cpu().resolve_conj().resolve_neg().contiguous()
+            file.write(header)
+            for piece in pieces:
+                values = piece.detach().cpu().resolve_conj().resolve_neg().contiguous()
                 file.write(values.reshape(-1).view(torch.uint8).numpy().data)
             file.flush()
             os.fsync(file.fileno())

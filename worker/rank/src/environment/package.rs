@@ -28,6 +28,8 @@ static FILES: &[(&str, &str)] = embed! {
     "_data/__init__.py" "_data/generator_search.py" "_data/generators.py" "_data/loader.py"
     "_data/phases.py" "_data/prefetch.py" "_data/preview.py" "_data/samples.py" "_data/sources.py"
     "_data/stream.py" "_data/transfer.py"
+    "_groups/export.py" "_groups/file_format.py" "_groups/files.py" "_groups/hashing.py"
+    "_groups/layout.py"
     "_host/__init__.py" "_host/console.py" "_host/launcher.py" "_host/libraries.py"
     "_host/local_rank.py" "_host/numerics.py" "_host/rank.py" "_host/signals.py" "_host/tree.py"
     "_loop/__init__.py" "_loop/barrier.py" "_loop/evaluation.py" "_loop/first_rank.py"

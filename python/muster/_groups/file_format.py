@@ -1,0 +1,113 @@
+"""The safetensors file of one position of a replica group. docs/reference/group-checkpoints.md defines the format."""
+
+import json
+import math
+import mmap
+import os
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from muster._groups.layout import OWNER, Layout, Part
+from muster._state.export import encode_header, torch_dtype
+
+VERSION = 1
+_GROUP_KEY, _OFFSETS_KEY = "muster.group", "DCP_SHARDING_INFO"
+
+
+class Entry(NamedTuple):
+    """A tensor in a file. ``details`` has its ``kind``, and the fields of that kind."""
+
+    values: Tensor
+    part: Part
+    details: dict[str, Any]
+
+
+class File(NamedTuple):
+    """A file's content. The entries' values keep the file mapped."""
+
+    position: int
+    group_size: int
+    fingerprint: str
+    entries: dict[str, Entry]
+    objects: bytes
+
+
+def write(path: str, layout: Layout, entries: Mapping[str, Entry], objects: bytes) -> int:
+    """Write a file over the start of ``path``, copying each value once, and return its length."""
+    stored_objects = Entry(from_bytes(objects), Part.whole([len(objects)], OWNER), {"kind": "objects"})
+    entries = dict(sorted({**entries, _objects_name(layout.position): stored_objects}.items()))
+    group = {
+        "version": VERSION,
+        "position": layout.position,
+        "group_size": layout.size,
+        "layout": layout.fingerprint,
+        "missing": layout.missing_keys,
+        "tensors": {name: {"shape": e.part.shape, "role": e.part.role, **e.details} for name, e in entries.items()},
+    }
+    offsets = {name: {"saved_offsets": entry.part.offsets} for name, entry in entries.items()}
+    metadata = {_GROUP_KEY: json.dumps(group), _OFFSETS_KEY: json.dumps(offsets)}
+    header, names = encode_header({name: entry.values for name, entry in entries.items()}, metadata)
+    with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as file:
+        file.write(header)
+        for name in names:
+            values = entries[name].values
+            if type(values) is Tensor and values.device.type == "cpu" and values.is_contiguous():
+                # Unlike a new mapping, a system call causes no page faults.
+                file.write(as_bytes(values).numpy().data)
+            elif size := values.numel() * values.element_size():
+                start = file.tell()
+                os.posix_fallocate(file.fileno(), start, size)
+                _view(mmap.mmap(file.fileno(), start + size), start, values.dtype, values.shape).copy_(values)
+                file.seek(start + size)
+        return file.tell()
+
+
+def read(path: str) -> File:
+    """Map the file at the start of ``path``."""
+    try:
+        with open(path, "rb") as file:
+            # torch.frombuffer expects writable memory. A private mapping copies nothing until it is written to.
+            data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+        start = 8 + int.from_bytes(data[:8], "little")
+        header = json.loads(data[8:start])
+        group = json.loads(header["__metadata__"][_GROUP_KEY])
+        if group["version"] > VERSION:
+            raise RuntimeError(
+                f"the saved state has format version {group['version']}, but this version of Muster reads only up to"
+                f" version {VERSION}; upgrade Muster"
+            )
+        offsets = json.loads(header["__metadata__"][_OFFSETS_KEY])
+        entries = {}
+        for name, details in group["tensors"].items():
+            stored, sizes = header[name], tuple(header[name]["shape"])
+            part = Part(tuple(details["shape"]), tuple(offsets[name]["saved_offsets"]), sizes, details["role"])
+            values = _view(data, start + stored["data_offsets"][0], torch_dtype(stored["dtype"]), sizes)
+            entries[name] = Entry(values, part, details)
+        objects = entries.pop(_objects_name(group["position"])).values.numpy().tobytes()
+        return File(group["position"], group["group_size"], group["layout"], entries, objects)
+    except (KeyError, TypeError, ValueError) as error:
+        raise ValueError(f"{path} is truncated, or is not a state file of a replica group") from error
+
+
+def as_bytes(values: Tensor) -> Tensor:
+    """Return the bytes of a tensor in row-major order, without a copy if it is contiguous."""
+    dense = values.resolve_conj().resolve_neg().contiguous()
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+
+
+def from_bytes(data: bytes) -> Tensor:
+    """Return a copy of ``data`` as a tensor."""
+    return _view(bytearray(data), 0, torch.uint8, (len(data),))
+
+
+def _view(data: mmap.mmap | bytearray, start: int, dtype: torch.dtype, sizes: tuple[int, ...]) -> Tensor:
+    if 0 in sizes:
+        return torch.empty(sizes, dtype=dtype, device="cpu")
+    return torch.frombuffer(data, dtype=dtype, count=math.prod(sizes), offset=start).view(sizes)
+
+
+def _objects_name(position: int) -> str:
+    return f"muster.objects.{position}"
