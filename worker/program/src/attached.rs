@@ -18,13 +18,13 @@
 //!
 //! A program may instead keep its state and gradients on its device; see `resident`.
 
-mod abort;
+pub(crate) mod abort;
 mod allocator;
 mod commands;
 mod copy_policy;
 mod extra;
 mod memory;
-mod process;
+pub(crate) mod process;
 mod resident;
 mod segments;
 mod slices;
@@ -127,11 +127,11 @@ impl From<Error> for CallError {
     }
 }
 
-fn invalid_message(error: &io::Error) -> Error {
+pub(crate) fn invalid_message(error: &io::Error) -> Error {
     Error::Incompatible(format!("invalid message from the program: {error}"))
 }
 
-fn unavailable(reason: impl std::fmt::Display) -> Error {
+pub(crate) fn unavailable(reason: impl std::fmt::Display) -> Error {
     Error::Unavailable(reason.to_string())
 }
 

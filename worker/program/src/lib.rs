@@ -8,6 +8,7 @@
 //! 5. [`keeper`]: the supervisor process of a program, which kills everything the program leaves
 //!    behind.
 //! 6. [`attached`]: a program that computes a job's steps and whose state survives a crash.
+//!    [`group`] is such a program as a member of a replica group.
 //! 7. [`order`]: the sample order of such a program, used to verify which samples a job read.
 //! 8. [`failure`]: extracts the cause of a program's failure from its output.
 //! 9. [`node`]: the settings that differ between the nodes of `muster run`.
@@ -28,6 +29,7 @@
 pub mod attached;
 pub mod environment;
 pub mod failure;
+pub mod group;
 pub mod idle;
 pub mod jobs;
 pub mod keeper;

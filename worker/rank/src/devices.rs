@@ -82,19 +82,20 @@ impl PreparedDevice {
     pub(crate) fn connector(
         &self,
         shared: &Shared,
-        trainer: &dyn Training,
+        trainer: Option<&dyn Training>,
         assignment: &v1::Assignment,
         token: Token,
     ) -> Result<Connector, RankError> {
+        let device = trainer.and_then(Training::tensor_device);
         // A failed GPU looks like a failed link to NCCL. If this rank joined the world, its peers
         // would stop using NCCL for good.
-        if let Some(device) = trainer.tensor_device() {
-            muster_trainer::device::probe(&device)
+        if let Some(device) = &device {
+            muster_trainer::device::probe(device)
                 .map_err(|error| fatal(&muster_trainer::Error::Device(error)))?;
         }
         let reduction = self.reduction;
         let earlier_failure = shared.update(|control| control.device_link_failure());
-        let connect = match trainer.tensor_device().is_some() {
+        let connect = match device.is_some() {
             true => links::between_devices(
                 prepare::gpu(assignment)?,
                 self.host,

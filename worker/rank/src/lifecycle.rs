@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_cluster::device::NumericsClass;
 use muster_collective::tcp::{Credentials, Token};
 use muster_proto::v1;
-use muster_rank_engine::RankError;
+use muster_rank_engine::{RankError, groups};
 
 use crate::checkpoints::{self, CheckpointStore};
 use crate::code;
@@ -16,7 +16,7 @@ use crate::environment;
 use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
 use crate::inputs;
-use crate::prepare::{Build, Job, build_trainer, parse_job};
+use crate::prepare::{Build, Job, build_member, build_trainer, parse_job};
 use crate::program;
 use crate::rank_process::{ProcessResources, RankProcess, block_on};
 use crate::resources::Heap;
@@ -61,28 +61,44 @@ pub(crate) fn run_lifecycle(
         (heap.free_memory)(true);
     }
     let device = PreparedDevice::new(assignment, build, class, host, (&spec, &job))?;
-    let (train, trainer) = build_trainer(assignment, build, &spec, job, host)?;
-    let listener = listen(host, spec.is_encrypted())?;
-    let identity = identity(assignment, spec.is_encrypted())?;
-    let feed = FeedServer::start(host, identity, trainer.num_elements());
-    let (feed, feed_address) = feed.map_err(|error| cannot_listen(host, &error))?;
-    let ready = v1::Ready {
-        address: listener.addr().to_string(),
-        replication_address: feed_address.to_string(),
+    let open_process = |num_elements| {
+        let listener = listen(host, spec.is_encrypted())?;
+        let identity = identity(assignment, spec.is_encrypted())?;
+        let feed = FeedServer::start(host, identity, num_elements);
+        let (feed, feed_address) = feed.map_err(|error| cannot_listen(host, &error))?;
+        let ready = v1::Ready {
+            address: listener.addr().to_string(),
+            replication_address: feed_address.to_string(),
+        };
+        let process = RankProcess::new(ProcessResources {
+            shared: Arc::clone(shared),
+            listener: Arc::new(listener),
+            source: (assignment.source.as_ref()).map(|it| checkpoints::open_source(shared, it)),
+            store,
+            device,
+            heap,
+            is_on_gpu: assignment.cuda.is_some() && !spec.is_program(),
+            feed,
+            identity,
+            feed_clients: Mutex::default(),
+            fault_injector: Mutex::new(FaultInjector::for_process(assignment.process)),
+        });
+        Ok::<_, RankError>((process, ready))
     };
-    let process = RankProcess::new(ProcessResources {
-        shared: Arc::clone(shared),
-        listener: Arc::new(listener),
-        source: (assignment.source.as_ref()).map(|it| checkpoints::open_source(shared, it)),
-        store,
-        device,
-        heap,
-        is_on_gpu: assignment.cuda.is_some() && !spec.is_program(),
-        feed,
-        identity,
-        feed_clients: Mutex::default(),
-        fault_injector: Mutex::new(FaultInjector::for_process(assignment.process)),
-    });
+    let (train, trainer) = match job {
+        Job::Program(program) if spec.groups().is_some() => {
+            let waiting = Arc::clone(shared);
+            let member =
+                build_member(assignment, &spec, program, host, move || waiting.wake_all())?;
+            let (process, ready) = open_process(0)?;
+            let member = Box::new(member);
+            return block_on(groups::run_lifecycle(
+                process, spec, member, assignment, ready,
+            ));
+        }
+        job => build_trainer(assignment, build, &spec, job, host)?,
+    };
+    let (process, ready) = open_process(trainer.num_elements())?;
     let job = muster_rank_engine::Job {
         spec,
         train,

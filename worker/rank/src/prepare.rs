@@ -3,12 +3,14 @@
 
 use std::net::IpAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use muster_cluster::device::NumericsClass;
 use muster_cluster::job::JobSpec;
 use muster_cluster::job::spec::Partition;
 use muster_cluster::{Device, error_chain};
 use muster_program::attached::ProgramTrainer;
+use muster_program::group::{GroupMember, MemberOptions};
 use muster_program::jobs::ProgramSpec;
 use muster_program::node::Node;
 use muster_proto::{convert, v1};
@@ -132,6 +134,25 @@ pub(crate) fn build_trainer(
             Ok((train, Box::new(trainer)))
         }
     }
+}
+
+/// Prepares the program of a rank in a replica group. It starts only once the rank is in a world.
+pub(crate) fn build_member(
+    assignment: &v1::Assignment,
+    spec: &JobSpec,
+    mut program: ProgramSpec,
+    host: IpAddr,
+    wake: impl Fn() + Send + Sync + 'static,
+) -> Result<GroupMember, RankError> {
+    program.variables.extend(submission_variables(assignment));
+    let options = MemberOptions {
+        binary: Path::new(CURRENT_EXE),
+        host,
+        has_gpu: assignment.cuda.is_some(),
+        detect_timeout: Duration::from_millis(assignment.detect_ms),
+    };
+    GroupMember::new(spec, &program, options, wake)
+        .map_err(|error| RankError::Fault(format!("cannot prepare its program: {error}")))
 }
 
 /// Returns the environment variables that tell a program whether it belongs to a new run. They are

@@ -135,7 +135,7 @@ impl Process for RankProcess {
     fn connector(
         &self,
         assignment: &v1::Assignment,
-        trainer: &dyn Training,
+        trainer: Option<&dyn Training>,
     ) -> Result<WorldConnector, RankError> {
         let inner = &*self.0;
         let token = token(assignment)?;
@@ -150,7 +150,9 @@ impl Process for RankProcess {
             device: inner
                 .device
                 .connector(&inner.shared, trainer, assignment, token)?,
-            fingerprint: trainer.as_program().map(Program::fingerprint),
+            fingerprint: trainer
+                .and_then(Training::as_program)
+                .map(Program::fingerprint),
         })
     }
 

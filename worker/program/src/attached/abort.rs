@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A handle to the pipe. Clones refer to the same pipe.
 #[derive(Clone, Debug)]
-pub(super) struct AbortPipe(Arc<Pipe>);
+pub(crate) struct AbortPipe(Arc<Pipe>);
 
 #[derive(Debug)]
 struct Pipe {
@@ -20,7 +20,7 @@ struct Pipe {
 }
 
 impl AbortPipe {
-    pub(super) fn new() -> io::Result<Self> {
+    pub(crate) fn new() -> io::Result<Self> {
         let (reader, writer) = io::pipe()?;
         // The caller of `abort` holds the rank's lock, and the program may not be reading.
         rustix::io::ioctl_fionbio(&writer, true)?;
@@ -32,17 +32,17 @@ impl AbortPipe {
     }
 
     /// Returns the path that the program opens.
-    pub(super) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         let descriptor = self.0.reader.as_raw_fd();
         format!("/proc/{}/fd/{descriptor}", std::process::id())
     }
 
     /// Returns the newest aborted generation, or 0.
-    pub(super) fn generation(&self) -> u64 {
+    pub(crate) fn generation(&self) -> u64 {
         self.0.aborted.load(Ordering::SeqCst)
     }
 
-    pub(super) fn abort(&self, generation: u64) {
+    pub(crate) fn abort(&self, generation: u64) {
         if self.0.aborted.fetch_max(generation, Ordering::SeqCst) < generation {
             // A program that misses the message does not respond, and is killed.
             let _ = (&self.0.writer).write(&generation.to_le_bytes());

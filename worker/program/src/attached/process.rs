@@ -64,10 +64,43 @@ pub(super) struct Process {
 }
 
 /// Listens for programs on an abstract Unix socket, which has no file system path.
-fn listen() -> io::Result<(UnixListener, String)> {
+pub(crate) fn listen() -> io::Result<(UnixListener, String)> {
     let name = format!("muster-program-{}", std::process::id());
     let address = SocketAddr::from_abstract_name(&name)?;
     Ok((UnixListener::bind_addr(&address)?, name))
+}
+
+/// Returns the command and the environment of a program that connects to `socket`.
+pub(crate) fn launch_settings(spec: &ProgramSpec, socket: &str) -> Launch {
+    let threads = spec.threads.to_string();
+    let extra_variables = [
+        ("MUSTER_PROGRAM", socket),
+        ("OMP_NUM_THREADS", &threads),
+        ("MKL_NUM_THREADS", &threads),
+        ("PYTHONUNBUFFERED", "1"),
+        // Otherwise sets would iterate in a different order on each rank.
+        ("PYTHONHASHSEED", "0"),
+    ];
+    let inherited = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let names = spec.variables.iter().map(|(name, _)| name.clone());
+    let extra_variables = extra_variables
+        .into_iter()
+        .chain(
+            allocator::default_variables(names.chain(inherited))
+                .iter()
+                .copied(),
+        )
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+    Launch {
+        command: spec.command.clone(),
+        folder: spec.folder.clone(),
+        variables: spec
+            .variables
+            .iter()
+            .cloned()
+            .chain(extra_variables)
+            .collect(),
+    }
 }
 
 fn no_step_error() -> Error {
@@ -106,35 +139,7 @@ impl Process {
             let _ = events.send(Event::Exited(exit_reason));
         })
         .map_err(unavailable)?;
-        let threads = spec.threads.to_string();
-        let extra_variables = [
-            ("MUSTER_PROGRAM", name.as_str()),
-            ("OMP_NUM_THREADS", &threads),
-            ("MKL_NUM_THREADS", &threads),
-            ("PYTHONUNBUFFERED", "1"),
-            // Otherwise sets would iterate in a different order on each rank.
-            ("PYTHONHASHSEED", "0"),
-        ];
-        let inherited = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-        let names = spec.variables.iter().map(|(name, _)| name.clone());
-        let extra_variables = extra_variables
-            .into_iter()
-            .chain(
-                allocator::default_variables(names.chain(inherited))
-                    .iter()
-                    .copied(),
-            )
-            .map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let launch = Launch {
-            command: spec.command.clone(),
-            folder: spec.folder.clone(),
-            variables: spec
-                .variables
-                .iter()
-                .cloned()
-                .chain(extra_variables)
-                .collect(),
-        };
+        let launch = launch_settings(spec, &name);
         program
             .prepare(&launch, spec.preload.as_deref())
             .map_err(unavailable)?;

@@ -130,11 +130,16 @@ impl Program {
         started_at.map_or(Duration::ZERO, |time| time.elapsed())
     }
 
+    /// Returns the running program's process, which leads its process group.
+    pub(crate) fn pid(&self) -> Option<Pid> {
+        Pid::from_raw(self.group.load(Ordering::SeqCst))
+    }
+
     /// Whether the program is running and has installed a handler for a signal.
     #[must_use]
     pub fn handles(&self, signal: Signal) -> bool {
-        let group = Pid::from_raw(self.group.load(Ordering::SeqCst));
-        group.is_some_and(|group| group_handles(self.keeper, group, signal.as_raw()))
+        self.pid()
+            .is_some_and(|group| group_handles(self.keeper, group, signal.as_raw()))
     }
 
     /// Sends a signal to the program's process group. Does nothing if the program has exited.

@@ -16,7 +16,7 @@ use v1::rank_report::Report;
 use crate::control::Control;
 use crate::error::{RankError, fatal, rank_error};
 use crate::machine::RankMachine;
-use crate::process::task::{CheckpointWrite, Purpose};
+use crate::process::task::{CheckpointWrite, Contents, Purpose, SnapshotFiles};
 use crate::process::{LifecyclePoint, Process, Task, wait_for};
 use crate::training_loop::TrainingLoop;
 
@@ -30,7 +30,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(15);
 const STOPPED_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The time that a failing rank waits for the coordinator to commit the checkpoint it has written.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first failed attempt to write the final checkpoint.
 #[derive(Clone, Copy, Debug)]
@@ -81,12 +81,22 @@ impl<P: Process> TrainingLoop<P> {
         self.process.reach(LifecyclePoint::Snapshot).await;
         wait_for(&self.process, Control::begin_writing).await?;
         let snapshot = snapshot().map_err(|error| fatal(&error))?;
-        self.process.start(Task::Write(CheckpointWrite {
+        self.start_write(snapshot, files, purpose)
+    }
+
+    fn start_write(
+        &self,
+        snapshot: Snapshot,
+        files: Vec<FileKind>,
+        purpose: Purpose,
+    ) -> Result<(), RankError> {
+        let contents = Contents::Snapshot(SnapshotFiles {
             snapshot,
             files,
-            purpose,
             destination: Arc::clone(&self.checkpoints),
-        }))
+        });
+        self.process
+            .start(Task::Write(CheckpointWrite { contents, purpose }))
     }
 
     /// Like [`Self::write`], for the files of `segments` in a program's sliced checkpoint.
@@ -123,12 +133,7 @@ impl<P: Process> TrainingLoop<P> {
                 return Ok(());
             }
         };
-        self.process.start(Task::Write(CheckpointWrite {
-            snapshot,
-            files,
-            purpose: Purpose::Periodic,
-            destination: Arc::clone(&self.checkpoints),
-        }))
+        self.start_write(snapshot, files, Purpose::Periodic)
     }
 
     /// Returns the time between checkpoints, unless the interval is a number of steps.
@@ -177,7 +182,10 @@ impl<P: Process> TrainingLoop<P> {
 
 impl CheckpointWrite {
     fn step(&self) -> u64 {
-        self.snapshot.step().0
+        match &self.contents {
+            Contents::Snapshot(files) => files.snapshot.step().0,
+            Contents::Encoded { part, .. } => part.step,
+        }
     }
 
     pub(crate) async fn run<P: Process>(self, process: &P) {
@@ -265,35 +273,46 @@ impl CheckpointWrite {
     }
 
     /// Makes one attempt, and drops the snapshot as early as possible.
-    async fn write_once<P: Process>(self, process: &P) -> Result<(), CheckpointError> {
-        let stage = |content: &FileKind| {
-            let file = checkpoint::encode(&self.snapshot, *content, &self.destination.meta);
-            Some((*content, process.stage(&file)?))
-        };
-        let staged: Option<Vec<_>> = match self.purpose {
-            Purpose::Staged => self.files.iter().map(stage).collect(),
-            _ => None,
-        };
-        let Some(staged) = staged else {
-            return self.write(process).await;
-        };
-        let part = self.part();
-        drop(self);
-        process.update(Control::on_staged);
-        for (content, bytes) in staged {
-            write_file(process, &part, content, &bytes[..].into()).await?;
+    async fn write_once<P: Process>(mut self, process: &P) -> Result<(), CheckpointError> {
+        if let (Purpose::Staged, Contents::Snapshot(files)) = (self.purpose, &self.contents)
+            && let Some(staged) = files.stage(process)
+        {
+            self.contents = staged;
+            process.update(Control::on_staged);
+        }
+        self.write(process).await
+    }
+
+    /// Writes the files and reports each one.
+    async fn write<P: Process>(&self, process: &P) -> Result<(), CheckpointError> {
+        match &self.contents {
+            Contents::Snapshot(snapshot) => {
+                let part = snapshot.part();
+                for content in &snapshot.files {
+                    write_file(process, &part, *content, &snapshot.encode(*content)).await?;
+                }
+            }
+            Contents::Encoded { part, files } => {
+                for (content, bytes) in files {
+                    write_file(process, part, *content, &bytes[..].into()).await?;
+                }
+            }
         }
         Ok(())
     }
+}
 
-    /// Writes the files of the snapshot and reports each one.
-    async fn write<P: Process>(&self, process: &P) -> Result<(), CheckpointError> {
+impl SnapshotFiles {
+    fn encode(&self, content: FileKind) -> File<'_> {
+        checkpoint::encode(&self.snapshot, content, &self.destination.meta)
+    }
+
+    /// Copies the files to the local disk, if that is possible.
+    fn stage<P: Process>(&self, process: &P) -> Option<Contents> {
+        let stage = |content: &FileKind| Some((*content, process.stage(&self.encode(*content))?));
+        let files = self.files.iter().map(stage).collect::<Option<_>>()?;
         let part = self.part();
-        for content in &self.files {
-            let file = checkpoint::encode(&self.snapshot, *content, &self.destination.meta);
-            write_file(process, &part, *content, &file).await?;
-        }
-        Ok(())
+        Some(Contents::Encoded { part, files })
     }
 
     /// Returns the fields that the reports of all files share.
@@ -304,7 +323,7 @@ impl CheckpointWrite {
         let segment_digests: BTreeMap<u32, Vec<u8>> =
             optimizer.segments.keys().filter_map(digest).collect();
         v1::CheckpointPart {
-            step: self.step(),
+            step: snapshot.step().0,
             file: None,
             num_files: match snapshot.is_sliced() {
                 true => 1 + NUM_SEGMENTS,

@@ -8,7 +8,8 @@
 //!
 //! 1. [`run_lifecycle`] runs from the first assignment until the process exits. `world` runs one
 //!    world, and `world::step` one step in the world's mode. `rendezvous` connects the ranks of a
-//!    new world, `follow` runs on standby, and `checkpoints` writes files.
+//!    new world, `follow` runs on standby, and `checkpoints` writes files. [`groups`] is the
+//!    lifecycle of a rank in a replica group.
 //! 2. [`Control`] is the state shared by a rank's tasks, including the coordinator's directives.
 //!    [`Process`] is their interface to the environment.
 //! 3. Decisions: [`machine`] (world membership and the action at each step boundary), [`follower`]
@@ -33,6 +34,7 @@ mod error;
 pub mod feed;
 mod follow;
 pub mod follower;
+pub mod groups;
 mod lifecycle;
 pub mod machine;
 pub mod metadata;

@@ -120,12 +120,7 @@ async fn prepare<P: Process>(
         if trainer.tracks_best() {
             machine.repeat_evaluation();
         }
-        if has_foreign_checkpoint(assignment) {
-            machine.mark_foreign_checkpoint();
-        }
-        if has_state && (assignment.history > 1 || assignment.source.is_some()) {
-            machine.snapshots().mark_restarted();
-        }
+        schedule_first_checkpoint(machine, assignment);
         machine.set_segments(held_segments);
     });
     if let Some(step) = state {
@@ -166,11 +161,16 @@ async fn prepare<P: Process>(
     })
 }
 
-/// Whether the world starts from a checkpoint that another cluster committed. The `history` field
-/// of such a checkpoint is 0.
-fn has_foreign_checkpoint(assignment: &v1::Assignment) -> bool {
+/// Brings the first checkpoint forward if a prepared process continues an earlier run.
+pub(crate) fn schedule_first_checkpoint(machine: &mut RankMachine, assignment: &v1::Assignment) {
     let source = assignment.source.as_ref();
-    source.is_some_and(|source| source.history == 0)
+    // A checkpoint that another cluster committed has history 0.
+    if source.is_some_and(|source| source.history == 0) {
+        machine.mark_foreign_checkpoint();
+    }
+    if machine.state().is_some() && (assignment.history > 1 || source.is_some()) {
+        machine.snapshots().mark_restarted();
+    }
 }
 
 /// Waits for the next world, or returns `None` if the coordinator orders an exit. If the worker

@@ -68,14 +68,14 @@ pub trait Process: Clone {
         ready: impl FnMut(&mut Control<Self::Links>) -> Option<T>,
     ) -> impl Future<Output = Option<T>>;
 
-    /// Creates the connector for a world.
+    /// Creates the connector for a world. A rank in a replica group has no trainer.
     ///
     /// # Errors
     /// Returns an error if the assignment is invalid for this process.
     fn connector(
         &self,
         assignment: &v1::Assignment,
-        trainer: &dyn Training,
+        trainer: Option<&dyn Training>,
     ) -> Result<Self::Connector, RankError>;
 
     /// Applies `change` to the replication queues, and sends any new messages to the followers
@@ -334,6 +334,8 @@ pub enum FaultSite<'a> {
     Segments(&'a mut Vec<Action>),
     /// The gradient sums that a lagging rank uses to catch up by one step.
     Sums(&'a mut Option<SegmentSums>),
+    /// Whether a rank in a replica group repeats the action that it has missed.
+    CatchUp(&'a mut bool),
 }
 
 /// Waits until `ready` returns a value or another task of the rank fails.

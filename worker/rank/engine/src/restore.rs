@@ -97,7 +97,7 @@ async fn load_checkpoint<P: Process>(
 }
 
 /// Whether the process receives its state from the other ranks.
-fn joins_running_job(assignment: &v1::Assignment) -> bool {
+pub(crate) fn joins_running_job(assignment: &v1::Assignment) -> bool {
     assignment.generation == 0 || assignment.recovery.is_some()
 }
 

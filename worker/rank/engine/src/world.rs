@@ -44,7 +44,7 @@ impl<P: Process> TrainingLoop<P> {
         let mut world = self.plan_world(assignment)?;
         self.step_started_at = self.process.now();
         self.time_spent = TimeSpent::default();
-        let connector = self.process.connector(assignment, &*self.trainer)?;
+        let connector = self.process.connector(assignment, Some(&*self.trainer))?;
         let revoker = self.with_group_abort(connector.revoker(), assignment.generation);
         if !self
             .process

@@ -33,7 +33,7 @@ impl PreparedDevice {
     pub(crate) fn connector(
         &self,
         _: &Shared,
-        _: &dyn Training,
+        _: Option<&dyn Training>,
         _: &v1::Assignment,
         _: Token,
     ) -> Result<Connector, RankError> {

@@ -19,6 +19,8 @@ pub(super) struct Holdings {
     pub(super) segments: Vec<IndexRange>,
     /// Whether the rank is missing parameters that the last step changed.
     pub(super) lacks_parameters: bool,
+    /// The state of a rank in a replica group, which uses no other field than `step`.
+    pub(super) group: Option<v1::GroupHoldings>,
 }
 
 impl Holdings {
@@ -65,6 +67,7 @@ impl Holdings {
             evaluated: self.is_evaluated,
             segments: convert::ranges_to_proto(&self.segments),
             partial: self.lacks_parameters,
+            group: self.group.clone(),
         }
     }
 }

@@ -35,14 +35,20 @@ impl RankMachine {
     pub fn take_reports(&mut self) -> Vec<Report> {
         let mut reports: Vec<Report> = self.closed.take().map(Report::Closed).into_iter().collect();
         let is_sender = self.is_saving() || self.plan.rank == 0;
-        let first_unacked = self.records.first().filter(|_| is_sender);
+        let first_unacked = self.records.first();
         let is_recorded = |step: u64| first_unacked.is_none_or(|(unacked, _)| step < unacked);
-        while let Some(part) = self.parts.pop_front_if(|part| is_recorded(part.step)) {
+        // With replica groups, the sender may write no file.
+        let holds_parts = is_sender || self.holdings.group.is_some();
+        while let Some(part) = self
+            .parts
+            .pop_front_if(|part| !holds_parts || is_recorded(part.step))
+        {
             reports.push(Report::CheckpointPart(part));
         }
         let snapshots = &self.snapshots;
-        let is_ready =
-            |done: &mut v1::Done| snapshots.is_committed(done.step) && is_recorded(done.step);
+        let is_ready = |done: &mut v1::Done| {
+            snapshots.is_committed(done.step) && (!is_sender || is_recorded(done.step))
+        };
         reports.extend(self.done.take_if(is_ready).map(Report::Done));
         let failed = self.failed.take_if(|_| self.records.first().is_none());
         reports.extend(failed.map(Report::Failed));

@@ -134,6 +134,11 @@ impl Snapshots {
         self.committed = self.committed.max(Some(step));
     }
 
+    /// Returns the step of the newest committed checkpoint, or 0.
+    pub(crate) fn committed_step(&self) -> u64 {
+        self.committed.unwrap_or_default()
+    }
+
     /// Whether the checkpoint of a step, or a newer one, is committed.
     pub(super) fn is_committed(&self, step: u64) -> bool {
         self.committed >= Some(step)

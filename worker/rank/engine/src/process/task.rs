@@ -9,7 +9,7 @@ use muster_cluster::state::CatchUp;
 use muster_collective::DirectPeers;
 use muster_proto::v1;
 use muster_trainer::Snapshot;
-use muster_trainer::checkpoint::{FileKind, Meta};
+use muster_trainer::checkpoint::{Bytes, FileKind, Meta};
 
 use super::Process;
 use crate::applied_step::AppliedStep;
@@ -79,12 +79,29 @@ pub(crate) enum OutgoingTransfer {
     },
 }
 
-/// A snapshot and the checkpoint files to write from it.
+/// One rank's part in writing a checkpoint.
 #[derive(Debug)]
 pub struct CheckpointWrite {
+    pub(crate) contents: Contents,
+    pub(crate) purpose: Purpose,
+}
+
+/// The checkpoint files to write.
+#[derive(Debug)]
+pub(crate) enum Contents {
+    Snapshot(SnapshotFiles),
+    /// Finished files, with the fields that their reports share.
+    Encoded {
+        part: v1::CheckpointPart,
+        files: Vec<(FileKind, Bytes)>,
+    },
+}
+
+/// A snapshot and the files to encode from it.
+#[derive(Debug)]
+pub(crate) struct SnapshotFiles {
     pub(crate) snapshot: Snapshot,
     pub(crate) files: Vec<FileKind>,
-    pub(crate) purpose: Purpose,
     pub(crate) destination: Arc<Destination>,
 }
 

@@ -1,0 +1,290 @@
+//! A program that is a member of a replica group: the [`GroupProgram`] of a real process.
+
+mod buffer;
+mod connection;
+mod exit;
+mod freeze;
+
+use std::io::{self, Write as _};
+use std::net::IpAddr;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+
+use muster_cluster::job::JobSpec;
+use muster_trainer::Error;
+use muster_trainer::group::{Buffer, Command, Contact, Event, GroupProgram};
+use rustix::process::{Pid, Signal, test_kill_process};
+use serde::Serialize;
+
+use crate::attached::abort::AbortPipe;
+use crate::attached::process::{launch_settings, listen};
+use crate::attached::{invalid_message, unavailable};
+use crate::environment::{LaunchSettings, RankPosition, variables};
+use crate::failure::{log_length, log_since};
+use crate::jobs::ProgramSpec;
+use crate::keeper::{Launch, Program};
+use crate::store::Store;
+use buffer::MemoryFile;
+use connection::Message;
+use freeze::FreezeDetector;
+
+/// The variable that holds the [`Settings`].
+const SETTINGS_ENV_VAR: &str = "MUSTER_GROUP";
+
+/// The time after which an idle program that does not read its command is killed.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The settings of a rank that affect its program.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberOptions<'a> {
+    /// The executable to run as the keeper.
+    pub binary: &'a Path,
+    /// This machine's address.
+    pub host: IpAddr,
+    /// Whether the rank has a GPU.
+    pub has_gpu: bool,
+    /// The time after which a stopped program is killed.
+    pub detect_timeout: Duration,
+}
+
+/// A rank's program, across all of its launches.
+#[derive(Debug)]
+pub struct GroupMember {
+    program: Program,
+    launch: Launch,
+    job: String,
+    settings: Settings,
+    has_gpu: bool,
+    abort: AbortPipe,
+    store: Option<Store>,
+    messages: Receiver<Message>,
+    connection: Option<(Pid, UnixStream)>,
+    freeze: FreezeDetector,
+    log_start: u64,
+}
+
+/// The settings that a program reads when it creates its run.
+#[derive(Debug, Serialize)]
+struct Settings {
+    num_shards: u32,
+    not_finite: Option<String>,
+    is_elastic: bool,
+    in_first_group: bool,
+    host: IpAddr,
+    abort_pipe: String,
+    /// The newest generation that was aborted before the program started.
+    aborted: u64,
+}
+
+#[derive(Serialize)]
+struct CommandLine<'a> {
+    #[serde(flatten)]
+    command: &'a Command,
+    in_first_group: bool,
+}
+
+impl GroupMember {
+    /// Starts the keeper and preloads the program's modules. `wake` is called after each event.
+    ///
+    /// # Errors
+    /// Returns an error if a process, thread or socket cannot be created.
+    pub fn new(
+        spec: &JobSpec,
+        program_spec: &ProgramSpec,
+        options: MemberOptions<'_>,
+        wake: impl Fn() + Send + Sync + 'static,
+    ) -> io::Result<Self> {
+        let (sender, messages) = channel();
+        let post = Arc::new(move |message| {
+            // Without a receiver, the rank is exiting.
+            let _ = sender.send(message);
+            wake();
+        });
+        let (listener, name) = listen()?;
+        connection::serve(listener, post.clone())?;
+        let mut program = Program::new(options.binary, move |exit| post(Message::Exited(exit)))?;
+        let mut launch = launch_settings(program_spec, &name);
+        if std::env::var_os("NCCL_NVLS_ENABLE").is_none() {
+            // The sums of NVLink switches can vary between calls. The job's variables come later.
+            launch
+                .variables
+                .insert(0, ("NCCL_NVLS_ENABLE".to_owned(), "0".to_owned()));
+        }
+        let mut preload = launch.clone();
+        preload
+            .variables
+            .push((SETTINGS_ENV_VAR.to_owned(), "{}".to_owned()));
+        program.prepare(&preload, program_spec.preload.as_deref())?;
+        let abort = AbortPipe::new()?;
+        Ok(Self {
+            program,
+            launch,
+            job: spec.name.to_string(),
+            settings: Settings {
+                num_shards: spec.num_shards,
+                not_finite: spec.work.table.get("train.not_finite").map(str::to_owned),
+                is_elastic: spec.groups().is_some_and(|groups| groups.is_elastic),
+                in_first_group: false,
+                host: options.host,
+                abort_pipe: abort.path(),
+                aborted: 0,
+            },
+            has_gpu: options.has_gpu,
+            abort,
+            store: None,
+            messages,
+            connection: None,
+            freeze: FreezeDetector::new(options.detect_timeout),
+            log_start: 0,
+        })
+    }
+
+    /// Returns the variables that torchrun would set for `position` in a world of `members`.
+    fn torchrun_variables(
+        &self,
+        position: u32,
+        members: &[Contact],
+    ) -> Result<Vec<(String, String)>, Error> {
+        // Members that cannot open each other's GPUs count as separate nodes.
+        let nodes: Vec<_> = members
+            .iter()
+            .map(|member| (&member.host, &member.gpu_set))
+            .collect();
+        let nccl_error_handling = std::env::var("TORCH_NCCL_ASYNC_ERROR_HANDLING").ok();
+        let settings = LaunchSettings {
+            run_id: &self.job,
+            role: None,
+            store: members[0].store.parse().map_err(unavailable)?,
+            attempt: 0,
+            max_restarts: 0,
+            error_file: "",
+            nccl_error_handling: nccl_error_handling.as_deref(),
+        };
+        let mut variables = variables(&RankPosition::from_hosts(&nodes, position), &settings);
+        let local = members
+            .iter()
+            .zip(&nodes)
+            .filter(|(_, node)| **node == nodes[position as usize]);
+        let gpus: Vec<&str> = local.map(|(member, _)| member.gpu.as_str()).collect();
+        if gpus.iter().all(|gpu| !gpu.is_empty()) {
+            variables.push(("CUDA_VISIBLE_DEVICES".to_owned(), gpus.join(",")));
+        }
+        Ok(variables)
+    }
+
+    fn connected_pid(&self) -> Option<Pid> {
+        self.connection.as_ref().map(|(pid, _)| *pid)
+    }
+}
+
+impl GroupProgram for GroupMember {
+    fn new_contact(&mut self) -> Result<Contact, Error> {
+        let host = self.settings.host;
+        let store = Store::start(host)
+            .map_err(|error| unavailable(format!("cannot listen on {host}: {error}")))?;
+        let variable = |name| std::env::var(name).unwrap_or_default();
+        let gpu_variable = |name| match self.has_gpu {
+            true => variable(name),
+            false => String::new(),
+        };
+        Ok(Contact {
+            host: host.to_string(),
+            // The path of a worker's socket stays the same if its daemon restarts.
+            worker: variable("MUSTER_RANK_DOOR"),
+            gpu: gpu_variable("CUDA_VISIBLE_DEVICES"),
+            gpu_set: gpu_variable("MUSTER_RANK_GPU_SET"),
+            store: self.store.insert(store).address().to_string(),
+        })
+    }
+
+    fn launch(
+        &mut self,
+        position: u32,
+        members: &[Contact],
+        in_first_group: bool,
+    ) -> Result<(), Error> {
+        self.settings.in_first_group = in_first_group;
+        self.settings.aborted = self.abort.generation();
+        let settings = serde_json::to_string(&self.settings).map_err(unavailable)?;
+        let is_first = u8::from(in_first_group && position == 0).to_string();
+        let mut variables = self.torchrun_variables(position, members)?;
+        variables.extend(self.launch.variables.iter().cloned());
+        variables.push((SETTINGS_ENV_VAR.to_owned(), settings));
+        variables.push(("MUSTER_IS_FIRST".to_owned(), is_first));
+        (self.connection, self.log_start) = (None, log_length());
+        self.freeze.reset();
+        let launch = Launch {
+            variables,
+            ..self.launch.clone()
+        };
+        self.program.run(launch).map_err(unavailable)
+    }
+
+    fn send(&mut self, command: &Command, in_first_group: bool) {
+        let line = serde_json::to_vec(&CommandLine {
+            command,
+            in_first_group,
+        });
+        let mut line = line.expect("a command has only strings as keys");
+        line.push(b'\n');
+        let Some((_, stream)) = &mut self.connection else {
+            return;
+        };
+        let written =
+            (stream.set_write_timeout(Some(WRITE_TIMEOUT))).and_then(|()| stream.write_all(&line));
+        // After any other error, the program is exiting for a reason of its own.
+        if written.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            self.kill();
+        }
+    }
+
+    fn kill(&mut self) {
+        // If the keeper has exited, `poll` reports that.
+        let _ = self.program.signal(Signal::KILL);
+    }
+
+    fn poll(&mut self) -> Option<Result<Event, Error>> {
+        while let Ok(message) = self.messages.try_recv() {
+            match message {
+                // The messages of a killed program may arrive after its exit.
+                Message::Connected(pid, stream) => {
+                    if self.connection.is_none() && test_kill_process(pid).is_ok() {
+                        self.connection = Some((pid, stream));
+                    }
+                }
+                Message::Status(pid, _) if self.connected_pid() != Some(pid) => {}
+                Message::Status(_, status) => {
+                    return Some(
+                        status
+                            .map(Event::Status)
+                            .map_err(|error| invalid_message(&error)),
+                    );
+                }
+                Message::Exited(reason) => {
+                    self.connection = None;
+                    let log = log_since(self.log_start).unwrap_or_default();
+                    let exit = exit::classify(reason, &log, self.freeze.is_frozen());
+                    return Some(exit.map(Event::Exited));
+                }
+            }
+        }
+        if let Some(pid) = self.connected_pid().or(self.program.pid())
+            && self.freeze.check(pid)
+        {
+            self.kill();
+        }
+        None
+    }
+
+    fn abort_handle(&self, generation: u64) -> Box<dyn Fn() + Send> {
+        let pipe = self.abort.clone();
+        Box::new(move || pipe.abort(generation))
+    }
+
+    fn new_buffer(&mut self) -> Result<Box<dyn Buffer>, Error> {
+        Ok(Box::new(MemoryFile::new()?))
+    }
+}

@@ -1,0 +1,71 @@
+//! Accepts the connections of a rank's programs, and reads their statuses.
+
+use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::Arc;
+use std::thread;
+
+use muster_trainer::group::ProgramStatus;
+use rustix::net::sockopt::socket_peercred;
+use rustix::process::{Pid, getuid};
+
+use crate::keeper::ExitReason;
+
+/// The program enforces lower limits, with better messages.
+const MAX_LINE_BYTES: u64 = 1 << 30;
+
+/// A message from one of the threads that watch the program.
+#[derive(Debug)]
+pub(super) enum Message {
+    Connected(Pid, UnixStream),
+    Status(Pid, io::Result<Box<ProgramStatus>>),
+    Exited(io::Result<ExitReason>),
+}
+
+/// Serves one connection at a time, on a thread that runs until the process exits.
+pub(super) fn serve(
+    listener: UnixListener,
+    post: Arc<dyn Fn(Message) + Send + Sync>,
+) -> io::Result<()> {
+    let thread = thread::Builder::new().name("attach".to_owned());
+    let serve = move || {
+        for stream in listener.incoming().flatten() {
+            // The keeper reports the exit that has broken a connection.
+            let _ = read_statuses(stream, &*post);
+        }
+    };
+    thread.spawn(serve).map(drop)
+}
+
+fn read_statuses(stream: UnixStream, post: &dyn Fn(Message)) -> io::Result<()> {
+    let peer = socket_peercred(&stream)?;
+    // Any user on this machine can connect to an abstract socket.
+    if peer.uid != getuid() {
+        return Ok(());
+    }
+    post(Message::Connected(peer.pid, stream.try_clone()?));
+    let mut reader = BufReader::new(stream);
+    // A package without replica groups sends a length first, and then waits for an answer.
+    if reader
+        .fill_buf()?
+        .get(..2)
+        .is_some_and(|start| start != b"{\"")
+    {
+        let advice =
+            "the Python package is older than the muster command; install the same version";
+        post(Message::Status(peer.pid, Err(io::Error::other(advice))));
+    }
+    loop {
+        let mut line = Vec::new();
+        let len = (&mut reader)
+            .take(MAX_LINE_BYTES)
+            .read_until(b'\n', &mut line)?;
+        if line.last() != Some(&b'\n') && (len as u64) < MAX_LINE_BYTES {
+            return Ok(());
+        }
+        post(Message::Status(
+            peer.pid,
+            serde_json::from_slice(&line).map_err(Into::into),
+        ));
+    }
+}

@@ -1,0 +1,59 @@
+//! The lifecycle of a rank whose program shards its model across a replica group (ADR 47).
+//!
+//! A world runs in *rounds*. In each, the ranks all-gather their `status`, summarize it as a
+//! `survey`, `decide` on the same `action`, and `execute` it. Recovery takes the same path as
+//! training, because a decision depends only on the statuses. `member` tracks the rank's program,
+//! `copies` holds states and gradients in the rank's memory, and `shadows` places them.
+//!
+//! Guarantees:
+//!
+//! - A rank never blocks on its program, so it can always close a world and enter the next.
+//! - If one member of a group runs the user's code for a command, all do, or the group is killed.
+//! - With shadow copies, a lone group begins an update only when two ranks have each of its inputs.
+
+mod action;
+mod copies;
+mod decide;
+mod execute;
+mod member;
+mod rank;
+mod records;
+mod rounds;
+mod shadows;
+mod status;
+mod survey;
+
+use muster_cluster::job::JobSpec;
+use muster_proto::v1;
+use muster_trainer::group::GroupProgram;
+use v1::rank_report::Report;
+
+use crate::error::RankError;
+use crate::process::{LifecyclePoint, Process, wait_for};
+use rank::GroupRank;
+
+/// Runs a rank from its first assignment until the coordinator orders it to exit. `ready` holds the
+/// address that other ranks need.
+///
+/// # Errors
+/// Returns an error if the rank fails before it is ordered to exit.
+pub async fn run_lifecycle<P: Process>(
+    process: P,
+    spec: JobSpec,
+    program: Box<dyn GroupProgram>,
+    assignment: &v1::Assignment,
+    ready: v1::Ready,
+) -> Result<(), RankError> {
+    process.reach(LifecyclePoint::Restore).await;
+    let mut rank = GroupRank::new(process.clone(), &spec, program, assignment)?;
+    process.reach(LifecyclePoint::Ready).await;
+    process.update(|control| control.report(Report::Ready(ready)));
+    while let Some(assignment) = wait_for(&process, |control| control.next_world().map(Ok)).await? {
+        match rank.run_world(&assignment).await {
+            Ok(()) => {}
+            Err(RankError::Closed) => process.reach(LifecyclePoint::Closed).await,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,206 @@
+//! A rank's program, as a state machine that commands and the program's events drive.
+
+use std::time::Duration;
+
+use muster_trainer::group::{
+    Buffer, Command, Contact, Event, Exit, ExitKind, GroupProgram, ProgramStatus,
+};
+
+use super::copies::Copies;
+use super::status::{CopyInfo, CopyKind, CopySet, LaunchId, Membership, ProgramState};
+use crate::error::{RankError, rank_error};
+
+/// The number of kills without a step in between after which the job fails.
+const MAX_KILLS: u32 = 5;
+
+/// The same limit for lost connections. It is higher, so that a kill that causes them is reported.
+const MAX_LOST_PEERS: u32 = 8;
+
+pub(super) struct Member {
+    pub(super) program: Box<dyn GroupProgram>,
+    pub(super) contact: Contact,
+    pub(super) membership: Option<Membership>,
+    pub(super) state: ProgramState,
+    pub(super) copies: Copies,
+    /// The number of steps in the program's state, if it has one.
+    pub(super) step: Option<u64>,
+    /// The time by which the running reduction must end.
+    pub(super) reduce_deadline: Option<Duration>,
+    /// The reason why the last reduction failed.
+    pub(super) reduce_error: Option<String>,
+    /// The copy that the program is writing.
+    saving: Option<(CopySet, Box<dyn Buffer>)>,
+    /// The checkpoint file that the program is reading.
+    pub(super) loading: Option<Box<dyn Buffer>>,
+    in_first_group: bool,
+    num_deaths: u32,
+}
+
+impl Member {
+    pub(super) fn new(mut program: Box<dyn GroupProgram>) -> Result<Self, RankError> {
+        Ok(Self {
+            contact: program.new_contact().map_err(|error| rank_error(&error))?,
+            program,
+            membership: None,
+            state: ProgramState::Absent,
+            copies: Copies::default(),
+            step: None,
+            reduce_deadline: None,
+            reduce_error: None,
+            saving: None,
+            loading: None,
+            in_first_group: false,
+            num_deaths: 0,
+        })
+    }
+
+    /// Returns the program's membership if it belongs to `launch` and is waiting for a command.
+    pub(super) fn idle_in(&self, launch: LaunchId) -> Option<Membership> {
+        let is_idle = matches!(self.state, ProgramState::Idle(_));
+        self.membership
+            .filter(|own| is_idle && own.launch == launch)
+    }
+
+    /// Records which group is the first one, for the following commands.
+    pub(super) fn set_first_group(&mut self, first: LaunchId) {
+        self.in_first_group = self.membership.is_some_and(|own| own.launch == first);
+    }
+
+    pub(super) fn launch(
+        &mut self,
+        membership: Membership,
+        members: &[Contact],
+        in_first_group: bool,
+    ) -> Result<(), RankError> {
+        (self.membership, self.state) = (Some(membership), ProgramState::Starting);
+        let launched = self
+            .program
+            .launch(membership.position, members, in_first_group);
+        launched.map_err(|error| rank_error(&error))
+    }
+
+    /// Sends a command if the program is idle in one of `groups`. `command` gets that group's index.
+    pub(super) fn send_in(&mut self, groups: &[LaunchId], command: impl FnOnce(usize) -> Command) {
+        if let Some(index) = groups
+            .iter()
+            .position(|launch| self.idle_in(*launch).is_some())
+        {
+            self.send(&command(index));
+        }
+    }
+
+    /// Sends a command to an idle program.
+    pub(super) fn send(&mut self, command: &Command) {
+        let in_first_group = self.in_first_group;
+        self.state = match command {
+            Command::Finish => ProgramState::Finishing { in_first_group },
+            _ => ProgramState::Busy,
+        };
+        self.program.send(command, in_first_group);
+    }
+
+    /// Has the program write its copy in `set`, if it belongs to `launch` and the rank lacks it.
+    pub(super) fn save(&mut self, launch: LaunchId, set: CopySet) -> Result<(), RankError> {
+        let lacks_copy = |own: Membership| self.copies.path(set, own.position).is_none();
+        if self.idle_in(launch).is_some_and(lacks_copy) {
+            let buffer = self.copies.buffer(set.kind, &mut *self.program)?;
+            let path = buffer.path();
+            self.saving = Some((set, buffer));
+            self.send(&match set.kind {
+                CopyKind::State => Command::SaveState { path },
+                CopyKind::Mean => Command::SaveMean { path },
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) fn kill(&mut self) -> Result<(), RankError> {
+        (self.step, self.reduce_deadline) = (None, None);
+        match self.state {
+            ProgramState::Absent | ProgramState::Stopping => {}
+            ProgramState::Exited(_) | ProgramState::Finished { .. } => self.reset()?,
+            _ => {
+                self.program.kill();
+                self.state = ProgramState::Stopping;
+            }
+        }
+        Ok(())
+    }
+
+    fn reset(&mut self) -> Result<(), RankError> {
+        (self.membership, self.state) = (None, ProgramState::Absent);
+        self.contact = self
+            .program
+            .new_contact()
+            .map_err(|error| rank_error(&error))?;
+        Ok(())
+    }
+
+    pub(super) fn handle(&mut self, event: Event) -> Result<(), RankError> {
+        match event {
+            Event::Status(status) => {
+                if matches!(self.state, ProgramState::Starting | ProgramState::Busy) {
+                    self.on_status(status);
+                }
+            }
+            Event::Exited(exit) => {
+                (self.saving, self.loading, self.reduce_deadline) = (None, None, None);
+                match self.state {
+                    ProgramState::Stopping => self.reset()?,
+                    ProgramState::Finishing { in_first_group }
+                        if exit.kind == ExitKind::Succeeded =>
+                    {
+                        self.state = ProgramState::Finished { in_first_group };
+                    }
+                    _ => self.on_death(exit),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn on_status(&mut self, mut status: Box<ProgramStatus>) {
+        if let Some(((set, buffer), own)) = self.saving.take().zip(self.membership) {
+            let info = CopyInfo {
+                set,
+                position: own.position,
+                bytes: status.saved_bytes,
+                trace: status.trace.clone(),
+            };
+            self.copies.insert(info, buffer);
+        }
+        // A repeated update is no progress, because the program may die again right after it.
+        if status.has_mean && status.update.is_some() {
+            self.num_deaths = 0;
+        }
+        (self.step, self.loading, self.reduce_deadline) = (status.step, None, None);
+        self.reduce_error = status.error.take();
+        self.state = ProgramState::Idle(status);
+    }
+
+    fn on_death(&mut self, mut exit: Exit) {
+        self.num_deaths += 1;
+        let is_over_limit = match exit.kind {
+            ExitKind::Killed => self.num_deaths >= MAX_KILLS,
+            ExitKind::LostPeer => self.num_deaths >= MAX_LOST_PEERS,
+            ExitKind::Failed | ExitKind::Succeeded => false,
+        };
+        if is_over_limit {
+            exit.kind = ExitKind::Failed;
+            exit.message = format!("{} (after {} attempts)", exit.message, self.num_deaths);
+        } else if exit.kind == ExitKind::Succeeded {
+            let message = match self.state {
+                ProgramState::Starting => {
+                    "the program exited without running a step; with --group-size, it must train \
+                     in `for step in muster.Run(...).steps(...)`"
+                }
+                _ => {
+                    "the program left its training loop; with --group-size, call run.stop() to end \
+                     training early"
+                }
+            };
+            (exit.kind, exit.code, exit.message) = (ExitKind::Failed, 1, message.to_owned());
+        }
+        (self.step, self.state) = (None, ProgramState::Exited(exit));
+    }
+}

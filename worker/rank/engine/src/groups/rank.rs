@@ -1,0 +1,215 @@
+//! The state that a rank keeps from one world to the next, and the status that it derives from it.
+
+use std::time::Duration;
+
+use muster_cluster::job::spec::CheckpointInterval;
+use muster_cluster::job::{GroupSpec, JobSpec};
+use muster_proto::v1;
+use muster_trainer::checkpoint::FileKind;
+use muster_trainer::group::GroupProgram;
+
+use super::action::Action;
+use super::member::Member;
+use super::records::Recorder;
+use super::status::{CheckpointStatus, ProgramState, Status, Summary};
+use crate::checkpoints::COMMIT_TIMEOUT;
+use crate::control::ActivityKind;
+use crate::error::{RankError, rank_error};
+use crate::lifecycle::schedule_first_checkpoint;
+use crate::machine::{Cause, JobSettings, NextAction, RankMachine};
+use crate::process::Process;
+use crate::restore::joins_running_job;
+
+pub(super) struct GroupRank<P> {
+    pub(super) process: P,
+    pub(super) spec: GroupSpec,
+    pub(super) num_shards: u32,
+    pub(super) member: Member,
+    /// The number of the last round whose action this rank knows, and that action.
+    pub(super) round: u64,
+    pub(super) last_action: Action,
+    /// The number of committed steps.
+    pub(super) step: u64,
+    /// As in [`Status::start_step`], with the checkpoint if there is one.
+    start_step: Option<u64>,
+    pub(super) source: Option<v1::Manifest>,
+    pub(super) summary: Option<Summary>,
+    pub(super) checkpoint_folder: String,
+    pub(super) checkpoint_period: Option<Duration>,
+    pub(super) recorder: Recorder,
+}
+
+/// A rank's state in one world.
+pub(super) struct World<L> {
+    pub(super) links: L,
+    pub(super) generation: u64,
+    pub(super) rank: usize,
+    pub(super) collective_timeout: Duration,
+    /// Whether the death of this rank's program would be news to the other ranks.
+    pub(super) is_group_whole: bool,
+    /// Whether the program has been sent a reduction in this world.
+    pub(super) has_reduced: bool,
+    /// As in [`CheckpointStatus::last`], with the last time at which a rank was writing it.
+    pub(super) last_checkpoint: Option<(u64, Duration)>,
+    /// The active groups that were last reported to the coordinator.
+    pub(super) reported_groups: Option<Vec<u32>>,
+}
+
+impl<P: Process> GroupRank<P> {
+    pub(super) fn new(
+        process: P,
+        spec: &JobSpec,
+        program: Box<dyn GroupProgram>,
+        assignment: &v1::Assignment,
+    ) -> Result<Self, RankError> {
+        let groups = spec.groups();
+        let groups = groups.ok_or_else(|| RankError::Failed("the job has no groups".to_owned()))?;
+        assignment.source.iter().try_for_each(check_source)?;
+        let (checkpoint_every, checkpoint_period) = match spec.checkpoint.interval() {
+            CheckpointInterval::Steps(steps) => (steps, None),
+            CheckpointInterval::Milliseconds(ms) => (u64::MAX, Some(Duration::from_millis(ms))),
+        };
+        // The programs decide when to evaluate and when to end.
+        let settings = JobSettings {
+            total_steps: u64::MAX,
+            checkpoint_every,
+            checkpoint_keep: spec.checkpoint.keep,
+            evaluate_every: None,
+            num_files: groups.size,
+            is_optimizer_sharded: false,
+            is_partitioned: false,
+        };
+        let start_step = (!joins_running_job(assignment)).then_some(assignment.first_step);
+        let rank = Self {
+            process,
+            spec: groups,
+            num_shards: spec.num_shards,
+            member: Member::new(program)?,
+            round: 0,
+            last_action: Action::Idle,
+            step: assignment.first_step,
+            start_step,
+            source: assignment.source.clone(),
+            summary: None,
+            checkpoint_folder: assignment.checkpoint_folder.clone(),
+            checkpoint_period,
+            recorder: Recorder::default(),
+        };
+        rank.machine(|machine| {
+            machine.on_prepared(settings, start_step);
+            schedule_first_checkpoint(machine, assignment);
+            machine.set_group_holdings(start_step, rank.holdings());
+        });
+        Ok(rank)
+    }
+
+    pub(super) fn machine<T>(&self, change: impl FnOnce(&mut RankMachine) -> T) -> T {
+        self.process.update(|control| change(control.machine()))
+    }
+
+    pub(super) fn begin(&self, kind: ActivityKind) {
+        let now = self.process.now();
+        self.process
+            .update(|control| control.begin(kind, self.step, now));
+    }
+
+    pub(super) fn close(&self, world: &World<P::Links>, cause: Cause) -> RankError {
+        self.machine(|machine| machine.close(world.generation, cause));
+        RankError::Closed
+    }
+
+    fn holdings(&self) -> v1::GroupHoldings {
+        v1::GroupHoldings {
+            is_active: self.member.step.is_some() || self.start_step == Some(self.step),
+            shadows: self.member.copies.restorable(),
+        }
+    }
+
+    /// Updates the holdings that the rank reports if its world closes.
+    pub(super) fn publish_holdings(&self) {
+        self.machine(|machine| machine.set_group_holdings(Some(self.step), self.holdings()));
+    }
+
+    /// Handles the program's events, waiting up to `timeout` for the first.
+    ///
+    /// # Errors
+    /// Returns an error if the world is closed.
+    pub(super) async fn poll_program(&mut self, timeout: Duration) -> Result<(), RankError> {
+        let program = &mut self.member.program;
+        let mut event = program.poll();
+        if event.is_none() && !timeout.is_zero() {
+            let wait = self
+                .process
+                .wait_until(self.process.now() + timeout, |control| {
+                    event = program.poll();
+                    (event.is_some() || control.check().is_err()).then_some(())
+                });
+            wait.await;
+        }
+        while let Some(next) = event {
+            self.member
+                .handle(next.map_err(|error| rank_error(&error))?)?;
+            event = self.member.program.poll();
+        }
+        self.publish_holdings();
+        self.process.update(|control| control.check())
+    }
+
+    pub(super) fn status(&self, world: &World<P::Links>) -> Status {
+        let (member, now) = (&self.member, self.process.now());
+        let lacks_state = matches!(member.state, ProgramState::Idle(_)) && member.step.is_none();
+        let memory = lacks_state.then(|| self.process.resources().host);
+        self.process.update(|control| {
+            let is_writing = control.is_writing();
+            let machine = control.machine();
+            if machine.next() == NextAction::SkipCheckpoint {
+                tracing::warn!(
+                    step = self.step,
+                    "skipped a checkpoint: too many are waiting for the coordinator to commit them"
+                );
+                machine.on_checkpoint_skipped();
+            }
+            let checkpoints = CheckpointStatus {
+                committed: machine.snapshots().committed_step(),
+                last: world.last_checkpoint.map(|(step, _)| step),
+                is_due: matches!(machine.next(), NextAction::Checkpoint { .. }),
+                due_in_ms: (self.checkpoint_period)
+                    .map(|period| machine.snapshots().checkpoint_in_ms(now, period)),
+                is_writing,
+                is_commit_late: (world.last_checkpoint)
+                    .is_some_and(|(_, time)| now > time + COMMIT_TIMEOUT),
+            };
+            Status {
+                contact: member.contact.clone(),
+                membership: member.membership,
+                program: member.state.clone(),
+                copies: member.copies.list(),
+                step: self.step,
+                start_step: self.start_step,
+                memory: memory.map(|memory| (memory.pool, memory.free_bytes)),
+                summary: self.summary.clone(),
+                checkpoints,
+                acked: machine.last_acked(),
+                is_stopped: control.is_stopped(),
+                is_leaving: control.is_leaving(),
+                pause: control.pause_reason(),
+            }
+        })
+    }
+}
+
+/// Rejects a checkpoint that no replica group has written.
+fn check_source(source: &v1::Manifest) -> Result<(), RankError> {
+    let mut kinds = source
+        .files
+        .iter()
+        .map(|file| FileKind::from_file_name(&file.name));
+    if kinds.all(|kind| matches!(kind, Some(FileKind::Position(_)))) {
+        return Ok(());
+    }
+    Err(RankError::Failed(format!(
+        "the checkpoint of step {} was written without --group-size; resume without that option, \
+         or export its weights and start a new job from them",
+        source.step
+    )))
+}

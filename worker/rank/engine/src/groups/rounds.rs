@@ -1,0 +1,281 @@
+//! A rank's main loop in one world.
+
+use std::time::Duration;
+
+use muster_collective::DirectPeers;
+use muster_proto::{convert, v1};
+use muster_trainer::group::ExitKind;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use v1::rank_report::Report;
+use v1::step_record::Record;
+
+use super::action::Action;
+use super::decide::decide;
+use super::execute::ROUND_TIMEOUT;
+use super::rank::{GroupRank, World};
+use super::records;
+use super::status::{ProgramState, Status};
+use super::survey::{Phase, Survey};
+use crate::control::{ActivityKind, Revoker};
+use crate::error::{RankError, fatal};
+use crate::machine::{Cause, RankPlan};
+use crate::process::{Connector as _, FaultSite, LifecyclePoint, Links as _, Process, wait_for};
+use crate::wire::{decode_records, encode_records};
+
+/// The interval between rounds while no program is training.
+const IDLE_INTERVAL: Duration = Duration::from_millis(40);
+
+/// The time in which a program must confirm that it has aborted a reduction.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl<P: Process> GroupRank<P> {
+    /// Runs a world until the job ends or the world is closed.
+    pub(super) async fn run_world(&mut self, assignment: &v1::Assignment) -> Result<(), RankError> {
+        let mut world = self.connect(assignment).await?;
+        let result = self.run_rounds(&mut world).await;
+        self.begin(ActivityKind::Idle);
+        world.links.close_in_background();
+        let deadline = &mut self.member.reduce_deadline;
+        *deadline = deadline.map(|_| self.process.now() + ABORT_TIMEOUT);
+        result
+    }
+
+    async fn connect(&mut self, assignment: &v1::Assignment) -> Result<World<P::Links>, RankError> {
+        let generation = assignment.generation;
+        let plan = RankPlan {
+            generation,
+            rank: assignment.rank,
+            size: assignment.num_ranks(),
+            first_step: assignment.first_step,
+            recovery_evaluated: assignment.recovery.as_ref().map(|_| false),
+            committed: assignment.committed_step,
+        };
+        let connector = self.process.connector(assignment, None)?;
+        let Revoker(revoke) = connector.revoker();
+        let abort = self.member.program.abort_handle(generation);
+        let revoker = Revoker(Box::new(move || {
+            revoke();
+            abort();
+        }));
+        self.step = self.step.max(assignment.first_step);
+        self.publish_holdings();
+        if !self.process.update(|control| control.enter(plan, revoker)) {
+            return Err(RankError::Closed);
+        }
+        self.process.reach(LifecyclePoint::Enter).await;
+        self.begin(ActivityKind::Connecting);
+        let peers = wait_for(&self.process, |control| control.peers(generation)).await?;
+        let addresses = convert::addresses(&peers).map_err(|error| fatal(&error))?;
+        self.process.reach(LifecyclePoint::Rendezvous).await;
+        let has_state = self.round > 0 || assignment.recovery.is_none();
+        Ok(World {
+            links: connector
+                .connect(addresses, DirectPeers::All, has_state)
+                .await?,
+            generation,
+            rank: assignment.rank as usize,
+            collective_timeout: Duration::from_millis(assignment.collective_timeout_ms),
+            is_group_whole: false,
+            has_reduced: false,
+            last_checkpoint: None,
+            reported_groups: None,
+        })
+    }
+
+    async fn run_rounds(&mut self, world: &mut World<P::Links>) -> Result<(), RankError> {
+        self.catch_up(world).await?;
+        self.recorder.resume(self.process.now());
+        let mut timeout = Duration::ZERO;
+        loop {
+            let was_busy = self.member.state == ProgramState::Busy;
+            self.poll_program(timeout).await?;
+            if was_busy && self.member.state != ProgramState::Busy {
+                self.begin(ActivityKind::Reducing);
+            }
+            self.check_program(world)?;
+            let status = self.status(world);
+            let statuses: Vec<Status> = self.all_gather(world, &status).await?;
+            let survey = Survey::new(&statuses, self.spec.size_in(statuses.len() as u32));
+            self.observe(world, &survey);
+            let action = decide(&survey, self.spec, self.num_shards);
+            self.prepare_for(&action).await?;
+            self.round += 1;
+            self.last_action = action.clone();
+            self.recorder.begin(&action, self.process.now());
+            self.run_user_code(&action);
+            self.execute(world, &survey, &action).await?;
+            timeout = match (&action, &self.member.state) {
+                (Action::Done(_), _) => return Ok(()),
+                (Action::Kill(_), _) => Duration::ZERO,
+                (_, ProgramState::Busy) => ROUND_TIMEOUT,
+                (Action::Idle, _) => IDLE_INTERVAL,
+                _ => Duration::ZERO,
+            };
+        }
+    }
+
+    /// Repeats the previous world's last action on the ranks that missed it. Otherwise the other
+    /// members of their groups would wait in a collective forever. No rank has missed two actions,
+    /// because every rank takes part in each round.
+    async fn catch_up(&mut self, world: &mut World<P::Links>) -> Result<(), RankError> {
+        let rounds: Vec<u64> = self.all_gather(world, &self.round).await?;
+        let newest = rounds.iter().copied().max().unwrap_or_default();
+        let sender = rounds
+            .iter()
+            .position(|round| *round == newest)
+            .unwrap_or_default();
+        let (mut action, mut records) = (None, Vec::new());
+        if world.rank == sender {
+            action = Some(self.last_action.clone());
+            records = self.machine(|machine| machine.unacked().cloned().collect());
+        }
+        let action = self.all_gather(world, &action).await?.swap_remove(sender);
+        let records = self
+            .all_gather_bytes(world, encode_records(&records))
+            .await?;
+        let (Some(action), Some(records)) = (action, decode_records(&records[sender])) else {
+            return Err(RankError::Failed(format!(
+                "rank {sender} sent an invalid round"
+            )));
+        };
+        self.machine(|machine| machine.inherit_records(records));
+        let mut is_behind = self.round < newest;
+        self.process
+            .inject_fault(FaultSite::CatchUp(&mut is_behind));
+        if is_behind {
+            self.run_user_code(&action);
+        }
+        (self.round, self.last_action) = (newest, action);
+        self.process.reach(LifecyclePoint::Recovered).await;
+        Ok(())
+    }
+
+    /// Closes the world if the program has died or its reduction has failed. That aborts the
+    /// reductions of the other groups, and tells the coordinator why.
+    fn check_program(&mut self, world: &World<P::Links>) -> Result<(), RankError> {
+        let now = self.process.now();
+        let is_late = self
+            .member
+            .reduce_deadline
+            .is_some_and(|deadline| deadline <= now);
+        let error = self
+            .member
+            .reduce_error
+            .take()
+            .filter(|_| world.has_reduced);
+        let mut cause = Cause::default();
+        cause.reason = match (&self.member.state, error) {
+            (ProgramState::Exited(exit), _) if world.is_group_whole => {
+                if exit.kind != ExitKind::LostPeer {
+                    cause.program_exit_code = exit.code;
+                }
+                exit.message.clone()
+            }
+            (_, Some(error)) => format!("the reduction between replica groups failed: {error}"),
+            _ if is_late && world.has_reduced => {
+                "the reduction between replica groups timed out".to_owned()
+            }
+            _ if is_late => {
+                self.member.kill()?;
+                self.publish_holdings();
+                "the program did not abort its reduction, so it was killed".to_owned()
+            }
+            _ => return Ok(()),
+        };
+        Err(self.close(world, cause))
+    }
+
+    /// Adopts what the other ranks know, and reports what the programs have done.
+    fn observe(&mut self, world: &mut World<P::Links>, survey: &Survey<'_>) {
+        let now = self.process.now();
+        self.step = survey.step;
+        let own = survey.group_of(world.rank);
+        world.is_group_whole = own.is_some_and(|group| group.phase != Phase::Broken);
+        if let Some((_, time)) = &mut world.last_checkpoint
+            && survey.any(|status| status.checkpoints.is_writing)
+        {
+            *time = now;
+        }
+        let acked = survey.statuses.iter().map(|status| status.acked).max();
+        self.machine(|machine| machine.on_acked_by_all(acked.unwrap_or_default()));
+        let active = survey.in_phase(Phase::Active);
+        if let Some(first) = active.first() {
+            if let Some(record) = self.recorder.step(first, now) {
+                self.process.on_step_computed(&self.record(record));
+            }
+            if let Some(metrics) = first.first().evaluation.as_ref().map(records::parse) {
+                self.machine(|machine| machine.on_evaluated(metrics.clone()));
+                let step = first.state().step;
+                self.record(Record::Evaluated(v1::Evaluated { step, metrics }));
+            }
+        }
+        if world.rank == 0 && !survey.has_phase(Phase::Busy) && self.summary.is_none() {
+            let mut groups: Vec<u32> = active.iter().map(|group| group.index as u32).collect();
+            groups.sort_unstable();
+            if world.reported_groups.replace(groups.clone()).as_ref() != Some(&groups) {
+                let report = Report::ActiveGroups(v1::ActiveGroups { groups });
+                self.process.update(|control| control.report(report));
+            }
+        }
+    }
+
+    fn record(&self, record: Record) -> v1::StepRecord {
+        let time = self.process.time();
+        self.process.update(|control| {
+            let record = v1::StepRecord {
+                key: Some(control.key().clone()),
+                time,
+                record: Some(record),
+            };
+            control.machine().record(record.clone());
+            record
+        })
+    }
+
+    /// Waits until the action may begin. No action of a closed world begins.
+    async fn prepare_for(&self, action: &Action) -> Result<(), RankError> {
+        let point = match action {
+            Action::Compute { shards, .. } => {
+                if self.machine(|machine| machine.plan().rank == 0) {
+                    wait_for(&self.process, |control| control.poll_record_capacity()).await?;
+                }
+                Some(LifecyclePoint::Compute(shards[0].1[0]))
+            }
+            Action::Reduce => Some(LifecyclePoint::Reduce),
+            Action::Update { .. } => Some(LifecyclePoint::Update),
+            Action::Evaluate(_) => Some(LifecyclePoint::Evaluate(0)),
+            Action::Save(..) => Some(LifecyclePoint::Copy),
+            Action::Copy(_) => Some(LifecyclePoint::Send),
+            Action::Load(..) => Some(LifecyclePoint::Receive),
+            Action::Checkpoint { .. } => Some(LifecyclePoint::Snapshot),
+            _ => None,
+        };
+        if let Some(point) = point {
+            self.process.reach(point).await;
+        }
+        self.process.update(|control| control.check())
+    }
+
+    async fn all_gather<T: Serialize + DeserializeOwned>(
+        &self,
+        world: &mut World<P::Links>,
+        own: &T,
+    ) -> Result<Vec<T>, RankError> {
+        let own = serde_json::to_vec(own).map_err(|error| fatal(&error))?;
+        let all = self.all_gather_bytes(world, own).await?;
+        let decode = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(|error| fatal(&error));
+        all.into_iter().map(decode).collect()
+    }
+
+    async fn all_gather_bytes(
+        &self,
+        world: &mut World<P::Links>,
+        own: Vec<u8>,
+    ) -> Result<Vec<Vec<u8>>, RankError> {
+        world.links.all_gather(own).await.map_err(|error| {
+            self.process
+                .update(|control| control.on_collective_error(world.generation, &error))
+        })
+    }
+}

@@ -1,0 +1,98 @@
+//! Places the shadow copies of a lone group. A member's rank keeps one, and another member's rank
+//! keeps the second.
+
+use std::collections::BTreeMap;
+
+use super::action::{Failure, Transfer};
+use super::status::{CopySet, Status};
+use super::survey::{Group, Survey};
+
+/// Returns the position that keeps the second copy of each position. It is on another machine if
+/// possible, or else under another worker.
+fn neighbors(members: &[Status]) -> Vec<usize> {
+    let mut loads = vec![0; members.len()];
+    let choose = |(position, member): (usize, &Status)| {
+        let others = (1..members.len()).map(|offset| (position + offset) % members.len());
+        let best = others.min_by_key(|other| {
+            let contact = &members[*other].contact;
+            let shares_host = contact.host == member.contact.host;
+            let shares_worker = shares_host && contact.worker == member.contact.worker;
+            (shares_host, shares_worker, loads[*other])
+        });
+        let best = best.unwrap_or(position);
+        loads[best] += 1;
+        best
+    };
+    members.iter().enumerate().map(choose).collect()
+}
+
+/// Returns the transfers that complete the second copy of `set`.
+pub(super) fn missing(survey: &Survey<'_>, group: &Group<'_>, set: CopySet) -> Vec<Transfer> {
+    let neighbors = neighbors(group.members).into_iter().zip(0..);
+    let transfer = |(neighbor, position): (usize, u32)| {
+        survey.transfer(group.ranks.start + neighbor, set, position)
+    };
+    neighbors.filter_map(transfer).collect()
+}
+
+/// Returns an error if the shadow copies of a group that waits for its state do not fit in memory.
+pub(super) fn check_memory(group: &Group<'_>) -> Option<Failure> {
+    let mut needed_bytes: BTreeMap<u64, u64> = BTreeMap::new();
+    let members = group.programs().zip(neighbors(group.members));
+    for (position, (program, neighbor)) in members.enumerate() {
+        let second = (neighbor != position).then_some(neighbor);
+        for holder in second.into_iter().chain([position]) {
+            let (pool, _) = group.members[holder].memory?;
+            *needed_bytes.entry(pool).or_default() += program.shadow_bytes;
+        }
+    }
+    group
+        .ranks
+        .clone()
+        .zip(group.members)
+        .find_map(|(rank, member)| {
+            let (pool, free_bytes) = member.memory?;
+            let needed_bytes = *needed_bytes.get(&pool)?;
+            (needed_bytes > free_bytes).then(|| Failure {
+            rank,
+            message: format!(
+                "shadow copies need {} MiB of host memory here, but only {} MiB are free; spread \
+                 the group over more machines, or pass --no-shadows (program.shadows = false), \
+                 after which a failure of the only group falls back to the last checkpoint",
+                needed_bytes.div_ceil(1 << 20),
+                free_bytes >> 20
+            ),
+            exit_code: 0,
+        })
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn neighbors_at(locations: &[(&str, &str)]) -> Vec<usize> {
+        let member = |(host, worker): &(&str, &str)| {
+            let mut status = Status::default();
+            status.contact.host = (*host).to_owned();
+            status.contact.worker = (*worker).to_owned();
+            status
+        };
+        neighbors(&locations.iter().map(member).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn second_copy_is_as_far_away_as_possible() {
+        let (first, other_worker, other_host) = (("a", "1"), ("a", "2"), ("b", "1"));
+        assert_eq!(neighbors_at(&[first]), [0]);
+        assert_eq!(neighbors_at(&[first; 3]), [1, 2, 0]);
+        assert_eq!(
+            neighbors_at(&[first, first, other_worker, other_worker]),
+            [2, 3, 0, 1]
+        );
+        assert_eq!(
+            neighbors_at(&[first, first, other_worker, other_host]),
+            [3, 3, 3, 0]
+        );
+    }
+}
