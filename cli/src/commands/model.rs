@@ -13,7 +13,9 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_cluster::error_chain;
 use muster_cluster::job::is_url;
-use muster_inference::{Error, Model, ParameterChoice, ProgramWeights, SavedModel};
+use muster_inference::{
+    Error, GroupCheckpoint, Model, ParameterChoice, ProgramWeights, SavedModel,
+};
 
 pub(crate) use self::evaluate::Evaluate;
 pub(crate) use self::predict::Predict;
@@ -115,6 +117,10 @@ pub(crate) struct Export {
     /// Use PyTorch's parameter names and shapes, for load_state_dict
     #[arg(long, alias = "torch")]
     pytorch: bool,
+    /// For a job with --group-size: write a new directory with the weights and the optimizer state,
+    /// for torch.distributed.checkpoint
+    #[arg(long)]
+    dcp: bool,
 }
 
 impl Export {
@@ -126,6 +132,11 @@ impl Export {
                 "{out} exists, and only .safetensors files are overwritten; choose another name"
             ))
         };
+        if self.dcp && (self.out.exists() || is_url(&out)) {
+            return Err(Failure::bad_input(format!(
+                "--dcp cannot write to {out}; name a local directory that does not exist yet"
+            )));
+        }
         if let Some(url) = self.out.to_str().filter(|text| is_url(text)) {
             let refused = |error| Failure::bad_input(error_chain(&error));
             let (store, name) = muster_storage::open_parent(url).map_err(refused)?;
@@ -148,18 +159,34 @@ impl Export {
 
     fn write(&self, file: &Path) -> Result<(), Failure> {
         let saved = self.model.open_files()?;
-        if let Some(weights) = ProgramWeights::from_checkpoint(&saved)? {
-            let name = self.model.model.display();
+        let name = self.model.model.display();
+        let announce = |step: u64| {
             eprint_line(&format!(
-                "{name}: weights of a muster.Run program at step {}",
-                weights.step
+                "{name}: weights of a muster.Run program at step {step}"
             ));
-            weights.export(file)?;
-            for warning in &weights.warnings {
-                eprint_line(&format!("warning: {}", escape_control_chars(warning)));
+        };
+        let warnings = if let Some(checkpoint) = GroupCheckpoint::from_saved(&saved)? {
+            announce(saved.step.unwrap_or_default());
+            if self.dcp {
+                checkpoint.export_folder(file)?;
+            } else {
+                checkpoint.export_weights(file)?;
             }
+            checkpoint.warnings()
+        } else if self.dcp {
+            return Err(Failure::bad_input(format!(
+                "{name} is not the checkpoint of a job with --group-size; export it without --dcp"
+            )));
+        } else if let Some(weights) = ProgramWeights::from_checkpoint(&saved)? {
+            announce(weights.step);
+            weights.export(file)?;
+            weights.warnings
         } else {
             self.model.build(saved)?.export(file, self.pytorch)?;
+            Vec::new()
+        };
+        for warning in &warnings {
+            eprint_line(&format!("warning: {}", escape_control_chars(warning)));
         }
         Ok(())
     }

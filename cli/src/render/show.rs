@@ -262,7 +262,11 @@ fn checkpoint_table(manifests: &[v1::Manifest]) -> String {
         vec![
             manifest.step.to_string(),
             bytes.to_string(),
-            short_hash(&manifest.arena_hash),
+            // A checkpoint that was written from shadow copies has no hash.
+            match manifest.arena_hash.as_str() {
+                "" => "-".to_owned(),
+                hash => short_hash(hash),
+            },
             checkpoint_place(manifest),
         ]
     };

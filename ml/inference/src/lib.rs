@@ -9,6 +9,7 @@
 //! 4. [`groups`]: metrics per group of rows. [`subset`]: permutation importance and robustness to
 //!    noise. [`Map`]: the grid of a self-organizing map.
 //! 5. [`ProgramWeights`]: exports the weights in the checkpoint of a PyTorch program.
+//!    [`GroupCheckpoint`] does so for a program that runs in replica groups.
 //!
 //! Guarantees:
 //!
@@ -18,6 +19,7 @@
 
 mod chunks;
 pub mod evaluate;
+mod group_checkpoint;
 pub mod groups;
 mod map;
 mod model;
@@ -35,6 +37,7 @@ use muster_data::DataError;
 use muster_trainer::LearnerError;
 use muster_trainer::checkpoint::CheckpointError;
 
+pub use group_checkpoint::GroupCheckpoint;
 pub use map::Map;
 pub use model::Model;
 pub use muster_data::Objective;

@@ -48,8 +48,10 @@ impl Model {
     /// # Errors
     /// Returns an error if the model is inconsistent or has no model card.
     pub fn from_saved(mut saved: SavedModel) -> Result<Self, Error> {
-        let card = saved.card.take().ok_or_else(|| {
-            saved.error(if ProgramWeights::is_program_checkpoint(&saved) {
+        let card =
+            saved.card.take().ok_or_else(|| {
+                let is_group = !saved.position_files.is_empty();
+                saved.error(if is_group || ProgramWeights::is_program_checkpoint(&saved) {
                 "this is the checkpoint of a muster.Run program, and only that program can run \
                  its model; write the weights to a file with `muster export`, and pass them to \
                  the model's load_state_dict"
@@ -60,7 +62,7 @@ impl Model {
                 "the checkpoint has no model card, because an earlier build wrote it; the job \
                  adds one to its next checkpoint: increase train.steps or train.epochs"
             })
-        })?;
+            })?;
         let table = card.table();
         let family = family_of(&table).map_err(|error| saved.error(error))?;
         // The options come from a file, so validate them like a job's options.

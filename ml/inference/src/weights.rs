@@ -26,6 +26,7 @@ use half::{bf16, f16};
 use muster_trainer::checkpoint::{CheckpointError, SavedModel, StoredTensor};
 use safetensors::{Dtype, SafeTensorError, View};
 use serde::Deserialize;
+use tempfile::NamedTempFile;
 
 use crate::Error;
 
@@ -146,29 +147,41 @@ impl ProgramWeights {
     /// # Errors
     /// Returns an error if the file cannot be written. An existing file is left unchanged.
     pub fn export(&self, path: &Path) -> Result<(), Error> {
-        let write = || {
-            let temporary = tempfile::Builder::new()
-                .permissions(Permissions::from_mode(0o666))
-                .tempfile_in(path.parent().unwrap_or(Path::new("")))?;
+        write_atomically(path, |temporary| {
             // Hugging Face's loaders require this key.
             let metadata = [("format".to_owned(), "pt".to_owned())].into();
-            safetensors::serialize_to_file(&self.tensors, Some(metadata), temporary.path())
-                .map_err(|error| match error {
+            safetensors::serialize_to_file(&self.tensors, Some(metadata), temporary.path()).map_err(
+                |error| match error {
                     SafeTensorError::IoError(error) => error,
                     other => io::Error::other(other),
-                })?;
-            muster_storage::durable::persist(temporary, path).map(drop)
-        };
-        write().map_err(|source| {
-            let (action, path) = ("write", path.to_owned());
-            CheckpointError::Io {
-                action,
-                path,
-                source,
-            }
-            .into()
+                },
+            )
         })
     }
+}
+
+/// Durably replaces the file at `path` with one that `fill` writes.
+pub(crate) fn write_atomically(
+    path: &Path,
+    fill: impl FnOnce(&mut NamedTempFile) -> io::Result<()>,
+) -> Result<(), Error> {
+    let write = || {
+        let mut temporary = tempfile::Builder::new()
+            .permissions(Permissions::from_mode(0o666))
+            .tempfile_in(path.parent().unwrap_or(Path::new("")))?;
+        fill(&mut temporary)?;
+        muster_storage::durable::persist(temporary, path).map(drop)
+    };
+    write().map_err(|source| write_error(path, source))
+}
+
+pub(crate) fn write_error(path: &Path, source: io::Error) -> Error {
+    let (action, path) = ("write", path.to_owned());
+    Error::Export(CheckpointError::Io {
+        action,
+        path,
+        source,
+    })
 }
 
 impl StateDictInfo {
@@ -202,7 +215,7 @@ fn is_optimizer_state(name: &str, saved: &SavedModel) -> bool {
 }
 
 /// Formats the first few keys, followed by a count of the rest.
-fn format_keys(keys: &[String]) -> String {
+pub(crate) fn format_keys(keys: &[String]) -> String {
     const MAX_LISTED: usize = 3;
     match keys.split_at(keys.len().min(MAX_LISTED)) {
         (first, []) => first.join(", "),

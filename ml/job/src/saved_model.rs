@@ -87,6 +87,12 @@ pub(crate) fn inherit(
     let saved = location
         .open(ParameterChoice::Best)
         .map_err(|error| invalid(error.to_string()))?;
+    if !saved.position_files.is_empty() {
+        return Err(invalid(format!(
+            "{from:?} is sharded across a replica group; start from a file written by `muster \
+             export {from} FILE`"
+        )));
+    }
     overrides.push(Override::inherited(
         "model.from",
         &location.path.display().to_string(),

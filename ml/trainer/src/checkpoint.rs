@@ -10,6 +10,7 @@
 //!   Each holds one segment's parameters and optimizer state, because a rank has only its own
 //!   segments.
 //! - A program's periodic checkpoints may use the same names for slices of its state (`sliced`).
+//! - A replica group has one file per member, `position.000` and so on, which its program encodes.
 //!
 //! All are safetensors files that PyTorch can read. A JSON manifest next to them (`description`)
 //! lets another machine discover the checkpoint (`search`). The coordinator and the ranks decide

@@ -130,7 +130,7 @@ fn gather(
     let (mut primary, mut others) = (Vec::new(), Vec::new());
     for file in &description.manifest.files {
         match FileKind::from_file_name(&file.name).filter(|_| !file.name.contains('/')) {
-            Some(FileKind::Params | FileKind::Head) => primary.push(file),
+            Some(FileKind::Params | FileKind::Head | FileKind::Position(_)) => primary.push(file),
             Some(_) => others.push(file),
             None => {
                 let message = format!("{:?} is not a checkpoint file", file.name);

@@ -91,7 +91,8 @@ class Layout:
         buffers: Collection[str] = (),
         state_dict: Mapping[str, Any] | None = None,
     ) -> None:
-        self.position, self.size = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+        self.position: int = dist.get_rank() if dist.is_initialized() else 0
+        self.size: int = dist.get_world_size() if dist.is_initialized() else 1
         self.buffers = frozenset(buffers)
         self.tensors: dict[str, WholeTensor] = {}
         self.differing_buffers: list[str] = []

@@ -17,6 +17,8 @@ pub enum FileKind {
     Head,
     /// For a partitioned model: the parameters and optimizer state of one segment.
     Partitioned(u32),
+    /// The state of the member at one position of a replica group.
+    Position(u32),
 }
 
 impl FileKind {
@@ -49,12 +51,11 @@ impl FileKind {
             "head" => Some(FileKind::Head),
             _ => {
                 let (_, number) = name.split_once('.')?;
-                let segment = number
-                    .parse()
-                    .ok()
-                    .filter(|segment| *segment < NUM_SEGMENTS)?;
-                let mut kinds =
-                    [FileKind::Segment(segment), FileKind::Partitioned(segment)].into_iter();
+                let index: u32 = number.parse().ok()?;
+                let mut kinds = [FileKind::Segment(index), FileKind::Partitioned(index)]
+                    .into_iter()
+                    .filter(|_| index < NUM_SEGMENTS)
+                    .chain([FileKind::Position(index)]);
                 kinds.find(|kind| kind.to_string() == name)
             }
         }
@@ -69,6 +70,22 @@ impl fmt::Display for FileKind {
             FileKind::Segment(segment) => write!(f, "optimizer.{segment:02}"),
             FileKind::Head => f.write_str("head"),
             FileKind::Partitioned(segment) => write!(f, "segment.{segment:02}"),
+            FileKind::Position(position) => write!(f, "position.{position:03}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn position_has_one_name_and_is_not_limited_like_a_segment() {
+        let parse = FileKind::from_logical_name;
+        assert_eq!(parse("position.000"), Some(FileKind::Position(0)));
+        assert_eq!(parse("position.1024"), Some(FileKind::Position(1024)));
+        for name in ["position.1", "position.0001", "position.+01", "segment.32"] {
+            assert_eq!(parse(name), None);
         }
     }
 }

@@ -57,7 +57,7 @@ pub enum CheckpointError {
     /// The name is not a valid checkpoint file name.
     #[error(
         "{name:?} is not a valid checkpoint file name; expected step-<number>-<params, \
-         optimizer, optimizer.NN, head or segment.NN>-<16 hex digits>.safetensors"
+         optimizer, optimizer.NN, head, segment.NN or position.NNN>-<16 hex digits>.safetensors"
     )]
     BadName {
         /// The invalid name.

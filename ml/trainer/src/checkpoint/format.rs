@@ -71,12 +71,14 @@ pub(super) struct Header {
 /// Encodes one checkpoint file. Most of the data is borrowed from the snapshot.
 ///
 /// # Panics
-/// Panics if the snapshot is missing state that the file requires.
+/// Panics if the snapshot is missing state that the file requires, as for any
+/// [`FileKind::Position`].
 #[must_use]
 pub fn encode<'a>(snapshot: &'a Snapshot, kind: FileKind, meta: &Meta) -> File<'a> {
     let layout = &snapshot.layout;
     let vectors = snapshot.optimizer.vector_names;
     let mut tensors: Vec<NamedTensor<'a>> = match kind {
+        FileKind::Position(_) => panic!("only a program encodes the file of its position"),
         _ if snapshot.is_sliced() => sliced::tensors(snapshot, kind),
         FileKind::Params => {
             let flat_params = snapshot
@@ -119,9 +121,7 @@ pub fn encode<'a>(snapshot: &'a Snapshot, kind: FileKind, meta: &Meta) -> File<'
         trace: snapshot.sample_hash(),
         data: match kind {
             FileKind::Params | FileKind::Head => snapshot.table_stats.clone(),
-            FileKind::Optimizer | FileKind::Segment(_) | FileKind::Partitioned(_) => {
-                TableStats::default()
-            }
+            _ => TableStats::default(),
         },
     };
     let header =
@@ -143,7 +143,7 @@ fn best_tensors(snapshot: &Snapshot, kind: FileKind) -> Vec<NamedTensor<'_>> {
         return Vec::new();
     };
     match kind {
-        FileKind::Params | FileKind::Head => Vec::new(),
+        FileKind::Params | FileKind::Head | FileKind::Position(_) => Vec::new(),
         FileKind::Optimizer => {
             let segment = |segment| &segments[&segment][..];
             let tensor = |entry| entry_tensor(layout, entry, (BEST_VECTOR, 0), segment);

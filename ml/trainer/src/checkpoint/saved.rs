@@ -50,6 +50,8 @@ pub struct SavedModel {
     pub is_pytorch: bool,
     /// The floating-point tensors, by name.
     pub tensors: BTreeMap<String, StoredTensor>,
+    /// The verified files of a replica group's checkpoint, for which `tensors` is empty.
+    pub position_files: Vec<Bytes>,
 }
 
 /// A tensor whose data is stored in one or more files.
@@ -166,6 +168,7 @@ impl SavedModel {
             step: checkpoint_step(&metadata),
             is_pytorch: !is_checkpoint,
             tensors,
+            position_files: Vec::new(),
         };
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_unchanged = match (recorded_hash, files::parse(&name)) {
@@ -223,14 +226,17 @@ impl SavedModel {
         choice: ParameterChoice,
     ) -> Result<Self, String> {
         // Files are sorted by name, so the parts of each tensor are read in order.
-        let read = |is_wanted: &dyn Fn(FileKind) -> bool| -> Result<Vec<ParsedFile>, String> {
+        let map = |is_wanted: &dyn Fn(FileKind) -> bool| -> Result<Vec<Bytes>, String> {
             let wanted = manifest
                 .files
                 .iter()
                 .filter(|file| FileKind::from_file_name(&file.name).is_some_and(is_wanted));
             let read = wanted.map(|file| files::map_verified(folder, file, &manifest.files));
-            read.map(|bytes| parse(&bytes.map_err(|error| error_chain(&error))?))
+            read.map(|bytes| bytes.map_err(|error| error_chain(&error)))
                 .collect()
+        };
+        let read = |is_wanted: &dyn Fn(FileKind) -> bool| -> Result<Vec<ParsedFile>, String> {
+            map(is_wanted)?.iter().map(parse).collect()
         };
         let is_primary = |content| matches!(content, FileKind::Params | FileKind::Head);
         let (metadata, mut tensors) = read(&is_primary)?.pop().unwrap_or_default();
@@ -261,6 +267,7 @@ impl SavedModel {
             step: Some(manifest.step.0),
             is_pytorch: false,
             tensors,
+            position_files: map(&|content| matches!(content, FileKind::Position(_)))?,
         })
     }
 }

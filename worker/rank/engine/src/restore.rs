@@ -69,9 +69,17 @@ async fn load_checkpoint<P: Process>(
         let kind = FileKind::from_file_name(&file.name).filter(|kind| match kind {
             FileKind::Segment(segment) => is_held(*segment),
             FileKind::Partitioned(segment) => !is_partitioned || is_held(*segment),
-            FileKind::Params | FileKind::Optimizer | FileKind::Head => true,
+            FileKind::Params | FileKind::Optimizer | FileKind::Head | FileKind::Position(_) => true,
         });
         let Some(kind) = kind else { continue };
+        if matches!(kind, FileKind::Position(_)) {
+            return Err(RankError::Failed(format!(
+                "a replica group wrote the checkpoint at step {}; resume it with --group-size {} \
+                 or another group size, or start over with --fresh",
+                source.step,
+                source.files.len()
+            )));
+        }
         let content = match process.stream(source, &file) {
             Some(stream) => {
                 let stream = Arc::new(stream);
