@@ -164,6 +164,10 @@ pub fn job(job: &v1::JobView) -> Value {
         json!({
             "rank": rank.rank, "worker": rank.worker, "device": rank.device, "pid": rank.pid, "state": rank.state,
             "shards": [rank.shards_start, rank.shards_end],
+            "group": rank.group.map(|group| json!({
+                "index": group.index, "position": group.position,
+                "state": if group.is_training { "training" } else { "starting" },
+            })),
             "shard_us": (rank.shard_us > 0).then_some(rank.shard_us),
             "update_us": (rank.update_us > 0).then_some(rank.update_us),
             "awaited_us": (rank.awaited_us > 0).then_some(rank.awaited_us),

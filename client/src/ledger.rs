@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::state::{LedgerEntry, Manifest};
-use muster_proto::v1;
+use muster_proto::{convert, v1};
 
 /// The steps that one world ran. A step is identified by the number of updates before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +79,8 @@ fn last_checkpoint(ledger: &v1::LedgerReply) -> u64 {
 #[must_use]
 pub fn faults(ledger: &v1::LedgerReply) -> Vec<String> {
     let mut errors = Vec::new();
-    errors.extend(ledger.worlds.iter().filter_map(shard_error));
+    let partitioned = (ledger.worlds.iter()).filter(|world| !has_replica_groups(world, ledger));
+    errors.extend(partitioned.filter_map(shard_error));
     errors.extend(hash_errors(&ledger.worlds));
     let hashes: BTreeMap<(u64, u64), &str> = ledger
         .committed
@@ -177,6 +178,19 @@ fn hash_errors(worlds: &[v1::WorldRecord]) -> Vec<String> {
         }
     }
     errors
+}
+
+/// Whether a world consists of replica groups, whose ranks each have the whole range of shards. A
+/// program may have had groups in an earlier submission.
+fn has_replica_groups(world: &v1::WorldRecord, ledger: &v1::LedgerReply) -> bool {
+    let is_shared = |pair: &[v1::Placement]| {
+        (pair[0].shards_start, pair[1].shards_start) == (0, 0)
+            && pair[0].shards_end == pair[1].shards_end
+    };
+    let spec = || convert::job_from_proto(ledger.job_spec.clone()?).ok();
+    world.ranks.len() > 1
+        && world.ranks.windows(2).all(is_shared)
+        && spec().is_some_and(|spec| spec.is_program())
 }
 
 /// Checks that a world's ranks cover a contiguous range of shards from 0, without overlap.

@@ -379,7 +379,16 @@ impl ClusterState {
     fn scale(&mut self, name: JobName, max: u32) -> CommandResult {
         let job = self.job_mut(&name)?;
         let (min, shards) = (job.spec.workers.min, job.spec.num_shards);
-        if max < min || max > shards {
+        let limit = job.spec.max_ranks();
+        if max < min || max > limit || job.spec.usable_ranks(max) != max {
+            if let Some(groups) = job.spec.groups() {
+                return Err(Refusal::BadGroupScale {
+                    job: name,
+                    max,
+                    group_size: groups.size,
+                    bounds: (min, limit),
+                });
+            }
             return Err(Refusal::BadScale {
                 job: name,
                 max,

@@ -11,6 +11,7 @@ mod balance;
 mod connectivity;
 mod devices;
 mod exclusion;
+mod groups;
 mod interrupted_step;
 mod isolation;
 mod locality;
@@ -36,6 +37,7 @@ mod verdict;
 mod workers;
 mod world_reason;
 
+pub use groups::holdings::{GroupHoldings, ShadowCopy};
 pub use observed::Observed;
 pub use observed_world::{CloseReport, Failures, ObservedWorld, Standby, SuspectSamples};
 pub use pass::{MAX_WORLDS_WITHOUT_PROGRESS, Plan, plan};

@@ -217,6 +217,23 @@ pub enum Refusal {
         /// The upper bound: the job's number of logical shards.
         shards: u32,
     },
+    /// The requested number of workers does not form a valid number of replica groups.
+    #[error(
+        "cannot scale job {job} to {max} workers: expected a multiple of {group_size} (group_size) \
+         from {} (workers.min) to {} (one group per shard)",
+        .bounds.0,
+        .bounds.1
+    )]
+    BadGroupScale {
+        /// The job to scale.
+        job: JobName,
+        /// The requested number.
+        max: u32,
+        /// The number of ranks in a replica group.
+        group_size: u32,
+        /// The lowest and highest valid number.
+        bounds: (u32, u32),
+    },
     /// The job has no world, so it is not waiting for any rank's state.
     #[error(
         "job {0} is not waiting for an unreachable rank, so there is no state to abandon; \

@@ -71,7 +71,10 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             "hold" => spec.queue.starts_held = value.parse().unwrap(),
             "array" => spec.queue.array = Some(job(value)),
             "array_limit" => spec.queue.array_limit = Some(value.parse().unwrap()),
-            "workers.encrypt" => spec.work.table.set(key, value, Affects::Nothing),
+            "workers.encrypt"
+            | "program.group_size"
+            | "program.shadows"
+            | "program.elastic_group" => spec.work.table.set(key, value, Affects::Nothing),
             "checkpoint.every" => spec.checkpoint.every = value.parse().ok(),
             "checkpoint.folder" => spec.checkpoint.folder = Some(value.into()),
             "model.width" | "train.seed" => spec.work.table.set(key, value, Affects::State),

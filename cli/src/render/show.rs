@@ -212,7 +212,45 @@ pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
     text
 }
 
+fn group_table(ranks: &[v1::RankView]) -> String {
+    let row = |rank: &v1::RankView| {
+        let mut row = vec![
+            rank.rank.to_string(),
+            worker_with_device(&rank.worker, &rank.device),
+            rank.pid.to_string(),
+            rank.state.clone(),
+        ];
+        row.extend(rank.group.map_or(["-"; 3].map(str::to_owned), |group| {
+            let state = if group.is_training {
+                "training"
+            } else {
+                "starting"
+            };
+            [
+                group.index.to_string(),
+                group.position.to_string(),
+                state.to_owned(),
+            ]
+        }));
+        row
+    };
+    let rows: Vec<Vec<String>> = ranks.iter().map(row).collect();
+    let header = [
+        "RANK",
+        "WORKER",
+        "PID",
+        "STATE",
+        "GROUP",
+        "POSITION",
+        "GROUP STATE",
+    ];
+    table(&header, &rows)
+}
+
 fn rank_table(ranks: &[v1::RankView]) -> String {
+    if ranks.iter().any(|rank| rank.group.is_some()) {
+        return group_table(ranks);
+    }
     let row = |rank: &v1::RankView| {
         vec![
             rank.rank.to_string(),

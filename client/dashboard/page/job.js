@@ -142,18 +142,20 @@ class Job {
       job.partition ? el("p", { class: "why" }, `Partition: ${job.partition.name} (${job.partition.reason})`) : undefined,
       parts.length ? el("p", { class: "why" }, `Rank time: ${parts.join(", ")}`) : undefined,
     ]);
+    const hasGroups = job.ranks.some((rank) => rank.group);
+    const membership = ({ group }) => (group ? `${group.index}, position ${group.position} (${group.state})` : "");
     const ranks = job.ranks.map((rank) => {
       const share = (us, times = 1) => Math.min(1, ((us ?? 0) * times) / (job.step_us ?? Infinity));
       const spent = [["compute", share(rank.shard_us, rank.shards[1] - rank.shards[0]), "computes"], ["update", share(rank.update_us), "updates"],
         ["blocking other ranks", share(rank.awaited_us), "awaited"]];
       return [String(rank.rank), el("a", { href: `#${path("worker", rank.worker)}` }, rank.worker), rank.device, rank.state,
-        `${rank.shards[0]} to ${rank.shards[1] - 1}`, job.step_us && rank.shard_us ? bar(spent) : "",
+        hasGroups ? membership(rank) : `${rank.shards[0]} to ${rank.shards[1] - 1}`, job.step_us && rank.shard_us ? bar(spent) : "",
         el("td", { class: "why" }, rank.busy ?? (rank.slow ? `straggler (${rank.slow.in}): ${rank.slow.percent} % of the other ranks' time` : ""))];
     });
     const worlds = [...job.worlds].reverse().slice(0, 50).map((world) => [String(world.generation), String(world.first_step),
       String(world.world_size), el("td", { class: "why" }, world.reason)]);
     replace(this.rest, [
-      el("h2", {}, "Ranks"), table("Ranks", ["Rank", "Worker", "Device", "State", "Shards", "Step time", "Notes"], ranks, "No ranks are running"),
+      el("h2", {}, "Ranks"), table("Ranks", ["Rank", "Worker", "Device", "State", hasGroups ? "Replica group" : "Shards", "Step time", "Notes"], ranks, "No ranks are running"),
       ranks.length ? el("p", { class: "legend" }, "Step time:", ...[["compute", "--a"], ["update", "--c"], ["blocking other ranks", "--bad"]]
         .map(([name, color]) => el("span", { style: `--color: var(${color})` }, name))) : undefined,
       el("h2", {}, "Generations"), table("Generations", ["#Generation", "#From step", "#Ranks", "Reason"], worlds, "Not started yet"),

@@ -109,6 +109,10 @@ impl ClusterState {
             ("GPU model", differs(&old.gpu_model, &new.gpu_model)),
             ("array", differs(&old.array, &new.array)),
             ("array limit", differs(&old.array_limit, &new.array_limit)),
+            (
+                "configuration of replica groups",
+                job.spec.groups() != spec.groups(),
+            ),
         ];
         if let Some((setting, _)) = changes.iter().find(|(_, differs)| *differs) {
             return Err(Refusal::Queue(format!(

@@ -64,6 +64,10 @@ pub(super) fn find_imbalance(running: &RunningJob<'_>) -> Option<Imbalance> {
     let measured = speeds(running, world.ranks.iter().map(|rank| rank.process));
     let shard_us = measured.iter().map(|shard_us| shard_us.map(u64::from));
     let shard_us: Vec<u64> = shard_us.collect::<Option<_>>()?;
+    // Replica groups assign their shards themselves.
+    if running.job.spec.groups().is_some() {
+        return None;
+    }
     let num_shards = running.job.spec.num_shards;
     let current_ranges: Vec<IndexRange> = world.ranks.iter().map(|rank| rank.shards).collect();
     let current_us = step_time(&current_ranges, &shard_us);

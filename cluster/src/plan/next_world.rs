@@ -2,6 +2,7 @@
 //! state. Chooses the new ranks from the survivors and the standbys, or explains why the job must
 //! wait. `interrupted_step` plans which logical shards each rank computes in the first step.
 
+pub(super) mod groups;
 mod members;
 
 use super::interrupted_step::{computed_shards, plan_recovery_step, usable_segments};
@@ -14,7 +15,7 @@ use super::{balance, rank_order, suspect_shards};
 use crate::command::Command;
 use crate::ids::{ProcessId, RankId, Step};
 use crate::job::spec::Redundancy;
-use crate::state::{DeviceLocation, Placement, World};
+use crate::state::{DeviceLocation, Placement, SuspectShards, World};
 use crate::tree::IndexRange;
 use members::Members;
 
@@ -85,6 +86,18 @@ impl<'a> NextWorld<'a> {
             self.step,
             &computed,
         );
+        let world = self.world(&members.survivors, &members.joining, &members.leaving);
+        self.start(world, &members, suspect_shards)
+    }
+
+    /// Starts `world`, unless the same shards have crashed ranks too often.
+    fn start(
+        &self,
+        world: World,
+        members: &Members<'a>,
+        suspect_shards: Option<SuspectShards>,
+    ) -> Verdict {
+        let running = self.running;
         if let Some(outcome) = suspect_shards::failure_outcome(
             running.job,
             running.observed_world,
@@ -99,8 +112,8 @@ impl<'a> NextWorld<'a> {
         }
         Verdict::Recover(Command::StartWorld {
             job: running.name.clone(),
-            world: self.world(&members.survivors, &members.joining, &members.leaving),
-            reason: self.describe(&members),
+            world,
+            reason: self.describe(members),
             predecessor_progressed: self.progressed() || self.is_planned(),
             suspect_shards,
             digests_variables: false,

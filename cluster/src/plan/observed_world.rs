@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::groups::holdings::GroupHoldings;
 use super::isolation;
 use super::straggler::WorldTimings;
 use super::timeouts::Timeouts;
@@ -61,6 +62,8 @@ pub struct ObservedWorld {
     /// For a partitioned model, the minimum number of ranks on which it fits in memory; 0 if
     /// unknown.
     pub required_ranks: u32,
+    /// The replica groups that have the state, as last reported.
+    pub active_groups: BTreeSet<u32>,
 }
 
 /// The first samples of suspected shards.
@@ -98,6 +101,8 @@ pub struct CloseReport {
     pub segments: Vec<IndexRange>,
     /// Whether all of the rank's parameters are up to date with `step`.
     pub has_current_parameters: bool,
+    /// The rank's part of the state, if the job has replica groups.
+    pub group: GroupHoldings,
 }
 
 /// The progress of a process that waits to join a world.

@@ -320,8 +320,8 @@ impl<'a> Pass<'a> {
             observed_world: running.observed_world,
             suspect_shards,
             kind,
-            max: running
-                .limited(job.spec.workers.max)
+            max: (job.spec)
+                .usable_ranks(running.limited(job.spec.workers.max))
                 .max(job.spec.workers.min),
             kind_reason,
             position: self.reservations.position(job, kind),
@@ -350,17 +350,22 @@ impl<'a> Pass<'a> {
 
     /// Starts or stops one standby. A job that is short of ranks may use any free device.
     fn plan_standby(&mut self, running: &RunningJob<'a>, allotment: Option<&Allotment>) {
-        let command = standby::next(running, || {
+        let is_short = standby::is_short_of_ranks(running);
+        let available = match is_short {
+            true => self.reservations.free(),
+            false => self.reservations.unreserved(),
+        };
+        let command = standby::next(running, available, || {
             let locate = |free| standby::best_location(running, free);
             match allotment.filter(|allotment| !allotment.groups.is_empty()) {
-                _ if standby::is_short_of_ranks(running) => locate(self.reservations.free()),
+                _ if is_short => locate(available),
                 _ if self.num_searches_left == 0 => None,
                 Some(allotment) => {
                     // The allotted devices may be on workers where the job's processes fail.
                     standby::best_location(running, &self.allotted_devices(allotment))
                         .or_else(|| locate(self.reservations.free()))
                 }
-                None => locate(self.reservations.unreserved()),
+                None => locate(available),
             }
         });
         if let Some(command @ Command::StartStandby { .. }) = &command {

@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::devices::{self, Devices, Kind};
+use super::groups::packing;
 use super::locality;
 use super::observed_world::ObservedWorld;
 use super::rank_order::{contiguous_order, group_by_machine};
@@ -22,7 +23,7 @@ use crate::device::NumericsClass;
 use crate::ids::{JobName, ProcessId, WorkerName};
 use crate::job::variables;
 use crate::state::{ClusterState, DeviceLocation, Job, Node, Placement, SuspectShards, World};
-use crate::tree;
+use crate::tree::{self, IndexRange};
 
 /// A request to start all ranks of a job as new processes.
 pub(super) struct WorldRequest<'a> {
@@ -231,7 +232,7 @@ impl WorldRequest<'_> {
         for candidate in pools {
             locality::pack(
                 &mut candidate.workers,
-                candidate.num_devices.min(self.max),
+                job.spec.usable_ranks(candidate.num_devices.min(self.max)),
                 |worker| (worker.node, worker.num_devices),
             );
             let num_failures = |worker| failures(worker).map_or(0, |failures| failures.count);
@@ -324,8 +325,7 @@ impl WorldRequest<'_> {
         state: &ClusterState,
     ) -> Vec<Placement> {
         let Self { job, kind, max, .. } = *self;
-        let ranges = tree::split_evenly(job.spec.num_shards, best.num_devices.min(max))
-            .expect("workers.max is checked to be at most num_shards, and min to be at least 1");
+        let num_ranks = job.spec.usable_ranks(best.num_devices.min(max));
         let resources = (best.workers.iter()).flat_map(|worker| {
             let resources = worker.resources.iter();
             resources.map(|resource| (worker.name, resource))
@@ -333,9 +333,21 @@ impl WorldRequest<'_> {
         let devices = resources
             .filter(|(_, resource)| kind.allows(resource) && resource.pool.class == best.class)
             .flat_map(|(worker, resource)| {
-                std::iter::repeat_n((worker, resource.device), free.count(resource) as usize)
+                let count = free.count(resource).min(num_ranks);
+                std::iter::repeat_n((worker, resource.device), count as usize)
             });
-        let mut devices: Vec<_> = devices.take(ranges.len()).collect();
+        let (mut devices, ranges) = match job.spec.groups() {
+            Some(groups) => (
+                packing::pack(devices.collect(), groups.size_in(num_ranks) as usize, state),
+                vec![IndexRange::new(0, job.spec.num_shards); num_ranks as usize],
+            ),
+            None => (
+                devices.take(num_ranks as usize).collect(),
+                tree::split_evenly(job.spec.num_shards, num_ranks)
+                    .expect("workers.max is at most num_shards, and min is at least 1"),
+            ),
+        };
+        devices.truncate(ranges.len());
         group_by_machine(&mut devices, job, state);
         contiguous_order(devices.iter().map(|(worker, _)| *worker), job, state)
             .into_iter()

@@ -10,6 +10,7 @@
 //!   fair share without teams, a user. With neither, all jobs belong to one account.
 //! - A *claim* is one request for more seats: as many as a job needs to reach `workers.min`, or
 //!   one to grow. It is met from unassigned devices, or by releasing the seats of other jobs.
+//!   A job with `replica_groups` grows and shrinks by one such group.
 //!
 //! For example, job A runs on all 8 devices with a minimum of 2, and job B arrives with a higher
 //! priority and needs 4. Both are claimants, and A holds 8 seats. B's claim for 4 devices releases
@@ -42,6 +43,7 @@ mod estimate;
 mod gates;
 mod inventory;
 mod preemption;
+mod replica_groups;
 mod service;
 mod verdicts;
 

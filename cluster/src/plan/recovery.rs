@@ -11,7 +11,9 @@
 //!                                  ------------------------------------------> FallBack
 //! ```
 
-use super::next_world::{NextWorld, Survivor, survivors};
+use super::groups::capacity::Sizes;
+use super::groups::resize;
+use super::next_world::{self, NextWorld, Survivor, survivors};
 use super::rank_status::{RankStatus, RunningJob};
 use super::verdict::{CloseDirective, Verdict, closing};
 use super::{balance, interrupted_step, segments, suspect_shards};
@@ -31,7 +33,12 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
         return Verdict::FallBack(reason.clone(), running.job.suspect_shards.clone());
     }
     let statuses = running.statuses(world);
+    let groups = running.job.spec.groups();
+    let group_sizes = groups.map(|groups| Sizes::new(running, world, groups));
     let Some(reason) = failure_reason(world, &statuses, running.program_failure()) else {
+        if let Some(sizes) = group_sizes {
+            return resize::decide(running, world, &statuses, sizes);
+        }
         return match reconfiguration_reason(running, world, &statuses) {
             Some(reason) => Verdict::Close(CloseDirective::AfterStep(reason), None),
             None => Verdict::Healthy,
@@ -45,6 +52,9 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
         let worker = &world.ranks[rank].location.worker;
         let message = format!("{reason}; waiting for rank {rank} on {worker} to report its state");
         return close(message);
+    }
+    if let Some(sizes) = group_sizes {
+        return next_world::groups::decide(running, world, statuses, reason, sizes);
     }
     let survivors = survivors(world, &statuses);
     let Some(step) = survivors

@@ -15,7 +15,8 @@ use crate::state::{Eviction, Phase};
 /// Suspends a job with one logical shard whose worker is draining. Such a job has no room for a
 /// second rank, so its standby only holds a device and proves that the job can start there.
 pub(super) fn move_only_rank(running: &RunningJob<'_>) -> Option<Command> {
-    if running.job.spec.num_shards > 1 || running.ready_standbys().is_empty() {
+    let spec = &running.job.spec;
+    if spec.num_shards > 1 || spec.groups().is_some() || running.ready_standbys().is_empty() {
         return None;
     }
     suspend(running, &drain_purpose(running)?)
@@ -121,7 +122,8 @@ fn drain_purpose(running: &RunningJob<'_>) -> Option<String> {
         .then(|| format!("off {worker}, which is being drained"))
 }
 
-fn suspend(running: &RunningJob<'_>, purpose: &str) -> Option<Command> {
+/// Suspends a running job. `purpose` says where it moves to.
+pub(super) fn suspend(running: &RunningJob<'_>, purpose: &str) -> Option<Command> {
     (running.job.phase == Phase::Running).then(|| {
         Command::Queue(QueueCommand::Evict {
             job: running.name.clone(),

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::devices::{Devices, Kind};
+use super::groups::capacity;
 use super::locality;
 use super::observed_world::{ObservedWorld, Standby};
 use super::rank_status::{RankStatus, RunningJob};
@@ -27,9 +28,10 @@ struct LocationScore<'a> {
 }
 
 /// Returns the command that starts or stops the next standby, if any. `locate` finds the device for
-/// a new one.
+/// a new one, among `free`.
 pub(super) fn next(
     running: &RunningJob<'_>,
+    free: &Devices<'_>,
     locate: impl FnOnce() -> Option<DeviceLocation>,
 ) -> Option<Command> {
     let job = running.job;
@@ -47,7 +49,7 @@ pub(super) fn next(
     if !matches!(job.phase, Phase::Running) {
         return None;
     }
-    let wanted = num_wanted(running, world);
+    let wanted = num_wanted(running, world, free);
     if job.standbys.len() > wanted {
         // A rank that is disconnected or has stopped training may turn out to have failed, and then
         // all standbys are needed.
@@ -110,14 +112,16 @@ pub(super) fn is_short_of_ranks(running: &RunningJob<'_>) -> bool {
 }
 
 /// Returns the number of standbys wanted in addition to the ranks that stay.
-fn num_wanted(running: &RunningJob<'_>, world: &World) -> usize {
+fn num_wanted(running: &RunningJob<'_>, world: &World, free: &Devices<'_>) -> usize {
     let workers = running.job.spec.workers;
     let max = running.required_ranks().max(workers.max as usize) as u32 + workers.spares;
+    let max = max.min(capacity::max_processes(running, free).unwrap_or(max));
     let max = running.limited(max) as usize;
     max.saturating_sub(num_staying(running, world))
 }
 
-fn num_staying(running: &RunningJob<'_>, world: &World) -> usize {
+/// Counts the ranks that are expected to be in the next world.
+pub(super) fn num_staying(running: &RunningJob<'_>, world: &World) -> usize {
     let staying = ranks(running, world).filter(|(_, _, is_staying)| *is_staying);
     staying.count()
 }
@@ -139,13 +143,33 @@ pub(super) fn ranks<'w>(
         })
 }
 
-/// Chooses the worker and device for a new standby, in the job's numerics class (the same build and
-/// kind of hardware). Skips workers that are in backoff after startup failures, and workers whose
-/// machine currently cannot run the job.
+/// Chooses the worker and device for a new standby.
 pub(super) fn best_location(
     running: &RunningJob<'_>,
     free: &Devices<'_>,
 ) -> Option<DeviceLocation> {
+    let scores = score_workers(running, free)?.into_iter();
+    let best = scores.max_by(|(score, _), (other, _)| score.cmp(other));
+    best.map(|(best, device)| DeviceLocation {
+        worker: best.worker.0.clone(),
+        incarnation: running.state.nodes[best.worker.0].incarnation,
+        device,
+    })
+}
+
+/// Counts the devices on which the job could start standbys.
+pub(super) fn num_available(running: &RunningJob<'_>, free: &Devices<'_>) -> u32 {
+    let scores = score_workers(running, free).into_iter().flatten();
+    u32::try_from(scores.map(|(score, _)| score.num_free).sum::<i64>()).unwrap_or(u32::MAX)
+}
+
+/// Scores each worker with a device for a standby, in the job's numerics class (the same build and
+/// kind of hardware). Skips workers that are in backoff after startup failures, and workers whose
+/// machine currently cannot run the job.
+fn score_workers<'a>(
+    running: &RunningJob<'a>,
+    free: &Devices<'_>,
+) -> Option<Vec<(LocationScore<'a>, Device)>> {
     let (job, world) = (running.job, running.job.world.as_ref()?);
     let class = job.ledger.last()?.class.as_ref()?;
     let first = &world.ranks.first()?.location;
@@ -158,8 +182,14 @@ pub(super) fn best_location(
     let is_world_local = workers.get(&first.worker)?.is_local;
     // A hot spare is of more use away from the ranks whose failure it covers.
     let is_spare = num_staying(running, world) + job.standbys.len() >= running.bounds().1;
-    let neighbors = world.ranks.iter().filter(|_| !is_spare);
-    let neighbors = neighbors.filter_map(|rank| nodes.get(&rank.location.worker));
+    let neighbors = match job.spec.groups() {
+        _ if is_spare => Vec::new(),
+        Some(groups) => capacity::future_members(running, world, groups),
+        None => world.ranks.iter().map(|rank| &rank.location).collect(),
+    };
+    let neighbors = neighbors
+        .iter()
+        .filter_map(|location| nodes.get(&location.worker));
     let hosts: BTreeSet<&String> = neighbors.clone().map(|node| &node.host).collect();
     let racks: BTreeSet<&str> = neighbors.filter_map(locality::rack).collect();
     let usable = workers.all().iter();
@@ -188,12 +218,7 @@ pub(super) fn best_location(
         };
         is_usable.then_some((score, device))
     });
-    let best = scores.max_by(|(score, _), (other, _)| score.cmp(other));
-    best.map(|(best, device)| DeviceLocation {
-        worker: best.worker.0.clone(),
-        incarnation: nodes[best.worker.0].incarnation,
-        device,
-    })
+    Some(scores.collect())
 }
 
 /// Returns whether any device of the kind that the job runs on is free.

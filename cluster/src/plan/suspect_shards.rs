@@ -61,6 +61,20 @@ pub(super) fn next(
     })
 }
 
+/// Returns the suspected shards after a job has lost its last replica group at `step`. The planner
+/// does not know which shards a group computes, so all are suspected.
+pub(super) fn after_lost_group(job: &Job, step: Step) -> SuspectShards {
+    let previous = job
+        .suspect_shards
+        .as_ref()
+        .filter(|previous| previous.step == step);
+    SuspectShards {
+        step,
+        shards: vec![IndexRange::new(0, job.spec.num_shards)],
+        num_worlds: previous.map_or(1, |previous| previous.num_worlds.saturating_add(1)),
+    }
+}
+
 /// Returns the outcome of a job that keeps losing ranks on the same shard of the same step. The
 /// reason includes the shard's samples, if known, and the last output of a failed rank.
 pub(super) fn failure_outcome(
@@ -78,11 +92,13 @@ pub(super) fn failure_outcome(
     let shards: Vec<String> = suspect_shards.shards.iter().map(name).collect();
     let samples = observed_world.map(|observations| samples(observations, suspect_shards));
     let tail = observed_world.map(|observations| log_tail(&observations.log_tail));
+    let loss = match job.spec.groups() {
+        Some(_) => "every replica group at".to_owned(),
+        None => format!("a rank that was assigned shard {} of", shards.join(", ")),
+    };
     let reason = format!(
-        "{} consecutive attempts lost a rank that was assigned shard {} of step {}{}; last \
-         failure: {reason}{}",
+        "{} consecutive attempts lost {loss} step {}{}; last failure: {reason}{}",
         suspect_shards.num_worlds,
-        shards.join(", "),
         suspect_shards.step,
         samples.unwrap_or_default(),
         tail.unwrap_or_default(),

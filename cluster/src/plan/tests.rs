@@ -125,4 +125,14 @@ scenarios! {
     backfill_within_a_quota
     silence_and_priorities
     grace_period
+    groups_placement
+    groups_lose_a_member
+    groups_merge
+    lone_group
+    group_restarts
+    group_without_shadows
+    elastic_group
+    groups_drain
+    groups_in_the_queue
+    groups_fair_share
 }

@@ -22,7 +22,7 @@ pub(super) enum Verdict {
         /// The processes of unresponsive ranks whose workers are connected and can kill them.
         unresponsive: BTreeSet<ProcessId>,
     },
-    /// A command that starts a world at the current step, or that ends the job.
+    /// A command that starts a world at the current step, or that suspends or ends the job.
     Recover(Command),
     /// No rank can continue. Contains the reason and the logical shards suspected of crashing
     /// ranks.

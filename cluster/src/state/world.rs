@@ -42,7 +42,8 @@ pub struct Placement {
     /// The location of the process.
     pub location: DeviceLocation,
     /// The rank's logical shards. After a recovery, they apply from the world's second step on;
-    /// [`RecoveryPlan`] assigns the shards of the first step.
+    /// [`RecoveryPlan`] assigns the shards of the first step. Replica groups divide the shards
+    /// among themselves, so each of their ranks has the whole range.
     pub shards: IndexRange,
 }
 

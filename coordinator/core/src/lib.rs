@@ -35,6 +35,7 @@ mod archive;
 mod checkpoint_health;
 pub mod coordinator;
 mod goodput;
+mod group_view;
 mod job_key;
 mod job_progress;
 pub mod links;

@@ -282,6 +282,7 @@ impl WorldTracker {
             evaluated: holdings.evaluated,
             segments: convert::ranges_from_proto(holdings.segments)?,
             has_current_parameters: !holdings.partial,
+            group: holdings.group.unwrap_or_default().into(),
         };
         self.observed.record_program_exit(rank, program_exit_code);
         self.observed.closing_since_ms.get_or_insert(now_ms);
@@ -365,7 +366,9 @@ impl WorldTracker {
     /// Returns the manifest of the first complete checkpoint after step `committed`. A checkpoint
     /// is complete once all of its files are durable. Drops the file reports for steps up to
     /// `committed`.
-    pub fn manifest(&mut self, history: History, committed: Option<Step>) -> Option<Manifest> {
+    pub fn manifest(&mut self, job: &Job, committed: Option<Step>) -> Option<Manifest> {
+        // Ranks that write the shadow copies of a replica group have no program to hash the state.
+        let no_hash = || job.spec.groups().map(|_| String::new());
         self.checkpoint_parts
             .retain(|(step, _), _| committed.is_none_or(|committed| *step > committed));
         let is_complete = |parts: &Vec<v1::CheckpointPart>| {
@@ -376,11 +379,12 @@ impl WorldTracker {
             .checkpoint_parts
             .values()
             .filter(|parts| is_complete(parts));
-        let (parts, optimizer_hash) =
-            complete.find_map(|parts| Some((parts, optimizer_hash_from_parts(parts)?)))?;
+        let (parts, optimizer_hash) = complete
+            .find_map(|parts| Some((parts, optimizer_hash_from_parts(parts).or_else(no_hash)?)))?;
         let first = parts.first()?;
         let mut arena_hashes = parts.iter().map(|part| &part.arena_hash);
-        let arena_hash = arena_hashes.find(|hash| !hash.is_empty())?.clone();
+        let arena_hash = arena_hashes.find(|hash| !hash.is_empty());
+        let arena_hash = arena_hash.cloned().or_else(no_hash)?;
         let mut files: Vec<FileRef> = parts
             .iter()
             .filter_map(|part| part.file.clone())
@@ -388,7 +392,7 @@ impl WorldTracker {
             .collect();
         files.sort_by(|a, b| a.name.cmp(&b.name));
         Some(Manifest {
-            history,
+            history: job.history,
             generation: self.observed.generation,
             step: Step(first.step),
             folder: first.folder.clone(),

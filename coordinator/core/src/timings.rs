@@ -72,11 +72,16 @@ impl TimingTracker {
         applied: &v1::StepApplied,
         speed: &mut WorldTimings,
     ) {
-        if applied.rank_timings.len() != world.ranks.len() {
+        // Replica groups report only the duration of the whole step.
+        let has_rank_timings = !applied.rank_timings.is_empty();
+        if has_rank_timings && applied.rank_timings.len() != world.ranks.len() {
             return;
         }
         self.steps.push(ms_to_us(applied.wall_ms));
         speed.step_us = self.steps.median();
+        if !has_rank_timings {
+            return;
+        }
         speed.num_steps = speed.num_steps.saturating_add(1);
         let waits_us = mean_waits_caused_us(&applied.rank_timings);
         let ranks = world.ranks.iter().zip(&applied.rank_timings);

@@ -15,6 +15,7 @@ use muster_cluster::state::{Job, LedgerEntry, Phase};
 use muster_proto::{convert, v1};
 
 use crate::coordinator::{Coordinator, Now};
+use crate::group_view::with_group;
 use crate::job_progress::JobProgress;
 use crate::links::{Link, Session};
 use crate::ranks::WorldTracker;
@@ -445,7 +446,9 @@ impl Coordinator {
                 shards_end: workload(rank)
                     .map_or(placement.shards.end, |workload| workload.shards_end),
                 device: placement.location.device.to_string(),
+                group: None,
             })
+            .map(|view| with_group(view, job, tracker))
             .collect()
     }
 }

@@ -78,11 +78,17 @@ impl CheckedJob {
         &self.provisional.workers
     }
 
-    /// Sets `workers.max`, and lowers `workers.min` to it if necessary.
+    /// Sets `workers.max`, rounded down to whole replica groups, and lowers `workers.min` to it if
+    /// necessary.
     ///
     /// # Errors
     /// Returns an error if `max` is not a valid value for these keys.
     pub fn set_max_ranks(&mut self, max: u32) -> Result<(), Error> {
+        let max = match self.provisional.usable_ranks(max) {
+            // Validation explains that this is less than one group.
+            0 => max,
+            usable => usable,
+        };
         let min = self.workers().min.min(max);
         self.file
             .set_numbers([("workers.min", min), ("workers.max", max)])

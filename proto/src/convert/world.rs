@@ -3,6 +3,7 @@
 
 use muster_cluster::Device;
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, RankId, Step};
+use muster_cluster::plan::{GroupHoldings, ShadowCopy};
 use muster_cluster::segments::{Holders, Move};
 use muster_cluster::state::{
     CatchUp, DeviceLocation, LedgerEntry, Placement, RankRecovery, RecoveryPlan, SuspectShards,
@@ -157,6 +158,20 @@ impl From<v1::SegmentHolders> for Holders {
         Self {
             owner: RankId(message.owner),
             shadow: message.shadow.map(RankId),
+        }
+    }
+}
+
+impl From<v1::GroupHoldings> for GroupHoldings {
+    fn from(message: v1::GroupHoldings) -> Self {
+        let shadows = message.shadows.iter().map(|copy| ShadowCopy {
+            step: Step(copy.step),
+            position: copy.position,
+            group_size: copy.group_size,
+        });
+        Self {
+            is_active: message.is_active,
+            shadows: shadows.collect(),
         }
     }
 }

@@ -4,6 +4,8 @@
 //! Each key uses [`Affects`] to declare the effect of changing it. A [`Table`] holds a job's
 //! resolved settings.
 
+mod groups;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -17,6 +19,7 @@ use muster_cluster::job::{
 };
 
 use crate::environment::Framework;
+pub use groups::{default_group_shards, group_conflict};
 
 /// The program that a job's ranks run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -172,7 +175,7 @@ pub fn schema() -> &'static Schema {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
         let program = Section {
             name: "program",
-            keys: PROGRAM_KEYS.to_vec(),
+            keys: PROGRAM_KEYS.into_iter().chain(groups::KEYS).collect(),
             choice: None,
         };
         let train = Section {
@@ -233,6 +236,9 @@ pub fn resolve_job(submission: &Submission) -> Result<JobSpec, Error> {
 /// location per problem.
 pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     let mut resolved = draft.resolve(schema(), base_dir);
+    if resolved.is_valid() {
+        groups::resolve(&mut resolved);
+    }
     let table = &mut resolved.table;
     if table.get("program.folder").is_none() {
         table.set("program.folder", base_dir.display(), Affects::Nothing);

@@ -17,7 +17,8 @@ use crate::render::output::print_lines;
 pub(crate) struct Scale {
     /// The job's name
     job: String,
-    /// The new maximum number of ranks, between the job's workers.min and logical_shards
+    /// The new maximum number of ranks, between the job's workers.min and logical_shards; with
+    /// replica groups, a multiple of their size
     #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max: u32,
     #[command(flatten)]

@@ -15,7 +15,7 @@ use clap::{Args, value_parser};
 use muster_proto::event::{Event, EventKind};
 use serde_json::json;
 
-use super::trial::{Abort, Trials};
+use super::trial::{Abort, Trials, refuse_groups};
 use crate::failure::Outcome;
 use crate::render::output::{eprint_line, print_lines};
 use profile::Profile;
@@ -45,6 +45,8 @@ pub(crate) struct Bench {
     /// Print the results as one JSON object
     #[arg(long)]
     json: bool,
+    #[arg(long, hide = true)]
+    group_size: Option<u32>,
     /// The program and its arguments, as in muster run
     #[arg(required = true, trailing_var_arg = true)]
     command: Vec<String>,
@@ -87,6 +89,8 @@ struct RunOptions {
 
 impl Bench {
     pub(crate) async fn run(self) -> Outcome {
+        let advice = "the step events of `muster run --json` have the times of each step";
+        refuse_groups("bench", self.group_size, advice)?;
         let timeout = Duration::from_secs(self.timeout);
         let mut trials = Trials::new("bench", "MUSTER_BENCH_PLAN", self.command.clone(), timeout)?;
         eprint_line(&format!(

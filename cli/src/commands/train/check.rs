@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 
-use super::trial::Trials;
+use super::trial::{Trials, refuse_groups};
 use crate::failure::Outcome;
 use crate::render::output::eprint_line;
 use report::Report;
@@ -49,6 +49,8 @@ pub(crate) struct Check {
     /// Print the results as one JSON object
     #[arg(long)]
     json: bool,
+    #[arg(long, hide = true)]
+    group_size: Option<u32>,
     /// The program and its arguments, as in muster run
     #[arg(required = true, trailing_var_arg = true)]
     command: Vec<String>,
@@ -56,6 +58,8 @@ pub(crate) struct Check {
 
 impl Check {
     pub(crate) async fn run(self) -> Outcome {
+        let advice = "check a small, unsharded version of the model instead";
+        refuse_groups("check", self.group_size, advice)?;
         let timeout = Duration::from_secs(self.timeout);
         let trials = Trials::new("check", "MUSTER_CHECK", self.command, timeout)?;
         let mut runner = Runner::new(trials, self.shards);

@@ -3,10 +3,12 @@
 //!
 //! 1. `flags` and `torchrun`: torchrun's command line.
 //! 2. `program`, `ranks` and `devices`: the command to run, the number of ranks, and their GPUs.
-//! 3. `launch`: builds and runs the job.
+//! 3. `groups`: replica groups.
+//! 4. `launch`: builds and runs the job.
 
 mod devices;
 mod flags;
+mod groups;
 mod launch;
 pub(super) mod program;
 mod ranks;
@@ -24,6 +26,7 @@ use crate::local::tasks::run_on_all_tasks;
 use crate::startup::raise_open_file_limit;
 use devices::DeviceChoice;
 use flags::Flags;
+use groups::GroupFlags;
 use launch::{JobOptions, Launch};
 use ranks::NumRanks;
 use torchrun::{Launchers, Torchrun};
@@ -64,9 +67,11 @@ pub(crate) struct Run {
     name: Option<String>,
     /// Split each step into this many logical shards, for a program that trains with muster.Run.
     /// Results are bitwise identical for any number of ranks [default: the shards argument of
-    /// muster.Run]
+    /// muster.Run, or 8 with --group-size]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     shards: Option<u32>,
+    #[command(flatten)]
+    groups: GroupFlags,
     /// For a program that trains with muster.Run: discard any earlier run with this name and start
     /// over
     #[arg(long)]
@@ -142,6 +147,7 @@ impl Run {
             device: self.device,
             name: self.name,
             shards: self.shards,
+            groups: self.groups.resolve()?,
             is_fresh: self.fresh,
             checkpoint_every: self.checkpoint_every,
             threads: self.threads,
@@ -157,6 +163,7 @@ impl Run {
             local: self.local,
             command_line: self.command,
         };
+        groups::check_conflicts(&options)?;
         match &torchrun.launchers {
             Launchers::Single => {
                 Launch::new(&options, &torchrun, None)

@@ -51,7 +51,9 @@ impl<'a> NextWorld<'a> {
                 // more ranks than shards.
                 max = max.max(num_shards.min(2));
             }
-        } else if self.has_found_bad_link() && self.expects_standbys() {
+        } else if self.has_found_bad_link()
+            && self.expects_standbys(self.running.timeouts.gather_ms)
+        {
             return Err(format!("{}; waiting for a replacement", self.reason));
         }
         // Up-to-date ranks are the last to be dropped. The remaining ranks keep their order here,
@@ -100,11 +102,12 @@ impl<'a> NextWorld<'a> {
     }
 
     /// Returns whether standbys are starting, or have not yet had the time to be placed.
-    fn expects_standbys(&self) -> bool {
+    /// `gather_ms` is the time allowed for a device to become available.
+    pub(super) fn expects_standbys(&self, gather_ms: u64) -> bool {
         let running = self.running;
         let limit_ms = match running.ready_standbys().len() < running.job.standbys.len() {
             true => running.timeouts.fallback_after_ms,
-            false => running.timeouts.gather_ms + running.timeouts.report_timeout_ms(0),
+            false => gather_ms + running.timeouts.report_timeout_ms(0),
         };
         self.waited_ms() < limit_ms
     }
@@ -177,7 +180,7 @@ impl<'a> NextWorld<'a> {
     }
 
     /// Returns whether the world closed because it lost a rank, and not for a planned change.
-    fn has_lost_a_rank(&self) -> bool {
+    pub(super) fn has_lost_a_rank(&self) -> bool {
         !self.is_planned() && self.survivors.len() < self.closed_world.ranks.len()
     }
 
@@ -235,7 +238,7 @@ impl<'a> NextWorld<'a> {
 
     /// Removes the survivors with the most broken links, until the rest are fully connected or only
     /// `min` remain. Returns the removed survivors.
-    fn remove_disconnected(
+    pub(super) fn remove_disconnected(
         &self,
         survivors: &mut Vec<Survivor<'a>>,
         min: usize,

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use super::inventory::{DeviceSet, GroupId, Inventory};
 use crate::device::NumericsClass;
 use crate::ids::{JobName, ProcessId};
+use crate::job::GroupSpec;
 use crate::policy::Policy;
 use crate::state::Job;
 
@@ -42,6 +43,7 @@ pub(super) struct Claimant<'a> {
     pub(super) min: u32,
     /// The job's `workers.max`.
     pub(super) max: u32,
+    pub(super) replica_groups: Option<GroupSpec>,
     /// The number of devices up to which the job grows.
     pub(super) num_wanted: u32,
     /// The pools that the job can start in, or the one that it runs in.

@@ -74,15 +74,25 @@ impl Claim<'_> {
         job: JobId,
     ) -> Option<Cause<'a>> {
         let victim = &allocation.jobs[job];
-        let other = &allocation.accounts[victim.account];
-        // If the job holds part of its team's quota, that team would take those devices back.
-        let is_protected = victim.account != self.account
-            && other.num_held - victim.num_held < other.quota
-            && !self.is_guaranteed(allocation);
+        let is_protected = self.cuts_into_quota(allocation, victim, victim.num_held);
         if is_protected || victim.suspended.is_some() || !self.may_interrupt(victim) {
             return None;
         }
         self.preemption_cause(allocation, victim)
+    }
+
+    /// Whether some of a job's `num_devices` belong to the quota of another team, which would take
+    /// them back.
+    pub(super) fn cuts_into_quota(
+        &self,
+        allocation: &Allocation<'_>,
+        victim: &Claimant<'_>,
+        num_devices: u32,
+    ) -> bool {
+        let other = &allocation.accounts[victim.account];
+        victim.account != self.account
+            && other.num_held - num_devices < other.quota
+            && !self.is_guaranteed(allocation)
     }
 
     /// Whether a job has run long enough for the claim to suspend or restart it.
@@ -127,14 +137,16 @@ impl Claim<'_> {
         if is_growth && !victim.has_stable_size {
             return None;
         }
+        let num_lost = victim.shrink_step();
         let is_fair = if victim.account == self.account {
             // Growth must bring the two sizes closer together, and not just swap them.
-            !is_growth || victim.num_held > claimant.num_held + 1
+            !is_growth || victim.num_held >= claimant.num_held + claimant.growth_step() + num_lost
         } else {
             let own = &allocation.accounts[self.account];
             let other = &allocation.accounts[victim.account];
             other.num_held > other.quota
-                && own.share(own.num_held + self.num_devices) < other.share(other.num_held)
+                && own.share(own.num_held + self.num_devices)
+                    < other.share(other.num_held + 1 - num_lost)
         };
         is_fair.then_some(Cause::FairShare(claimant.name))
     }

@@ -45,6 +45,7 @@ pub(super) fn add_all<'a, 'j: 'a>(
             account,
             priority: job.spec.queue.priority,
             max: job.spec.workers.max,
+            replica_groups: job.spec.groups(),
             running_since_ms: job.queue.running_since_ms,
             last_class: job.class_of_checkpoint(),
             min: job.spec.workers.min,
@@ -246,6 +247,9 @@ fn add_running<'a>(
     let (min, max) = running.bounds();
     // The user may raise `workers.min` above the size of a running world. That preempts nobody.
     claimant.min = min.min(world.ranks.len().max(running.required_ranks())) as u32;
+    if let Some(groups) = claimant.replica_groups {
+        claimant.min = groups.num_members(claimant.min);
+    }
     let is_silent = |status: &RankStatus<'_>| matches!(status, RankStatus::Silent);
     claimant.may_be_intact =
         claimant.num_held < claimant.min && running.statuses(world).iter().any(is_silent);

@@ -250,8 +250,14 @@ fn shrink_by_one(allocation: &mut Allocation<'_>, claim: Claim<'_>, job: JobId) 
         let later = later.take_while(|seat| !is_rank(*seat));
         seats.extend(later.filter(|seat| victim.seats[*seat].released.is_none()));
     }
-    // A torchrun script restarts whenever it is resized.
-    let restarts = is_rank(index) && victim.job.spec.restarts.is_some();
+    victim.extend_to_whole_groups(&mut seats);
+    if victim.replica_groups.is_some()
+        && claim.cuts_into_quota(allocation, victim, seats.len() as u32)
+    {
+        return false;
+    }
+    // A torchrun script or a lone replica group restarts whenever it is resized.
+    let restarts = is_rank(index) && (victim.job.spec.restarts.is_some() || victim.is_lone_group());
     let may_restart = match claim.purpose {
         Purpose::Grow(_) => victim.has_stable_size,
         _ => claim.may_interrupt(victim),

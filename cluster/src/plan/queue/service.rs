@@ -5,7 +5,7 @@
 //! 3. Each team starts and grows jobs within its quota.
 //! 4. The remaining requests follow by priority, and then by fair share or submission time.
 //!
-//! A job starts with its minimum, and grows by one device per request.
+//! A job starts with its minimum, and grows by one device or replica group per request.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -321,7 +321,10 @@ impl<'a> Service<'_, 'a> {
         Claim {
             purpose,
             account: claimant.account,
-            num_devices: claimant.min.saturating_sub(claimant.num_held).max(1),
+            num_devices: claimant
+                .min
+                .saturating_sub(claimant.num_held)
+                .max(claimant.growth_step()),
             groups: &set.groups,
             account_limit: self.allocation.accounts[claimant.account].cap,
         }

@@ -160,6 +160,7 @@ impl Ranks {
             evaluated: state.evaluated,
             segments: state.segments,
             has_current_parameters: !state.is_partial,
+            ..CloseReport::default()
         }
     }
 }

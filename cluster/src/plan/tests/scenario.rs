@@ -29,7 +29,11 @@
 //!                                     step=none: it has no state; keeps=0..16: its optimizer
 //!                                     state segments; partial: it is missing parameters;
 //!                                     suspects=1: these ranks compute incorrect results;
-//!                                     isolated=2,3: the machine of these ranks has a bad link
+//!                                     isolated=2,3: the machine of these ranks has a bad link;
+//!                                     active: its replica group's program has the state;
+//!                                     shadows=0/2: it has a copy of position 0 of 2;
+//!                                     rank=0,1: several ranks report the same
+//! active j1 groups=0,1                these replica groups have the state
 //! ready j1 p5                         a standby is initialized
 //! follows j1 p5 [reaches=1,2]         it follows the steps and reaches these processes, or all
 //! standby-gone j1 p5 signal 9         a worker observed its exit
@@ -56,7 +60,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use crate::command::{Command, StampedCommand};
-use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, Step};
+use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, RankId, Step};
 use crate::plan::{
     CloseDirective, Observed, ObservedWorld, Plan, ProcessTimings, Standby, Timeouts, plan,
 };
@@ -159,9 +163,16 @@ impl Scenario {
             }
             "closed" => {
                 let observed = self.observed_world(name);
-                let (rank, report) = (line.rank(), line.close_report());
-                observed.close_reports.insert(rank, report);
+                for rank in line.numbers("rank") {
+                    observed
+                        .close_reports
+                        .insert(RankId(rank), line.close_report());
+                }
                 observed.closing_since_ms.get_or_insert(now_ms);
+            }
+            "active" => {
+                self.observed_world(name).active_groups =
+                    line.numbers("groups").into_iter().collect();
             }
             "ready" => {
                 let standbys = &mut self.observed_world(name).standbys;
@@ -424,7 +435,10 @@ impl Scenario {
                 suspect_shards,
                 ..
             } => {
-                let world_text = describe(world);
+                let world_text = match self.state.jobs[job].spec.groups() {
+                    Some(groups) => text::describe_groups(world, groups),
+                    None => describe(world),
+                };
                 let suspects = suspect_shards.iter().map(format_suspect_shards);
                 let suspects: String = suspects.collect();
                 writeln!(out, "{job} {world_text}    ({reason}){suspects}").unwrap();

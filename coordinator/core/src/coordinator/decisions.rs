@@ -276,7 +276,7 @@ impl Coordinator {
                 continue;
             }
             let committed = job.latest_manifest().map(|manifest| manifest.step);
-            if let Some(manifest) = tracker.manifest(job.history, committed) {
+            if let Some(manifest) = tracker.manifest(job, committed) {
                 let command = Command::CommitManifest {
                     job: name.clone(),
                     manifest,

@@ -97,6 +97,9 @@ impl Coordinator {
                     self.observe_arrangement(key, arrangement);
                 }
             }
+            Report::ActiveGroups(active) => {
+                tracker.observed.active_groups = active.groups.into_iter().collect();
+            }
             Report::NewerCheckpoints(found) => self.on_newer_checkpoints(&job, found.into()),
             Report::Busy(busy) => self.on_busy(session, &job, key, busy, outputs),
             // The process sent this before it learned that it had become a rank.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use muster_cluster::ids::{Generation, JobName, ProcessId, RankId, Step, StorageIds};
 use muster_cluster::plan::CloseDirective;
 use muster_cluster::state::{Job, Phase, Placement, World};
+use muster_cluster::tree::IndexRange;
 use muster_proto::{convert, v1};
 use v1::rank_directive::Directive;
 use v1::to_worker::Message;
@@ -361,7 +362,13 @@ impl Reconciler<'_> {
             checkpoints,
             ..
         } = self;
-        let shard_ranges: Vec<_> = world.ranks.iter().map(|rank| rank.shards).collect();
+        let shard_ranges: Vec<_> = match job.spec.groups() {
+            // These ranks read only their number, which this layout encodes in one entry.
+            Some(_) => (0..world.ranks.len() as u32)
+                .map(|rank| IndexRange::new(rank, rank + 1))
+                .collect(),
+            None => world.ranks.iter().map(|rank| rank.shards).collect(),
+        };
         let source = job.manifests.iter().find(|manifest| {
             world.recovery.is_none()
                 && world.first_step != Step(0)

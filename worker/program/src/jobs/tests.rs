@@ -109,3 +109,42 @@ fn state_stays_on_the_device_on_several_gpus_or_if_a_setting_needs_it() {
     let error = location("workers = { redundancy = \"shadow\", encrypt = true }").unwrap_err();
     assert!(error.contains("not encrypted"), "{error}");
 }
+
+#[test]
+fn replica_groups_set_the_bounds_but_not_the_identity() {
+    let job = |keys: &str| parse_and_check(&format!("program.command = [\"a\"]\n{keys}")).unwrap();
+    let plain = job("train.logical_shards = 8");
+    for (keys, bounds) in [
+        ("", (4, 32)),
+        ("workers = { min = 5, max = 12 }", (8, 12)),
+        (
+            "program.shadows = false\nworkers.device = \"cuda\"\nworkers.max = 4",
+            (4, 4),
+        ),
+        ("program.elastic_group = true\nworkers.max = 3", (1, 3)),
+    ] {
+        let spec = job(&format!("program.group_size = 4\n{keys}"));
+        assert_eq!((spec.workers.min, spec.workers.max), bounds, "{keys}");
+        assert_eq!(spec.work.identity, plain.work.identity);
+        assert!(!spec.standbys_replicate_steps() && !spec.has_resident_state());
+    }
+}
+
+#[test]
+fn each_invalid_group_setting_gets_one_error() {
+    let size = "program.group_size = 2";
+    for (size, keys, expected) in [
+        (size, "workers.max = 1", "not a multiple of group_size = 2"),
+        (size, "workers.max = 6", "3 replica groups"),
+        (size, "workers.redundancy = \"shadow\"", "its own optimizer"),
+        (size, "program.state_location = \"host\"", "in the program"),
+        (size, "workers.encrypt = true", "not encrypted"),
+        ("", "program.shadows = false", "set group_size"),
+        ("", "program.elastic_group = true", "set group_size"),
+    ] {
+        let text = format!("program.command = [\"a\"]\ntrain.logical_shards = 2\n{size}\n{keys}");
+        let error = parse_and_check(&text).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+        assert_eq!(error.lines().count(), 1, "{error}");
+    }
+}

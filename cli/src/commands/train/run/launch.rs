@@ -6,14 +6,15 @@ use std::num::NonZero;
 use std::path::Path;
 use std::time::Duration;
 
+use muster_cluster::job::GroupSpec;
 use muster_program::jobs::{draft, quoted};
 use muster_program::node::{LOCAL_RANK_MACRO, Node, ShardsReport};
 
-use super::DEFAULT_SHARDS_ENV_VAR;
 use super::devices::{DeviceChoice, GpuDemand, GpuSelection, find_gpus};
 use super::program::{derive_job_name, resolve_command, sanitize_name};
 use super::ranks::{NumRanks, Ranks};
 use super::torchrun::Torchrun;
+use super::{DEFAULT_SHARDS_ENV_VAR, groups};
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::{first_unclaimed_name, prepare_program};
 use crate::local::gpu_pool::{GpuPool, GpusByTask};
@@ -35,6 +36,7 @@ pub(super) struct JobOptions {
     pub(super) device: DeviceChoice,
     pub(super) name: Option<String>,
     pub(super) shards: Option<u32>,
+    pub(super) groups: Option<GroupSpec>,
     pub(super) is_fresh: bool,
     pub(super) checkpoint_every: Option<String>,
     pub(super) threads: Option<NonZero<u32>>,
@@ -188,6 +190,13 @@ impl<'a> Launch<'a> {
 
     /// Runs the job.
     pub(super) async fn run(mut self, rendezvous: Option<&Rendezvous>) -> Outcome {
+        if let Some(spec) = self.options.groups {
+            let (name, options) = (self.name(true)?, self.options);
+            let saved = saved_shards(&options.local.runs_dir(true)?, &name);
+            let saved = saved.filter(|_| !options.is_fresh);
+            let shards = groups::choose_shards(spec, self.ranks, options.shards, saved)?;
+            return self.run_with_shards(&name, shards, rendezvous).await;
+        }
         if let Some(shards) = self.options.shards {
             let name = self.name(true)?;
             return self.run_with_shards(&name, shards, rendezvous).await;
@@ -224,7 +233,8 @@ impl<'a> Launch<'a> {
         if report.has_process_group {
             return Err(Failure::bad_input(
                 "the program calls both init_process_group and muster.Run.steps; Muster averages \
-                 the gradients itself, so remove init_process_group and DistributedDataParallel",
+                 the gradients itself, so remove init_process_group and DistributedDataParallel, \
+                 or pass --group-size if the program shards its model",
             ));
         }
         if releases_gpus {
@@ -272,16 +282,17 @@ impl<'a> Launch<'a> {
             ));
             ranks.min = shards;
         }
-        if ranks.min > shards {
+        let max_ranks = (self.options.groups).map_or(shards, |groups| groups.max_ranks(shards));
+        if ranks.min > max_ranks {
             return Err(Failure::bad_input(format!(
                 "{} ranks are more than the {shards} shards, and each rank needs a shard; start \
                  fewer ranks, or raise --shards",
                 ranks.min
             )));
         }
-        ranks.max = ranks.max.min(shards);
+        ranks.max = ranks.max.min(max_ranks);
         // Any rank can compute any part of a step. The surviving ranks can therefore continue
-        // without waiting for a replacement.
+        // without waiting for a replacement. The minimum is rounded up to a whole replica group.
         if !matches!(self.request, NumRanks::Range(..)) {
             ranks.min = 1;
         }
@@ -318,6 +329,7 @@ impl<'a> Launch<'a> {
                     .filter_map(|(key, value)| Some((key, quoted(value?)))),
             );
         }
+        keys.extend(options.groups.into_iter().flat_map(groups::keys));
         if self.has_default_shards {
             let variable = quoted(&format!("{DEFAULT_SHARDS_ENV_VAR}=1"));
             keys.push(("program.variables", format!("[{variable}]")));

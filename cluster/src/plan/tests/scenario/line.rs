@@ -2,7 +2,7 @@
 
 use crate::ids::{ProcessId, RankId, Step};
 use crate::job::queue::parse_label;
-use crate::plan::CloseReport;
+use crate::plan::{CloseReport, GroupHoldings, ShadowCopy};
 use crate::state::Node;
 use crate::testing::{gpus, node};
 use crate::tree::IndexRange;
@@ -40,6 +40,12 @@ impl<'a> Line<'a> {
         RankId(self.required_number("rank").try_into().unwrap())
     }
 
+    /// Parses a list such as `0,1`.
+    pub(super) fn numbers(&self, key: &str) -> Vec<u32> {
+        let list = self.find(key).unwrap().split(',');
+        list.map(|number| number.parse().unwrap()).collect()
+    }
+
     pub(super) fn has(&self, flag: &str) -> bool {
         self.words.contains(&flag)
     }
@@ -74,7 +80,7 @@ impl<'a> Line<'a> {
 
     /// Parses the report of a rank that has stopped training. Flags are not part of the reason.
     pub(super) fn close_report(&self) -> CloseReport {
-        const FLAGS: [&str; 4] = ["reduced", "evaluated", "paused", "partial"];
+        const FLAGS: [&str; 5] = ["active", "reduced", "evaluated", "paused", "partial"];
         let numbers = |key| self.find(key).into_iter().flat_map(|list| list.split(','));
         let ranks = |key| numbers(key).map(|rank| RankId(rank.parse().unwrap()));
         let ranges = |key| {
@@ -89,6 +95,14 @@ impl<'a> Line<'a> {
             });
             ranges.collect()
         };
+        let shadows = numbers("shadows").map(|copy| {
+            let (position, size) = copy.split_once('/').unwrap();
+            ShadowCopy {
+                step: Step(self.required_number("step")),
+                position: position.parse().unwrap(),
+                group_size: size.parse().unwrap(),
+            }
+        });
         let plain = self.words[1..].iter();
         let plain = plain.filter(|word| !word.contains('=') && !FLAGS.contains(word));
         CloseReport {
@@ -103,6 +117,10 @@ impl<'a> Line<'a> {
             evaluated: self.has("evaluated"),
             segments: ranges("keeps"),
             has_current_parameters: !self.has("partial"),
+            group: GroupHoldings {
+                is_active: self.has("active"),
+                shadows: shadows.collect(),
+            },
         }
     }
 

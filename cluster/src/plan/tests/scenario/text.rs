@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::apply::{CommandResult, Effect};
 use crate::device::Device;
 use crate::ids::RankId;
+use crate::job::GroupSpec;
 use crate::segments::Holders;
 use crate::state::{CatchUp, RankRecovery, RecoveryPlan, SuspectShards, World};
 
@@ -89,6 +90,31 @@ pub(super) fn describe(world: &World) -> String {
     };
     let ranks = ranks.collect::<String>();
     format!("{generation} {history} {verb} {first_step}:{ranks}{holders}")
+}
+
+/// Formats a world with each replica group in brackets.
+pub(super) fn describe_groups(world: &World, groups: GroupSpec) -> String {
+    let size = groups.size_in(world.ranks.len() as u32) as usize;
+    let verb = if world.recovery.is_some() {
+        "resumes at"
+    } else {
+        "from"
+    };
+    let mut text = format!(
+        "{} {} {verb} {}:",
+        world.generation, world.history, world.first_step
+    );
+    for group in world.ranks.chunks(size) {
+        let members = group
+            .iter()
+            .map(|rank| format!("{}:{}", rank.location.worker, rank.process));
+        let members = members.collect::<Vec<_>>().join(" ");
+        text += &match group.len() == size {
+            true => format!("  [{members}]"),
+            false => format!("  idle {members}"),
+        };
+    }
+    text
 }
 
 /// Formats the number of optimizer state segments that each rank holds as owner and as shadow

@@ -1,0 +1,114 @@
+//! The flags of `muster run` for replica groups, and their validation.
+
+use clap::{Args, value_parser};
+use muster_cluster::job::GroupSpec;
+use muster_program::jobs::{default_group_shards, group_conflict};
+
+use super::launch::JobOptions;
+use super::ranks::Ranks;
+use crate::failure::Failure;
+use crate::render::output::eprint_line;
+
+#[derive(Debug, Args)]
+pub(super) struct GroupFlags {
+    /// For a muster.Run program that shards its model (FSDP, tensor, pipeline or expert
+    /// parallelism): the number of ranks in a replica group, which holds one copy of the model.
+    /// --nproc must be a multiple of it
+    #[arg(long, value_name = "K", value_parser = value_parser!(u32).range(1..))]
+    group_size: Option<u32>,
+    /// With --group-size: keep no shadow copies of the state in host memory. A lone group then
+    /// falls back to its last checkpoint after a failure
+    #[arg(long)]
+    no_shadows: bool,
+    /// With --group-size and FSDP: make results independent of the group size, and let a lone group
+    /// shrink if a member cannot be replaced, down to 1 rank or the MIN of --nproc MIN:MAX
+    #[arg(long)]
+    elastic_group: bool,
+}
+
+impl GroupFlags {
+    pub(super) fn resolve(&self) -> Result<Option<GroupSpec>, Failure> {
+        for (flag, is_set) in [
+            ("--no-shadows", self.no_shadows),
+            ("--elastic-group", self.elastic_group),
+        ] {
+            if is_set && self.group_size.is_none() {
+                return Err(Failure::bad_input(format!(
+                    "{flag} applies only to replica groups; add --group-size, or remove {flag}"
+                )));
+            }
+        }
+        Ok(self.group_size.map(|size| GroupSpec {
+            size,
+            has_shadows: !self.no_shadows,
+            is_elastic: self.elastic_group,
+        }))
+    }
+}
+
+/// Refuses the flags that replica groups do not support.
+pub(super) fn check_conflicts(options: &JobOptions) -> Result<(), Failure> {
+    let location = options.state_location.as_deref();
+    let redundancy = options.shards_optimizer.then_some("shadow");
+    let reduction = options.reduction.as_deref();
+    let encrypt = options.is_encrypted.then_some("true");
+    for (flag, path, value) in [
+        ("--state-location host", "program.state_location", location),
+        ("--shard-optimizer", "workers.redundancy", redundancy),
+        ("--reduction fast", "train.reduction", reduction),
+        ("--encrypt", "workers.encrypt", encrypt),
+    ] {
+        if let Some(reason) = options.groups.and_then(|_| group_conflict(path, value?)) {
+            return Err(Failure::bad_input(format!(
+                "{flag} conflicts with --group-size, because {reason}; remove {flag}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the ranks form groups, and returns the number of shards: the `requested` one, the
+/// one of the `saved` checkpoint, or the default. The program cannot report its own number, because
+/// it runs only in a group.
+pub(super) fn choose_shards(
+    groups: GroupSpec,
+    ranks: Ranks,
+    requested: Option<u32>,
+    saved: Option<u32>,
+) -> Result<u32, Failure> {
+    let (size, max) = (groups.size, ranks.max);
+    let num_groups = max.div_ceil(size);
+    if groups.num_members(max) != max {
+        return Err(Failure::bad_input(format!(
+            "the number of ranks ({max}) is not a multiple of --group-size {size}; start {} ranks \
+             with --nproc, or change --group-size",
+            num_groups.saturating_mul(size)
+        )));
+    }
+    let shards = requested
+        .or(saved)
+        .unwrap_or(default_group_shards(num_groups));
+    if ranks.min.div_ceil(size) > shards {
+        return Err(Failure::bad_input(format!(
+            "{} replica groups are more than --shards {shards}, and each group needs a shard; \
+             start fewer ranks, or raise --shards",
+            ranks.min.div_ceil(size)
+        )));
+    }
+    if requested.is_none() {
+        eprint_line(&format!(
+            "note: using --shards {shards}; with --group-size, a number of shards in the program \
+             has no effect"
+        ));
+    }
+    Ok(shards)
+}
+
+/// Returns the job file keys for `groups`.
+pub(super) fn keys(groups: GroupSpec) -> [(&'static str, String); 3] {
+    [
+        ("program.group_size", groups.size.to_string()),
+        ("program.shadows", groups.has_shadows.to_string()),
+        ("program.elastic_group", groups.is_elastic.to_string()),
+    ]
+}

@@ -1,0 +1,109 @@
+//! Decides when a healthy world of replica groups gains or loses ranks.
+//!
+//! Groups join and leave at a step boundary, as long as one that has the state stays. Otherwise the
+//! job is suspended, and resumes from a checkpoint.
+
+use super::capacity::{Sizes, is_leaving};
+use crate::plan::observed_world::ObservedWorld;
+use crate::plan::rank_status::{RankStatus, RunningJob};
+use crate::plan::relocation;
+use crate::plan::verdict::{CloseDirective, Verdict};
+use crate::state::{Phase, World};
+use crate::text::format_count;
+
+/// The way in which a world changes, with the reason.
+enum Change {
+    Pause(String),
+    Suspend(String),
+}
+
+/// Decides whether a world in which nothing has failed continues.
+pub(in crate::plan) fn decide(
+    running: &RunningJob<'_>,
+    world: &World,
+    statuses: &[RankStatus<'_>],
+    sizes: Sizes,
+) -> Verdict {
+    // A rank on a disconnected worker cannot report its state, so a change would drop that rank.
+    let can_change = running.job.phase == Phase::Running
+        && statuses
+            .iter()
+            .all(|status| matches!(status, RankStatus::Alive));
+    let observed = running.observed_world.filter(|_| can_change);
+    match observed.and_then(|observed| find_change(running, world, observed, sizes)) {
+        None => Verdict::Healthy,
+        Some(Change::Pause(reason)) => Verdict::Close(CloseDirective::AfterStep(reason), None),
+        Some(Change::Suspend(reason)) => {
+            let purpose = format!("to a new replica group: {reason}");
+            relocation::suspend(running, &purpose).map_or(Verdict::Healthy, Verdict::Recover)
+        }
+    }
+}
+
+fn find_change(
+    running: &RunningJob<'_>,
+    world: &World,
+    observed: &ObservedWorld,
+    sizes: Sizes,
+) -> Option<Change> {
+    let (num_ranks, ready) = (world.ranks.len(), running.ready_standbys());
+    let leaving: Vec<_> = world
+        .ranks
+        .iter()
+        .filter(|rank| is_leaving(running, rank))
+        .collect();
+    if let Some(first) = leaving.first()
+        && num_ranks - leaving.len() + ready.len() >= sizes.min
+    {
+        let reason = match running.is_preempted(first.process) {
+            true => scaling_reason(running, sizes),
+            false => running.leave_reason(&first.location.worker),
+        };
+        let groups = (0u32..).zip(world.ranks.chunks_exact(sizes.group));
+        let mut staying = groups
+            .filter(|(_, ranks)| !ranks.iter().any(|rank| is_leaving(running, rank)))
+            .peekable();
+        if staying.peek().is_none() {
+            return Some(Change::Suspend(reason));
+        }
+        let keeps_state = staying.any(|(group, _)| observed.active_groups.contains(&group));
+        return keeps_state.then_some(Change::Pause(reason));
+    }
+    if sizes.max < sizes.group {
+        return Some(Change::Suspend(scaling_reason(running, sizes)));
+    }
+    // A world that closes before any group has the state may have to start over.
+    if observed.active_groups.is_empty() {
+        return None;
+    }
+    if num_ranks > sizes.max {
+        return Some(Change::Pause(scaling_reason(running, sizes)));
+    }
+    let standbys = &running.job.standbys;
+    if sizes.num_members(num_ranks + ready.len()) > sizes.num_members(num_ranks) {
+        let reason = format!("{} is ready to join", standbys[ready.first()?].worker);
+        if sizes.group == sizes.full_group() {
+            return Some(Change::Pause(reason));
+        }
+        // An elastic group restarts in order to grow, so it takes all of its new members at once.
+        let has_all =
+            ready.len() == standbys.len() || num_ranks + ready.len() >= sizes.full_group();
+        return (has_all && observed.progressed).then_some(Change::Pause(reason));
+    }
+    // By the first step, the job has started any standbys that can complete a group.
+    let num_idle = num_ranks % sizes.group;
+    (num_idle > 0 && standbys.is_empty() && observed.progressed).then(|| {
+        let ranks = format_count(num_idle as u64, "idle rank");
+        Change::Pause(format!(
+            "releasing {ranks}, because too few devices are free for another group"
+        ))
+    })
+}
+
+fn scaling_reason(running: &RunningJob<'_>, sizes: Sizes) -> String {
+    let ranks = format_count(sizes.max as u64, "rank");
+    let cause = running.limit.map_or("", |limit| limit.cause);
+    format!("scaling down to {ranks} {cause}")
+        .trim_end()
+        .to_owned()
+}
