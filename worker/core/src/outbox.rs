@@ -62,6 +62,21 @@ mod tests {
     use muster_proto::v1;
 
     #[test]
+    fn latest_active_groups_are_kept_beside_the_outcome() {
+        let active = |group| {
+            Report::ActiveGroups(v1::ActiveGroups {
+                groups: vec![group],
+            })
+        };
+        let closed = Report::Closed(v1::Closed::default());
+        let mut outbox = ReportOutbox::default();
+        for report in [active(0), closed.clone(), active(1)] {
+            outbox.insert(report);
+        }
+        assert_eq!(outbox.reports().collect::<Vec<_>>(), [&active(1), &closed]);
+    }
+
+    #[test]
     fn later_report_replaces_only_those_it_supersedes() {
         let following = Report::Following(v1::Following::default());
         let closed = Report::Closed(v1::Closed::default());

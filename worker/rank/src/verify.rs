@@ -43,6 +43,14 @@ pub struct Verified {
     pub checkpoints: Vec<u64>,
 }
 
+impl Verified {
+    /// Whether checkpoint files were verified, but nothing about the samples.
+    #[must_use]
+    pub fn is_files_only(&self) -> bool {
+        self.trace.is_empty() && !self.checkpoints.is_empty()
+    }
+}
+
 /// Checks a ledger against the job's data and its committed checkpoints.
 ///
 /// # Errors
@@ -50,6 +58,9 @@ pub struct Verified {
 pub fn verify(ledger: &v1::LedgerReply, build: Build) -> Result<Verified, Vec<String>> {
     let single = |problem: String| vec![problem];
     let spec = job_spec(ledger).map_err(single)?;
+    if spec.groups().is_some() {
+        return verify_files(ledger);
+    }
     if let Ok(Some(program)) = ProgramSpec::from_table(&spec.work.table) {
         return verify_program(ledger, &program);
     }
@@ -69,6 +80,25 @@ pub fn verify(ledger: &v1::LedgerReply, build: Build) -> Result<Verified, Vec<St
             Ok(()) => verified.checkpoints.push(manifest.step),
             Err(problem) => problems.push(problem),
         }
+    }
+    if problems.is_empty() {
+        Ok(verified)
+    } else {
+        Err(problems)
+    }
+}
+
+/// Verifies the checkpoint files of replica groups, one at a time. Their samples are not replayed,
+/// because the ledger does not record how a group splits a shard.
+fn verify_files(ledger: &v1::LedgerReply) -> Result<Verified, Vec<String>> {
+    let (mut verified, mut problems) = (Verified::default(), Vec::new());
+    for recorded in &ledger.manifests {
+        for file in &Manifest::from(recorded.clone()).files {
+            if let Err(error) = checkpoint::read_verified(folder_of(recorded), file) {
+                problems.push(format!("step {}: {}", recorded.step, error_chain(&error)));
+            }
+        }
+        verified.checkpoints.push(recorded.step);
     }
     if problems.is_empty() {
         Ok(verified)

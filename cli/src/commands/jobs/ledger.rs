@@ -28,7 +28,7 @@ use crate::render::show;
          the BLAKE3 hashes of the data and of every checkpoint file. It also checks that the \
          worlds are contiguous and match their start events. Steps after the newest checkpoint \
          are not verified, and neither is the sample order of a program that uses a DataLoader, \
-         a stream, phases or rounds.\n\nExit code: 0 if everything matches, 1 if not (the differences are \
+         a stream, phases, rounds or replica groups.\n\nExit code: 0 if everything matches, 1 if not (the differences are \
          printed).\n\nExamples: muster ledger digits; muster ledger digits --verify"
 )]
 pub(crate) struct Ledger {
@@ -135,7 +135,7 @@ fn to_json(verified: &Verified) -> Value {
         "samples": verified.num_samples,
         "epochs": verified.num_whole_epochs,
         "of_next_epoch": verified.num_partial_epoch_samples,
-        "order_replayed": verified.num_samples_read.is_none(),
+        "order_replayed": verified.num_samples_read.is_none() && !verified.is_files_only(),
         "samples_read": verified.num_samples_read,
         "checkpoints": verified.checkpoints,
     })
@@ -148,6 +148,13 @@ fn to_text(verified: &Verified) -> String {
             .to_owned();
     }
     let steps: Vec<String> = verified.checkpoints.iter().map(u64::to_string).collect();
+    if verified.is_files_only() {
+        return format!(
+            "verified: the checkpoint files of step {} are intact\nsamples: not verified, because \
+             the job has replica groups",
+            steps.join(", ")
+        );
+    }
     let partial_epoch = match verified.num_partial_epoch_samples {
         0 => String::new(),
         count => format!(", and {count} of the next epoch once"),

@@ -16,6 +16,7 @@ mod host_failures;
 mod joining;
 mod late_reports;
 mod recovery;
+mod replica_groups;
 mod retention;
 mod silence;
 mod snapshots;
