@@ -160,7 +160,11 @@ impl Sim {
 
     pub(super) fn submit(&mut self) {
         self.is_submitting = true;
-        self.enqueue_request(submission(&self.profile));
+        let command = match &self.replica_groups {
+            Some(run) => Command::submit(job::submission(&run.job_text)),
+            None => submission(&self.profile),
+        };
+        self.enqueue_request(command);
     }
 
     pub(super) fn scale(&mut self, max: u32) {

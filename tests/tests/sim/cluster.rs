@@ -14,6 +14,7 @@ use super::net::{Event, FollowUp, MS, Message, Net, Node, Time, Timer};
 use super::oracle::{Counts, Oracle};
 use super::queue::{Coverage, QueueRun};
 use super::rank::Rank;
+use super::replica_groups::GroupRun;
 use super::rng::Rng;
 use super::worker::Worker;
 
@@ -45,6 +46,8 @@ pub(super) struct Sim {
     pub(super) is_submitting: bool,
     /// The users, policies and jobs of a queue simulation; `None` in a run with one job.
     pub(super) queue: Option<QueueRun>,
+    /// The job and the programs of a replica group simulation.
+    pub(super) replica_groups: Option<GroupRun>,
 }
 
 /// The outcome of a run.
@@ -142,6 +145,7 @@ impl Sim {
             checked_indexes: BTreeMap::new(),
             is_submitting: false,
             queue: None,
+            replica_groups: None,
         };
         let profile = format!("{:?} {:?}", sim.profile, sim.control);
         sim.env.log(format_args!("{profile}"));
@@ -321,6 +325,7 @@ impl Sim {
         for (pid, reason) in std::mem::take(&mut self.env.exits) {
             self.terminate_rank(pid, &reason);
         }
+        self.poll_programs();
         for (point, node) in std::mem::take(&mut self.env.hit_failpoints) {
             self.record_failed_ranks_at(point, node);
             self.on_failpoint(point, node);

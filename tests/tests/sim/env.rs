@@ -59,6 +59,8 @@ pub(crate) enum PlantedBug {
     IgnoreCaps,
     /// The minimum run time is zero.
     IgnoreMinRunTime,
+    /// A member of a replica group does not repeat the action that it missed in the last world.
+    SkipMissedAction,
 }
 
 impl PlantedBug {
@@ -129,6 +131,25 @@ pub(crate) const GROUP_FAILPOINTS: [Failpoint; 8] = [
     Failpoint::Restored,
     Failpoint::Changing,
     Failpoint::Changed,
+];
+
+/// The points that a job with replica groups reaches.
+pub(crate) const REPLICA_GROUP_FAILPOINTS: [Failpoint; 15] = [
+    Failpoint::Preparing,
+    Failpoint::Entering,
+    Failpoint::Rendezvous,
+    Failpoint::Sending,
+    Failpoint::Receiving,
+    Failpoint::Computing,
+    Failpoint::Reducing,
+    Failpoint::Applying,
+    Failpoint::Evaluating,
+    Failpoint::Writing,
+    Failpoint::Copying,
+    Failpoint::Closed,
+    Failpoint::Done,
+    Failpoint::Decided,
+    Failpoint::Committed,
 ];
 
 pub(crate) const FAILPOINTS: [Failpoint; 20] = [

@@ -5,7 +5,7 @@ use muster_cluster::job::spec::Partition;
 
 use super::cluster::Sim;
 use super::coordinator::CoordinatorProcess;
-use super::env::{FAILPOINTS, Failpoint, PlantedBug};
+use super::env::{FAILPOINTS, Failpoint, PlantedBug, REPLICA_GROUP_FAILPOINTS};
 use super::net::{FollowUp, MS, Node, SECOND, Time, Timer};
 use super::rng::Rng;
 use super::worker::Worker;
@@ -13,6 +13,9 @@ use super::worker::Worker;
 /// A fault or an operator request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
+    KillProgram,
+    /// SIGTERM, which asks a rank to exit once that loses no step.
+    PreemptRank,
     KillRank,
     KillTwoRanks,
     KillWorker,
@@ -132,6 +135,42 @@ impl Profile {
         }
     }
 
+    /// Samples the faults of a job with replica groups. The caller adds enough workers.
+    pub(super) fn for_replica_groups(
+        rng: &mut Rng,
+        min: u32,
+        max: u32,
+        has_single_failures: bool,
+    ) -> Self {
+        let mut profile = Self::sample(rng, false);
+        profile
+            .faults
+            .extend((0..rng.between(1, 20)).map(|_| Fault::KillProgram));
+        if rng.chance(30) {
+            profile.faults.extend([Fault::PreemptRank; 6]);
+        }
+        if has_single_failures {
+            // After a partition, the coordinator may exclude the ranks on either side.
+            let is_multiple =
+                |fault: &Fault| matches!(fault, Fault::KillTwoRanks | Fault::PartitionLink);
+            profile.faults.retain(|fault| !is_multiple(fault));
+        }
+        let longest_interval = if has_single_failures {
+            200 * MS
+        } else {
+            SECOND
+        };
+        Self {
+            num_workers: 0,
+            min,
+            max,
+            first_fault_at: rng.between(500 * MS, 2 * SECOND),
+            fault_duration: rng.between(3 * SECOND, 8 * SECOND),
+            mean_fault_interval: rng.between(50 * MS, longest_interval),
+            ..profile
+        }
+    }
+
     /// Samples a profile. `is_optimizer_sharded` forces a job whose optimizer state is sharded into
     /// segments.
     fn sample(rng: &mut Rng, is_optimizer_sharded: bool) -> Self {
@@ -201,6 +240,10 @@ impl Sim {
     }
 
     fn defer_fault(&mut self, fault: Fault, points: &[Failpoint], num_skips: u64) {
+        let points = match self.replica_groups {
+            Some(_) => &REPLICA_GROUP_FAILPOINTS[..],
+            None => points,
+        };
         let point = self.rng.pick(points).unwrap_or(Failpoint::Reducing);
         let skip = self.rng.below(num_skips);
         self.pending_faults
@@ -235,7 +278,6 @@ impl Sim {
 
     /// Injects a fault into the process `target` if possible.
     fn inject(&mut self, fault: Fault, target: Option<Node>) {
-        self.env.oracle.counts.faults += 1;
         let downtime = if self.rng.chance(80) {
             self.rng.between(50 * MS, 2 * SECOND)
         } else {
@@ -250,7 +292,20 @@ impl Sim {
                 self.rng.pick(&hosts)
             }
         };
+        let victims = match (fault, host) {
+            (Fault::KillProgram | Fault::KillRank | Fault::PauseRank, _) => Vec::from_iter(rank),
+            (Fault::KillWorker | Fault::CrashHost | Fault::PauseWorker, Some(host)) => {
+                self.ranks_on(host)
+            }
+            _ => Vec::new(),
+        };
+        if !self.admit_fault(&victims) {
+            return;
+        }
+        self.env.oracle.counts.faults += 1;
         match fault {
+            Fault::KillProgram => self.kill_program(rank),
+            Fault::PreemptRank => self.preempt(rank),
             Fault::KillRank => self.kill_soon(rank),
             Fault::KillTwoRanks => {
                 self.kill_soon(rank);
@@ -324,6 +379,15 @@ impl Sim {
         }
         let pids: Vec<u32> = self.ranks.keys().copied().collect();
         self.rng.pick(&pids)
+    }
+
+    /// Asks a rank to exit, and kills it after a grace period.
+    fn preempt(&mut self, pid: Option<u32>) {
+        let Some(pid) = pid else { return };
+        self.env.log(format_args!("-- preempt p{pid}"));
+        let (net, node) = (&mut self.env.net, Node::Rank { pid });
+        net.set_timer(node, 0, Timer::Leave);
+        net.set_timer(Node::Simulator, 10 * SECOND, Timer::Kill(node));
     }
 
     /// Kills a rank immediately or within 10 ms.

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use muster_cluster::command::{ResolveJob, SUBMISSION_RULES_VERSION, Submission};
 use muster_cluster::job::spec::{StopSpec, sections, top_level};
-use muster_cluster::job::{Affects, Error, JobDraft, JobSpec, Key, Schema, Section};
+use muster_cluster::job::{Affects, Error, JobDraft, JobSpec, Key, Kind, Schema, Section};
 
 /// Padding for the job's resolved settings. It determines a job's size in the log and in snapshots.
 /// Log length triggers snapshots, so the regression seeds reproduce their scenarios only at this
@@ -22,8 +22,20 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
         ],
         choice: None,
     };
+    let program = Section {
+        name: "program",
+        keys: vec![
+            Key::integer("group_size", 1, 64, "2").optional(),
+            Key::of("shadows", Kind::Flag, "true").optional(),
+            Key::of("elastic_group", Kind::Flag, "false").optional(),
+        ],
+        choice: None,
+    };
     Schema {
-        sections: [top_level(), train].into_iter().chain(sections()).collect(),
+        sections: [top_level(), train, program]
+            .into_iter()
+            .chain(sections())
+            .collect(),
     }
 });
 

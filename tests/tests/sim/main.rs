@@ -10,6 +10,7 @@
 //!    randomness. [`model`] and [`hash_model`] define what is trained, and [`job`] is the
 //!    coordinators' view of it.
 //! 5. [`queue`] runs several jobs of several teams, and has its own seeds.
+//! 6. [`replica_groups`] runs programs that shard their model, also with its own seeds.
 //!
 //! ```text
 //! # One seed, with its log:
@@ -40,6 +41,7 @@ mod net;
 mod oracle;
 mod queue;
 mod rank;
+mod replica_groups;
 mod rng;
 mod worker;
 
@@ -161,7 +163,7 @@ fn one_seed() {
     print_seed(run);
 }
 
-/// A family of simulations: [`run`] or [`queue::run`].
+/// A family of simulations: [`run`], [`queue::run`] or [`replica_groups::run`].
 type Simulation = fn(u64, Option<u64>, PlantedBug, bool) -> Report;
 
 fn print_seed(run: Simulation) {

@@ -120,6 +120,8 @@ pub(crate) enum Timer {
     ReconnectFeed(u64),
     StepReceived,
     Silence(StreamId),
+    Program,
+    Leave,
     // Simulator timers.
     InjectFault,
     StopFaults,

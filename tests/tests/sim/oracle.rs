@@ -16,6 +16,7 @@ use segments::Segments;
 
 use super::coordinator::EventLine;
 use super::model::{EVALUATION_INTERVAL, REFERENCE_STATES, last_step};
+use super::replica_groups::Script;
 
 pub(crate) mod replicas;
 mod segments;
@@ -50,6 +51,8 @@ pub(crate) struct Oracle {
     jobs: BTreeMap<String, JobRecord>,
     /// Whether a job may apply a step again in a later history, which only faults justify.
     pub(crate) allows_repeated_steps: bool,
+    /// The training script, if the job has replica groups.
+    pub(crate) script: Option<Script>,
     pub(crate) counts: Counts,
     pub(crate) replicas: Replicas,
 }
@@ -108,6 +111,7 @@ impl Oracle {
             evaluations: BTreeMap::new(),
             jobs: BTreeMap::new(),
             allows_repeated_steps: true,
+            script: None,
             counts: Counts::default(),
             replicas: Replicas::default(),
         }
@@ -260,25 +264,16 @@ impl Oracle {
         if let Phase::Ended(outcome) = &job.phase {
             // Random faults can kill the rank that computes a given shard five times in a row. That
             // legitimately fails the job.
-            let is_crash_loop = outcome.reason.contains("consecutive attempts");
+            let is_crash_loop = outcome.reason.contains("consecutive attempts")
+                || self.script.is_some() && outcome.reason.contains(" attempts)");
             if outcome.kind == OutcomeKind::Failed && !is_crash_loop {
                 self.add_violation(format!("the job failed: {}", outcome.reason));
             }
             if outcome.kind == OutcomeKind::Completed {
                 let step = last_step(&job.spec);
-                let last_state = &REFERENCE_STATES[usize::try_from(step).unwrap()];
-                let expected = (
-                    step,
-                    last_state.parameter_hash.clone(),
-                    last_state.optimizer_hash.clone(),
-                    last_state.trace.clone(),
-                );
-                let actual = (
-                    outcome.step.0,
-                    outcome.arena_hash.clone(),
-                    outcome.optimizer_hash.clone(),
-                    outcome.trace.clone(),
-                );
+                let expected = (step, self.expected_hashes(step));
+                let hashes = [&outcome.arena_hash, &outcome.optimizer_hash, &outcome.trace];
+                let actual = (outcome.step.0, Some(hashes.map(String::clone)));
                 if expected != actual {
                     self.add_violation(format!(
                         "the job finished with {actual:?}, expected {expected:?}"
@@ -295,6 +290,15 @@ impl Oracle {
             world: job.world.clone().or(last.world),
         };
         committed != last.committed
+    }
+
+    /// Returns the parameter hash, the optimizer hash and the trace of an undisturbed run.
+    fn expected_hashes(&self, step: u64) -> Option<[String; 3]> {
+        if let Some(script) = self.script {
+            return Some(script.hashes(step));
+        }
+        let state = REFERENCE_STATES.get(usize::try_from(step).ok()?)?;
+        Some([&state.parameter_hash, &state.optimizer_hash, &state.trace].map(String::clone))
     }
 
     /// Checks a newly committed checkpoint. All records up to its step must be durable.
@@ -325,7 +329,10 @@ impl Oracle {
                  history {history} end at step {last_step}"
             ));
         }
-        let is_due = step.is_multiple_of(EVALUATION_INTERVAL) || is_last;
+        let is_due = match self.script {
+            Some(script) => script.evaluates_after(step) && !manifest.arena_hash.is_empty(),
+            None => step.is_multiple_of(EVALUATION_INTERVAL) || is_last,
+        };
         if is_due
             && evaluated < Some(step)
             && first_step.is_some_and(|first_step| first_step < step)
@@ -334,9 +341,12 @@ impl Oracle {
                 "the checkpoint of step {step} is committed without its evaluation record"
             ));
         }
-        let state = REFERENCE_STATES.get(usize::try_from(step).unwrap_or(usize::MAX));
-        let expected = state.map(|state| (state.parameter_hash.clone(), state.trace.clone()));
-        if expected != Some((manifest.arena_hash.clone(), manifest.trace.clone())) {
+        // A checkpoint that is written from shadow copies has no hash.
+        let is_from_shadows = self.script.is_some() && manifest.arena_hash.is_empty();
+        let is_expected = |[parameters, _, trace]: [String; 3]| {
+            (is_from_shadows || manifest.arena_hash == parameters) && manifest.trace == trace
+        };
+        if !self.expected_hashes(step).is_some_and(is_expected) {
             self.add_violation(format!(
                 "the checkpoint of step {step} differs from the reference run"
             ));

@@ -14,9 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Poll, Waker};
 
 use muster_cluster::ids::ProcessId;
+use muster_cluster::job::JobSpec;
 use muster_cluster::tree::IndexRange;
 use muster_proto::{convert, v1};
-use muster_rank_engine::{Job, Process as _, ProcessExit, run_lifecycle};
+use muster_rank_engine::{Job, Process as _, ProcessExit, groups, run_lifecycle};
 use v1::rank_directive::Directive;
 use v1::rank_report::Report;
 use v1::step_record::Record;
@@ -25,6 +26,7 @@ use v1::to_rank::Message as ToRank;
 use super::env::{Env, Failpoint, PlantedBug};
 use super::model::{Change, CheckedTrainer, recipe};
 use super::net::{Event, MS, Message, Node, StreamId, Timer};
+use super::replica_groups::ProgramHandle;
 use feeds::FeedConnections;
 use links::Connections;
 use port::{LocalTask, RankProcess, Request, SharedState};
@@ -44,6 +46,8 @@ pub(crate) struct Rank {
     pub(crate) worker_incarnation: u64,
     /// The key that the worker started this process with.
     pub(crate) key: v1::RankKey,
+    /// Used only in a job with replica groups.
+    pub(crate) program: ProgramHandle,
     control: Option<StreamId>,
     bulk: Option<StreamId>,
     /// Set once the first assignment arrives.
@@ -76,15 +80,12 @@ fn parse_address(address: &str) -> Option<(u32, u32)> {
     Some((pid.parse().ok()?, host.parse().ok()?))
 }
 
-/// Runs the rank engine to completion, then requests the process exit.
-async fn run(process: RankProcess, assignment: v1::Assignment, address: String, bug: PlantedBug) {
-    let job = assignment.job_spec.clone().unwrap_or_default();
+fn checked_job(process: &RankProcess, spec: JobSpec, assignment: &v1::Assignment) -> Job {
     let observer = process.clone();
     let on_change = move |step, change| observer.request(Request::Change(step, change));
-    let spec = convert::job_from_proto(job).unwrap();
-    let drops_parameters = bug == PlantedBug::CopyWithoutParameters;
-    let is_initialized = muster_rank_engine::starts_from_initial_values(&assignment);
-    let job = Job {
+    let drops_parameters = process.shared().bug == PlantedBug::CopyWithoutParameters;
+    let is_initialized = muster_rank_engine::starts_from_initial_values(assignment);
+    Job {
         train: recipe().train.clone(),
         trainer: Box::new(CheckedTrainer::new(
             on_change,
@@ -93,12 +94,27 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
             drops_parameters,
         )),
         spec,
-    };
+    }
+}
+
+/// Runs the rank engine to completion, then requests the process exit.
+async fn run(
+    process: RankProcess,
+    assignment: v1::Assignment,
+    address: String,
+    program: ProgramHandle,
+) {
+    let spec = convert::job_from_proto(assignment.job_spec.clone().unwrap_or_default()).unwrap();
     let ready = v1::Ready {
         replication_address: address.clone(),
         address,
     };
-    let outcome = run_lifecycle(process.clone(), job, &assignment, ready).await;
+    let outcome = if spec.groups().is_some() {
+        groups::run_lifecycle(process.clone(), spec, Box::new(program), &assignment, ready).await
+    } else {
+        let job = checked_job(&process, spec, &assignment);
+        run_lifecycle(process.clone(), job, &assignment, ready).await
+    };
     let reason = match process.update(|control| control.resolve_exit(outcome)) {
         ProcessExit::Completed => "exited as ordered".to_owned(),
         ProcessExit::Orphaned => "exit code 1".to_owned(),
@@ -130,6 +146,7 @@ impl Rank {
             host,
             worker_incarnation,
             key,
+            program: ProgramHandle::new(pid, host),
             control: None,
             bulk: None,
             process: None,
@@ -359,7 +376,7 @@ impl Rank {
             (None, ToRank::Assignment(assignment)) => {
                 let process = RankProcess::new(self.pid, assignment.clone(), env);
                 let address = address(self.pid, self.host);
-                let lifecycle = run(process.clone(), assignment, address, env.bug);
+                let lifecycle = run(process.clone(), assignment, address, self.program.clone());
                 self.tasks.push(Box::pin(lifecycle));
                 self.process = Some(process);
             }

@@ -46,6 +46,9 @@ impl Sim {
         }
         self.last_observed_index = applied;
         self.check_job(&job, id);
+        if let Err(violation) = self.check_group_job(&job) {
+            self.env.oracle.add_violation(violation);
+        }
     }
 
     /// Checks a job in a state that coordinator `id` is the first to reach.
@@ -142,6 +145,9 @@ impl Sim {
             _ => LONG_COMPLETION_TIMEOUT,
         };
         if self.completed_at.is_none() && now > stopped_at + timeout {
+            if let Some(deadlock) = self.find_deadlock() {
+                self.env.oracle.add_violation(deadlock);
+            }
             let phase = self.job().map(|job| job.phase.clone());
             self.env.oracle.add_violation(format!(
                 "the job has not completed {} s after the last fault: {phase:?}",

@@ -154,7 +154,7 @@ impl Process for RankProcess {
     fn connector(
         &self,
         assignment: &v1::Assignment,
-        _trainer: &dyn Training,
+        _trainer: Option<&dyn Training>,
     ) -> Result<SimConnector, RankError> {
         self.shared().segments = SegmentPlan::from_assignment(assignment).ok().flatten();
         Ok(SimConnector::new(self.clone(), assignment))
@@ -257,6 +257,7 @@ impl Process for RankProcess {
         let mut shared = self.shared();
         match (shared.bug, site) {
             (PlantedBug::ApplyWhenClosed, FaultSite::Update(may_apply)) => *may_apply = true,
+            (PlantedBug::SkipMissedAction, FaultSite::CatchUp(repeats)) => *repeats = false,
             (PlantedBug::DiscardPartialSums, FaultSite::Sums(sums)) => *sums = None,
             (
                 PlantedBug::CountFailedRankTwice,

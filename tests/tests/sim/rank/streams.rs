@@ -3,6 +3,7 @@
 
 use muster_cluster::ids::{ProcessId, RankId};
 use muster_collective::LossReason;
+use muster_rank_engine::Process as _;
 
 use super::super::env::{Env, PlantedBug};
 use super::super::group::Incoming;
@@ -39,6 +40,18 @@ impl Rank {
                     shared.has_changed = true;
                 }
             }
+            Timer::Program => {
+                if let Some(mut shared) = self.shared() {
+                    shared.has_changed = true;
+                }
+            }
+            Timer::Leave => match self.process.clone() {
+                Some(process) => {
+                    let now = process.now();
+                    process.update(|control| control.leave(now));
+                }
+                None => self.exit("signal 15", env),
+            },
             Timer::Dial { generation, rank } => self.dial(*generation, RankId(*rank), env),
             Timer::ReconnectFeed(process) => self.connect_feed(ProcessId(*process), env),
             Timer::StepReceived => self.on_step_received(),
