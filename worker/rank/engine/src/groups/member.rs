@@ -127,7 +127,8 @@ impl Member {
         Ok(())
     }
 
-    fn reset(&mut self) -> Result<(), RankError> {
+    /// Prepares the next launch, with an unused store.
+    pub(super) fn reset(&mut self) -> Result<(), RankError> {
         (self.membership, self.state) = (None, ProgramState::Absent);
         self.contact = self
             .program

@@ -38,6 +38,10 @@ impl<P: Process> GroupRank<P> {
         world.links.close_in_background();
         let deadline = &mut self.member.reduce_deadline;
         *deadline = deadline.map(|_| self.process.now() + ABORT_TIMEOUT);
+        if self.member.state == ProgramState::Absent {
+            // If this rank has missed a launch, the other members have left keys in its store.
+            self.member.reset()?;
+        }
         result
     }
 
