@@ -31,8 +31,8 @@ _START_VARIABLES = {
 
 
 @cache
-def warm_python():
-    """Return the path of the command. The first call starts the server, which exits with this process."""
+def warm_python(*modules):
+    """Return the path of the command, which has also imported ``modules``. Its server exits with this process."""
     folder = Path(tempfile.mkdtemp(prefix="warm-python-"))
     atexit.register(shutil.rmtree, folder)
     address = str(folder / "socket")
@@ -40,7 +40,7 @@ def warm_python():
         listener.bind(address)
         listener.listen()
         # The server's code is not in a module, or `muster check` would report its variables as the script's.
-        code = f"__import__('runpy').run_path({str(_HERE / 'server.py')!r})['main']({listener.fileno()})"
+        code = f"__import__('runpy').run_path({str(_HERE / 'server.py')!r})['main']({listener.fileno()}, {modules})"
         server = subprocess.Popen(
             [sys.executable, "-c", code],
             env=os.environ | _START_VARIABLES,

@@ -19,7 +19,9 @@ import torch
 PR_SET_CHILD_SUBREAPER = 36
 
 
-def main(descriptor):
+def main(descriptor, modules):
+    for module in modules:
+        importlib.import_module(module)
     # In PyTorch 2, creating the first optimizer imports about as much as torch itself.
     torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 0.1)
     # Otherwise, garbage collection in a child would touch, and so copy, every object of the imported modules.
