@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from muster._dtensor import whole
 from muster._serialize import dumps, load, loads
 
 
@@ -72,7 +73,7 @@ def to_transferable(name: str, value: Any, allow_list: bool) -> Any:
     if isinstance(value, Tensor):
         # Booleans are added as integers, and gathered as they are.
         dtype = torch.int64 if value.dtype == torch.bool and not allow_list else None
-        return value.detach().to("cpu", dtype, copy=True)
+        return whole(value).detach().to("cpu", dtype, copy=True)
     if isinstance(value, numbers.Real):
         return int(value) if isinstance(value, numbers.Integral) else float(value)
     if allow_list and isinstance(value, list | tuple):

@@ -7,20 +7,20 @@ the micro-batches of a step that this process computes.
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
+from muster._checks.sharded_models import check_sharding
 from muster._data.phases import Phase, Steps, create_source
 from muster._data.sources import LoaderSource
-from muster._host.launcher import bench_plan
+from muster._host.launcher import bench_plan, is_in_group
 from muster._loop.evaluation import AT_END, ComputeMetrics, DatasetEvaluator, Measure
 from muster._loop.outer import OuterLoop
 from muster._loop.step import Step
-from muster._memory import is_on_device
 from muster._state.moving_average import protect_from_swaps
 from muster._state.optimizers import reject_wrappers
-from muster._state.state import State, Unfreezable
+from muster._state.state import Unfreezable
 
 
 class Run(OuterLoop):
@@ -38,7 +38,18 @@ class Run(OuterLoop):
             optimizer later. Unlike other frozen parameters, they use memory and bandwidth from the start.
         deterministic: Whether to turn on deterministic algorithms for a model on a GPU. They can be slower, especially
             for attention, and some operations have none. Without them, results vary from run to run.
+        data_mesh: Under ``muster run --group-size``, the ``DeviceMesh`` over which each shard's samples are split,
+            which is the one passed to ``fully_shard``. Without it, all members of a replica group get the same samples.
     """
+
+    if not TYPE_CHECKING:
+
+        def __new__(cls, *parts: Any, **options: Any) -> "Run":
+            if not is_in_group():
+                return super().__new__(cls)
+            from muster._groups.loop import with_group_loop
+
+            return super().__new__(with_group_loop(cls))
 
     def __init__(
         self,
@@ -49,19 +60,21 @@ class Run(OuterLoop):
         reserve_bytes: int = 0,
         unfreeze: Unfreezable | Iterable[Unfreezable] = (),
         deterministic: bool = True,
+        data_mesh: Any = None,
     ) -> None:
         if not_finite not in ("stop", "skip"):
             raise ValueError(f'not_finite must be "stop" or "skip", got {not_finite!r}')
         require_at_least(1, shards=shards)
         require_at_least(0, reserve_bytes=reserve_bytes)
+        check_sharding(parts, data_mesh)
         reject_wrappers(parts)
-        state = State(parts, reserve_bytes, unfreeze)
+        state = self._create_state(parts, reserve_bytes, unfreeze, data_mesh)
         protect_from_swaps(state._weights)
         override = bench_plan().get("deterministic")
         if override is False:
             torch.use_deterministic_algorithms(False)
             torch.backends.cudnn.deterministic = False
-        elif override or (deterministic and any(is_on_device(parameter.device) for _, parameter in state.parameters)):
+        elif override or (deterministic and state.computes_on_device):
             _use_deterministic_algorithms()
         super().__init__(state, seed, shards, not_finite)
 
@@ -92,6 +105,14 @@ class Run(OuterLoop):
     def is_first(self) -> bool:
         """Whether this process is the first rank (rank 0). Use it to print and write files from one rank only."""
         return self._first_rank.is_first
+
+    @property
+    def in_first_group(self) -> bool:
+        """Whether this process is in the replica group of the first rank. Without groups, this equals :attr:`is_first`.
+
+        Use it for code that should run once but needs collectives, such as ``full_tensor()``.
+        """
+        return self._first_rank.in_first_group
 
     def log(self, **values: float | torch.Tensor) -> None:
         """Record metrics, such as ``loss``, for the current micro-batch. :attr:`means` has their batch means."""
@@ -156,6 +177,7 @@ class Run(OuterLoop):
         """Save the model weights to a ``.safetensors`` file. Only rank 0 writes the file.
 
         Tensor names are the ``state_dict`` keys. With several models, they are prefixed with the model index (``0.``).
+        In a replica group, every member must call this.
         """
         # While completed phases are being skipped, the models already hold the weights of a later phase.
         if not self._is_skipping_phases:

@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from itertools import accumulate, islice
 from typing import Any
 
+from muster._dtensor import mesh_of
+
 # An autograd node. PyTorch has no common base class for them.
 Node = Any
 
@@ -83,7 +85,7 @@ class LossAnalysis:
                 continue
             stack.extend((source, divisors, nonlinear, factors) for source in inputs)
         if search_whole_graph and not self.mixing:
-            mixing = (node for node in _walk(root) if node not in seen and self._mixes_samples(node))
+            mixing = (node for node in walk(root) if node not in seen and self._mixes_samples(node))
             self.mixing = next((_kind(node) for node in mixing), "")
 
     def _add_term(self, node: Node, divisors: tuple[float, ...], nonlinear: str, factors: tuple[float, ...]) -> None:
@@ -93,7 +95,7 @@ class LossAnalysis:
         reduction = _SUM if is_vector_sum else _REDUCTIONS.get(kind) or _saved(node, "reduction")
         if reduction not in (_MEAN, _SUM) and kind not in _NONLINEAR_REDUCTIONS:
             return
-        term = (len(self.denominators), *map(type, islice(_walk(node), _NUM_IDENTIFYING_NODES)))
+        term = (len(self.denominators), *map(type, islice(walk(node), _NUM_IDENTIFYING_NODES)))
         if term not in self.sample_terms and not reads_samples(node):
             return
         self.sample_terms.add(term)
@@ -151,7 +153,7 @@ class LossAnalysis:
 
 def reads_samples(root: Node) -> bool:
     """Return whether a value depends on samples, and not only on parameters."""
-    for node in _walk(root):
+    for node in walk(root):
         kind = _kind(node)
         has_constant = any(source is None for source, _ in node.next_functions)
         if kind in _LOOKUPS or (has_constant and kind not in _ELEMENTWISE):
@@ -179,7 +181,8 @@ def _has_in_batch_classes(node: Node, shape: tuple[int, ...]) -> bool:
     return len({(label - row) % len(labels) for row, label in enumerate(labels)}) == 1
 
 
-def _walk(root: Node) -> Iterator[Node]:
+def walk(root: Node) -> Iterator[Node]:
+    """Yield each node of a graph once."""
     seen, stack = {root}, [root]
     while stack:
         node = stack.pop()
@@ -211,7 +214,16 @@ def _saved(node: Node, name: str) -> Any:
 
 def _scalar(node: Node, name: str) -> float | None:
     value = _saved(node, name)
-    return float(value) if isinstance(value, int | float) or (value is not None and value.numel() == 1) else None
+    if isinstance(value, int | float):
+        return float(value)
+    # Reading a DTensor may take a collective, and FSDP frees the memory of parameters after the forward pass.
+    if value is None or value.numel() != 1 or mesh_of(value) is not None or _is_freed(value):
+        return None
+    return float(value)
+
+
+def _is_freed(tensor: Any) -> bool:
+    return hasattr(tensor, "untyped_storage") and not tensor.untyped_storage().size()
 
 
 def _sizes(node: Node, name: str) -> tuple[int, ...] | None:

@@ -13,6 +13,7 @@ from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 
 from muster._checks.loss_graph import LossAnalysis, reads_samples
 from muster._checks.warnings import Warnings
+from muster._dtensor import local
 from muster._memory import is_on_device
 from muster._results import Results
 from muster._state.state import State
@@ -127,7 +128,7 @@ class LoopMonitor:
         changed = (
             name
             for name, parameter, gradient, version in self._gradients
-            if parameter.grad is gradient and gradient._version != version and gradient.to_dense().any()
+            if parameter.grad is gradient and gradient._version != version and local(gradient).to_dense().any()
         )
         self._changed_gradient, self._gradients = next(changed, None), []
 

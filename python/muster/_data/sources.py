@@ -74,6 +74,10 @@ class Source:
             size = rows.stop - rows.start
         return ShardData([(shard, size)] if size else [], digest([self._number, shard]))
 
+    def example(self, shard: int) -> MicroBatch:
+        """Return any micro-batch of a shard that has samples in the selected batch."""
+        return self.read(shard).micro_batches[0]
+
     def rows(self, shard: int) -> list[int]:
         """Return the dataset indices of a shard of the selected batch, if samples have indices."""
         return []
@@ -472,6 +476,11 @@ class StreamSource(_SequentialSource):
         # A shard may be computed again, after the program has changed its batches in place.
         micro_batches = [_with_sample_count(copy_of(batch), None) for batch in batches]
         return ShardData(micro_batches, digest_of(batches), (bool(batches), cursor))
+
+    def example(self, shard: int) -> MicroBatch:
+        # Reaching the current position of another process's stream could take long.
+        batches, _ = self._reader(shard).read(self._epoch, START)
+        return _with_sample_count(copy_of(batches[0]), None)
 
     def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:
         if not any(has_batches for has_batches, _ in reports):

@@ -192,7 +192,9 @@ def _optimizers_by_name(tensors: Mapping[str, Tensor], optimizers: Sequence[Opti
     names = {id(tensor): name for name, tensor in tensors.items()}
     found: dict[str, list[Optimizer]] = {}
     for optimizer in optimizers:
-        for key in {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}:
+        parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+        # Frozen parameters need not be saved.
+        for key in {id(each) for each in parameters if each.requires_grad or id(each) in names}:
             if key not in names:
                 raise ValueError(
                     f"{type(optimizer).__name__} has a parameter that the model does not have; create the optimizer"

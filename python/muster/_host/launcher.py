@@ -20,6 +20,11 @@ def is_on_rank() -> bool:
     return "MUSTER_PROGRAM" in os.environ
 
 
+def is_in_group() -> bool:
+    """Return whether this process is a member of a replica group."""
+    return "MUSTER_GROUP" in os.environ
+
+
 def starts_as_first_rank() -> bool:
     """Return whether this process was started as rank 0, or without Muster. ``Run.is_first`` follows later changes."""
     return os.environ.get("MUSTER_IS_FIRST") != "0"

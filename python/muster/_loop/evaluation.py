@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 
 from muster._data.loader import Batches
 from muster._data.samples import IndexedDataset, count_samples
+from muster._dtensor import whole
 from muster._host.rank import ShardResult
 from muster._results import Results, concatenate, means, to_transferable
 from muster._serialize import dumps, loads
@@ -70,7 +71,7 @@ class DatasetEvaluator:
                     f"measure returned {name} with shape {list(value.shape)}; return its mean, or pass compute_metrics"
                     " to run.evaluate"
                 )
-        return weight, {name: float(value) for name, value in outputs.items()}
+        return weight, {name: float(whole(value)) for name, value in outputs.items()}
 
     def combine(self, values: list[Any]) -> dict[str, float]:
         if self.compute_metrics is None:

@@ -28,11 +28,16 @@ class FirstRank:
         # The handshake with the host follows.
         self.on_request(step=0)
 
+    @property
+    def in_first_group(self) -> bool:
+        """Whether this process takes part in the side effects that need the whole model."""
+        return self.is_first
+
     def export(self, path: str | os.PathLike[str]) -> None:
         """Save the weights on rank 0. Other ranks remember the request, in case they take over."""
-        if self.is_first:
+        if self.in_first_group:
             with PROFILER.within(CHECKPOINTS):
-                write(scratch_path(os.path.basename(path)) or path, self._state.weights())
+                self._write(scratch_path(os.path.basename(path)) or path)
         else:
             self._exports[os.path.abspath(path)] = self._versions()
 
@@ -45,7 +50,7 @@ class FirstRank:
         self.is_first = self._warnings.is_printing = reply.is_first
         BARRIER.on_reply(reply.action, reply.is_first)
         is_active = reply.is_first and reply.action != LOAD_STATE
-        if is_active:
+        if self.in_first_group and reply.action != LOAD_STATE:
             self._repeat_exports()
         elif reply.action in (UPDATE, LOAD_STATE, FINISH):
             self._exports = {}
@@ -53,6 +58,9 @@ class FirstRank:
             for callback in self.callbacks:
                 callback()
         self._has_run_callbacks = is_active
+
+    def _write(self, path: str | os.PathLike[str]) -> None:
+        write(path, self._state.weights())
 
     def _repeat_exports(self) -> None:
         """Write the files that the previous rank 0 may have lost, unless the weights have changed since."""

@@ -26,7 +26,7 @@ from muster._state.experiment import (
 from muster._state.fingerprints import fingerprint, matches
 from muster._state.state import State
 
-_FORCE_VARIABLE = "MUSTER_FORCE_RESUME"
+FORCE_VARIABLE = "MUSTER_FORCE_RESUME"
 
 _NEW_JOB_ADVICE = "give each experiment its own --name, or discard the saved run with --fresh"
 
@@ -39,7 +39,7 @@ class Identity:
     ) -> None:
         self._state, self._warnings, self._source = state, warnings, schedule.phases[0].source
         self._own = describe(state, self._source, seed, schedule.total_steps, settings)
-        self._is_forced = os.environ.get(_FORCE_VARIABLE) == "1"
+        self._is_forced = os.environ.get(FORCE_VARIABLE) == "1"
         # Whether the saved state may come from another command.
         self._may_be_resumed = os.environ.get("MUSTER_LOADS_CHECKPOINT") != "0"
         self._changes: list[str] = []
@@ -72,7 +72,7 @@ class Identity:
         if conflict and not self._is_forced:
             raise SystemExit(
                 f"this job is at step {step} of another experiment: the saved run and this program have {conflict};"
-                f" {_NEW_JOB_ADVICE}. To continue it anyway, set {_FORCE_VARIABLE}=1"
+                f" {_NEW_JOB_ADVICE}. To continue it anyway, set {FORCE_VARIABLE}=1"
             )
         self._is_pending = bool(conflict or saved.changes(own)) or saved.total_steps != own.total_steps
         if not conflict:
@@ -98,7 +98,7 @@ class Identity:
             return
         raise SystemExit(
             f"{problem}, so its model belongs to another experiment; {_NEW_JOB_ADVICE}. To extend the run, raise its"
-            f" number of epochs; to use its model as it is, set {_FORCE_VARIABLE}=1"
+            f" number of epochs; to use its model as it is, set {FORCE_VARIABLE}=1"
         )
 
     def announcement(self, step: int, shard: int) -> bytes:
@@ -131,8 +131,7 @@ class Identity:
     def _accept_own_files(self, saved: Experiment) -> None:
         """Disregard the differences of a program that has loaded what an earlier process of its run wrote."""
         own = self._own
-        has_saved_weights = matches(own.inputs[INITIAL_WEIGHTS], weights_fingerprint(self._state))
-        if has_saved_weights or not self._state.has_initial_settings:
+        if self._has_saved_weights() or not self._state.has_initial_settings:
             inputs = {**own.inputs, INITIAL_WEIGHTS: saved.inputs[INITIAL_WEIGHTS]}
             self._own = replace(own, model_seed=saved.model_seed, inputs=inputs)
         # A failure must not end a job that rewrites its data, such as its pseudo-labels.
@@ -143,6 +142,10 @@ class Identity:
                 conflict,
             )
             self._own = replace(self._own, indices=saved.indices, samples=saved.samples, inputs=saved.inputs)
+
+    def _has_saved_weights(self) -> bool:
+        """Return whether this program has started with the weights that it has now loaded."""
+        return matches(self._own.inputs[INITIAL_WEIGHTS], weights_fingerprint(self._state))
 
     def _reread_samples(self) -> None:
         """Find out whether the loop has changed the samples, or whether they differ in every read."""

@@ -3,7 +3,7 @@
 import logging
 import os
 import signal
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import nullcontext, suppress
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -15,6 +15,7 @@ from muster._checks.variables import LoopVariables
 from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import DatasetSource
+from muster._dtensor import local
 from muster._host.console import claim_progress_display, has_progress_bar
 from muster._host.launcher import bench_plan, check_plan, is_on_rank
 from muster._host.numerics import numerics
@@ -88,6 +89,9 @@ class OuterLoop:
         self.step = 0
         """The number of completed steps."""
 
+    def _create_state(self, parts: Sequence[Any], reserve_bytes: int, unfreeze: Any, data_mesh: Any) -> State:
+        return State(parts, reserve_bytes, unfreeze)
+
     def _request_stop(self) -> None:
         self._is_stopping = True
         if self._current is not None and self._current._results is not None:
@@ -102,12 +106,7 @@ class OuterLoop:
     def _connect(self) -> None:
         """Perform the handshake with the host, and then move the state into its shared memory or load it from there."""
         state, schedule = self._state, self._schedule
-        if isinstance(plain := schedule.phases[0].source, DatasetSource):
-            # These keys are stored in checkpoints, and `State.load` quotes them in an error message.
-            sizes = {"a dataset of length": plain.num_samples, "batch_size": plain.samples.batch_size}
-            state.order = {**sizes, "seed": self._run_seed}
-        state.describe_order = lambda: schedule.trailer(self._run_seed)
-        state.plan_layout()
+        self._plan_state()
         if is_on_rank():
             self._identity = Identity(state, schedule, self._warnings, self._run_seed, self._trainer_settings)
         hello = {
@@ -147,10 +146,23 @@ class OuterLoop:
             self._probe = probe.Probe(plan, state, schedule, host.num_shards, has_evaluation=bool(self._evaluation))
         if bench := bench_plan():
             PROFILER.start(bench, state, host.num_shards)
-        context = StepContext(
-            state,
+        self._current = Step(self._step_context(host))
+        self._current._exchange = self._create_exchange()
+
+    def _plan_state(self) -> None:
+        state, schedule = self._state, self._schedule
+        if isinstance(plain := schedule.phases[0].source, DatasetSource):
+            # These keys are stored in checkpoints, and `State.load` quotes them in an error message.
+            sizes = {"a dataset of length": plain.num_samples, "batch_size": plain.samples.batch_size}
+            state.order = {**sizes, "seed": self._run_seed}
+        state.describe_order = lambda: schedule.trailer(self._run_seed)
+        state.plan_layout()
+
+    def _step_context(self, host: Host) -> StepContext:
+        return StepContext(
+            self._state,
             host,
-            schedule,
+            self._schedule,
             self._warnings,
             self._reads,
             not_finite=host.not_finite or self._not_finite,
@@ -161,7 +173,6 @@ class OuterLoop:
             identity=self._identity,
             probe=self._probe,
         )
-        self._current = Step(context, self._create_exchange())
 
     def _create_exchange(self) -> Exchange:
         assert self._host is not None
@@ -304,7 +315,7 @@ class OuterLoop:
         if self._identity:
             self._identity.check_finished(self.step)
         for name, parameter in self._state.parameters:
-            if parameter.isnan().any():
+            if local(parameter).isnan().any():
                 self._warnings.warn("NaN", f"{name} contains NaN after the last step; lower the learning rate")
 
     def _complete_step(self, step: Step) -> None:

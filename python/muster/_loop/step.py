@@ -13,6 +13,7 @@ from muster._checks.monitor import LoopMonitor
 from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
 from muster._data.samples import BatchPosition
+from muster._dtensor import whole
 from muster._host.rank import COMPUTE, UPDATE, Host, Reply, ShardResult
 from muster._host_reads import HostReads
 from muster._loop.identity import Identity
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from muster._probe.probe import Probe
 
 # The maximum serialized size of the values of `add` and `gather` for all shards of a step.
-_MAX_EXCHANGED_BYTES = 32 << 20
+MAX_EXCHANGED_BYTES = 32 << 20
 
 
 @dataclass(frozen=True)
@@ -62,10 +63,14 @@ class Step:
     After the iteration, gradients are the weighted mean over all shards, including those computed by other ranks.
     """
 
-    def __init__(self, context: StepContext, exchange: Exchange) -> None:
-        self._context, self._exchange = context, exchange
+    _gradients_type = Gradients
+    # The outer loop sets this, and replaces it if the state moves to the host.
+    _exchange: Exchange
+
+    def __init__(self, context: StepContext) -> None:
+        self._context = context
         state, host = context.state, context.host
-        self._gradients = Gradients(state, context.reads, context.not_finite)
+        self._gradients = self._gradients_type(state, context.reads, context.not_finite)
         self._tied_layers = find_tied_layers(state.modules)
         self._monitor = LoopMonitor(state, context.warnings, host.num_shards)
         self._batch_position = BatchPosition(epoch=0, index=0, ends_epoch=False, batch_size=None)
@@ -147,7 +152,7 @@ class Step:
         Pass the number that the loss was divided by, such as the number of tokens that are not padding. The default is
         the number of samples. A micro-batch with weight 0 is left out, even if its loss is NaN.
         """
-        results, number = self._current_results("step.weigh"), float(weight)
+        results, number = self._current_results("step.weigh"), float(whole(weight))
         if not 0 <= number < math.inf:
             raise ValueError(f"step.weigh needs a finite number that is not negative, got {number}")
         results.weight = number
@@ -171,6 +176,9 @@ class Step:
                 "this step's micro-batches were already used, and a second loop over them is not possible; compute all"
                 " losses in one inner loop"
             )
+        yield from self._inner_loop()
+
+    def _inner_loop(self) -> Iterator[Any]:
         PROFILER.enter(MUSTER)
         if self._gradients.are_parameters_modified():
             self._context.warnings.warn(
@@ -212,12 +220,7 @@ class Step:
                 yield batch
                 PROFILER.enter(MUSTER)
             self._results = None
-            if self._versions() != versions:
-                raise RuntimeError(
-                    "the inner loop changed a parameter, a scheduler or run.state, which would make the ranks diverge;"
-                    " only compute gradients there, and call optimizer.step() and scheduler.step() after it, in the"
-                    " outer loop"
-                )
+            self._require_unchanged(versions)
             self._monitor.check_gradients()
             is_last = number + 1 == len(data.micro_batches)
             self._gradients.write_contribution(
@@ -235,7 +238,7 @@ class Step:
         all_results[-1].report = data.report
         if context.identity:
             all_results[-1].experiment = context.identity.announcement(context.step(), shard)
-        limit = _MAX_EXCHANGED_BYTES // self.num_shards // len(all_results)
+        limit = MAX_EXCHANGED_BYTES // self.num_shards // len(all_results)
         payload = self._exchange.end_shard(lambda: b"".join(results.encode(limit) for results in all_results))
         return ShardResult(shard, sum(results.num_samples for results in all_results), data.digest, payload)
 
@@ -280,9 +283,20 @@ class Step:
         if context.identity:
             context.identity.receive([shard[-1].experiment for shard in shards], context.step())
         self._monitor.receive(results)
+        self._receive_gradients(shards, results)
+        self._batch_position = replace(self._batch_position, ends_epoch=ends_epoch, batch_size=num_samples)
+        state.means = means(results)
+        self._sums, self._gathered = sums(results), concatenate(result.gathered for result in results)
+        if any(result.stop for result in results):
+            context.stop()
+        if context.probe:
+            context.probe.record_gradient(ends_epoch and self._is_last_round())
+        context.seed(self.num_shards, 0)
+
+    def _receive_gradients(self, shards: list[list[Results]], results: list[Results]) -> None:
+        context, state = self._context, self._context.state
         area, norm = self._exchange.mean()
         self._gradients.receive(area, norm, shards, self._unit_weight(), context.step(), self._phase.source.rows)
-        self._batch_position = replace(self._batch_position, ends_epoch=ends_epoch, batch_size=num_samples)
         if self._gradients.skipped_name:
             context.warnings.warn(
                 "no gradient",
@@ -294,13 +308,6 @@ class Step:
             changed = {index for result in results for index in result.changed_buffers}
             with_samples = [shard for shard in shards if shard[0].num_samples]
             state.buffers.apply(changed, area.buffer_views, fraction=len(with_samples) / len(shards))
-        state.means = means(results)
-        self._sums, self._gathered = sums(results), concatenate(result.gathered for result in results)
-        if any(result.stop for result in results):
-            context.stop()
-        if context.probe:
-            context.probe.record_gradient(ends_epoch and self._is_last_round())
-        context.seed(self.num_shards, 0)
 
     def _begin(self, reply: Reply) -> None:
         self._reply, self._is_inner_loop_pending = reply, True
@@ -322,6 +329,14 @@ class Step:
 
     def _versions(self) -> list[Any]:
         return [self._gradients.num_optimizer_steps, *self._context.state.versions()]
+
+    def _require_unchanged(self, versions: list[Any]) -> None:
+        if self._versions() != versions:
+            raise RuntimeError(
+                "the inner loop changed a parameter, a scheduler or run.state, which would make the ranks diverge;"
+                " only compute gradients there, and call optimizer.step() and scheduler.step() after it, in the"
+                " outer loop"
+            )
 
     def _current_results(self, method: str) -> Results:
         if self._results is None:

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from muster._dtensor import local
 from muster._host_reads import HostReads
 from muster._reduction.gradient_area import Area, GradientArea
 from muster._results import Results
@@ -38,8 +39,8 @@ class NotFinite:
     rows: list[int]
     num_others: int
 
-    def to_error(self, step: int) -> FloatingPointError:
-        """Return the error that stops a run at ``step``."""
+    def cause(self) -> str:
+        """Describe where the values come from."""
         cause = f"the sum of the shards' gradients overflows ({self.description})"
         if self.shard is not None:
             ellipsis = " ..." if len(self.rows) > _MAX_LISTED_SAMPLES else ""
@@ -50,9 +51,13 @@ class NotFinite:
                 f"the gradient of shard {self.shard} is not finite ({self.description}); {samples}{self.num_others}"
                 " other shards are affected"
             )
+        return cause
+
+    def to_error(self, step: int) -> FloatingPointError:
+        """Return the error that stops a run at ``step``."""
         return FloatingPointError(
-            f"step {step + 1} was not applied: {cause}; lower the learning rate, fix the data, pass your GradScaler to"
-            ' muster.Run, or skip such updates with muster.Run(..., not_finite="skip")'
+            f"step {step + 1} was not applied: {self.cause()}; lower the learning rate, fix the data, pass your"
+            ' GradScaler to muster.Run, or skip such updates with muster.Run(..., not_finite="skip")'
         )
 
 
@@ -219,13 +224,13 @@ class Gradients:
         if (
             self.discarded
             and stale_gradients
-            and all(gradient is None or not gradient.any() for gradient in stale_gradients)
+            and all(gradient is None or not local(gradient).any() for gradient in stale_gradients)
         ):
             raise self._accumulation_error()
         if (
             self.not_finite
             and self._policy == "stop"
-            and any(parameter.isnan().any() for parameter in self._parameters)
+            and any(local(parameter).isnan().any() for parameter in self._parameters)
         ):
             raise self.not_finite.to_error(self._step)
 
@@ -255,7 +260,7 @@ class Gradients:
         # The program may have replaced the non-finite values itself.
         if self.not_finite and self._policy == "stop":
             gradients = (self._parameters[index].grad for index in indices)
-            if any(gradient is not None and not gradient.isfinite().all() for gradient in gradients):
+            if any(gradient is not None and not local(gradient).isfinite().all() for gradient in gradients):
                 self.was_update_rejected = True
                 raise self.not_finite.to_error(self._step)
         if not self._stepped_optimizers:

@@ -14,6 +14,7 @@ from torch.utils.data import Subset, TensorDataset
 from muster._data.preview import SampleReader, spread
 from muster._data.samples import unwrap_all
 from muster._data.sources import Source
+from muster._dtensor import local
 from muster._state.fingerprints import Fingerprint, fingerprint, matches
 from muster._state.state import State
 
@@ -111,7 +112,7 @@ def describe(state: State, source: Source, seed: int, total_steps: int, settings
 def weights_fingerprint(state: State) -> Fingerprint:
     """Return the fingerprint of the first elements of each tensor that the state stores."""
     tensors = [tensor for _, tensor in [*state.parameters, *state.buffers.named] if tensor.is_floating_point()]
-    return fingerprint([tensor.detach().reshape(-1)[:_NUM_INITIAL_ELEMENTS] for tensor in tensors])
+    return fingerprint([local(tensor).detach().reshape(-1)[:_NUM_INITIAL_ELEMENTS] for tensor in tensors])
 
 
 def sample_fingerprints(source: Source) -> dict[str, Fingerprint]:
@@ -165,7 +166,9 @@ def _frozen_groups(frozen: Sequence[tuple[str, Tensor]]) -> dict[str, Fingerprin
     fingerprints = {}
     for start in range(0, len(frozen), size):
         names, tensors = zip(*frozen[start : start + size], strict=True)
-        fingerprints[names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}"] = fingerprint(tensors)
+        fingerprints[names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}"] = fingerprint(
+            [*map(local, tensors)]
+        )
     if frozen:
         fingerprints["their shapes"] = fingerprint([list(tensor.shape) for _, tensor in frozen])
     return fingerprints

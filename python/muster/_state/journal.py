@@ -36,6 +36,16 @@ class Journal:
         self._length, self._checksum = len(data), zlib.crc32(added, self._checksum)
         return self._length, self._checksum
 
+    def contents(self) -> bytes:
+        """Return the bytes that were saved last."""
+        assert self._memory is not None
+        return bytes(self._memory[: self._length])
+
+    def restore(self, contents: bytes) -> None:
+        """Put the result of :meth:`contents` in the memory, for :meth:`read`."""
+        assert self._memory is not None
+        self._memory[: len(contents)] = contents
+
     def read(self, mark: Mark) -> bytearray:
         """Return the contents that had been saved when :meth:`write` returned ``mark``, and discard any later ones."""
         assert self._memory is not None

@@ -36,6 +36,14 @@ class OptimizerState:
         parameters = parameters_of(optimizer)
         if any(parameter.requires_grad and id(parameter) not in self._indices for parameter in parameters):
             raise TypeError("an optimizer has a parameter that is not in any model passed to muster.Run")
+        self._initial_groups = self._group_ids()
+        self.num_initial_groups = len(self._initial_groups)
+        self.scalars: ScalarState = {}
+        self.shards: OptimizerShards | None = None
+        self._prepare_storage(declared)
+
+    def _prepare_storage(self, declared: Sequence[Tensor]) -> None:
+        optimizer, weights = self.optimizer, self._weights
         for weight in self._half_weights():
             # Adagrad and `load_state_dict` create state in the dtype of the parameter.
             state = optimizer.state.get(weight.parameter, {})
@@ -49,15 +57,11 @@ class OptimizerState:
             with suppress(TypeError):
                 self.slots = find_slots(optimizer, self._indices, declared)
                 self._addable = {id(parameter) for parameter in declared}
-        self._initial_groups = self._group_ids()
-        self.num_initial_groups = len(self._initial_groups)
         # The index and the shared-memory view of each slot, by the `id` of its parameter and by its key.
         self._slots_by_parameter: dict[int, dict[str, tuple[int, Tensor]]] = {}
         self._is_attached = False
         self.is_present = bytes(len(self.slots))
         """Whether each slot had a value at the last save."""
-        self.scalars: ScalarState = {}
-        self.shards: OptimizerShards | None = None
         if type(optimizer) in (Adam, AdamW) or any(isinstance(weight, HalfWeight) for weight in weights):
             _wrap(optimizer, "step", self._step_context)
             _wrap(optimizer, "load_state_dict", self._using_master_weights)
@@ -176,7 +180,10 @@ class OptimizerState:
         optimizer.param_groups[self.num_initial_groups :] = [
             {"params": [self._weights[index].parameter for index in group]} for group in added
         ]
-        for group, settings in zip(optimizer.param_groups, groups, strict=True):
+        self._load_groups(groups)
+
+    def _load_groups(self, groups: Sequence[dict[str, Any]]) -> None:
+        for group, settings in zip(self.optimizer.param_groups, groups, strict=True):
             for key, value in settings.items():
                 # A tensor, such as the learning rate of a capturable optimizer, must stay on its device.
                 has_device = torch.is_tensor(value) and torch.is_tensor(group.get(key))

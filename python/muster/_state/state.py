@@ -52,6 +52,8 @@ class Stateful(Protocol):
 class State:
     """The training state and its memory layout. ``tensors`` lists all names and shapes, model tensors first."""
 
+    _optimizer_type = OptimizerState
+
     def __init__(
         self, parts: Sequence[Any], reserve_bytes: int = 0, unfreeze: Unfreezable | Iterable[Unfreezable] = ()
     ) -> None:
@@ -126,7 +128,7 @@ class State:
         optimized = {id(parameter): parameter for part in self.optimizers for parameter in parameters_of(part)}
         self._undeclared = [parameter for key, parameter in optimized.items() if key not in stored]
         addable = [parameter for key, (_, parameter) in named.items() if key in declared and key not in optimized]
-        self.optimizer_states = [OptimizerState(optimizer, self._weights, addable) for optimizer in self.optimizers]
+        self.optimizer_states = [self._optimizer_type(part, self._weights, addable) for part in self.optimizers]
 
     def plan_layout(self) -> None:
         """Record the initial settings, and size the memory. Call this again if the parts or values have changed."""
@@ -137,6 +139,9 @@ class State:
         self._initial_keys = list(self.values)
         self._was_trainable = [parameter.requires_grad for _, parameter in self.parameters]
         self._num_lambdas = self._count_lambdas()
+        self._plan_memory()
+
+    def _plan_memory(self) -> None:
         description = describe_weights([*self.parameters, *self.buffers.named], self.weights())
         # A journal takes all of the reserved space.
         reserve_bytes = 0 if self._journal else self._reserve_bytes
@@ -163,6 +168,11 @@ class State:
     def has_initial_settings(self) -> bool:
         """Whether the settings of the loaded state could be compared with those that this program starts with."""
         return self._settings.are_comparable
+
+    @property
+    def computes_on_device(self) -> bool:
+        """Whether any trained layer runs on a GPU."""
+        return any(is_on_device(parameter.device) for _, parameter in self.parameters)
 
     def serialized_device_bytes(self) -> int:
         """Return the size of the tensors on a device that each :meth:`save` reads and serializes."""
@@ -284,6 +294,15 @@ class State:
             weight.load()
         saved, (self.means, self.evaluation) = self._object_area.read()
         self.buffers.load(self._buffer_views, saved["buffers"])
+        if self._appendix:
+            self._appendix.decode(self._object_area.after_pickles())
+        self._load_fields(saved)
+        self._object_area.reset()
+        self.save()
+        self.copy_to_host()
+
+    def _load_fields(self, saved: dict[str, Any]) -> None:
+        """Restore the values that :meth:`_serialize` has written."""
         order: dict[str, int] = saved["order"]
         for name, number in self.order.items():
             if order.get(name, number) != number:
@@ -294,8 +313,6 @@ class State:
         self.experiment = saved.get("experiment", b"")
         self.position.clear()
         self.position.update(saved.get("position", {}))
-        if self._appendix:
-            self._appendix.decode(self._object_area.after_pickles())
         self._load_parts(saved)
         toggled = set(saved["toggled"])
         for number, (_, parameter) in enumerate(self.parameters):
@@ -307,9 +324,6 @@ class State:
         new_values = {key: value for key, value in self.values.items() if key not in saved["values"]}
         self.values.clear()
         self.values.update({**saved["values"], **new_values})
-        self._object_area.reset()
-        self.save()
-        self.copy_to_host()
 
     def detach(self, memory_file: int) -> None:
         """Switch to copy-on-write tensors, so that changes after the last step do not affect the saved state.

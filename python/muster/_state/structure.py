@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from muster._dtensor import local
 from muster._memory import as_integers
 
 
@@ -83,7 +84,7 @@ class FrozenParameters:
             self._batches.setdefault((parameter.device, parameter.dtype), []).append(probe(parameter))
 
     def _read_addresses(self) -> list[int]:
-        return [parameter.data_ptr() for _, parameter in self._named]
+        return [local(parameter).data_ptr() for _, parameter in self._named]
 
     def _read_batches(self) -> list[Tensor]:
         return [as_integers(torch.cat(views)) for views in self._batches.values()]
@@ -91,7 +92,7 @@ class FrozenParameters:
 
 def probe(tensor: Tensor) -> Tensor:
     """Return a one-dimensional view of a tensor's last few elements, as a cheap way to detect changes."""
-    values = tensor.detach()
+    values = local(tensor).detach()
     if not values.dim() or not values.numel():
         return values.reshape(-1)
     last_row = values[(-1,) * (values.dim() - 1)]

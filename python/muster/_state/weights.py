@@ -251,7 +251,7 @@ def discarding_changes(
     external = [weight for weight in weights if not weight.is_in_shared_memory()]
     parameters = [*(weight.parameter for weight in external), *(parameter for _, parameter in frozen)]
     originals = [parameter.data for parameter in parameters]
-    before = baseline.fingerprints or _fingerprints(parameters)
+    before = baseline.fingerprints or tensor_fingerprints(parameters)
     for weight, copy in zip(weights, private, strict=True):
         if weight.is_in_shared_memory():
             weight.detach(copy)
@@ -260,7 +260,7 @@ def discarding_changes(
     finally:
         for parameter, original in zip(parameters, originals, strict=True):
             parameter.data = original
-        pairs = zip(parameters, before, _fingerprints(parameters), strict=True)
+        pairs = zip(parameters, before, tensor_fingerprints(parameters), strict=True)
         changed = {id(tensor) for tensor, old, new in pairs if old != new}
         baseline.fingerprints = None if changed else before
         for weight in weights:
@@ -289,7 +289,7 @@ def _metadata(tensor: Tensor) -> tuple[torch.device, torch.dtype, torch.Size]:
     return tensor.device, tensor.dtype, tensor.shape
 
 
-def _fingerprints(tensors: Sequence[Tensor]) -> list[tuple[int, int]]:
+def tensor_fingerprints(tensors: Sequence[Tensor]) -> list[tuple[int, int]]:
     """Return each tensor's version counter, and a checksum of its bytes, which detects changes through ``.data``."""
     sums: dict[torch.device, dict[int, Tensor]] = {}
     for index, data in enumerate(tensor.data for tensor in tensors):

@@ -81,7 +81,7 @@ class MemoryTest(unittest.TestCase):
             return {}
 
         run.evaluate(torch.arange(8), measure, 1, batch_size=1)
-        with mock.patch.object(weights, "_fingerprints", wraps=weights._fingerprints) as fingerprints:
+        with mock.patch.object(weights, "tensor_fingerprints", wraps=weights.tensor_fingerprints) as fingerprints:
             for step in run.steps(count=1):
                 for _ in step:
                     model.bias.mean().backward()

@@ -1,0 +1,107 @@
+"""Maps the shards of a group to this member's micro-batches, and adds their gradients to its partial sums."""
+
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from muster._data.sources import MicroBatch
+from muster._dtensor import local, mesh_of
+from muster._groups.loss_scaling import LossScaler
+from muster._groups.members import Members
+from muster._groups.state import GroupState
+from muster._groups.sums import PartialSums
+from muster._results import Results
+
+if TYPE_CHECKING:
+    from muster._groups.step import GroupStep
+
+
+class Accumulator:
+    """Computes one shard at a time, with one slice of it for each coordinate of the data mesh."""
+
+    def __init__(self, state: GroupState, members: Members, num_shards: int) -> None:
+        self._state, self._members = state, members
+        self.num_slices = num_shards * members.data_size
+        self.sums = PartialSums(num_shards, state.device)
+        self.scaler = LossScaler()
+        # Whether the members' weights can differ. If not, the gradients are scaled after the backward pass.
+        self.scales_losses = members.data_size > 1
+
+    def compute(self, shards: Sequence[int], step: "GroupStep") -> Iterator[Any]:
+        """Yield this member's micro-batches of ``shards``."""
+        for shard in shards:
+            yield from self._compute_shard(shard, step)
+
+    def updating(self) -> AbstractContextManager[None]:
+        """Return a context for the code between the inner loop and the end of the step."""
+        return nullcontext()
+
+    def _compute_shard(self, shard: int, step: "GroupStep") -> Iterator[Any]:
+        members = self._members
+        first = shard * members.data_size
+        own = first + members.coordinate
+        data = step.read(own)
+        sizes = self._gather_sizes([size for _, size in data.micro_batches])
+        longest = max(sizes, key=len)
+        totals: dict[int, Tensor] = {}
+        all_results = []
+        for number, usual_size in enumerate(longest):
+            is_filler = number >= len(data.micro_batches)
+            batch = step.source.example(first + sizes.index(longest)) if is_filler else data.micro_batches[number]
+            results, weight = yield from self._run(step, (own, number), batch, is_filler, usual_size)
+            self._take_gradients(totals, factor=weight / step._unit_weight())
+            all_results.append(results)
+        unused = [index for index in range(len(self._state.parameters)) if index not in totals]
+        for index in unused:
+            totals[index] = torch.zeros(self._state.local_shapes[index], dtype=torch.float32, device=self._state.device)
+        tensors = [totals[index] for index in range(len(totals))]
+        step.record(own, data, all_results, tensors, unused)
+        self.sums.add((shard, shard + 1), tensors)
+
+    def _gather_sizes(self, own: list[int]) -> list[list[int]]:
+        """Return the sizes of each coordinate's micro-batches."""
+        if self._members.data_size == 1:
+            return [own]
+        by_position = self._members.gather("the inner loop", own)
+        return [by_position[position] for position in self._members.data_positions]
+
+    def _run(
+        self, step: "GroupStep", key: tuple[int, int], batch: MicroBatch, is_filler: bool, usual_size: int
+    ) -> Generator[Any, None, tuple[Results, float]]:
+        """Run a micro-batch. Returns its results, and the part of its weight that the gradients still lack."""
+        if not self.scales_losses:
+            assert not is_filler, "a micro-batch with weight 0 needs loss scaling"
+            results = yield from step.micro_batch(*key, batch)
+            return results, results.weight
+        self.scaler.begin(lambda: step.weight / usual_size)
+        results = yield from step.micro_batch(*key, batch, is_filler)
+        self.scaler.end(has_gradients=any(parameter.grad is not None for _, parameter in self._state.parameters))
+        return results, usual_size
+
+    def _take_gradients(self, totals: dict[int, Tensor], factor: float) -> None:
+        """Move each ``.grad``, times ``factor``, to ``totals``."""
+        self._state.fsdp.require_reduced_gradients()
+        for index, (_, parameter) in enumerate(self._state.parameters):
+            if parameter.grad is None:
+                continue
+            gradient = _take_gradient(parameter)
+            if factor == 0:
+                gradient.zero_()
+            if index in totals:
+                totals[index].add_(gradient, alpha=factor)
+            else:
+                totals[index] = gradient if factor == 1 else gradient.mul_(factor)
+
+
+def _take_gradient(parameter: Any) -> Tensor:
+    gradient, parameter.grad = parameter.grad, None
+    if mesh_of(gradient) is None:
+        # The program may have assigned a tensor that it uses again.
+        return gradient.detach().to_dense().to(torch.float32, memory_format=torch.contiguous_format, copy=True)
+    if gradient.placements != parameter.placements:
+        # The gradient of a replicated parameter can be a partial sum.
+        gradient = gradient.redistribute(placements=parameter.placements)
+    return local(gradient).float().contiguous()

@@ -1,0 +1,78 @@
+"""The connection between a member of a replica group and its rank. The Rust module ``muster_trainer::group`` has the
+protocol.
+"""
+
+import base64
+import json
+import os
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Any
+
+from muster._host.rank import Rank
+from muster._serialize import dumps, loads
+
+Command = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The contents of the variable ``MUSTER_GROUP``."""
+
+    num_shards: int
+    not_finite: str | None
+    is_elastic: bool
+    in_first_group: bool
+    # This machine's address.
+    host: str
+    # The arguments of `AbortListener`.
+    abort_pipe: str
+    aborted: int
+
+    @staticmethod
+    def from_environment() -> "Settings":
+        values = json.loads(os.environ["MUSTER_GROUP"])
+        return Settings(**{field.name: values[field.name] for field in fields(Settings)})
+
+
+class Connection:
+    """A connection to the rank. It has the attributes of a ``Host`` that the loops read, but no shared memory."""
+
+    memory_file = -1
+
+    def __init__(self, num_slices: int, not_finite: str | None) -> None:
+        if Rank.is_connected:
+            raise RuntimeError("a program on a rank can have only one training loop: pass all models to one muster.Run")
+        Rank.is_connected = True
+        self.num_shards, self.not_finite = num_slices, not_finite
+        self._socket = socket.socket(socket.AF_UNIX)
+        self._socket.settimeout(None)
+        self._socket.connect("\0" + os.environ["MUSTER_PROGRAM"])
+        self.sockets = [self._socket]
+
+    def next_command(self, status: Mapping[str, Any]) -> Command:
+        """Send a status, and wait for the next command."""
+        self._socket.sendall(json.dumps(status, allow_nan=False).encode() + b"\n")
+        line = bytearray()
+        while not line.endswith(b"\n"):
+            if not (part := self._socket.recv(1 << 16)):
+                # The rank has exited, and the job's events say why.
+                raise SystemExit(1)
+            line += part
+        return json.loads(line)
+
+
+def metric_strings(metrics: Mapping[str, float]) -> dict[str, str]:
+    """Return metrics as strings, because JSON cannot represent NaN or infinity."""
+    return {name: repr(float(value)) for name, value in metrics.items()}
+
+
+def pack(items: list[Any]) -> str:
+    """Return the ``results`` field of a status."""
+    return base64.b64encode(dumps(items)).decode() if items else ""
+
+
+def unpack(results: list[str]) -> list[Any]:
+    """Return the items of all members, by group and then by position."""
+    return [item for text in results if text for item in loads(base64.b64decode(text))]

@@ -1,0 +1,85 @@
+"""This process's place in its replica group, and small messages among the group's members."""
+
+import itertools
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from muster._reduction.group import Group, GroupError
+from muster._serialize import dumps, loads
+
+# A message of up to this size, with its length, takes a single exchange.
+_HEAD_BYTES = 512
+_LENGTH_BYTES = 8
+
+_connection_numbers = itertools.count()
+
+
+class Members:
+    """The members of a replica group. Their messages use neither the program's process groups nor its GPU."""
+
+    def __init__(self, host: str, data_mesh: Any) -> None:
+        self.position, self.size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+        # The positions among which a shard's samples are split, including this one.
+        self.data_positions = [self.position] if data_mesh is None else positions_in(data_mesh)
+        self.data_size = len(self.data_positions)
+        self._group = Group(torch.device("cpu"), generation=0, rank=self.position, size=self.size)
+        if torch.distributed.is_initialized() and self.size > 1:
+            # Another member may still be loading data for longer than connecting may take. The store has the timeout
+            # that the program has chosen.
+            _wait_for_all(self.position, self.size, f"muster/arrived/{next(_connection_numbers)}")
+        store = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
+        with _reporting_lost_members():
+            self._group.connect(store, host, prefix=f"muster/members/{next(_connection_numbers)}")
+
+    @property
+    def coordinate(self) -> int:
+        """This member's index in the data mesh. Members with the same one get the same samples and seeds."""
+        return self.data_positions.index(self.position)
+
+    def gather(self, purpose: str, value: Any = None) -> list[Any]:
+        """Return the values of all members, by position. All must call this with the same ``purpose``."""
+        body = dumps((purpose, value))
+        data = (_LENGTH_BYTES + len(body)).to_bytes(_LENGTH_BYTES, "little") + body
+        heads = self._exchange(data[:_HEAD_BYTES].ljust(_HEAD_BYTES, b"\0"), [_HEAD_BYTES] * self.size)
+        lengths = [max(0, int.from_bytes(head[:_LENGTH_BYTES], "little") - _HEAD_BYTES) for head in heads]
+        tails = self._exchange(data[_HEAD_BYTES:], lengths)
+        messages = [loads(head[_LENGTH_BYTES:] + tail) for head, tail in zip(heads, tails, strict=True)]
+        for position, (other, _) in enumerate(messages):
+            if other != messages[0][0]:
+                raise RuntimeError(
+                    f"member 0 of the replica group has reached {messages[0][0]}, but member {position} has reached"
+                    f" {other}; all members must make the same calls, so test run.in_first_group, not run.is_first"
+                )
+        return [value for _, value in messages]
+
+    def _exchange(self, data: bytes, lengths: list[int]) -> list[bytes]:
+        outputs = [torch.empty(length, dtype=torch.uint8, device="cpu") for length in lengths]
+        if data:
+            outputs[self.position] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+        with _reporting_lost_members():
+            self._group.exchange(outputs, [outputs[self.position]] * self.size)
+        return [output.numpy().tobytes() for output in outputs]
+
+
+def positions_in(mesh: Any) -> list[int]:
+    """Return the positions of a device mesh's members, in row-major order."""
+    return mesh.mesh.flatten().tolist()
+
+
+@contextmanager
+def _reporting_lost_members() -> Iterator[None]:
+    try:
+        yield
+    except GroupError as error:
+        # The rank recognizes this type, and restarts the group instead of failing the job.
+        raise torch.distributed.DistNetworkError(f"cannot reach a member of the replica group: {error}") from None
+
+
+def _wait_for_all(position: int, size: int, prefix: str) -> None:
+    store = torch.distributed.distributed_c10d._get_default_store()
+    store.set(f"{prefix}/{position}", "1")
+    store.wait([f"{prefix}/{other}" for other in range(size)])

@@ -1,0 +1,150 @@
+"""The inner loop of a member of a replica group."""
+
+import math
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from muster._data.sources import MicroBatch, ShardData, Source
+from muster._dtensor import whole
+from muster._groups.accumulator import Accumulator
+from muster._groups.gradients import GroupGradients
+from muster._groups.members import Members
+from muster._groups.results import Mean, SliceReport
+from muster._groups.state import GroupState
+from muster._host.rank import COMPUTE, UPDATE, ShardResult
+from muster._loop.step import MAX_EXCHANGED_BYTES, Step, StepContext
+from muster._reduction.gradients import NotFinite
+from muster._results import Results
+
+
+class GroupStep(Step):
+    """A step in a replica group. Its ``shard`` and ``num_shards`` count slices."""
+
+    _gradients_type = GroupGradients
+    _gradients: GroupGradients
+
+    def __init__(self, context: StepContext, state: GroupState, members: Members, accumulator: Accumulator) -> None:
+        super().__init__(context)
+        self._state, self._members, self._accumulator = state, members, accumulator
+        self._slice, self._is_filler = 0, False
+        self._unreported: list[tuple[int, bytes, list[Results]]] = []
+        # The weight of the current or last micro-batch.
+        self.weight = 0.0
+        self.reports: list[SliceReport] = []
+        self.mean: Mean | None = None
+        self.update_context = ExitStack()
+
+    @property
+    def shard(self) -> int:
+        self._current_results("step.shard")
+        return self._slice
+
+    @property
+    def source(self) -> Source:
+        """The data of the current phase."""
+        return self._phase.source
+
+    def weigh(self, weight: float | Tensor) -> None:
+        super().weigh(weight)
+        if not self._is_filler:
+            self.weight = self._current_results("step.weigh").weight
+        self._accumulator.scaler.check_weight()
+
+    def read(self, number: int) -> ShardData:
+        """Read a slice of this step's batch."""
+        return self.source.read(number)
+
+    def micro_batch(
+        self, slice_number: int, number: int, micro_batch: MicroBatch, is_filler: bool = False
+    ) -> Generator[Any, None, Results]:
+        """Yield one micro-batch. A filler only takes part in the other members' collectives, and has no results."""
+        context, versions = self._context, self._versions()
+        batch, num_samples = micro_batch
+        context.seed(slice_number, number)
+        self._slice, self._is_filler = slice_number, is_filler
+        self.weight = 0 if is_filler else num_samples
+        self._results = results = Results(self.weight, checksum=self._state.checksum, num_samples=num_samples)
+        batch_size = self._batch_position.batch_size or num_samples * self.num_shards
+        self._monitor.begin_micro_batch(context.step(), num_samples, batch_size)
+        yield batch
+        self._results = None
+        self._require_unchanged(versions)
+        # A pipeline schedule divides the gradients by its number of chunks.
+        if not self._state.has_stages:
+            self._monitor.check_gradients()
+        self._monitor.end_micro_batch(results)
+        return Results(weight=0, checksum=results.checksum, stop=results.stop) if is_filler else results
+
+    def record(
+        self, number: int, data: ShardData, results: list[Results], gradients: Sequence[Tensor], unused: list[int]
+    ) -> None:
+        """Complete the results of a slice. ``unused`` has the indices of the parameters without a gradient."""
+        context = self._context
+        results = results or [Results(weight=0, checksum=self._state.checksum)]
+        last = results[-1]
+        last.report, last.without_gradient = data.report, unused
+        last.frozen = [index for index, (_, value) in enumerate(self._state.parameters) if not value.requires_grad]
+        assert context.identity is not None
+        last.experiment = context.identity.announcement(context.step(), number)
+
+        def check(sums: list[float]) -> None:
+            last.not_finite = "" if all(map(math.isfinite, sums)) else "?"
+
+        if gradients:
+            context.reads.add(torch.stack([gradient.sum() for gradient in gradients]), check)
+        self._unreported.append((number, data.digest, results))
+
+    def _inner_loop(self) -> Iterator[Any]:
+        if self._gradients.are_parameters_modified():
+            raise RuntimeError(
+                "parameters were changed before the inner loop, which a replica group would repeat after a failure;"
+                " change them after optimizer.step()"
+            )
+        buffers = self._state.buffers.snapshot()
+        while self._reply.action == COMPUTE:
+            self.mean = None
+            self._gradients.watch_stale_gradients()
+            done = set(self._accumulator.sums.shards)
+            yield from self._accumulator.compute([shard for shard in self._reply.details if shard not in done], self)
+            self._state.require_buffers(buffers)
+            self._report()
+            self._reply = self._context.request(ShardResult(0))
+        assert self._reply.action == UPDATE and self.mean is not None, self._reply
+        self._state.fsdp.reshard()
+        self._accumulator.sums.by_node.clear()
+        self.reports = []
+        self._receive(self.mean.slices)
+        self._state.extend_trace(self.mean.digest)
+        self.mean, self._is_inner_loop_pending = None, False
+        self.update_context.enter_context(self._accumulator.updating())
+
+    def _report(self) -> None:
+        self._context.reads.flush()
+        for number, digest, all_results in self._unreported:
+            limit = MAX_EXCHANGED_BYTES // self.num_shards // len(all_results)
+            payload = b"".join(results.encode(limit) for results in all_results)
+            self.reports.append(SliceReport(number, self._state.stage, digest, payload))
+        self._unreported = []
+
+    def _log(self, values: dict[str, float | Tensor]) -> None:
+        super()._log({name: whole(value) for name, value in values.items()})
+
+    def _receive_gradients(self, shards: list[list[Results]], results: list[Results]) -> None:
+        assert self.mean is not None
+        step = self._context.step()
+        self._gradients.receive_mean(self.mean, self._state, self._members, self._unit_weight(), step, self._locate)
+
+    def _locate(self, problem: str) -> NotFinite:
+        """Find the shards with a non-finite gradient. FSDP has mixed those of a shard's slices."""
+        assert self.mean is not None
+        width = self.num_shards // self._accumulator.sums.root[1]
+        shards = {number // width for number, results in enumerate(self.mean.slices) if results[-1].not_finite}
+        if not shards:
+            return NotFinite(problem, shard=None, rows=[], num_others=0)
+        first = min(shards)
+        rows = [row for number in range(first * width, (first + 1) * width) for row in self.source.rows(number)]
+        return NotFinite(problem, shard=first, rows=rows, num_others=len(shards) - 1)

@@ -1,0 +1,69 @@
+"""Errors for programs that a replica group cannot train correctly. All members raise the same one."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.parallel import DistributedDataParallel
+
+from muster._groups.members import Members, positions_in
+from muster._groups.state import GroupState
+from muster._host.launcher import is_trial
+from muster._reduction.resident import resident_problem
+from muster._state.optimizer_modes import find_modes
+
+
+def check_support(state: GroupState, members: Members, data_mesh: Any) -> None:
+    """Raise an error for the first problem of any member."""
+    problems = [*_mesh_problems(state, members, data_mesh), *_part_problems(state)]
+    gathered = members.gather("muster.Run", (problems, members.data_size))
+    for problems, _ in gathered:
+        if problems:
+            raise ValueError(problems[0])
+    if len(sizes := sorted({size for _, size in gathered})) > 1:
+        raise ValueError(f"data_mesh has the sizes {sizes} on different members; pass the same dimension on all")
+
+
+def _mesh_problems(state: GroupState, members: Members, data_mesh: Any) -> Iterator[str]:
+    for mesh in [*state.meshes, data_mesh]:
+        if mesh is not None and mesh.get_coordinate() is None:
+            yield (
+                f"a device mesh of size {mesh.size()} leaves out member {members.position}, because --group-size is"
+                f" {members.size}; create the mesh with WORLD_SIZE processes, or change --group-size"
+            )
+            return
+    data = set(members.data_positions)
+    if state.fsdp.modules and data_mesh is None:
+        yield (
+            "the model uses FSDP, so muster.Run needs the mesh over which to split the samples; pass the one given to"
+            " fully_shard: muster.Run(model, optimizer, data_mesh=mesh)"
+        )
+    elif len(data) > 1 and state.meshes and not any(data <= set(positions_in(mesh)) for mesh in state.fsdp.meshes()):
+        yield (
+            f"data_mesh gives different samples to the members {sorted(data)}, but FSDP does not average their"
+            " gradients; pass the mesh given to fully_shard, or none for tensor or pipeline parallelism alone"
+        )
+
+
+def _part_problems(state: GroupState) -> Iterator[str]:
+    if is_trial():
+        yield "`muster check` and `muster bench` do not support replica groups; use `muster run`"
+    if problem := resident_problem(state):
+        yield f"a replica group cannot be used, because {problem}"
+    if state.has_grad_scaler:
+        yield "a replica group does not support GradScaler; compute in bfloat16, which needs no loss scaling"
+    for name, module in state.submodules:
+        if isinstance(module, DistributedDataParallel):
+            yield (
+                "a replica group does not support DistributedDataParallel; remove it, because Muster averages gradients"
+                " across groups"
+            )
+        if isinstance(module, _NormBase) and module.training and module.track_running_stats:
+            yield (
+                f"a replica group does not support running statistics ({name} is a {type(module).__name__}); use"
+                " GroupNorm or LayerNorm, set track_running_stats=False, or put the layer in eval() mode"
+            )
+    for optimizer in state.optimizers:
+        kind = type(optimizer).__name__
+        if kind == "ZeroRedundancyOptimizer" or find_modes(optimizer):
+            yield f"a replica group cannot save the state of {kind}; use an optimizer such as torch.optim.AdamW"
