@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from muster._checks.sharded_models import check_sharding
+from muster._clipping import clip_gradients
 from muster._data.phases import Phase, Steps, create_source
 from muster._data.sources import LoaderSource
 from muster._host.launcher import bench_plan, is_in_group
@@ -119,6 +120,21 @@ class Run(OuterLoop):
         if self._current is None:
             raise RuntimeError("run.log applies to the current micro-batch: call it in the inner loop")
         self._current._log(values)
+
+    def clip_grad_norm_(self, parameters: torch.Tensor | Iterable[torch.Tensor], max_norm: float) -> torch.Tensor:
+        """Clip the 2-norm of the gradients, and return their norm before clipping. Call this after the inner loop.
+
+        Unlike with ``torch.nn.utils.clip_grad_norm_``, the norm is bitwise identical however the gradients are sharded,
+        which ``--elastic-group`` requires. In a replica group, every member must call this, and the norm covers the
+        parameters of all members, such as all stages of a pipeline.
+        """
+        require_at_least(0, max_norm=max_norm)
+        if self._current is None or self._current._is_inner_loop_pending:
+            raise RuntimeError("call run.clip_grad_norm_ in the outer loop, after the inner loop")
+        tensors = [parameters] if isinstance(parameters, torch.Tensor) else list(dict.fromkeys(parameters))
+        norm = self._gradient_norm(tensors)
+        clip_gradients(tensors, norm, max_norm)
+        return torch.tensor(norm, dtype=torch.float32)
 
     def stop(self) -> None:
         """End training after the current step, on all ranks. It is enough if one rank calls this.

@@ -21,11 +21,11 @@ class FsdpModules:
 
     def meshes(self) -> list[Any]:
         """Return the meshes over which gradients are averaged."""
-        return [group.mesh_info.mesh for group in self._parameter_groups()]
+        return [group.mesh_info.mesh for group in self.parameter_groups()]
 
     def require_reduced_gradients(self) -> None:
         """Raise an error if FSDP holds a gradient back, which it would add to that of another shard."""
-        for group in self._parameter_groups():
+        for group in self.parameter_groups():
             held = [group._partial_reduce_output]
             for parameter in group.fsdp_params:
                 unsharded = getattr(parameter, "_unsharded_param", None)
@@ -36,7 +36,8 @@ class FsdpModules:
                     " and set_requires_all_reduce(False), because muster.Run accumulates the sharded gradients itself"
                 )
 
-    def _parameter_groups(self) -> list[Any]:
+    def parameter_groups(self) -> list[Any]:
+        """Return FSDP's groups of parameters that are gathered and reduced together."""
         groups: list[Any] = []
         for module in self.modules:
             state = module._get_fsdp_state()

@@ -3,18 +3,21 @@
 import math
 import os
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any, cast
 
+from torch import Tensor
 from torch.distributed.tensor import _random as dtensor_random
 
 from muster._checks.warnings import Warnings
+from muster._clipping import gradient_norm
 from muster._data.phases import UNKNOWN_STEPS
 from muster._data.sources import DatasetSource
 from muster._groups import files, saving
 from muster._groups.accumulator import Accumulator
 from muster._groups.agreement import Agreement
 from muster._groups.connection import Command, Connection, Settings, metric_strings, pack, unpack
+from muster._groups.elastic import ElasticAccumulator
 from muster._groups.evaluation import assign_chunks, merge_chunks
 from muster._groups.export import export
 from muster._groups.identity import GroupIdentity
@@ -84,11 +87,18 @@ class GroupLoop(OuterLoop):
         state = GroupState(parts, reserve_bytes, unfreeze)
         self._settings = Settings.from_environment()
         self._members = Members(self._settings.host, data_mesh)
-        check_support(state, self._members, data_mesh)
+        check_support(state, self._members, data_mesh, self._settings.is_elastic)
         return state
 
     def _create_accumulator(self) -> Accumulator:
-        return Accumulator(self._state, self._members, self._settings.num_shards)
+        kind = ElasticAccumulator if self._settings.is_elastic else Accumulator
+        return kind(self._state, self._members, self._settings.num_shards)
+
+    def _gradient_norm(self, parameters: Sequence[Tensor]) -> float:
+        parts = self._state.layout.parts
+        copies = {id(parameter) for name, parameter in self._state.parameters if not parts[name].is_owned}
+        owned = [parameter for parameter in parameters if id(parameter) not in copies]
+        return gradient_norm(owned, partial(self._members.gather, "run.clip_grad_norm_"))
 
     def _connect(self) -> None:
         state, members, settings = self._state, self._members, self._settings

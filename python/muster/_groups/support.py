@@ -6,6 +6,7 @@ from typing import Any
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DistributedDataParallel
 
+from muster._groups.elastic_support import elastic_problems
 from muster._groups.members import Members, positions_in
 from muster._groups.state import GroupState
 from muster._host.launcher import is_trial
@@ -13,9 +14,11 @@ from muster._reduction.resident import resident_problem
 from muster._state.optimizer_modes import find_modes
 
 
-def check_support(state: GroupState, members: Members, data_mesh: Any) -> None:
+def check_support(state: GroupState, members: Members, data_mesh: Any, is_elastic: bool) -> None:
     """Raise an error for the first problem of any member."""
     problems = [*_mesh_problems(state, members, data_mesh), *_part_problems(state)]
+    if is_elastic and not problems:
+        problems += elastic_problems(state, members)
     gathered = members.gather("muster.Run", (problems, members.data_size))
     for problems, _ in gathered:
         if problems:

@@ -13,6 +13,7 @@ import torch
 from muster._checks.devices import warn_about_large_objects, warn_if_unassigned
 from muster._checks.variables import LoopVariables
 from muster._checks.warnings import Warnings
+from muster._clipping import gradient_norm
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import DatasetSource
 from muster._dtensor import local
@@ -88,6 +89,9 @@ class OuterLoop:
         self._evaluates_every_epoch = False
         self.step = 0
         """The number of completed steps."""
+
+    def _gradient_norm(self, parameters: Sequence[torch.Tensor]) -> float:
+        return gradient_norm(parameters)
 
     def _create_state(self, parts: Sequence[Any], reserve_bytes: int, unfreeze: Any, data_mesh: Any) -> State:
         return State(parts, reserve_bytes, unfreeze)

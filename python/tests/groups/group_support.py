@@ -70,7 +70,7 @@ class Cluster:
         self._test.assertEqual(result.returncode, code, result.stdout + result.stderr)
         return result.stdout + result.stderr
 
-    def submit(self, command, groups, size, shards=2):
+    def submit(self, command, groups, size, shards=2, **other_settings):
         (project := self.folder / "project").mkdir()
         settings = {
             "name": "job",
@@ -79,6 +79,7 @@ class Cluster:
             "train.logical_shards": shards,
             "workers.min": size,
             "workers.max": groups * size,
+            **other_settings,
         }
         (project / "job.toml").write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items()))
         self.muster("submit", str(project / "job.toml"))

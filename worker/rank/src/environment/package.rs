@@ -17,8 +17,8 @@ macro_rules! embed {
 /// The path and text of each file. A test checks this list. A build script that watched the folder
 /// would rebuild the binary whenever Python writes bytecode there.
 static FILES: &[(&str, &str)] = embed! {
-    "__init__.py" "_dtensor.py" "_host_reads.py" "_memory.py" "_placement.py" "_random.py"
-    "_results.py" "_run.py" "_serialize.py" "_timestamps.py" "_training.py" "py.typed"
+    "__init__.py" "_clipping.py" "_dtensor.py" "_host_reads.py" "_memory.py" "_placement.py"
+    "_random.py" "_results.py" "_run.py" "_serialize.py" "_timestamps.py" "_training.py" "py.typed"
     "_adapter/__init__.py" "_adapter/attributes.py" "_adapter/changes.py" "_adapter/codec.py"
     "_adapter/constant_noise.py" "_adapter/folders.py" "_adapter/lists.py" "_adapter/owners.py"
     "_adapter/reports.py" "_adapter/rollback.py" "_adapter/run.py" "_adapter/split_effect.py"
@@ -29,11 +29,11 @@ static FILES: &[(&str, &str)] = embed! {
     "_data/phases.py" "_data/prefetch.py" "_data/preview.py" "_data/samples.py" "_data/sources.py"
     "_data/stream.py" "_data/transfer.py"
     "_groups/__init__.py" "_groups/accumulator.py" "_groups/agreement.py" "_groups/connection.py"
-    "_groups/evaluation.py" "_groups/export.py" "_groups/file_format.py" "_groups/files.py"
-    "_groups/fsdp.py" "_groups/gradients.py" "_groups/hashing.py" "_groups/identity.py"
-    "_groups/layout.py" "_groups/loop.py" "_groups/loss_scaling.py" "_groups/members.py"
-    "_groups/results.py" "_groups/saving.py" "_groups/state.py" "_groups/step.py" "_groups/sums.py"
-    "_groups/support.py"
+    "_groups/elastic.py" "_groups/elastic_support.py" "_groups/evaluation.py" "_groups/export.py"
+    "_groups/file_format.py" "_groups/files.py" "_groups/fsdp.py" "_groups/gradients.py"
+    "_groups/hashing.py" "_groups/identity.py" "_groups/layout.py" "_groups/loop.py"
+    "_groups/loss_scaling.py" "_groups/members.py" "_groups/results.py" "_groups/saving.py"
+    "_groups/state.py" "_groups/step.py" "_groups/sums.py" "_groups/support.py"
     "_host/__init__.py" "_host/console.py" "_host/launcher.py" "_host/libraries.py"
     "_host/local_rank.py" "_host/numerics.py" "_host/rank.py" "_host/signals.py" "_host/tree.py"
     "_loop/__init__.py" "_loop/barrier.py" "_loop/evaluation.py" "_loop/first_rank.py"
