@@ -104,4 +104,8 @@ def _take_gradient(parameter: Any) -> Tensor:
     if gradient.placements != parameter.placements:
         # The gradient of a replicated parameter can be a partial sum.
         gradient = gradient.redistribute(placements=parameter.placements)
-    return local(gradient).float().contiguous()
+    values: Any = local(gradient)
+    if hasattr(values, "wait"):
+        # The result of an asynchronous collective is a wrapper.
+        values = values.wait()
+    return values.float().contiguous()

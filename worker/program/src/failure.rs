@@ -36,6 +36,11 @@ pub fn describe(exit_reason: &ExitReason, log: &str) -> String {
             "the GPU is out of memory: {description}; use smaller micro-batches (more shards with \
              muster.Run), activation checkpointing or mixed precision"
         ),
+        // Only a `muster.Run` program without groups lacks torchrun's variables.
+        _ if description.contains("environment variable RANK expected") => format!(
+            "{description}; to shard a model across K processes, pass --group-size K, and \
+             otherwise remove init_process_group"
+        ),
         _ => description,
     }
 }

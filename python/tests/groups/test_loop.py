@@ -1,0 +1,138 @@
+"""The features and errors of ``muster.Run`` in a replica group."""
+
+import json
+import unittest
+from unittest import mock
+
+import muster
+import torch
+from faults import Faults
+from group_support import HERE, VARIABLES, GroupTest, group_python
+from muster._groups.loss_scaling import LossScaler
+from sharded_case import result
+
+SETUP = """
+import muster, os, torch, unittest
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+mesh, position = init_device_mesh("cpu", (2,)), int(os.environ["RANK"])
+model, data = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), torch.randn(8, 2)
+model.register_buffer("count", torch.zeros(()))
+"""
+
+REFUSED = """
+def refuses(message, *parts, data=data, batch_size=4, **options):
+    with unittest.TestCase().assertRaisesRegex((TypeError, ValueError, SystemExit), message):
+        next(muster.Run(*parts, **options).steps(data, batch_size, epochs=1))
+
+refuses("mesh of size 1 leaves out member 1", model, data_mesh=init_device_mesh("cpu", (1,)))
+refuses("DistributedDataParallel", nn.parallel.DistributedDataParallel(nn.Linear(2, 2)))
+refuses("running statistics", nn.BatchNorm1d(2))
+refuses("GradScaler", model, torch.amp.GradScaler("cpu"))
+grid = init_device_mesh("cpu", (1, 2), mesh_dim_names=("dp", "tp"))
+refuses("does not average", fully_shard(nn.Linear(2, 2), mesh=grid["dp"]), data_mesh=grid["tp"])
+fully_shard(model, mesh=mesh)
+refuses("uses FSDP.*data_mesh=mesh", model)
+refuses("must be a DeviceMesh", model, data_mesh="dp")
+refuses("use a multiple of 4", model, data_mesh=mesh, batch_size=6)
+refuses("different training data", model, data_mesh=mesh, data=data + position)
+refuses("different seeds", model, data_mesh=mesh, seed=position)
+torch.distributed.barrier()
+raise SystemExit("all were refused")
+"""
+
+# The changes to `program`, by the error that they cause.
+MISTAKES = {
+    "changed the buffer count": {"inner": "model.count += 1"},
+    "has not reduced the gradients": {"before": "model.set_requires_gradient_sync(False)"},
+    "changed before the inner loop": {"before": "optimizer.step()"},
+    "disagree on run.state": {"after": "run.state['position'] = position"},
+    "different copies of 1.weight": {"sharded": "model[0]"},
+    "step.weigh was called after backward": {"inner": "step.weigh(3)"},
+    r"run\.stop\(\)": {"after": "break"},
+}
+
+
+def program(setup="", sharded="model", before="", inner="", after=""):
+    return f"""{SETUP}
+{setup}
+fully_shard({sharded}, mesh=mesh)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+run = muster.Run(model, optimizer, data_mesh=mesh)
+for step in run.steps(data, 4, count=3):
+    {before}
+    for batch in step:
+        model(batch).square().mean().backward()
+        {inner}
+    optimizer.step()
+    {after}
+print("finite:", model[1].weight.full_tensor().isfinite().all().item())
+"""
+
+
+class LoopTest(GroupTest):
+    def test_features_match_an_unsharded_model_and_survive_kills(self):
+        reference, folder = self.folder(), self.folder()
+        self.run_groups(reference, groups=2, script=[HERE / "feature_loop.py", reference])
+        lengths = {"dataset": 12, "loader": 11, "iterable": 11, "stream": 8}
+        rows = {name: list(range(length)) for name, length in lengths.items()}
+        self.assertEqual(json.loads(result(reference)[1]), {"steps": 8, "shift": 4, "rate": 0.01 / 2**8, **rows})
+
+        faults = Faults(folder)
+        faults.arm("kill program", "clip", position=1, step=6)
+        self.run_groups(folder, script=[HERE / "feature_loop.py", folder])
+        self.assertEqual((len(faults.victims()), faults.recomputed_steps()), (1, set()))
+        self.assertEqual(result(folder), result(reference))
+
+    def test_pipeline_has_the_weights_and_metrics_of_the_whole_model(self):
+        self.assertIn("the pipeline matches", self.run_groups(self.folder(), script=[HERE / "staged_loop.py"]))
+
+    def test_unsupported_programs_are_refused_before_training(self):
+        self.assertIn("all were refused", self.run_groups(self.folder(main=SETUP + REFUSED), code=1))
+
+    def test_mistakes_in_the_loop_fail_the_job(self):
+        for message, changes in MISTAKES.items():
+            with self.subTest(message):
+                output = self.run_groups(self.folder(main=program(**changes)), code=1)
+                self.assertRegex(output, f"(?m)^error: .*{message}")
+
+    def test_non_finite_gradient_leaves_a_checkpoint_for_only_this_experiment(self):
+        setup = "model.bfloat16()[0].requires_grad_(False).bias.add_('OTHER' in os.environ); data = data.bfloat16()"
+        inner = "if run.step == 2 and step.shard == 3 and 'NAN' in os.environ: model[1].weight.grad.mul_(torch.nan)"
+        folder = self.folder(main=program(setup, inner=inner))
+        output = self.run_groups(folder, code=1, NAN="1")
+        self.assertIn("no float32 master weights", output)
+        self.assertIn("step 3 was not applied: the gradient of shard 1 is not finite (NaN in 1.weight)", output)
+        output = self.run_groups(folder, code=1, OTHER="1")
+        self.assertRegex(output, "step 2 of another experiment.*different frozen weights")
+        self.assertIn("finite: True", self.run_groups(folder))
+
+    def test_group_with_other_libraries_cannot_join(self):
+        setup = """if '"in_first_group":false' in os.environ["MUSTER_GROUP"]: torch.__version__ += ".1" """
+        output = self.run_groups(self.folder(main=program(setup)), groups=2, code=1)
+        self.assertIn("use the same PyTorch and hardware", output)
+
+    def test_sharded_model_needs_a_group_size(self):
+        for options in ([], ["--shards=2"]):
+            command = [group_python(), "main.py"]
+            launcher = self.launch(self.folder(main=program()), "--nproc=2", *options, command=command, **VARIABLES)
+            self.assertEqual(launcher.wait(), 1, launcher.read())
+            self.assertRegex(launcher.read(), "(?m)^error: .*--group-size K")
+
+
+class InProcessTest(unittest.TestCase):
+    def test_other_sharding_libraries_are_refused(self):
+        for name, message in {"FullyShardedDataParallel": "FSDP1", "DeepSpeedEngine": "DeepSpeed"}.items():
+            with self.assertRaisesRegex(TypeError, f"{message}.*fully_shard"):
+                muster.Run(torch.nn.Sequential(type(name, (torch.nn.Module,), {})()))
+
+    def test_weight_that_cannot_be_applied_is_an_error(self):
+        self.addCleanup((scaler := LossScaler()).close)
+        scaler.begin(mock.Mock(return_value=2))
+        with self.assertRaisesRegex(RuntimeError, "not a pipeline schedule"):
+            torch.ones(2, requires_grad=True).backward(torch.ones(2))
+        for factor, has_gradients, message in [(2, True, "not a pipeline schedule"), (0, False, "skipped backward")]:
+            scaler.begin(mock.Mock(return_value=factor))
+            with self.assertRaisesRegex(RuntimeError, message):
+                scaler.end(has_gradients)
