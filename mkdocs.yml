@@ -126,6 +126,7 @@ nav:
           - Model formats: reference/models.md
       - Clusters:
           - Checkpoints: reference/checkpoints.md
+          - Checkpoints of replica groups: reference/group-checkpoints.md
           - Failures and signals: reference/failures.md
           - Cluster options: reference/cluster.md
           - Code snapshots: reference/code.md
