@@ -1,4 +1,4 @@
-"""Train a small Llama on bytes of text, sharded with FSDP2 and optionally tensor parallelism. It needs a recent PyTorch.
+"""Train a small Llama on bytes of text, sharded with FSDP2 and optionally tensor parallelism.
 
 muster run --nproc 2 --group-size 2 --shards 2 llama.py
 muster run --nproc 4 --group-size 4 --shards 2 llama.py --tensor-parallel 2
