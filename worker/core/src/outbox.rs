@@ -22,7 +22,7 @@ impl ReportOutbox {
             (_, Report::NewerCheckpoints(_)) => self.newer_checkpoints = Some(report),
             (_, Report::Following(_)) => self.progress = Some(report),
             (_, Report::Arrangement(_) | Report::ActiveGroups(_)) => {
-                self.arrangement = Some(report)
+                self.arrangement = Some(report);
             }
             // A failure is final, whatever the process reports afterwards.
             (Some(Report::Failed(_)), _) => {}

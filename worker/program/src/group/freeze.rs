@@ -46,7 +46,7 @@ impl FreezeDetector {
         // The state follows the name in parentheses. A debugger's stop is a lowercase t.
         match stat.rsplit_once(") ") {
             Some((_, fields)) if fields.starts_with('T') => {
-                self.stopped_for += elapsed.min(MAX_GAP)
+                self.stopped_for += elapsed.min(MAX_GAP);
             }
             _ => self.reset(),
         }

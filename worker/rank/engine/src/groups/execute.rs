@@ -127,7 +127,7 @@ impl<P: Process> GroupRank<P> {
             }
             Action::FallBack => {
                 self.machine(|machine| {
-                    machine.set_group_holdings(None, v1::GroupHoldings::default())
+                    machine.set_group_holdings(None, v1::GroupHoldings::default());
                 });
                 let cause = Cause {
                     reason: "no replica group or shadow copy has the training state".to_owned(),
