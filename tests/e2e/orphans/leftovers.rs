@@ -9,6 +9,7 @@ use super::{BINARY, LONG_ORPHAN_MS, TIMEOUT, kill_daemon, start_daemon};
 /// Starts processes that are ever harder to find, and lists them in `pids`. A restart starts none.
 const SCRIPT: &str = r#"
 [ ! -e pids ] || exec sleep 120
+ln -s "${TORCHELASTIC_ERROR_FILE%/*}" errors
 sleep 120 & child=$!
 detached=$(setsid sleep 120 > /dev/null 2>&1 & echo $!)
 cleared=$(setsid env -i sleep 120 > /dev/null & echo $!)
@@ -48,6 +49,8 @@ fn assert_nothing_survives(victims: &[&str]) {
         pids.iter().all(|pid| is_running(pid)).then_some(())
     });
 
+    let error_folder = folder.join("errors").canonicalize().unwrap();
+
     if victims.contains(&"worker") {
         kill_daemon(&mut cluster, daemon);
     }
@@ -72,6 +75,11 @@ fn assert_nothing_survives(victims: &[&str]) {
     eventually(TIMEOUT, "the program's processes to exit", || {
         (!pids.iter().any(|pid| is_running(pid))).then_some(())
     });
+    if !victims.contains(&"keep") {
+        eventually(TIMEOUT, "the keeper to remove the error folder", || {
+            (!error_folder.exists()).then_some(())
+        });
+    }
 }
 
 #[test]

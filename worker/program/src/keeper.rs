@@ -16,6 +16,7 @@ mod handle;
 mod imports;
 mod processes;
 
+use std::ffi::OsString;
 use std::io::{self, BufRead as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
@@ -82,6 +83,8 @@ enum Request {
     Run(Launch),
     /// Send a signal to the program's process group.
     Signal(i32),
+    /// Remove this folder at the exit, instead of the one from the previous request.
+    RemoveAtExit(OsString),
     /// Kill the program and exit, as at the end of input.
     Exit,
 }
@@ -199,12 +202,14 @@ pub fn keep() -> ExitCode {
     if let Err(error) = reaper {
         tracing::warn!(%error, "cannot spawn a thread to reap the orphans of a program");
     }
+    let mut temporary_folder = None;
     for line in io::stdin().lock().lines() {
         let request = line.ok().and_then(|line| serde_json::from_str(&line).ok());
         match request {
             Some(Request::Prepare { launch, modules }) => keeper.prepare(launch, modules),
             Some(Request::Run(launch)) => keeper.run(launch),
             Some(Request::Signal(signal)) => keeper.signal(signal),
+            Some(Request::RemoveAtExit(folder)) => temporary_folder = Some(folder),
             Some(Request::Exit) | None => break,
         }
     }
@@ -214,6 +219,10 @@ pub fn keep() -> ExitCode {
     state.interpreter_id += 1;
     state.interpreter = None;
     kill_children_except(&[]);
+    if let Some(folder) = temporary_folder {
+        // The rank has usually removed it already.
+        let _ = std::fs::remove_dir_all(folder);
+    }
     ExitCode::SUCCESS
 }
 

@@ -119,6 +119,12 @@ impl Program {
         self.send(&Request::Run(launch))
     }
 
+    /// Has the keeper remove the next program's temporary folder if this process is killed.
+    pub fn remove_at_exit(&mut self, folder: &Path) {
+        // If the keeper has exited, starting the program reports that.
+        let _ = self.send(&Request::RemoveAtExit(folder.as_os_str().to_owned()));
+    }
+
     /// Returns the time since the last program started, excluding the time spent preloading
     /// modules.
     #[must_use]

@@ -107,6 +107,9 @@ impl ProgramRunner<'_> {
             None => {
                 self.error_folder = create_error_folder();
                 let folder = self.error_folder.as_ref();
+                if let Some(folder) = folder {
+                    self.program.remove_at_exit(folder.path());
+                }
                 let file = folder.map(|folder| folder.path().join("error.json"));
                 // PyTorch writes no file if the path is empty.
                 file.unwrap_or_default()
