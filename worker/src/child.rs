@@ -40,6 +40,9 @@ const MASK_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// these limits.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A long heartbeat interval raises the maximum up to this. A local run has such an interval if
+/// many workers share each CPU, where their polling would take time from the ranks.
+const MAX_RELAXED_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The exit reason for a process that an earlier daemon started: only the parent gets the exit
 /// code.
@@ -61,6 +64,7 @@ pub(crate) struct Supervisor {
     pub(crate) log_sender: watch::Receiver<Option<LogSender>>,
     /// The tasks that send the last output of exited processes.
     pub(crate) final_output: TaskTracker,
+    pub(crate) heartbeat_interval: Duration,
     pub(crate) events: EventSender,
 }
 
@@ -242,6 +246,9 @@ impl Supervisor {
     ) -> Exit {
         let mut log = self.forwarder(tail);
         let (mut changed_at, mut next_poll) = (Instant::now(), Instant::now());
+        let max_interval = self
+            .heartbeat_interval
+            .clamp(MAX_POLL_INTERVAL, MAX_RELAXED_POLL_INTERVAL);
         let mut detector = OomDetector::new();
         let (mut is_kill_sent, mut is_leaving) = (false, false);
         let wait_result = loop {
@@ -269,7 +276,7 @@ impl Supervisor {
                         changed_at = now;
                     }
                     let interval = (now - changed_at) / 10;
-                    next_poll = now + interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+                    next_poll = now + interval.clamp(MIN_POLL_INTERVAL, max_interval);
                 }
                 () = log.send_unsent(), if log.has_unsent() => {}
             }

@@ -191,6 +191,7 @@ impl EventLoop {
             kill: process.kill.clone(),
             log_sender: self.log_sender.subscribe(),
             final_output: self.final_output.clone(),
+            heartbeat_interval: self.heartbeat_interval,
             events: self.events.clone(),
         }
     }

@@ -11,8 +11,8 @@
 //!    from ranks; `child` supervises a rank's process, `tail` reads its log, `log_forwarder`
 //!    sends the lines, `stacks` dumps its stacks, and `leftovers` kills what outlives it.
 //! 3. [`devices`]: the machine's GPUs, and which of them the worker offers.
-//! 4. [`memory`]: memory limits; `machine`: resource utilization; `host`: the address at which
-//!    other machines reach the ranks.
+//! 4. [`memory`]: memory limits; `machine`: resource utilization; both read with `kernel_file`.
+//!    `host`: the address at which other machines reach the ranks.
 //! 5. Daemon restarts: `state_folder` is the worker's directory, `registry` keeps one file per
 //!    process, `process_handle` checks whether a process is still running, and `takeover` decides
 //!    whether to adopt it.
@@ -43,6 +43,7 @@ mod files;
 mod host;
 mod identity;
 mod isolation;
+mod kernel_file;
 mod leftovers;
 mod log_forwarder;
 mod log_retention;

@@ -1,7 +1,6 @@
 //! Measures this machine's resource utilization every few seconds. Runs on a dedicated thread,
 //! because an unresponsive disk blocks the caller.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -11,6 +10,7 @@ use muster_proto::v1::{Heartbeat, MachineUse};
 use tokio::sync::watch;
 
 use crate::devices::GpuSampler;
+use crate::kernel_file;
 use crate::memory::Memory;
 
 /// The interval between readings.
@@ -75,7 +75,7 @@ struct Counters {
 
 impl Counters {
     fn now() -> Self {
-        let read = |path: &str| fs::read_to_string(Path::new("/proc").join(path));
+        let read = |path: &str| kernel_file::read_to_string(Path::new("/proc").join(path));
         let (busy, total) = cpu_times(&read("stat").unwrap_or_default());
         let dev = read("net/dev").unwrap_or_default();
         let is_hardware = |name: &str| {

@@ -7,9 +7,9 @@ mod oom;
 #[cfg(test)]
 mod tests;
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::kernel_file;
 use cgroups::{Cgroup, parse_field};
 
 pub(crate) use oom::OomDetector;
@@ -43,7 +43,7 @@ impl Memory {
 
     /// Returns the machine's memory, ignoring control group limits.
     fn without_limits(proc: &Path) -> Self {
-        let meminfo = fs::read(proc.join("meminfo")).unwrap_or_default();
+        let meminfo = kernel_file::read(proc.join("meminfo")).unwrap_or_default();
         let read_bytes = |name: &str| parse_field(&meminfo, name)?.checked_mul(1024);
         Self {
             total_bytes: read_bytes("MemTotal:"),

@@ -1,5 +1,6 @@
 //! The worker's entry point: starts its tasks, and runs its event loop until shutdown.
 
+use std::pin::Pin;
 use std::sync::Arc;
 
 use muster_proto::leader::LeaderResolver;
@@ -23,7 +24,16 @@ use crate::{coordinator_link, devices, rank_listener};
 ///
 /// # Errors
 /// Returns an error if the worker cannot start or is rejected.
-pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
+pub fn run(
+    options: Options,
+    shutdown: Shutdown,
+) -> Pin<Box<dyn Future<Output = Result<(), Error>>>> {
+    // Async code is compiled in the crate that polls it, and a release build does not optimize the
+    // command line's crate. The trait object keeps the worker's tasks in this one.
+    Box::pin(run_tasks(options, shutdown))
+}
+
+async fn run_tasks(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     let resolver = LeaderResolver::new(options.join.clone()).map_err(Error::BadAddress)?;
     let Some(Prepared {
         folder,

@@ -109,11 +109,13 @@ impl EventLoop {
 
     /// Probes the numerics class again if a library was replaced and no rank is still running.
     pub(super) fn check_libraries(&mut self) {
-        let replaced = self.launch.libraries.replaced().map(Path::to_owned);
         let may_probe = self.processes.is_empty()
             && !self.is_probing
             && self.probe_backoff.has_elapsed(Instant::now());
-        let Some(file) = replaced.filter(|_| may_probe) else {
+        if !may_probe {
+            return;
+        }
+        let Some(file) = self.launch.libraries.replaced().map(Path::to_owned) else {
             return;
         };
         tracing::info!(

@@ -5,10 +5,11 @@
 //! Documentation/admin-guide/cgroup-v2.rst and cgroup-v1/memory.rst in the Linux source.
 
 use std::ffi::OsStr;
-use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
+
+use crate::kernel_file;
 
 /// Cgroup v1 reports a value above this if there is no limit.
 const NO_LIMIT: u64 = 1 << 60;
@@ -54,8 +55,8 @@ pub(super) struct Cgroup {
 impl Cgroup {
     /// Returns this process's group, or `None` if there is none or it is not visible.
     pub(super) fn current(proc: &Path) -> Option<Self> {
-        let groups = fs::read(proc.join("self/cgroup")).ok()?;
-        let mounts = fs::read(proc.join("self/mountinfo")).ok()?;
+        let groups = kernel_file::read(proc.join("self/cgroup")).ok()?;
+        let mounts = kernel_file::read(proc.join("self/mountinfo")).ok()?;
         let (version, path) = parse_cgroup(&groups)?;
         let (mount_root, root) = parse_mount(&mounts, version)?;
         // If the outer groups are hidden, the path may be outside the mount. In that case the mount
@@ -103,7 +104,7 @@ impl Cgroup {
     }
 
     fn read(&self, name: &str) -> io::Result<Vec<u8>> {
-        fs::read(self.folder.join(name))
+        kernel_file::read(self.folder.join(name))
     }
 
     pub(super) fn limit_bytes(&self) -> Option<u64> {

@@ -1,12 +1,12 @@
 //! Detects whether the OOM killer caused a process's unexpected exit. The kernel counts OOM kills
 //! but does not report which processes were killed.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::Memory;
 use super::cgroups::{Cgroup, parse_field};
+use crate::kernel_file;
 
 const PROC_DIR: &str = "/proc";
 
@@ -61,13 +61,13 @@ impl OomCounter {
 }
 
 fn read_kill_count(file: &Path) -> Option<u64> {
-    parse_field(&fs::read(file).ok()?, "oom_kill")
+    parse_field(&kernel_file::read(file).ok()?, "oom_kill")
 }
 
 /// Returns a process's resident set size, or `None` if it has exited.
 pub(super) fn resident_bytes(pid: u32) -> Option<u64> {
     // This runs many times per second, and the other files with this value are much longer.
-    let pages = fs::read_to_string(format!("/proc/{pid}/statm")).ok()?;
+    let pages = kernel_file::read_to_string(format!("/proc/{pid}/statm")).ok()?;
     let resident: u64 = pages.split(' ').nth(1)?.parse().ok()?;
     resident.checked_mul(rustix::param::page_size() as u64)
 }
@@ -125,7 +125,7 @@ impl OomDetector {
     }
 
     /// Returns the OOM kill, if there was one. Call this for a process killed by a signal that this
-    /// daemon did not send. An OOM kill of another process within the same two seconds is
+    /// daemon did not send. An OOM kill of another process within the same few seconds is
     /// attributed to this one.
     pub(crate) fn oom_kill(&self) -> Option<OomKill> {
         let (before, now) = (self.recent_counts[0], self.counter.count());

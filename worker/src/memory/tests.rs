@@ -1,5 +1,7 @@
 //! Tests of memory limits and OOM detection against fake `/proc` and cgroup files.
 
+use std::fs;
+
 use super::oom::{OomCounter, describe, resident_bytes};
 use super::*;
 
