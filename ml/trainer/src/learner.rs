@@ -203,11 +203,7 @@ impl Metrics {
     pub fn add(&mut self, other: &Metrics) {
         self.num_samples += other.num_samples;
         for (name, sum) in &other.sums {
-            // This runs for every shard of a step, so it copies only new names.
-            match self.sums.get_mut(name) {
-                Some(total) => *total += sum,
-                None => *self.sums.entry(name.clone()).or_default() += sum,
-            }
+            *self.sums.entry(name.clone()).or_default() += sum;
         }
     }
 

@@ -33,13 +33,24 @@ pub struct ShardMetadata {
     /// The shard's id.
     pub shard: ShardId,
     /// Metrics summed over the shard's samples.
-    pub metrics: Metrics,
+    pub metrics: EncodedMetrics,
     /// The BLAKE3 hash of the row numbers of the samples read, each as a little-endian u64.
     pub digest: [u8; 32],
     /// The first non-finite value in the shard's gradient.
     pub not_finite: Option<NotFinite>,
     /// Data that a user's program shares with all ranks; empty for built-in models.
     pub payload: Vec<u8>,
+}
+
+/// The [`Metrics`] of one shard in their wire format. Every rank receives those of all shards in
+/// each step and needs only their sum, so it builds no map for each.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EncodedMetrics {
+    /// The number of predictions summed.
+    pub num_samples: u64,
+    count: u32,
+    /// The `count` names and sums, which have been validated.
+    entries: Box<[u8]>,
 }
 
 /// An error from decoding shard metadata or metrics.
@@ -77,19 +88,35 @@ impl ShardMetadata {
     pub fn from_metrics(shard: ShardId, metrics: Metrics) -> Self {
         Self {
             shard,
-            metrics,
+            metrics: metrics.into(),
             digest: [0; 32],
             not_finite: None,
             payload: Vec::new(),
         }
     }
 
+    /// Returns the metrics of the entries of `metadata`, summed in the given order.
+    #[must_use]
+    pub fn total<'a>(metadata: impl IntoIterator<Item = &'a Self>) -> Metrics {
+        let (mut num_samples, mut totals) = (0, BTreeMap::<&[u8], f64>::new());
+        for entry in metadata {
+            num_samples += entry.metrics.num_samples;
+            let mut bytes = &entry.metrics.entries[..];
+            while let Ok((name, sum)) = read_metric(&mut bytes) {
+                *totals.entry(name).or_default() += sum;
+            }
+        }
+        let sums = totals
+            .into_iter()
+            .map(|(name, total)| (String::from_utf8_lossy(name).into_owned(), total))
+            .collect();
+        Metrics { num_samples, sums }
+    }
+
     /// Returns the mean of each metric over the entries of `metadata`, summed in the given order.
     #[must_use]
     pub fn means(metadata: &[Self]) -> BTreeMap<String, f64> {
-        let mut sum = Metrics::default();
-        metadata.iter().for_each(|entry| sum.add(&entry.metrics));
-        sum.means()
+        Self::total(metadata).means()
     }
 
     /// Appends the metadata to `out`.
@@ -137,7 +164,7 @@ impl ShardMetadata {
                 Some(NotFinite { index, value })
             }
         };
-        let metrics = Metrics::decode(bytes)?;
+        let metrics = EncodedMetrics::decode(bytes)?;
         let length = match kind & PAYLOAD_FLAG {
             0 => 0,
             _ => u32::from_le_bytes(read_array(bytes, "the length of the payload")?),
@@ -156,21 +183,18 @@ impl ShardMetadata {
     }
 }
 
-impl Metrics {
-    /// Appends the metrics to `out`.
-    ///
+impl From<Metrics> for EncodedMetrics {
     /// # Panics
     /// Panics if a name is longer than 255 bytes or there are more than 1024 metrics. Names are
     /// constants in a model's code, so either is a programming error.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        let count = u32::try_from(self.sums.len()).unwrap_or(u32::MAX);
+    fn from(metrics: Metrics) -> Self {
+        let count = u32::try_from(metrics.sums.len()).unwrap_or(u32::MAX);
         assert!(
             count <= MAX_METRICS,
             "a learner may have at most {MAX_METRICS} metrics"
         );
-        out.extend(self.num_samples.to_le_bytes());
-        out.extend(count.to_le_bytes());
-        for (name, sum) in &self.sums {
+        let mut out = Vec::new();
+        for (name, sum) in &metrics.sums {
             assert!(
                 name.len() <= MAX_NAME_LEN,
                 "a metric name may have at most {MAX_NAME_LEN} bytes"
@@ -179,41 +203,51 @@ impl Metrics {
             out.extend(name.as_bytes());
             out.extend(sum.to_le_bytes());
         }
+        Self {
+            num_samples: metrics.num_samples,
+            count,
+            entries: out.into(),
+        }
+    }
+}
+
+impl EncodedMetrics {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.num_samples.to_le_bytes());
+        out.extend(self.count.to_le_bytes());
+        out.extend_from_slice(&self.entries);
     }
 
-    /// Decodes metrics from the start of `bytes` and advances `bytes` past them.
-    ///
-    /// # Errors
-    /// Returns a [`MetadataError`] if the bytes are not valid output of [`Metrics::encode`].
-    pub fn decode(bytes: &mut &[u8]) -> Result<Self, MetadataError> {
+    /// Validates the metrics at the start of `bytes` and advances `bytes` past them.
+    fn decode(bytes: &mut &[u8]) -> Result<Self, MetadataError> {
         let num_samples = u64::from_le_bytes(read_array(bytes, "the number of samples")?);
         let count = u32::from_le_bytes(read_array(bytes, "the number of metrics")?);
         check_limit("metrics", u64::from(count), u64::from(MAX_METRICS))?;
-        let mut sums = BTreeMap::new();
+        let start = *bytes;
+        let mut previous: Option<&[u8]> = None;
         for _ in 0..count {
-            let length = usize::from(u16::from_le_bytes(read_array(
-                bytes,
-                "the length of a name",
-            )?));
-            check_limit("bytes in a name", length as u64, MAX_NAME_LEN as u64)?;
-            let Some((name, rest)) = bytes.split_at_checked(length) else {
-                return Err(MetadataError::Truncated { field: "a name" });
-            };
-            let name = std::str::from_utf8(name).map_err(|_| MetadataError::BadName)?;
-            if sums
-                .last_key_value()
-                .is_some_and(|(last, _): (&String, &f64)| last.as_str() >= name)
-            {
+            let (name, _) = read_metric(bytes)?;
+            let is_utf8 = name.is_ascii() || std::str::from_utf8(name).is_ok();
+            if !is_utf8 || previous >= Some(name) {
                 return Err(MetadataError::BadName);
             }
-            *bytes = rest;
-            sums.insert(
-                name.to_owned(),
-                f64::from_le_bytes(read_array(bytes, "a sum")?),
-            );
+            previous = Some(name);
         }
-        Ok(Self { num_samples, sums })
+        Ok(Self {
+            num_samples,
+            count,
+            entries: Box::from(&start[..start.len() - bytes.len()]),
+        })
     }
+}
+
+/// Reads the name and the sum of one metric.
+fn read_metric<'a>(bytes: &mut &'a [u8]) -> Result<(&'a [u8], f64), MetadataError> {
+    let length = u16::from_le_bytes(read_array(bytes, "the length of a name")?);
+    check_limit("bytes in a name", u64::from(length), MAX_NAME_LEN as u64)?;
+    let name = bytes.split_off(..usize::from(length));
+    let name = name.ok_or(MetadataError::Truncated { field: "a name" })?;
+    Ok((name, f64::from_le_bytes(read_array(bytes, "a sum")?)))
 }
 
 fn check_limit(field: &'static str, found: u64, limit: u64) -> Result<(), MetadataError> {
@@ -250,7 +284,8 @@ mod tests {
             metrics: Metrics {
                 num_samples: 8,
                 sums,
-            },
+            }
+            .into(),
             digest: [7; 32],
             not_finite: Some(NotFinite {
                 index: 1 << 40,
@@ -266,7 +301,7 @@ mod tests {
         metadata().encode(&mut bytes);
         let other = ShardMetadata {
             shard: ShardId(6),
-            metrics: Metrics::default(),
+            metrics: EncodedMetrics::default(),
             digest: [1; 32],
             payload: Vec::new(),
             not_finite: None,
@@ -276,6 +311,31 @@ mod tests {
         assert_eq!(ShardMetadata::decode(&mut rest), Ok(metadata()));
         assert_eq!(ShardMetadata::decode(&mut rest), Ok(other));
         assert!(rest.is_empty());
+    }
+
+    #[test]
+    fn total_adds_each_name_in_shard_order() {
+        // The 1 is lost in rounding unless it is added last.
+        let shards = [("a", 1e16), ("é", -1e16), ("a", 1.0)].map(|(name, loss)| {
+            let sums = BTreeMap::from([(name.to_owned(), 2.0), ("loss".to_owned(), loss)]);
+            let mut bytes = Vec::new();
+            ShardMetadata::from_metrics(
+                ShardId(0),
+                Metrics {
+                    num_samples: 3,
+                    sums,
+                },
+            )
+            .encode(&mut bytes);
+            ShardMetadata::decode(&mut &bytes[..]).expect("the metadata is valid")
+        });
+        let total = ShardMetadata::total(&shards);
+        let sums = [("a", 4.0), ("loss", 1.0), ("é", 2.0)];
+        assert_eq!(
+            total.sums,
+            BTreeMap::from(sums.map(|(name, sum)| (name.to_owned(), sum)))
+        );
+        assert_eq!(total.num_samples, 9);
     }
 
     #[test]
@@ -308,7 +368,7 @@ mod tests {
         metadata().metrics.encode(&mut bytes);
         let mut oversized = bytes.clone();
         oversized[8..12].fill(0xff);
-        let result = Metrics::decode(&mut &oversized[..]);
+        let result = EncodedMetrics::decode(&mut &oversized[..]);
         assert!(
             matches!(
                 result,
@@ -322,12 +382,12 @@ mod tests {
         let mut unsorted = bytes.clone();
         unsorted[14] = b'z';
         assert_eq!(
-            Metrics::decode(&mut &unsorted[..]),
+            EncodedMetrics::decode(&mut &unsorted[..]),
             Err(MetadataError::BadName)
         );
         unsorted[14] = 0xff;
         assert_eq!(
-            Metrics::decode(&mut &unsorted[..]),
+            EncodedMetrics::decode(&mut &unsorted[..]),
             Err(MetadataError::BadName)
         );
     }

@@ -190,7 +190,7 @@ impl<'a> ShardPass<'a> {
     pub fn into_metadata(self) -> ShardMetadata {
         ShardMetadata {
             shard: self.samples.shard,
-            metrics: self.metrics,
+            metrics: self.metrics.into(),
             digest: self.samples.digest,
             not_finite: self.not_finite,
             payload: Vec::new(),
@@ -204,7 +204,7 @@ pub fn merge_metadata(metadata: &mut Vec<ShardMetadata>) {
     metadata.dedup_by(|later, first| {
         let is_same_shard = (later.shard, later.digest) == (first.shard, first.digest);
         if is_same_shard {
-            first.metrics.add(&later.metrics);
+            first.metrics = ShardMetadata::total([&*first, &*later]).into();
             first.not_finite = NotFinite::first([first.not_finite, later.not_finite]);
         }
         is_same_shard

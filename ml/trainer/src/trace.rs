@@ -36,13 +36,10 @@ pub(crate) fn after_step(
     step: Step,
     shards: impl IntoIterator<Item = [u8; 32]>,
 ) -> [u8; 32] {
-    let mut next = blake3::Hasher::new();
-    next.update(&trace);
-    next.update(&step.0.to_le_bytes());
-    for shard in shards {
-        next.update(&shard);
-    }
-    next.finalize().into()
+    // BLAKE3 hashes several chunks in parallel only if it gets them in one call.
+    let digests: Vec<[u8; 32]> = shards.into_iter().collect();
+    let parts: [&[u8]; 3] = [&trace, &step.0.to_le_bytes(), digests.as_flattened()];
+    blake3::hash(&parts.concat()).into()
 }
 
 /// An error for a sample that is read twice in one epoch.

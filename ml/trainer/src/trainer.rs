@@ -340,17 +340,13 @@ impl Trainer {
             }
             Some(_) => f64::NAN,
         };
-        let mut metrics = Metrics::default();
-        for entry in metadata {
-            metrics.add(&entry.metrics);
-        }
         let digests = metadata.iter().map(|entry| entry.digest);
         self.trace = trace::after_step(self.trace, self.step, digests);
         self.step = self.step.next();
         Ok(StepReport {
             step: self.step,
             skipped,
-            means: metrics.summary(),
+            means: ShardMetadata::total(metadata).summary(),
             grad_norm,
             learning_rate,
         })

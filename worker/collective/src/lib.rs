@@ -40,13 +40,13 @@
 //!             step: Step(0),
 //!             num_shards: 3,
 //!             num_elements: 2,
-//!             holdings,
+//!             holdings: holdings.into(),
 //!             local_sums: accumulator.subtrees(),
 //!             metadata: b"finite".to_vec(),
 //!         };
 //!         let reduced = group.all_reduce(operation, Duration::from_secs(10)).unwrap();
 //!         assert_eq!(*reduced.vector, [3.0, 3.0]);
-//!         assert_eq!(reduced.all_metadata, [b"finite", b"finite"]);
+//!         assert_eq!(reduced.all_metadata, ["finite", "finite"]);
 //!     })
 //! });
 //! for rank in ranks.collect::<Vec<_>>() {
@@ -93,6 +93,6 @@ pub use accumulator::{Accumulator, PushError};
 pub use error::{Error, LossReason};
 pub use group::{Counters, Group, OnSent, Revoker};
 pub use membership::Membership;
-pub use reduction::{Operation, Reduced, Reduction};
+pub use reduction::{AllMetadata, Operation, Reduced, Reduction};
 pub use topology::{DirectPeers, Topology, TopologyOptions};
 pub use values::{Pool, Subtree, Summand, Values};

@@ -30,6 +30,7 @@ mod sums;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use muster_cluster::tree::IndexRange;
 use muster_cluster::{RankId, Step};
 
@@ -49,8 +50,18 @@ pub use overlap::OverlappedReduction;
 pub struct Reduced {
     /// The sum over all logical shards: one value per element of the parameter buffer.
     pub vector: Arc<Vec<f32>>,
-    /// Every rank's metadata, in rank order.
-    pub all_metadata: Vec<Vec<u8>>,
+    pub all_metadata: AllMetadata,
+}
+
+/// Every rank's metadata, in rank order. The entries share the buffers in which they arrived.
+pub type AllMetadata = Vec<Bytes>;
+
+impl Reduced {
+    /// Returns every rank's metadata in a buffer of its own, as the result of an all-gather.
+    #[must_use]
+    pub fn into_gathered(self) -> Vec<Vec<u8>> {
+        self.all_metadata.into_iter().map(Vec::from).collect()
+    }
 }
 
 /// An input event for the state machine.

@@ -86,6 +86,7 @@ impl process::Links for WorldLinks {
             && let Some(total) = sum.partial_sums.total_on_device(sum.num_shards)
         {
             let all_metadata = self.all_gather(sum.metadata).await?;
+            let all_metadata = all_metadata.into_iter().map(Into::into).collect();
             return Ok((ReducedVector::Device(total), all_metadata));
         }
         match devices::reduce(&mut self.links, &sum, self.timeout)? {

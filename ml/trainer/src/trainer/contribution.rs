@@ -74,7 +74,7 @@ impl Trainer {
         self.check_len(out.len())?;
         Ok(ShardMetadata {
             shard,
-            metrics,
+            metrics: metrics.into(),
             digest: trace::shard_digest(&self.dataset, &ids),
             not_finite: self.not_finite(out)?,
             payload: Vec::new(),

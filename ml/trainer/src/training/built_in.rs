@@ -11,7 +11,7 @@ use muster_cluster::{ShardId, Step};
 use super::{Evaluation, Partitionable, ShardedState, Training};
 use crate::best::BestStatus;
 use crate::checkpoint::{CheckpointError, Files};
-use crate::learner::{Batch, Metrics};
+use crate::learner::Batch;
 use crate::metadata::ShardMetadata;
 use crate::sequential::{PartHook, SequentialModel};
 use crate::shard_pass::ShardSamples;
@@ -103,9 +103,7 @@ impl Evaluation for Trainer {
         &mut self,
         metadata: &[ShardMetadata],
     ) -> Result<BTreeMap<String, f64>, Error> {
-        let mut sum = Metrics::default();
-        metadata.iter().for_each(|chunk| sum.add(&chunk.metrics));
-        Ok(sum.summary())
+        Ok(ShardMetadata::total(metadata).summary())
     }
 
     fn on_evaluation(&mut self, means: &BTreeMap<String, f64>) -> Result<(), Error> {

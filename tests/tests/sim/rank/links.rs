@@ -117,7 +117,7 @@ impl Links for SimLinks {
 
     async fn all_gather(&mut self, payload: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
         let gathered = self.run_operation(Operation::exchange(payload)).await?;
-        Ok(gathered.all_metadata)
+        Ok(gathered.into_gathered())
     }
 
     async fn reduce(&mut self, sum: StepSum<'_>) -> Result<ReducedStep, Error> {

@@ -197,7 +197,7 @@ fn assert_device_all_reduce(
             step: operation.step,
             num_shards,
             num_elements,
-            holdings: operation.holdings.clone(),
+            holdings: operation.holdings.clone().into(),
             local_sums: local_sums.collect(),
             metadata: Vec::new(),
         };

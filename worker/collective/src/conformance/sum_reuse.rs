@@ -29,7 +29,7 @@ fn build_operation(
         step: Step(3),
         num_shards: NUM_SHARDS,
         num_elements: NUM_ELEMENTS,
-        holdings,
+        holdings: holdings.into(),
         local_sums: accumulator.subtrees(),
         metadata: metadata(world.rank, 3),
     }

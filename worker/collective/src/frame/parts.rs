@@ -42,6 +42,14 @@ pub(crate) struct Reassembler {
 }
 
 impl Reassembler {
+    /// Like [`Self::add`], but does not copy a byte string that has only one part.
+    pub(crate) fn add_shared(&mut self, part: &Part) -> Result<Option<Bytes>, ()> {
+        if (self.next, part.part, part.num_parts) == (0, 0, 1) {
+            return Ok(Some(part.bytes.clone()));
+        }
+        Ok(self.add(part)?.map(Bytes::from))
+    }
+
     /// Adds a part. Returns the byte string after the last part, or `Err` if a part is out of
     /// order.
     pub(crate) fn add(&mut self, part: &Part) -> Result<Option<Vec<u8>>, ()> {

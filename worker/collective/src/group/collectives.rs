@@ -49,7 +49,7 @@ impl Group {
     pub fn all_gather(&mut self, bytes: Vec<u8>, timeout: Duration) -> Result<Vec<Vec<u8>>, Error> {
         Ok(self
             .run(Operation::exchange(bytes), None, timeout)?
-            .all_metadata)
+            .into_gathered())
     }
 
     /// Sends the `bytes` of `root` to all ranks; other ranks' `bytes` are ignored. Like every
@@ -74,7 +74,7 @@ impl Group {
         let mut all_metadata = self
             .run(Operation::exchange(bytes), None, timeout)?
             .all_metadata;
-        Ok(all_metadata.swap_remove(Membership::index(root)))
+        Ok(all_metadata.swap_remove(Membership::index(root)).into())
     }
 
     /// Blocks until every rank has called this method.

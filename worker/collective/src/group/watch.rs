@@ -60,7 +60,7 @@ impl Group {
         let mut machine =
             crate::Reduction::new(&self.topology, self.sequence, operation, &self.pool)?;
         machine.broadcast_metadata();
-        Ok(self.run_machine(machine, timeout)?.all_metadata)
+        Ok(self.run_machine(machine, timeout)?.into_gathered())
     }
 
     /// Returns whether a peer has started the next operation.

@@ -14,13 +14,12 @@
 //! many bytes. The special length [`BROADCAST`] is followed by no bytes, and means that the
 //! metadata is broadcast.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use muster_cluster::RankId;
 
-use super::Outgoing;
+use super::{AllMetadata, Outgoing};
 use crate::frame::{self, Body, Part, Reassembler};
 use crate::membership::Membership;
 use crate::topology::{Child, Route, Topology};
@@ -53,7 +52,7 @@ pub(super) struct MetadataExchange {
 #[derive(Debug)]
 enum Payload {
     Partial(Reassembler),
-    Complete(Vec<u8>),
+    Complete(Bytes),
 }
 
 impl Payload {
@@ -65,7 +64,7 @@ impl Payload {
     fn get(&self) -> Option<&[u8]> {
         match self {
             Self::Partial(_) => None,
-            Self::Complete(bytes) => Some(bytes),
+            Self::Complete(bytes) => Some(&bytes[..]),
         }
     }
 
@@ -74,7 +73,7 @@ impl Payload {
         let Self::Partial(reassembler) = self else {
             return Err("received metadata twice".to_owned());
         };
-        let complete = reassembler.add(part).map_err(|()| {
+        let complete = reassembler.add_shared(part).map_err(|()| {
             let (index, count) = (part.part, part.num_parts);
             format!("received metadata part {index} of {count} out of order")
         })?;
@@ -105,8 +104,8 @@ impl MetadataExchange {
     pub(super) fn set_local(&mut self, metadata: Vec<u8>) {
         let rank = self.topology.membership().rank;
         self.broadcasts |= metadata.len() > MAX_BUNDLED_BYTES;
-        self.all[Membership::index(rank)] = Payload::Complete(metadata.clone());
         self.local = metadata.into();
+        self.all[Membership::index(rank)] = Payload::Complete(self.local.clone());
     }
 
     pub(super) fn start(&mut self, outgoing: &mut Outgoing) {
@@ -149,7 +148,8 @@ impl MetadataExchange {
         let mut children = route.children.iter().zip(&mut self.from_children);
         if let Some((child, bundle)) = children.find(|(child, _)| child.rank == from) {
             if bundle.add(part)? {
-                entries(bundle.get().unwrap_or_default(), &child.branch)?;
+                let bundle = bundle.get().unwrap_or_default();
+                for_each_entry(bundle, topology.ranks(&child.branch), |_, _| {})?;
                 self.send_bundle_if_ready(outgoing)?;
             }
         } else if route.parent == Some(from) && !topology.is_flat() {
@@ -195,7 +195,7 @@ impl MetadataExchange {
     }
 
     /// Returns every rank's metadata, once the exchange is complete.
-    pub(super) fn finish(self) -> Vec<Vec<u8>> {
+    pub(super) fn finish(self) -> AllMetadata {
         let bytes = |payload| match payload {
             Payload::Complete(bytes) => bytes,
             Payload::Partial(_) => unreachable!("the exchange is complete"),
@@ -227,12 +227,13 @@ impl MetadataExchange {
         for (_, child_bundle) in children {
             bundle.extend_from_slice(child_bundle.get().unwrap_or_default());
         }
+        let bundle = Bytes::from(bundle);
         if let Some(parent) = route.parent {
-            let parts = frame::parts(&bundle.into());
+            let parts = frame::parts(&bundle);
             outgoing.extend(parts.map(|part| (parent, Body::Bundle(part))));
             return Ok(());
         }
-        for part in frame::parts(&bundle.clone().into()) {
+        for part in frame::parts(&bundle) {
             send_down(route, &part, outgoing);
         }
         self.from_parent = Payload::Complete(bundle);
@@ -241,16 +242,17 @@ impl MetadataExchange {
 
     /// Unpacks the complete bundle, and stores each rank's metadata.
     fn unpack(&mut self) -> Result<(), String> {
-        let positions = 0..self.all.len();
-        let entries = entries(self.from_parent.get().unwrap_or_default(), &positions)?;
-        for (rank, entry) in self.topology.ranks(&positions).iter().zip(entries) {
-            let payload = &mut self.all[Membership::index(*rank)];
-            if let (Some(bytes), None) = (entry, payload.get()) {
-                *payload = Payload::Complete(bytes.to_vec());
+        let Payload::Complete(bundle) = &self.from_parent else {
+            unreachable!("the bundle is complete")
+        };
+        let ranks = self.topology.ranks(&(0..self.all.len()));
+        for_each_entry(bundle, ranks, |rank, bytes| {
+            let payload = &mut self.all[Membership::index(rank)];
+            if payload.get().is_none() {
+                *payload = Payload::Complete(bundle.slice_ref(bytes));
                 self.num_missing -= 1;
             }
-        }
-        Ok(())
+        })
     }
 }
 
@@ -259,20 +261,23 @@ fn send_down(route: &Route, part: &Part, outgoing: &mut Outgoing) {
     outgoing.extend(children.map(|child| (child.rank, Body::Bundle(part.clone()))));
 }
 
-/// Splits the bundle of a branch into its entries. An entry is `None` if its metadata is broadcast.
-fn entries<'a>(
-    mut bundle: &'a [u8],
-    branch: &Range<usize>,
-) -> Result<Vec<Option<&'a [u8]>>, String> {
-    let entry = |_| match u32::from_le_bytes(*bundle.split_off(..4)?.first_chunk()?) {
-        BROADCAST => Some(None),
-        len => bundle.split_off(..len as usize).map(Some),
-    };
-    let entries: Option<Vec<_>> = branch.clone().map(entry).collect();
-    entries.filter(|_| bundle.is_empty()).ok_or_else(|| {
+/// Validates the bundle of these ranks, and visits the metadata of each that does not broadcast it.
+fn for_each_entry(
+    mut bundle: &[u8],
+    ranks: &[RankId],
+    mut visit: impl FnMut(RankId, &[u8]),
+) -> Result<(), String> {
+    let parsed: Option<()> = ranks.iter().try_for_each(|rank| {
+        let len = u32::from_le_bytes(*bundle.split_off(..4)?.first_chunk()?);
+        if len != BROADCAST {
+            visit(*rank, bundle.split_off(..len as usize)?);
+        }
+        Some(())
+    });
+    parsed.filter(|()| bundle.is_empty()).ok_or_else(|| {
         format!(
             "received a malformed bundle: expected {} entries",
-            branch.len()
+            ranks.len()
         )
     })
 }

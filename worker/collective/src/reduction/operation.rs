@@ -1,5 +1,7 @@
 //! A rank's input to an all-reduce, and its validation.
 
+use std::sync::Arc;
+
 use muster_cluster::tree::{self, IndexRange};
 use muster_cluster::{RankId, Step};
 
@@ -22,7 +24,7 @@ pub struct Operation {
     /// For each rank, the shard ranges whose partial sums it holds. Each range is a subtree of the
     /// canonical tree, which fixes the order of additions. The ranges must be disjoint and cover
     /// `0..num_shards`. Must be the same on all ranks.
-    pub holdings: Vec<Vec<IndexRange>>,
+    pub holdings: Arc<[Vec<IndexRange>]>,
     /// This rank's partial sums, in any order: one for each of its entries in `holdings`.
     pub local_sums: Vec<Subtree>,
     /// Opaque bytes to send to every rank, at most [`MAX_METADATA_BYTES`].
@@ -111,11 +113,10 @@ pub(crate) fn holders(
              holdings for each of the {size} ranks"
         ));
     }
-    let mut leaves: Vec<(IndexRange, RankId)> = (0..size)
-        .map(RankId)
-        .zip(holdings)
-        .flat_map(|(rank, ranges)| ranges.iter().map(move |range| (*range, rank)))
-        .collect();
+    let mut leaves: Vec<(IndexRange, RankId)> = Vec::with_capacity(holdings.len());
+    for (rank, ranges) in (0..size).map(RankId).zip(holdings) {
+        leaves.extend(ranges.iter().map(|range| (*range, rank)));
+    }
     leaves.sort_unstable();
     let mut next = 0;
     for (range, rank) in &leaves {

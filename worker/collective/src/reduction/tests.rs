@@ -37,7 +37,7 @@ fn machines_in(
             step: Step(3),
             num_shards,
             num_elements,
-            holdings: holdings.to_vec(),
+            holdings: holdings.into(),
             local_sums,
             metadata: metadata(rank as usize),
         };
@@ -393,7 +393,7 @@ fn invalid_operations_are_rejected_before_anything_is_sent() {
         step: Step(0),
         num_shards: 4,
         num_elements: 10,
-        holdings: contiguous(4, 2),
+        holdings: contiguous(4, 2).into(),
         local_sums: vec![subtree(IndexRange::new(0, 2), 10)],
         metadata: Vec::new(),
     };
@@ -412,35 +412,35 @@ fn invalid_operations_are_rejected_before_anything_is_sent() {
         (
             "holdings for each",
             Operation {
-                holdings: vec![range(0, 4)],
+                holdings: vec![range(0, 4)].into(),
                 ..valid()
             },
         ),
         (
             "not a node",
             Operation {
-                holdings: vec![range(0, 2), range(2, 5)],
+                holdings: vec![range(0, 2), range(2, 5)].into(),
                 ..valid()
             },
         ),
         (
             "not a node",
             Operation {
-                holdings: vec![range(0, 1), range(1, 3)],
+                holdings: vec![range(0, 1), range(1, 3)].into(),
                 ..valid()
             },
         ),
         (
             "each shard once",
             Operation {
-                holdings: vec![range(0, 2), range(0, 4)],
+                holdings: vec![range(0, 2), range(0, 4)].into(),
                 ..valid()
             },
         ),
         (
             "no rank holds",
             Operation {
-                holdings: vec![range(0, 2), vec![]],
+                holdings: vec![range(0, 2), vec![]].into(),
                 ..valid()
             },
         ),

@@ -305,7 +305,8 @@ impl Request {
             metrics: Metrics {
                 num_samples: u64::from(self.num_samples),
                 sums: self.metrics,
-            },
+            }
+            .into(),
             digest: self.digest,
             not_finite: None,
             payload: self.payload,

@@ -129,32 +129,32 @@ impl StepMetadata {
         out
     }
 
-    fn decode(mut bytes: &[u8]) -> Result<Self, StepMetadataError> {
+    /// Decodes the next rank's metadata and merges it into this.
+    fn merge_rank(&mut self, mut bytes: &[u8]) -> Result<(), StepMetadataError> {
         let [flags] = read_array(&mut bytes)?;
         let step = u64::from_le_bytes(read_array(&mut bytes)?);
         let [evaluated] = read_array(&mut bytes)?;
-        let mut metadata = Self {
-            stop: flags & STOP_FLAG != 0,
-            num_leaving: u32::from(flags & LEAVING_FLAG != 0),
-            is_uploading: flags & UPLOADING_FLAG != 0,
-            acked: (step, evaluated != 0),
-            rank_timings: vec![RankTimings::decode(&mut bytes)?],
-            ..Self::default()
-        };
+        self.stop |= flags & STOP_FLAG != 0;
+        self.num_leaving += u32::from(flags & LEAVING_FLAG != 0);
+        self.is_uploading |= flags & UPLOADING_FLAG != 0;
+        self.acked = self.acked.max((step, evaluated != 0));
+        self.rank_timings.push(RankTimings::decode(&mut bytes)?);
         if flags & CHECKPOINT_FLAG != 0 {
-            metadata.checkpoint_in_ms = Some(u64::from_le_bytes(read_array(&mut bytes)?));
+            let ms = u64::from_le_bytes(read_array(&mut bytes)?);
+            self.checkpoint_in_ms = Some(ms.min(self.checkpoint_in_ms.unwrap_or(ms)));
         }
         if flags & PAUSE_FLAG != 0 {
             let length = usize::from(u16::from_le_bytes(read_array(&mut bytes)?));
             let (reason, rest) = bytes
                 .split_at_checked(length)
                 .ok_or(StepMetadataError::Truncated)?;
-            metadata.pause = Some(String::from_utf8_lossy(reason).into_owned());
+            self.pause
+                .get_or_insert_with(|| String::from_utf8_lossy(reason).into_owned());
             bytes = rest;
         }
-        for (hash, flag) in metadata.audit.iter_mut().zip(AUDIT_FLAGS) {
+        for (hash, flag) in self.audit.iter_mut().zip(AUDIT_FLAGS) {
             if flags & flag != 0 {
-                *hash = Some(read_array(&mut bytes)?);
+                hash.get_or_insert(read_array(&mut bytes)?);
             }
         }
         if flags & TICKETS_FLAG != 0 {
@@ -162,7 +162,7 @@ impl StepMetadata {
                 let process = ProcessId(u64::from_le_bytes(read_array(&mut bytes)?));
                 let attempt = u64::from_le_bytes(read_array(&mut bytes)?);
                 let [part, parts] = read_array(&mut bytes)?;
-                metadata.tickets.push(Ticket {
+                self.tickets.push(Ticket {
                     process,
                     attempt,
                     part,
@@ -171,29 +171,18 @@ impl StepMetadata {
             }
         }
         while !bytes.is_empty() {
-            metadata.shards.push(ShardMetadata::decode(&mut bytes)?);
+            self.shards.push(ShardMetadata::decode(&mut bytes)?);
         }
-        Ok(metadata)
+        Ok(())
     }
 
     /// Merges the metadata of all ranks, sorting the per-shard entries by shard.
-    pub(crate) fn merge(encoded: &[Vec<u8>]) -> Result<Self, StepMetadataError> {
+    pub(crate) fn merge(encoded: &[impl AsRef<[u8]>]) -> Result<Self, StepMetadataError> {
         let mut merged = Self::default();
+        merged.rank_timings.reserve(encoded.len());
+        merged.shards.reserve(encoded.len());
         for bytes in encoded {
-            let metadata = Self::decode(bytes)?;
-            merged.stop |= metadata.stop;
-            merged.pause = merged.pause.or(metadata.pause);
-            merged.num_leaving += metadata.num_leaving;
-            merged.is_uploading |= metadata.is_uploading;
-            let timers = [merged.checkpoint_in_ms, metadata.checkpoint_in_ms];
-            merged.checkpoint_in_ms = timers.into_iter().flatten().min();
-            merged.acked = merged.acked.max(metadata.acked);
-            merged.rank_timings.extend(metadata.rank_timings);
-            for (hash, other) in merged.audit.iter_mut().zip(metadata.audit) {
-                *hash = hash.or(other);
-            }
-            merged.tickets.extend(metadata.tickets);
-            merged.shards.extend(metadata.shards);
+            merged.merge_rank(bytes.as_ref())?;
         }
         merged.shards.sort_by_key(|entry| entry.shard);
         Ok(merged)
@@ -254,7 +243,7 @@ mod tests {
     fn metadata_of_all_ranks_is_merged_in_shard_order() {
         let shard = |number: u32| ShardMetadata {
             shard: ShardId(number),
-            metrics: Metrics::default(),
+            metrics: Metrics::default().into(),
             digest: [number as u8; 32],
             not_finite: None,
             payload: Vec::new(),
@@ -309,7 +298,7 @@ mod tests {
         assert_eq!(merged, expected);
         let bytes = second.encode();
         for end in 0..bytes.len() {
-            let truncated = StepMetadata::merge(&[bytes[..end].to_vec()]);
+            let truncated = StepMetadata::merge(&[&bytes[..end]]);
             assert!(
                 truncated.is_err() || end == 10 + 24 + 8 + 2 + 20 + 32 + 2 + 18,
                 "cut at {end}: {truncated:?}"

@@ -13,7 +13,7 @@ use std::time::Duration;
 use muster_cluster::ids::{ProcessId, RankId, ShardId, Step};
 use muster_cluster::state::FileRef;
 use muster_cluster::tree::IndexRange;
-use muster_collective::{DirectPeers, Error, Pool};
+use muster_collective::{AllMetadata, DirectPeers, Error, Pool};
 use muster_proto::v1;
 use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind, StreamedFile};
 use muster_trainer::sums::SegmentSums;
@@ -229,7 +229,7 @@ pub trait Links: fmt::Debug {
 }
 
 /// The sum over all shards of a step, and each rank's step metadata.
-pub type ReducedStep = (ReducedVector, Vec<Vec<u8>>);
+pub type ReducedStep = (ReducedVector, AllMetadata);
 
 /// One rank's input to the all-reduce of a step.
 #[derive(Debug)]
@@ -238,7 +238,7 @@ pub struct StepSum<'a> {
     /// The number of shards in a step.
     pub num_shards: u32,
     /// The shard ranges whose partial sums each rank contributes, indexed by rank.
-    pub holdings: Vec<Vec<IndexRange>>,
+    pub holdings: Arc<[Vec<IndexRange>]>,
     /// The sums that this rank contributes.
     pub partial_sums: &'a PartialSums,
     /// One more sum, which is still in the trainer's memory.

@@ -20,7 +20,6 @@ mod timings;
 mod transfers;
 mod update;
 
-use muster_cluster::tree;
 use muster_collective::Error;
 use muster_proto::v1;
 use muster_trainer::resident::Holdings;
@@ -219,10 +218,7 @@ impl<P: Process> TrainingLoop<P> {
 
     /// Returns the partial sums that each rank contributes to the next step.
     fn holdings(&self, world: &WorldPlan) -> Holdings {
-        let assigned = world.shards_by_rank(self.trainer.step().0).iter();
-        assigned
-            .map(|ranges| tree::cover(self.spec.num_shards, ranges))
-            .collect()
+        world.holdings(self.trainer.step()).to_vec()
     }
 
     /// Updates or queries the state machine.

@@ -61,7 +61,7 @@ pub(crate) fn reduce(
         num_shards: sum.num_shards,
         num_elements,
         bucket_elements: BUCKET_ELEMENTS,
-        holdings: sum.holdings.clone(),
+        holdings: sum.holdings.to_vec(),
         local_sums: subtrees
             .map(|((range, _), memory)| DeviceSubtree {
                 range: *range,
@@ -82,7 +82,8 @@ pub(crate) fn reduce(
         std::mem::forget(buffers);
         return reduced.map(|_| None);
     }
-    Ok(Some((ReducedVector::Device(buffers.sum), reduced?)))
+    let all_metadata = reduced?.into_iter().map(Into::into).collect();
+    Ok(Some((ReducedVector::Device(buffers.sum), all_metadata)))
 }
 
 /// Returns the rank's partial sums if they are on a device. There is one sum for each subtree of

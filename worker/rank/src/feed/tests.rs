@@ -25,7 +25,7 @@ const IDENTITY: FeedIdentity = FeedIdentity {
 fn applied_step(step: u64) -> Arc<AppliedStep> {
     let shard_metadata = ShardMetadata {
         shard: ShardId(0),
-        metrics: Metrics::default(),
+        metrics: Metrics::default().into(),
         digest: [1; 32],
         not_finite: None,
         payload: Vec::new(),

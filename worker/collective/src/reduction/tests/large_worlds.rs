@@ -38,7 +38,7 @@ fn trace(size: u32, num_elements: usize, mut on_frame: impl FnMut(usize, usize, 
         let operation = Operation {
             num_shards: size,
             num_elements,
-            holdings: holdings.clone(),
+            holdings: holdings.clone().into(),
             local_sums: vec![Subtree {
                 range: held_ranges[0],
                 values: Arc::clone(&ones),

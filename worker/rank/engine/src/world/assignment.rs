@@ -3,6 +3,7 @@
 //! If the optimizer state is sharded across ranks (ZeRO-style), each of its 32 fixed slices is
 //! called a segment.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::ids::Step;
@@ -26,6 +27,9 @@ pub(super) struct WorldPlan {
     pub(super) first_step_shards: Vec<Vec<IndexRange>>,
     /// Each rank's shards in all later steps.
     pub(super) steady_shards: Vec<Vec<IndexRange>>,
+    /// The partial sums that each rank forms from those shards.
+    first_step_holdings: Arc<[Vec<IndexRange>]>,
+    steady_holdings: Arc<[Vec<IndexRange>]>,
     /// The ranks that store each segment, or `None` if every rank keeps all of them.
     pub(super) segments: Option<SegmentPlan>,
     /// The parallel layout of a partitioned model, once the ranks have agreed on it.
@@ -45,6 +49,15 @@ impl WorldPlan {
             &self.first_step_shards
         } else {
             &self.steady_shards
+        }
+    }
+
+    /// Returns the partial sums that each rank contributes to `step`.
+    pub(super) fn holdings(&self, step: Step) -> Arc<[Vec<IndexRange>]> {
+        if step.0 == self.plan.first_step {
+            Arc::clone(&self.first_step_holdings)
+        } else {
+            Arc::clone(&self.steady_holdings)
         }
     }
 
@@ -95,6 +108,7 @@ impl<P: Process> TrainingLoop<P> {
         } else {
             StepMode::Replicated
         };
+        let cover = |ranges: &Vec<IndexRange>| tree::cover(num_shards, ranges);
         Ok(WorldPlan {
             mode,
             plan: RankPlan {
@@ -110,6 +124,8 @@ impl<P: Process> TrainingLoop<P> {
                     .map(|recovery| recovery.evaluated && !self.trainer.tracks_best()),
                 committed: assignment.committed_step,
             },
+            first_step_holdings: first_step_shards.iter().map(cover).collect(),
+            steady_holdings: steady_shards.iter().map(cover).collect(),
             first_step_shards,
             steady_shards,
             parallel_plan: None,

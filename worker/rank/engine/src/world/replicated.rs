@@ -128,7 +128,7 @@ impl<P: Process> TrainingLoop<P> {
         StepSum {
             step: self.trainer.step(),
             num_shards: self.spec.num_shards,
-            holdings: self.holdings(world),
+            holdings: world.holdings(self.trainer.step()),
             partial_sums: &self.partial_sums,
             in_place_gradient: self.in_place_gradient.clone(),
             pool: &self.pool,

@@ -32,7 +32,7 @@ fn frames() -> Vec<Frame> {
     };
     let shard_metadata = ShardMetadata {
         shard: ShardId(2),
-        metrics: Metrics::default(),
+        metrics: Metrics::default().into(),
         digest: [5; 32],
         not_finite: None,
         payload: Vec::new(),
