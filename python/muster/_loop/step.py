@@ -215,7 +215,7 @@ class Step:
             self._monitor.begin_micro_batch(context.step(), num_samples, batch_size)
             moving_gradients = area.moving_gradients(is_first=number == 0)
             probing = context.probe.micro_batch(shard, number, batch, num_samples) if context.probe else nullcontext()
-            with probing, moving_gradients, summing_in_place(self._tied_layers):
+            with probing, moving_gradients as target, summing_in_place(self._tied_layers, target):
                 PROFILER.enter(COMPUTING)
                 yield batch
                 PROFILER.enter(MUSTER)

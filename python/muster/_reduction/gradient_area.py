@@ -4,6 +4,7 @@ It is in the memory that the program shares with its Muster rank, or on the mode
 """
 
 import math
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -40,6 +41,8 @@ class Area(ABC):
         # The parameters whose gradient the backward pass has produced, and those whose `.grad` is now a view.
         self._seen: set[int] = set()
         self._moved: set[int] = set()
+        # For each view that was lent to autograd, a weak reference that lives as long as autograd's tensor.
+        self._loans: dict[int, Callable[[], object]] = {}
         self.on_gradient: Callable[[int], None] | None = None
         """If set, this is called when a parameter's gradient is in the area, which is from then on being read."""
         self.pending_check: Callable[[], None] | None = None
@@ -69,10 +72,10 @@ class Area(ABC):
         self.reset()
         self.scale(factor)
 
-    def moving_gradients(self, is_first: bool) -> AbstractContextManager[None]:
+    def moving_gradients(self, is_first: bool) -> AbstractContextManager["Area | None"]:
         """Move each ``.grad`` of a micro-batch into an area, as soon as the backward pass produces it.
 
-        The loop can still read and change ``.grad``, which is then a view of that area.
+        The loop can still read and change ``.grad``, which is then a view of that area. The context gives the area.
         """
         if self.staging:
             return self.staging.moving_gradients(is_first=True)
@@ -80,7 +83,7 @@ class Area(ABC):
         return self._moving_gradients() if is_first else nullcontext()
 
     @contextmanager
-    def _moving_gradients(self) -> Iterator[None]:
+    def _moving_gradients(self) -> Iterator["Area"]:
         self._seen.clear()
         min_size = 0 if self.on_gradient else _MIN_MOVED_SIZE
         hooks: list[RemovableHandle] = [
@@ -89,10 +92,25 @@ class Area(ABC):
             if HAS_GRADIENT_HOOK and parameter.requires_grad and parameter.numel() >= min_size
         ]
         try:
-            yield
+            yield self
         finally:
             for hook in hooks:
                 hook.remove()
+
+    def lend(self, parameter: Tensor) -> Tensor | None:
+        """Return the memory of a parameter's view, if it is still unused, for autograd to sum the gradient in.
+
+        The result is not a view, and has a storage of its own. Call this only within :meth:`moving_gradients`.
+        """
+        index = next((index for index, (_, known) in enumerate(self.named) if known is parameter), None)
+        if index is None or index in self._seen or self._is_lent(index) or self.is_on_device:
+            return None
+        view = self.views[index]
+        if (view.dtype, view.device) != (parameter.dtype, parameter.device) or not view.is_contiguous():
+            return None
+        memory = view.view(torch.uint8).numpy()
+        self._loans[index] = weakref.ref(memory)
+        return torch.frombuffer(memory, dtype=view.dtype).view(view.shape).data
 
     def store(self, gradients: Sequence[Tensor | None]) -> None:
         """Overwrite the area with ``gradients``, where None stands for zeros."""
@@ -167,15 +185,22 @@ class Area(ABC):
         # Move only once: the loop may have kept the first gradient before it cleared `.grad` for another pass.
         if index in self._seen or gradient is None or type(gradient) is not type(view) or gradient.requires_grad:
             return
+        is_lent = self._is_lent(index)
+        if is_lent and (gradient.is_sparse or not _is_alias(gradient, view)):
+            # The view may hold the partial sum of an outer backward pass, as with reentrant activation checkpointing.
+            return
         if (gradient.layout, gradient.dtype, gradient.device) == (torch.strided, view.dtype, view.device):
             self._moved.add(index)
             # Unlike the views, each result of `.data` has a version counter of its own.
-            parameter.grad = view.data.copy_(gradient)
+            parameter.grad = view.data if is_lent else view.data.copy_(gradient)
         elif self.on_gradient:
             view.copy_(gradient.to_dense() if gradient.is_sparse else gradient)
         self._seen.add(index)
         if self.on_gradient:
             self.on_gradient(index)
+
+    def _is_lent(self, index: int) -> bool:
+        return index in self._loans and self._loans[index]() is not None
 
     def _is_misplaced(self, gradient: Tensor, view: Tensor) -> bool:
         if not self._moved or gradient.is_sparse:

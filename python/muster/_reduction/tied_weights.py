@@ -2,16 +2,20 @@
 
 A language model often shares its embedding with its output layer. Autograd adds the embedding's gradient to that of the
 output layer in place only if the latter owns its storage. A linear layer's gradient is a transposed view, so the sum
-would take a third tensor of the size of the embedding. The values are the same either way.
+would take a third tensor of the size of the embedding. On a CPU, the output layer's gradient also moves to the gradient
+area at once, which frees its memory for that of the embedding. The values are the same either way.
 """
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+
+from muster._reduction.gradient_area import Area
 
 _MIN_BYTES = 32 << 20
 # The graph of a linear layer has at most a reshape and a product above the transpose of its weight.
@@ -35,24 +39,31 @@ def find_tied_layers(models: Sequence[nn.Module]) -> list[nn.Linear]:
 
 
 @contextmanager
-def summing_in_place(layers: Sequence[nn.Linear]) -> Iterator[None]:
-    """Make the weight gradients of ``layers`` own their storage, for the forward passes within this context."""
+def summing_in_place(layers: Sequence[nn.Linear], area: Area | None) -> Iterator[None]:
+    """Make the weight gradients of ``layers`` own their storage, for the forward passes within this context.
+
+    ``area`` is the one to which gradients are being moved, if there is one.
+    """
     with ExitStack() as hooks:
         for layer in layers:
-            hooks.enter_context(layer.register_forward_hook(_on_forward))
+            hooks.enter_context(layer.register_forward_hook(partial(_on_forward, hooks, area)))
         yield
 
 
-def _on_forward(layer: nn.Linear, _: Any, output: Any) -> None:
+def _on_forward(hooks: ExitStack, area: Area | None, layer: nn.Linear, _: Any, output: Any) -> None:
     # `torch.compile` traces this hook, and cannot inspect the graph.
     if torch.compiler.is_compiling():
         return
     nodes = [output.grad_fn] if isinstance(output, Tensor) and output.grad_fn else []
     for _ in range(_MAX_DEPTH):
         for node in nodes:
-            if any(getattr(parent, "variable", None) is layer.weight for parent, _ in node.next_functions):
-                node.register_hook(_drop_view_base)
-                return
+            for parent, _ in node.next_functions:
+                if getattr(parent, "variable", None) is layer.weight:
+                    node.register_hook(_drop_view_base)
+                    if area and len(node.next_functions) == 1:
+                        # The graph may outlive the micro-batch, after which the area holds other values.
+                        hooks.enter_context(node.register_hook(partial(_move_to_area, area, parent)))
+                    return
         nodes = [parent for node in nodes for parent, _ in node.next_functions if parent]
 
 
@@ -61,3 +72,26 @@ def _drop_view_base(gradients: Sequence[Any], _: Any) -> tuple[Any, ...]:
     return tuple(
         gradient.data if type(gradient) is Tensor and not gradient.requires_grad else gradient for gradient in gradients
     )
+
+
+def _move_to_area(area: Area, accumulator: Any, gradients: Sequence[Any], _: Any) -> tuple[Tensor] | None:
+    (gradient,) = gradients
+    if torch.compiler.is_compiling() or torch.is_grad_enabled() or type(gradient) is not Tensor or gradient.is_sparse:
+        return None
+    if gradient.dtype != accumulator.variable.dtype or not _only_becomes_grad(accumulator):
+        return None
+    target = area.lend(accumulator.variable)
+    return None if target is None else (target.copy_(gradient),)
+
+
+def _only_becomes_grad(accumulator: Any) -> bool:
+    """Return whether this backward pass sets a weight's ``.grad``, and gives the tensor to no code that may keep it."""
+    weight = accumulator.variable
+    # The area has one hook of its own.
+    if weight.grad is not None or weight._backward_hooks or len(weight._post_accumulate_grad_hooks or ()) != 1:
+        return False
+    try:
+        return bool(torch._C._will_engine_execute_node(accumulator))
+    except RuntimeError:
+        # PyTorch raises this within `torch.autograd.grad`.
+        return False
