@@ -20,6 +20,7 @@
 //! inputs. The model can therefore be loaded or exported without its job (`saved`).
 
 mod card;
+mod checksums;
 mod content;
 mod description;
 mod error;
@@ -37,6 +38,7 @@ mod tensors;
 
 pub use bytes::Bytes;
 pub use card::ModelCard;
+pub use checksums::{num_checksums, sum_and_copy};
 pub use content::FileKind;
 pub use description::{Description, describe, descriptions};
 pub use error::CheckpointError;

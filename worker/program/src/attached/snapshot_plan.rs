@@ -5,12 +5,9 @@ use std::io;
 use std::ops::Range;
 
 use memmap2::{Advice, MmapMut};
+use muster_trainer::checkpoint::{num_checksums, sum_and_copy};
 use muster_trainer::{DeviceError, Error, SharedValues};
 use serde::Serialize;
-
-/// The number of values in a checksum, which is the wrapping sum of their bits. With an even
-/// number, negating all of them would not change it.
-const BLOCK_LEN: usize = 1023;
 
 /// The ranges of the state that a snapshot reads.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -24,10 +21,7 @@ struct PrivateCopy(MmapMut);
 
 impl SnapshotPlan {
     pub(super) fn num_checksums(&self) -> usize {
-        self.summed
-            .iter()
-            .map(|range| range.len().div_ceil(BLOCK_LEN))
-            .sum()
+        num_checksums(&self.summed)
     }
 
     pub(super) fn num_values(&self) -> usize {
@@ -42,18 +36,7 @@ impl SnapshotPlan {
         let _ = memory.advise(Advice::HugePage);
         let state: &[u32] = bytemuck::cast_slice(state);
         let words: &mut [u32] = bytemuck::cast_slice_mut(&mut memory[..]);
-        let blocks = self
-            .summed
-            .iter()
-            .flat_map(|range| state[range.clone()].chunks(BLOCK_LEN));
-        for (checksum, block) in words.iter_mut().zip(blocks) {
-            *checksum = block.iter().copied().fold(0, u32::wrapping_add);
-        }
-        let mut position = self.num_checksums();
-        for range in &self.copied {
-            words[position..][..range.len()].copy_from_slice(&state[range.clone()]);
-            position += range.len();
-        }
+        sum_and_copy(state, &self.summed, &self.copied, words);
         Ok(SharedValues::new(PrivateCopy(memory)))
     }
 }
@@ -69,4 +52,22 @@ pub(super) fn allocation_error(error: &io::Error) -> Error {
     Error::Device(DeviceError(format!(
         "cannot allocate memory for a snapshot: {error}; set program.copy_state to \"never\""
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_allocation_gives_the_error_that_skips_the_checkpoint() {
+        // No address space is this large.
+        let plan = SnapshotPlan {
+            summed: Vec::new(),
+            copied: vec![0..1, 1..1 << 60],
+        };
+        let Err(Error::Device(DeviceError(reason))) = plan.read(&[]) else {
+            panic!("any other error would end the rank");
+        };
+        assert!(reason.contains("program.copy_state"), "{reason}");
+    }
 }
