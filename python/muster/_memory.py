@@ -142,7 +142,7 @@ def reserve_heap(parameters: Iterable[Tensor]) -> None:
     mallopt = getattr(_LIBC, "mallopt", None)
     if largest < _MMAP_THRESHOLD_BYTES or not (mallopt and _has_default_malloc()):
         return
-    # A tied embedding has two gradients at a time, and the activations take the rest. The heap may grow further
+    # A tied embedding can have two gradients at a time, and the activations take the rest. The heap may grow further
     # before malloc trims it, which would release the reserve too.
     if mallopt(_M_TRIM_THRESHOLD, 7 * largest):
         malloc = ctypes.CFUNCTYPE(ctypes.c_void_p, ctypes.c_size_t)(("malloc", _LIBC))
