@@ -10,6 +10,9 @@ An adapter is a subpackage such as ``muster.lightning``. It does the following.
    over its steps. To divide validation among the ranks, it implements ``muster._loop.evaluation.Evaluator``.
 5. Before each inner loop, it describes its batches in a ``splitting.Splitting``. The run measures whether they can be
    split, with ``split_effect``, ``constant_noise`` and ``rollback``.
+
+In a replica group, its ``_group_*`` modules subclass those parts, with the help of ``groups``. They need a recent
+PyTorch, so they are imported only there.
 """
 
 import muster._training  # noqa: F401 (skipped by the package if muster.client was imported first)

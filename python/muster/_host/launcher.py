@@ -25,6 +25,11 @@ def is_in_group() -> bool:
     return "MUSTER_GROUP" in os.environ
 
 
+def group_setting(name: str) -> Any:
+    """Return a setting with which a member of a replica group was started, or None if there is none yet."""
+    return json.loads(os.environ.get("MUSTER_GROUP", "{}")).get(name)
+
+
 def starts_as_first_rank() -> bool:
     """Return whether this process was started as rank 0, or without Muster. ``Run.is_first`` follows later changes."""
     return os.environ.get("MUSTER_IS_FIRST") != "0"

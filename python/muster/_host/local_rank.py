@@ -1,7 +1,8 @@
 """Keeps Accelerate, and so Transformers, from starting distributed mode in a ``muster.Run`` program.
 
 A program with a GPU gets ``LOCAL_RANK=0``, because scripts select their device with it. Accelerate takes that variable
-as proof of a torchrun launch and calls ``init_process_group``, so it is hidden while Accelerate initializes.
+as proof of a torchrun launch and calls ``init_process_group``, so it is hidden while Accelerate initializes. A
+replica group is such a launch, and keeps the variable.
 """
 
 import functools
@@ -12,7 +13,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
-from muster._host.launcher import is_on_rank
+from muster._host.launcher import is_in_group, is_on_rank
 
 _MODULE = "accelerate.state"
 
@@ -51,7 +52,7 @@ def _patch(module: ModuleType) -> None:
     @functools.wraps(initialize)
     def initialize_alone(*args: Any, **kwargs: Any) -> None:
         # A preloaded interpreter learns only later whether it runs a torchrun script, which needs the variable.
-        local_rank = os.environ.pop("LOCAL_RANK", None) if is_on_rank() else None
+        local_rank = os.environ.pop("LOCAL_RANK", None) if is_on_rank() and not is_in_group() else None
         try:
             initialize(*args, **kwargs)
         finally:

@@ -5,6 +5,7 @@ replacement completes the pending operations, so no checkpoint is lost.
 """
 
 import os
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -87,7 +88,7 @@ class Checkpoints:
     def flush(self) -> None:
         """Run the pending operations that no rank has completed yet."""
         for label, kind, path, arguments in self._pending:
-            self._record.run_once(f"checkpoint {label} {path}", partial(self._execute, kind, path, arguments))
+            self._run_once(f"checkpoint {label} {path}", partial(self._execute, kind, path, arguments))
         if not self.is_training or not is_on_rank():
             self._pending = []
 
@@ -137,8 +138,14 @@ class Checkpoints:
         elif path == self._checked_path:
             self._existing.add(path)
         self._checked_path = None
-        if self._trainer.is_global_zero or not self.is_training:
+        if not self.is_training or self._is_writer():
             self.flush()
+
+    def _is_writer(self) -> bool:
+        return self._trainer.is_global_zero
+
+    def _run_once(self, key: str, action: Callable[[], None]) -> None:
+        self._record.run_once(key, action)
 
     @PROFILER.within(CHECKPOINTS)
     def _execute(self, kind: str, path: str, arguments: Any) -> None:
@@ -176,7 +183,10 @@ class Checkpoints:
             depth = 1 + (callback.filename or "").count("/")
             # The file system lists absolute paths without a protocol.
             prefix = filesystem._strip_protocol(folder)
-            paths = filesystem.find(folder, maxdepth=depth) if filesystem.exists(folder) else []
+            paths = self._find(filesystem, folder, depth) if filesystem.exists(folder) else []
             names = (os.path.relpath(path, prefix) for path in paths if path.endswith(callback.FILE_EXTENSION))
             found += [os.path.join(folder, name) for name in names]
         return found
+
+    def _find(self, filesystem: Any, folder: str, depth: int) -> list[str]:
+        return filesystem.find(folder, maxdepth=depth)

@@ -39,21 +39,22 @@ from muster.lightning._warnings import ADVICE
 class Fit:
     """One call of ``Trainer.fit``, after Lightning has set up the model, the optimizer and the training loader."""
 
+    _training_type = TrainingStep
+    _validation_type: type[Validation] = Validation
+
     def __init__(self, trainer: Any, checkpoints: Checkpoints, outputs: Outputs) -> None:
         self._trainer, self._checkpoints, self._outputs = trainer, checkpoints, outputs
         self._loop, self._epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
         self._seed = int(os.environ.get("PL_GLOBAL_SEED", torch.initial_seed() % (1 << 32)))
-        loader, per_step = trainer.train_dataloader, trainer.accumulate_grad_batches
+        loader = trainer.train_dataloader
         if not isinstance(loader, DataLoader):
             refuse(f"a {type(loader).__name__} as the training data", "pass one torch.utils.data.DataLoader")
         if len(trainer.optimizers) != 1:
             refuse("training without an optimizer", "return one from configure_optimizers")
         limit = None if trainer.num_training_batches == math.inf else trainer.num_training_batches
         self._is_stream = isinstance(loader.dataset, IterableDataset)
-        source = IterableData if self._is_stream else IndexedData
         self._has_printed_batch_size = False
-        layout = Layout.of(loader, per_step, trainer.lightning_module)
-        self._data: IndexedData | IterableData = source(loader, layout, self._seed, limit)
+        self._data = self._create_data(loader, limit)
 
     def run(self) -> None:
         """Train until a limit is reached or a callback stops the run."""
@@ -65,6 +66,15 @@ class Fit:
             self._loop.on_run_end()
         finally:
             self._checkpoints.release_callbacks()
+
+    def _create_data(self, loader: DataLoader[Any], limit: int | None) -> IndexedData | IterableData:
+        layout = Layout.of(loader, self._trainer.accumulate_grad_batches, self._trainer.lightning_module)
+        if self._is_stream:
+            return IterableData(loader, layout, self._seed, limit)
+        return IndexedData(loader, layout, self._seed, limit)
+
+    def _create_run(self, *parts: Any, **options: Any) -> AdapterRun:
+        return AdapterRun(*parts, **options)
 
     def _remaining_steps(self) -> Steps[Step]:
         """Return the remaining steps, starting from the trainer's counters, which ``ckpt_path`` may have restored."""
@@ -109,14 +119,16 @@ class Fit:
         )
         self._validation = None
         if trainer.enable_validation and not val_loop.skip:
-            self._validation = Validation(trainer, effects, self._seed, self._validate_locally, self._end_step)
+            self._validation = self._validation_type(
+                trainer, effects, self._seed, self._validate_locally, self._end_step
+            )
         self._progress: Progress = Progress(trainer, effects, self._checkpoints, self._validation)
         parts = [trainer.lightning_module, *trainer.optimizers, self._progress]
         parts += [config.scheduler for config in trainer.lr_scheduler_configs]
         if trainer.scaler:
             parts.append(trainer.scaler)
         wants_benchmark = torch.backends.cudnn.benchmark
-        self._run = run = AdapterRun(
+        self._run = run = self._create_run(
             *parts,
             advice=ADVICE,
             settings=_settings_of(trainer),
@@ -138,7 +150,7 @@ class Fit:
         if self._validation:
             run.set_evaluator(self._validation)
         run.on_first(self._become_first)
-        self._training = TrainingStep(trainer, run, self._data, effects)
+        self._training = self._training_type(trainer, run, self._data, effects)
 
     def _parameters_to_unfreeze(self) -> list[torch.nn.Parameter]:
         """Return the frozen parameters that may change. Returning all frozen ones would waste memory with LoRA."""

@@ -11,6 +11,7 @@ from lightning.pytorch.trainer.connectors.logger_connector.result import _Metada
 from lightning.pytorch.utilities.data import extract_batch_size
 from torch import Tensor
 
+from muster._dtensor import whole
 from muster.lightning._merge import Merger, weighted_mean
 from muster.lightning._metrics import Metrics
 
@@ -43,6 +44,7 @@ class Logs(_ResultCollection):
 
     @torch.compiler.disable
     def log(self, fx: str, name: str, value: Any, **options: Any) -> None:
+        value = whole(value)
         if self._entries is None:
             if not self._is_replaying:
                 self._logged_by_hooks.update([name, f"{name}_step", f"{name}_epoch"])

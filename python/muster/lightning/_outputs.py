@@ -56,7 +56,7 @@ class Outputs:
         trainer, bar = self._trainer, self._trainer.progress_bar_callback
         if is_first == trainer.is_global_zero:
             return
-        rank_zero_only.rank = trainer.strategy.global_rank = trainer.strategy.local_rank = 0 if is_first else 1
+        trainer.strategy.set_first(is_first)
         if not is_first:
             if bar:
                 bar.disable()

@@ -5,8 +5,9 @@ from collections.abc import Mapping
 from typing import Any, NoReturn
 
 from lightning.pytorch import Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
+from muster._host.launcher import group_setting, is_in_group
 from muster.lightning._packages import PACKAGE
 
 _TORCHRUN_MODE = (
@@ -48,16 +49,32 @@ def check_placement(options: Mapping[str, Any]) -> None:
     batch_size_advice = (
         "use `muster run --nproc N`, and multiply accumulate_grad_batches by N to keep DDP's global batch"
     )
+    if _is_model_parallel(strategy):
+        refuse("ModelParallelStrategy without replica groups", "it needs `muster run --group-size K`")
     if strategy not in ("auto", "single_device"):
-        name = repr(strategy) if isinstance(strategy, str) else type(strategy).__name__
+        name = _name_of(strategy)
+        sharding_advice = "to shard a model, use ModelParallelStrategy with `muster run --group-size K`"
         is_ddp = "ddp" in name.lower()
-        refuse(f"strategy={name}", batch_size_advice if is_ddp else "every rank holds the whole model and optimizer")
+        refuse(f"strategy={name}", batch_size_advice if is_ddp else sharding_advice)
     if devices not in ("auto", 1, "1", [0], "0,"):
         refuse(f"devices={devices!r}", f"Muster gives each rank one device; {batch_size_advice}")
     if options.get("num_nodes", 1) != 1:
         refuse(f"num_nodes={options['num_nodes']}", f"Muster places the ranks; {batch_size_advice}")
     if options.get("sync_batchnorm"):
         refuse("sync_batchnorm=True", "shards exchange nothing during the forward pass")
+
+
+def check_group(options: Mapping[str, Any]) -> None:
+    """Reject the arguments that a replica group does not support."""
+    if not _is_model_parallel(strategy := options.get("strategy", "auto")):
+        refuse(
+            f"strategy={_name_of(strategy)} in a replica group",
+            "--group-size needs ModelParallelStrategy, with FSDP2 (fully_shard) or tensor parallelism",
+        )
+    if group_setting("is_elastic"):
+        refuse("--elastic-group", "the batches and the gradient's norm would depend on the size of the group")
+    if options.get("sync_batchnorm"):
+        refuse("sync_batchnorm=True", "replica groups exchange nothing during the forward pass")
 
 
 def check_fit(trainer: Trainer) -> None:
@@ -84,3 +101,13 @@ def check_fit(trainer: Trainer) -> None:
                 refuse(type(part).__name__, _REFUSED_CLASSES[base.__name__])
         if isinstance(part, ModelCheckpoint) and part._train_time_interval is not None:
             refuse("ModelCheckpoint(train_time_interval=...)", f"{_CLOCK_REASON}; use every_n_train_steps")
+        if is_in_group() and (isinstance(part, OnExceptionCheckpoint) or getattr(part, "save_on_exception", False)):
+            refuse("OnExceptionCheckpoint or save_on_exception in a replica group", "saving needs all members")
+
+
+def _is_model_parallel(strategy: Any) -> bool:
+    return any(base.__name__ == "ModelParallelStrategy" for base in type(strategy).__mro__)
+
+
+def _name_of(strategy: Any) -> str:
+    return repr(strategy) if isinstance(strategy, str) else type(strategy).__name__

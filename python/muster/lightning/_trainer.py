@@ -1,4 +1,4 @@
-"""``Trainer``: Lightning's trainer, with a single-device strategy whose ``fit`` loop is a ``Run``."""
+"""``Trainer``: Lightning's trainer, whose ``fit`` loop is a ``Run``."""
 
 import socket
 import sys
@@ -20,7 +20,7 @@ from lightning.pytorch.utilities.combined_loader import _SUPPORTED_MODES, Combin
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from muster._adapter.versions import warn_if_untested
-from muster._host.launcher import is_on_rank, is_trial, require_ranks
+from muster._host.launcher import is_in_group, is_on_rank, is_trial, require_ranks
 from muster._loop.barrier import BARRIER
 from muster._run import require_at_least
 from muster.lightning._attributes import Attributes
@@ -29,7 +29,7 @@ from muster.lightning._fit import Fit
 from muster.lightning._outputs import Outputs, adopt_initial_rank
 from muster.lightning._packages import PACKAGE, needs_standalone_trainer, package_of
 from muster.lightning._record import JobRecord
-from muster.lightning._support import check_fit, check_placement
+from muster.lightning._support import check_fit, check_group, check_placement
 
 _DEFAULT_SHARDS, _MAX_DEFAULT_SHARDS = 8, 64
 
@@ -61,16 +61,16 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
         """
         # Lightning derives the PL_TRAINER_* variable names from the constructor's signature, which `**kwargs` hides.
         kwargs = {**vars(_parse_env_variables(StockTrainer)), **kwargs}
-        check_placement(kwargs)
+        self._fit_type, checkpoints_type = _place(kwargs)
         require_at_least(1, shards=shards)
-        kwargs.update(devices=1, strategy="auto")
         super().__init__(**kwargs)
         self._shards, self._reserve_bytes = shards, reserve_bytes
         self._deterministic = kwargs.get("deterministic") is not False
         self._record = JobRecord(self.default_root_dir)
         self._default_root_dir = self._record.root
-        self._checkpoints = Checkpoints(self, self._record)
-        self._accelerator_connector.strategy = _Strategy(self.strategy, self._checkpoints)
+        self._checkpoints = checkpoints_type(self, self._record)
+        if not is_in_group():
+            self._accelerator_connector.strategy = _Strategy(self.strategy, self._checkpoints)
         self._outputs = Outputs(self, self._record)
         self._outputs.choose_folders()
         self._checkpoints.choose_folders()
@@ -125,6 +125,21 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
                 self._record.run_once(key, partial(call_hook, self, "prepare_data"))
 
 
+def _place(options: dict[str, Any]) -> tuple[type[Fit], type[Checkpoints]]:
+    """Set the strategy and the devices in a trainer's arguments. Returns the classes that train and save with them."""
+    if not is_in_group():
+        check_placement(options)
+        options.update(devices=1, strategy="auto")
+        return Fit, Checkpoints
+    check_group(options)
+    from muster.lightning._group_checkpoints import GroupCheckpoints
+    from muster.lightning._group_fit import GroupFit
+    from muster.lightning._group_strategy import place_in_group
+
+    place_in_group(options)
+    return GroupFit, GroupCheckpoints
+
+
 class _Strategy(SingleDeviceStrategy):
     """A single-device strategy that reports global rank 0 only on Muster's rank 0."""
 
@@ -136,6 +151,10 @@ class _Strategy(SingleDeviceStrategy):
     @property
     def is_global_zero(self) -> bool:
         return self.global_rank == 0
+
+    def set_first(self, is_first: bool) -> None:
+        """Gain or lose the role of the process that writes logs and checkpoints."""
+        rank_zero_only.rank = self.global_rank = self.local_rank = 0 if is_first else 1
 
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         # Lightning's own barriers guard files that the adapter coordinates itself.
@@ -190,7 +209,7 @@ class _Loop(_FitLoop):
         trainer = self.trainer
         self.setup_data()
         if self._combined_loader is not None and self.max_batches:
-            Fit(trainer, trainer._checkpoints, trainer._outputs).run()
+            trainer._fit_type(trainer, trainer._checkpoints, trainer._outputs).run()
 
     def on_save_checkpoint(self) -> dict[str, Any]:
         # A stateful loader is never iterated, so its state would be misleading.

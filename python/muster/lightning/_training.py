@@ -16,6 +16,7 @@ from torch import Tensor
 
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import SplitMode, Splitting
+from muster._dtensor import whole
 from muster._loop.step import Step
 from muster._serialize import dumps, loads
 from muster.lightning._attributes import Snapshot
@@ -129,7 +130,7 @@ class TrainingStep:
             weight = self._weigh(step, number, 0 if loss is None else denominator)
             if loss is not None:
                 self._backward(loss)
-        record.update(batch=number, size=size, weight=weight, loss=None if loss is None else loss.detach())
+        record.update(batch=number, size=size, weight=weight, loss=None if loss is None else whole(loss.detach()))
         record["extra"] = pack_placed("the result of training_step", extra if self._needs_outputs else {})
         return record
 

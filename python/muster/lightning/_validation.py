@@ -41,7 +41,7 @@ class Validation:
         self._loaders: list[Any] = []
         # The loader index and first batch index of each chunk.
         self._chunks: list[tuple[int, int]] = []
-        for number, (loader, limit) in enumerate(zip(loop._combined_loader.flattened, loop.max_batches, strict=True)):
+        for number, (loader, limit) in enumerate(zip(self._find_loaders(), loop.max_batches, strict=True)):
             is_indexed = limit and isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
             self._loaders.append(Batches(loader, seed, limit) if is_indexed and limit != math.inf else loader)
             count = len(self._loaders[-1]) if isinstance(self._loaders[-1], Batches) else min(limit, 1)
@@ -145,6 +145,9 @@ class Validation:
         connector._first_loop_iter = position_in_epoch
         self.modes = None
         self._on_end()
+
+    def _find_loaders(self) -> list[Any]:
+        return self._loop._combined_loader.flattened
 
     def _require_started(self) -> None:
         if self.step != self._trainer.global_step:

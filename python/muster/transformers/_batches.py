@@ -9,6 +9,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from muster._adapter.splitting import SplitMode
+from muster._host.launcher import is_in_group
 
 BATCH_VARIABLE = "MUSTER_GLOBAL_BATCH_SIZE"
 
@@ -25,20 +26,25 @@ class Batching:
     per_device: int
     num_batches: int
     stock_size: int
+    # The number of batches that are computed together: the size of the replica group, if there is one.
+    width: int = 1
 
     @classmethod
     def choose(cls, args: Any, global_batch_size: int | None) -> "Batching":
-        """Use ``global_batch_size``, or else the environment variable, or else the stock trainer's per-process size."""
+        """Use ``global_batch_size``, or else the environment variable, or else the stock trainer's own size."""
         per_device = args.per_device_train_batch_size
-        stock_size = per_device * args.gradient_accumulation_steps
+        width = int(os.environ["WORLD_SIZE"]) if is_in_group() else 1
+        stock_size = width * per_device * args.gradient_accumulation_steps
         name, text = "global_batch_size", str(global_batch_size)
         if global_batch_size is None:
             name, text = BATCH_VARIABLE, os.environ.get(BATCH_VARIABLE) or str(stock_size)
-        if not text.isdecimal() or not int(text) or int(text) % per_device:
+        if not text.isdecimal() or not int(text) or int(text) % (per_device * width):
+            factor = f" x --group-size ({width})" if width > 1 else ""
             raise ValueError(
-                f"{name} must be a positive multiple of per_device_train_batch_size ({per_device}), got {text!r}"
+                f"{name} must be a positive multiple of per_device_train_batch_size ({per_device}){factor}, got"
+                f" {text!r}"
             )
-        return cls(per_device, int(text) // per_device, stock_size)
+        return cls(per_device, int(text) // per_device, stock_size, width)
 
     @property
     def size(self) -> int:

@@ -20,7 +20,7 @@ from transformers.trainer_callback import (
 
 from muster._serialize import loads
 from muster.transformers._history import checked_dumps
-from muster.transformers._process import is_first
+from muster.transformers._process import in_first_group, is_first
 
 
 class Callbacks(CallbackHandler):
@@ -42,18 +42,20 @@ class Callbacks(CallbackHandler):
 
     def begin(self, args: Any, state: Any, control: TrainerControl) -> TrainerControl:
         """Send ``on_train_begin`` to all callbacks except trackers, before any saved state is loaded."""
-        self._is_training, self._are_trackers_open, self._started_as_first_rank = True, False, is_first()
+        self._is_training, self._are_trackers_open, self._started_as_first_rank = True, False, in_first_group()
         return self.on_train_begin(args, state, control)
 
     def become_first(self, args: Any, state: Any) -> None:
         """After this process becomes rank 0, send ``on_train_begin`` to the callbacks that did not get it as rank 0."""
         if self._are_trackers_open:
             return
-        selected = [callback for callback in self.callbacks if _is_tracker(callback) or not self._started_as_first_rank]
+        # All members of the first replica group repeat the event, because it may use collectives.
+        callbacks = [callback for callback in self.callbacks if is_first() or not _is_tracker(callback)]
+        selected = [callback for callback in callbacks if _is_tracker(callback) or not self._started_as_first_rank]
         self._call(selected, "on_train_begin", args, state, TrainerControl())
         self._are_trackers_open = True
         # The previous rank 0 may have failed before it sent the latest log entries to the trackers.
-        trackers = [callback for callback in self.callbacks if _is_tracker(callback)]
+        trackers = [callback for callback in callbacks if _is_tracker(callback)]
         for entry in [entry for entry in state.log_history if entry.get("step") == state.global_step]:
             logs = {name: value for name, value in entry.items() if name != "step"}
             self._call(trackers, "on_log", args, state, TrainerControl(), logs=logs)

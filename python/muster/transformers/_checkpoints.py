@@ -1,6 +1,7 @@
 """The ``checkpoint-N`` directories in ``output_dir``. They are created and deleted atomically.
 
-Only rank 0 writes them. If it fails, its replacement completes the write.
+Only rank 0 writes them, with the other members if it is in a replica group. If it fails, its replacement completes the
+write.
 """
 
 import os
@@ -18,7 +19,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from muster._host.launcher import submission_id
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._serialize import dumps, loads
-from muster.transformers._process import is_first, warn
+from muster.transformers._process import in_first_group, is_first, warn
 from muster.transformers._progress import Progress
 
 _NAME = re.compile(r"checkpoint-(\d+)")
@@ -45,19 +46,20 @@ class Checkpoints:
         self._progress.counters.saved_step = state.global_step
         if state.best_global_step == state.global_step:
             state.best_model_checkpoint = self._path(state.global_step)
-        if is_first():
+        if in_first_group():
             self._write()
 
     def repair(self) -> None:
         """Finish the last step's checkpoint, in case the previous rank 0 failed while saving it."""
         trainer = self._trainer
-        for leftover in self._folder.glob(f"{_STAGING_PREFIX}*"):
-            shutil.rmtree(leftover, ignore_errors=True)
+        if is_first():
+            for leftover in self._folder.glob(f"{_STAGING_PREFIX}*"):
+                shutil.rmtree(leftover, ignore_errors=True)
         if self._progress.counters.saved_step == trainer.state.global_step:
-            if self._is_written():
-                self._rotate()
-            else:
+            if not self._agree(self._is_written()):
                 self._write()
+            elif is_first():
+                self._rotate()
             trainer.callback_handler.on_save(trainer.args, trainer.state, TrainerControl())
 
     def resolve(self, resume: str | os.PathLike[str] | bool) -> str:
@@ -102,7 +104,7 @@ class Checkpoints:
         if best is None:
             return
         if trainer.args.load_best_model_at_end:
-            if self._wait_for(best):
+            if self._agree(self._wait_for(best)):
                 trainer._load_best_model()
             elif is_first():
                 raise FileNotFoundError(
@@ -135,13 +137,16 @@ class Checkpoints:
             stateful_callbacks=[*exportable, trainer.control]
         ).stateful_callbacks
         self._folder.mkdir(parents=True, exist_ok=True)
-        self.staging = staging = tempfile.mkdtemp(prefix=_STAGING_PREFIX, dir=self._folder)
+        own = tempfile.mkdtemp(prefix=_STAGING_PREFIX, dir=self._folder) if is_first() else None
+        self.staging = staging = self._agree(own)
         try:
             best = trainer.state.best_model_checkpoint
-            trainer._save_checkpoint(trainer.model, None)
-            if trainer.state.best_model_checkpoint != best:
-                # The stock code has pointed `best_model_checkpoint` into the staging directory.
-                trainer.state.best_model_checkpoint = best
+            self._save_stock_files()
+            # The stock code may have pointed `best_model_checkpoint` into the staging directory.
+            saved_best, trainer.state.best_model_checkpoint = trainer.state.best_model_checkpoint, best
+            if own is None:
+                return
+            if saved_best != best:
                 trainer.state.save_to_json(os.path.join(staging, path.name, _TRAINER_STATE_FILE))
             extra_state = {**self._progress.extra_state(), "submission": submission_id()}
             Path(staging, path.name, _PROGRESS_FILE).write_bytes(dumps(extra_state))
@@ -150,10 +155,18 @@ class Checkpoints:
             Path(staging, path.name).rename(path)
         finally:
             self.staging = None
-            shutil.rmtree(staging, ignore_errors=True)
+            if own:
+                shutil.rmtree(own, ignore_errors=True)
         if trainer.args.push_to_hub:
             trainer._push_from_checkpoint(str(path))
         self._rotate()
+
+    def _save_stock_files(self) -> None:
+        self._trainer._save_checkpoint(self._trainer.model, None)
+
+    def _agree(self, value: Any) -> Any:
+        """Return one value for all processes that save or load together."""
+        return value
 
     def _is_written(self) -> bool:
         """Return whether this step's checkpoint exists and was written by this run."""

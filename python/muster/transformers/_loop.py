@@ -16,6 +16,7 @@ from transformers.trainer_utils import TrainOutput, speed_metrics
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import Splitting
 from muster._data.phases import create_source
+from muster._data.sources import Source
 from muster._host.console import claim_progress_display, print_line
 from muster._loop.step import Step
 from muster.transformers import _history, _trl, _update
@@ -25,7 +26,7 @@ from muster.transformers._evaluation import PREFIX, TrainerEvaluator
 from muster.transformers._process import claim_output_dir, is_first, set_run
 from muster.transformers._progress import Progress
 from muster.transformers._settings import settings_of
-from muster.transformers._setup import Setup
+from muster.transformers._setup import Preparation, Setup
 
 _CONSISTENCY_ADVICE = (
     "a callback must act alike on every rank, and not depend on is_world_process_zero, the clock or a file"
@@ -35,13 +36,17 @@ _CONSISTENCY_ADVICE = (
 class Loop:
     """One call of ``trainer.train``. Callback events occur in the stock order, even around an evaluation."""
 
+    preparation_type = Preparation
+    _checkpoints_type = Checkpoints
+    _evaluator_type = TrainerEvaluator
+
     def __init__(self, trainer: Any, setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
         self._trainer, self._args, self._setup = trainer, trainer.args, setup
         self._resume, self._ignore_keys = resume, ignore_keys
         # The steps and samples since this process started.
         self._num_steps = self._num_samples = 0
         self._progress = Progress(trainer)
-        self.checkpoints = Checkpoints(trainer, self._progress)
+        self.checkpoints = self._checkpoints_type(trainer, self._progress)
         if resume and self._args.ignore_data_skip:
             raise ValueError("muster.transformers does not support ignore_data_skip; remove it to resume")
         if self._args.logging_strategy != "no":
@@ -52,7 +57,7 @@ class Loop:
         self._progress.track_attributes(setup.loader, lambda topic, text: self._run.warnings.warn(topic, text))
         scalers = [trainer.accelerator.scaler] if trainer.accelerator.scaler is not None else []
         parts = [trainer.model, trainer.optimizer, trainer.lr_scheduler, *scalers, self._progress]
-        self._run: AdapterRun = AdapterRun(
+        self._run: AdapterRun = self._create_run(
             *parts,
             advice={},
             settings=settings_of(trainer),
@@ -70,12 +75,11 @@ class Loop:
         set_run(self._run)
         self._run.on_first(self._become_first)
         if trainer.eval_dataset is not None:
-            self._run.set_evaluator(TrainerEvaluator(trainer, ignore_keys, self._finish_evaluation))
+            self._run.set_evaluator(self._evaluator_type(trainer, ignore_keys, self._finish_evaluation))
 
     def train(self) -> TrainOutput:
         """Run the remaining steps."""
-        trainer, batching = self._trainer, self._setup.batching
-        source = create_source(self._setup.loader, self._args.seed, accumulate=batching.num_batches, keep_whole=True)
+        trainer, source = self._trainer, self._create_source()
         start = time.time()
         epochs = self._setup.max_epochs(trainer.state.max_steps)
         for step in self._run.steps(source, epochs=epochs, count=trainer.state.max_steps):
@@ -91,6 +95,13 @@ class Loop:
                 self._apply(step)
         return self._finish(speed_metrics("train", start, num_samples=self._num_samples, num_steps=self._num_steps))
 
+    def _create_run(self, *parts: Any, **options: Any) -> AdapterRun:
+        return AdapterRun(*parts, **options)
+
+    def _create_source(self) -> Source:
+        setup = self._setup
+        return create_source(setup.loader, self._args.seed, accumulate=setup.batching.num_batches, keep_whole=True)
+
     def _compute(self, step: Step) -> None:
         """Run the inner loop. A step that ends by loading a checkpoint computes nothing."""
         trainer, run, num_loads = self._trainer, self._run, self._progress.num_loads
@@ -103,8 +114,8 @@ class Loop:
                 if run.step == 0:
                     step.gather(ranks=[os.environ.get("MUSTER_RANK_PROCESS")], resume=[resume] if resume else [])
                 if not resume:
-                    _update.backward(trainer, self._setup.model, run, step, batch, self._setup.batching)
-                    if step.shard + 1 < step.num_shards and self._setup.batching.num_batches > 1:
+                    self._backward(step, batch)
+                    if not self._ends_step(step) and self._setup.batching.num_batches > self._setup.batching.width:
                         self._call_event("on_substep_end")
         except RuntimeError:
             if self._run.has_diverged:
@@ -116,6 +127,18 @@ class Loop:
         if self._progress.num_loads != num_loads and not resume:
             # The state was replaced during the inner loop, which undid the start of the step.
             self._begin_step(step)
+
+    def _backward(self, step: Step, batch: Any) -> None:
+        _update.backward(self._trainer, self._setup.model, self._run, step, batch, self._setup.batching)
+
+    def _ends_step(self, step: Step) -> bool:
+        return step.shard + self._setup.batching.width >= step.num_shards
+
+    def _is_split(self, step: Step) -> bool:
+        return self._setup.batching.is_split(step.num_shards, self._run.split_mode)
+
+    def _clip_gradients(self, scale: float) -> float:
+        return _update.clip_gradients(self._trainer, scale)
 
     def _splitting(self, step: Step) -> Splitting:
         trainer, batching, loader = self._trainer, self._setup.batching, self._setup.loader
@@ -152,10 +175,10 @@ class Loop:
     def _apply(self, step: Step) -> None:
         """Update the model, and then log, evaluate and save."""
         trainer, state, counters = self._trainer, self._trainer.state, self._progress.counters
-        scale = _update.stock_scale(step, self._setup.batching, self._run.split_mode)
+        scale = _update.stock_scale(step, self._setup.batching, self._is_split(step))
         # The job's events report the same loss and gradient norm as the trainer's log.
         self._run.scale_reports(scale)
-        norm = _update.clip_gradients(trainer, scale)
+        norm = self._clip_gradients(scale)
         self._call_event("on_pre_optimizer_step")
         has_stepped = _update.step_optimizer(trainer)
         self._call_event("on_optimizer_step")
@@ -255,9 +278,12 @@ class Loop:
     def _print_batch_size(self, step: Step) -> None:
         ranks = set(step.gathered.get("ranks", [None]))
         text = self._setup.batching.describe(step.num_shards, None if None in ranks else len(ranks))
+        print_line(text + self._resume_note())
+
+    def _resume_note(self) -> str:
         if self._resume and self._run.step:
-            text += "; the job's own state is used instead of resume_from_checkpoint, unless you pass --fresh"
-        print_line(text)
+            return "; the job's own state is used instead of resume_from_checkpoint, unless you pass --fresh"
+        return ""
 
     def _finish(self, metrics: dict[str, float]) -> TrainOutput:
         trainer, state, counters = self._trainer, self._trainer.state, self._progress.counters

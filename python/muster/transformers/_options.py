@@ -5,6 +5,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import transformers
+from torch import nn
+
+from muster._host.launcher import group_setting, is_in_group
 
 _ADVICE = (
     "remove it, or import the trainer from its own package and use `muster run` as a replacement for torchrun, which"
@@ -13,7 +16,6 @@ _ADVICE = (
 
 _UNSUPPORTED_ARGUMENTS = (
     "deepspeed",
-    "fsdp",
     "parallelism_config",
     "auto_find_batch_size",
     "enable_jit_checkpoint",
@@ -21,7 +23,7 @@ _UNSUPPORTED_ARGUMENTS = (
     "use_legacy_prediction_loop",
 )
 
-_UNSUPPORTED_VARIABLES = ("ACCELERATE_USE_DEEPSPEED", "ACCELERATE_USE_FSDP", "ACCELERATE_USE_MEGATRON_LM")
+_UNSUPPORTED_VARIABLES = ("ACCELERATE_USE_DEEPSPEED", "ACCELERATE_USE_MEGATRON_LM")
 
 # Other optimizers update during the backward pass, or keep non-tensor state.
 _OPTIMIZERS = (
@@ -35,6 +37,9 @@ _OPTIMIZERS = (
     "schedule_free_radam",
     "schedule_free_sgd",
 )
+
+# Adafactor's statistics span the parts of a parameter, and schedule-free optimizers keep two sets of weights.
+_GROUP_OPTIMIZERS = ("adamw_torch", "adamw_torch_fused", "rmsprop", "sgd")
 
 # Parts of the stock training loop, which the adapter does not call.
 _REPLACED_METHODS = (
@@ -53,6 +58,14 @@ _REPLACED_METHODS = (
 def check_arguments(args: Any) -> None:
     """Raise an error for unsupported ``TrainingArguments``."""
     _reject(next(_argument_problems(args), None))
+    has_variable = os.environ.get("ACCELERATE_USE_FSDP", "").lower() in ("1", "true")
+    if is_in_group():
+        if not (args.fsdp or has_variable):
+            raise ValueError("--group-size needs a sharded model; set fsdp=True, or run without --group-size")
+        reject_in_group(next(_group_argument_problems(args), None))
+    elif args.fsdp or has_variable:
+        name = "fsdp" if args.fsdp else "ACCELERATE_USE_FSDP"
+        _reject(f"{name} without replica groups (`muster run --group-size K`)")
 
 
 def check_class(trainer_class: type) -> None:
@@ -80,6 +93,48 @@ def check_training(trainer: Any, trial: Any) -> None:
             f"this process sees {trainer.args.n_gpu} GPUs, and muster.transformers does not support DataParallel; start"
             f" one rank for each with `muster run --nproc {trainer.args.n_gpu}`, or set CUDA_VISIBLE_DEVICES"
         )
+    if is_in_group():
+        if not trainer.is_fsdp_enabled:
+            raise ValueError(
+                f"Accelerate has not enabled FSDP on the device {trainer.args.device}; run on GPUs, or remove fsdp and"
+                " --group-size"
+            )
+        reject_in_group(next(_group_training_problems(trainer), None))
+
+
+def reject_in_group(name: str | None) -> None:
+    """Raise an error for a feature that a replica group does not support, unless ``name`` is None."""
+    _reject(name and f"{name} in a replica group")
+
+
+def _group_argument_problems(args: Any) -> Iterator[str]:
+    if transformers.__version__.startswith("4."):
+        yield f"Transformers {transformers.__version__} (only version 5)"
+    if int((args.fsdp_config or {}).get("version", 2)) != 2:
+        yield "FSDP1 (only version 2)"
+    if group_setting("is_elastic"):
+        yield "--elastic-group"
+    if args.fp16:
+        yield "fp16 (only bf16)"
+    if (optimizer := getattr(args.optim, "value", args.optim)) not in _GROUP_OPTIMIZERS:
+        yield f"optim={optimizer!r} (only {', '.join(_GROUP_OPTIMIZERS)})"
+    if not args.average_tokens_across_devices and args.world_size > 1:
+        yield "average_tokens_across_devices=False"
+    if not args.accelerator_config.even_batches:
+        yield "even_batches=False"
+
+
+def _group_training_problems(trainer: Any) -> Iterator[str]:
+    """Check the settings that Accelerate may also have read from environment variables."""
+    plugin = trainer.accelerator.state.fsdp_plugin
+    if plugin.fsdp_version != 2:
+        yield "FSDP1 (only version 2)"
+    if trainer.accelerator.parallelism_config is not None:
+        yield "parallelism_config"
+    yield from (f"FSDP's {name}" for name in ("cpu_offload", "ignored_modules") if getattr(plugin, name, None))
+    # Sharding replaces the parameters, but keeps the modules.
+    if not all(isinstance(part, nn.Module) for part in trainer._unfreeze):
+        yield "parameters in unfreeze (only modules)"
 
 
 def _argument_problems(args: Any) -> Iterator[str]:

@@ -1,6 +1,7 @@
 """Makes Transformers and Accelerate treat Muster's rank 0 as their main process.
 
-Both libraries see a single process without a process group, so every rank would otherwise act as the main one.
+Both libraries see a single process without a process group, so every rank would otherwise act as the main one. In a
+replica group they see its members, and need a main process in every group, so only saving and logging are restricted.
 """
 
 import fcntl
@@ -18,7 +19,14 @@ from transformers import TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
 from muster._adapter.run import AdapterRun
-from muster._host.launcher import has_process_group, is_on_rank, require_ranks, starts_as_first_rank
+from muster._host.launcher import (
+    group_setting,
+    has_process_group,
+    is_in_group,
+    is_on_rank,
+    require_ranks,
+    starts_as_first_rank,
+)
 from muster._loop.barrier import BARRIER
 
 # A file in `output_dir` with the name of the job that writes there.
@@ -35,6 +43,16 @@ def is_first() -> bool:
     if "MUSTER_SHARDS_FILE" in os.environ:
         return os.environ.get("RANK", "0") == "0"
     return starts_as_first_rank()
+
+
+def is_in_other_group() -> bool:
+    """Return whether this process is a member of a replica group other than the first."""
+    return is_in_group() and not (_run.in_first_group if _run else group_setting("in_first_group"))
+
+
+def in_first_group() -> bool:
+    """Return whether this process takes part in saving. Without replica groups, only rank 0 does."""
+    return not is_in_other_group() if is_in_group() else is_first()
 
 
 def set_run(run: AdapterRun) -> None:
@@ -67,7 +85,11 @@ def claim_output_dir(output_dir: str) -> None:
 
 
 def follow_first_rank() -> None:
-    """Patch ``TrainingArguments`` and ``PartialState``. This has no effect with a process group or outside Muster."""
+    """Patch ``TrainingArguments`` and ``PartialState``. This has no effect in torchrun mode or outside Muster."""
+    if is_in_group():
+        for name in ("should_save", "should_log"):
+            setattr(TrainingArguments, name, _only_in_first_group(getattr(TrainingArguments, name)))
+        return
     for name in ("process_index", "local_process_index"):
         setattr(TrainingArguments, name, _override_on_other_ranks(getattr(TrainingArguments, name), 1))
     for name in ("is_main_process", "is_local_main_process"):
@@ -79,6 +101,10 @@ def follow_first_rank() -> None:
         PartialState.wait_for_everyone = _with_barrier(PartialState.wait_for_everyone)
     if hasattr(TrainingArguments, "overwrite_output_dir"):
         TrainingArguments.__post_init__ = _allow_own_output_files(TrainingArguments.__post_init__)
+
+
+def _only_in_first_group(original: property) -> property:
+    return property(lambda self: original.__get__(self) and not is_in_other_group())
 
 
 def _override_on_other_ranks(original: property, value: int) -> property:

@@ -39,12 +39,30 @@ class Setup:
         return epoch + min(1.0, index * self.batching.num_batches / len(self.loader))
 
 
-def prepare(trainer: Any, batching: Batching, num_shards: int, not_finite: str, unfreeze: list[Any]) -> Setup:
+class Preparation:
+    """The parts of :func:`prepare` that differ in a replica group."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+
+    def loader(self, prepared: Any) -> DataLoader[Any]:
+        """Return the loader with the batches of all ranks, given Accelerate's."""
+        return plain_loader(prepared)
+
+    def model_and_optimizer(self, max_steps: int) -> Any:
+        """Create the optimizer and the scheduler, and return the model to train."""
+        self._trainer.create_optimizer_and_scheduler(num_training_steps=max_steps)
+        return self._trainer.accelerator.prepare_model(self._trainer.model)
+
+
+def prepare(
+    trainer: Any, preparation: Preparation, batching: Batching, num_shards: int, not_finite: str, unfreeze: list[Any]
+) -> Setup:
     """Prepare ``trainer`` for one call of ``train``."""
     args = trainer.args
     trainer.accelerator.free_memory()
     prepared = trainer.get_train_dataloader()
-    loader = plain_loader(prepared)
+    loader = preparation.loader(prepared)
     size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or batching.per_device
     if size != batching.per_device:
         raise ValueError(
@@ -64,8 +82,7 @@ def prepare(trainer: Any, batching: Batching, num_shards: int, not_finite: str, 
         # Detach the old scheduler, because `Run` warns about schedulers of its optimizer that it does not save.
         trainer.lr_scheduler.optimizer = None
         trainer.lr_scheduler, trainer._created_lr_scheduler = None, False
-    trainer.create_optimizer_and_scheduler(num_training_steps=max_steps)
-    model = trainer.model_wrapped = trainer.accelerator.prepare_model(trainer.model)
+    model = trainer.model_wrapped = preparation.model_and_optimizer(max_steps)
     model.train()
 
     trainer.state, trainer.control = TrainerState(train_batch_size=batching.per_device), TrainerControl()

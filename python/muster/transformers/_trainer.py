@@ -8,7 +8,7 @@ import torch
 import transformers
 from transformers.trainer_utils import TrainOutput
 
-from muster._host.launcher import bench_plan, is_trial, scratch_path
+from muster._host.launcher import bench_plan, is_in_group, is_trial, scratch_path
 from muster._host.rank import Rank
 from muster._run import require_at_least
 from muster._state.state import Unfreezable
@@ -16,7 +16,7 @@ from muster.transformers._batches import Batching
 from muster.transformers._callbacks import Callbacks
 from muster.transformers._loop import Loop
 from muster.transformers._options import check_arguments, check_class, check_training
-from muster.transformers._process import leave_torchrun_mode
+from muster.transformers._process import is_in_other_group, leave_torchrun_mode
 from muster.transformers._setup import prepare
 
 
@@ -26,7 +26,7 @@ class TrainerMixin(transformers.Trainer):
     Args:
         global_batch_size: The number of samples per step across all ranks: a multiple of
             ``per_device_train_batch_size``. The default is ``MUSTER_GLOBAL_BATCH_SIZE``, or else
-            ``per_device_train_batch_size * gradient_accumulation_steps``.
+            ``per_device_train_batch_size * gradient_accumulation_steps``, times any ``--group-size``.
         shards: The number of parts that each global batch is split into, unless ``muster run --shards`` sets it.
         not_finite: The action for a NaN or infinite gradient, as in :class:`muster.Run`.
         unfreeze: The modules or parameters that are frozen when ``train`` is called, and that a callback unfreezes.
@@ -74,6 +74,14 @@ class TrainerMixin(transformers.Trainer):
             self.callback_handler.remove_integrations()
         return super().train(None, *args, **kwargs)
 
+    def is_world_process_zero(self) -> bool:
+        """Return whether this process is the one that prints and writes files."""
+        return super().is_world_process_zero() and not is_in_other_group()
+
+    def is_local_process_zero(self) -> bool:
+        """Return whether this process acts for its machine. With replica groups, only those of the first do."""
+        return super().is_local_process_zero() and not is_in_other_group()
+
     def _inner_training_loop(
         self, *_: Any, trial: Any = None, ignore_keys_for_eval: list[str] | None = None, **__: Any
     ) -> TrainOutput:
@@ -87,10 +95,11 @@ class TrainerMixin(transformers.Trainer):
         num_shards = self._shards or batching.default_shards
         leave_torchrun_mode(num_shards, is_default=self._shards is None)
         # Samplers, trackers and model cards derive the global batch from this.
-        self.args.gradient_accumulation_steps = batching.num_batches
-        setup = prepare(self, batching, num_shards, self._not_finite, self._unfreeze)
+        self.args.gradient_accumulation_steps = batching.num_batches // batching.width
+        loop_type = _loop_type()
+        setup = prepare(self, loop_type.preparation_type(self), batching, num_shards, self._not_finite, self._unfreeze)
         initial_seed = torch.initial_seed()
-        self._loop = Loop(self, setup, self._resume_from_checkpoint, ignore_keys_for_eval)
+        self._loop = loop_type(self, setup, self._resume_from_checkpoint, ignore_keys_for_eval)
         try:
             output = self._loop.train()
         finally:
@@ -116,6 +125,14 @@ class Trainer(TrainerMixin):
 
 class Seq2SeqTrainer(TrainerMixin, transformers.Seq2SeqTrainer):
     """A fault-tolerant ``transformers.Seq2SeqTrainer``. See :class:`TrainerMixin` for its additional arguments."""
+
+
+def _loop_type() -> type[Loop]:
+    if not is_in_group():
+        return Loop
+    from muster.transformers._group_loop import FsdpLoop
+
+    return FsdpLoop
 
 
 def _redirect_outputs(args: Any) -> None:

@@ -1,11 +1,9 @@
 """Handles the metrics that TRL's trainers collect in attributes, where they cover only one rank's micro-batches."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from statistics import fmean
 from typing import Any
-
-from muster._loop.step import Step
 
 # The name of the running total of training tokens.
 NUM_TOKENS = "num_tokens"
@@ -28,10 +26,10 @@ def take_metrics(trainer: Any, mode: str) -> dict[str, float]:
 
 
 @contextmanager
-def counting_tokens(trainer: Any, step: Step) -> Iterator[None]:
-    """Add the tokens that the trainer counts in a micro-batch to the step's sums, instead of its own total."""
+def counting_tokens(trainer: Any, add: Callable[..., None]) -> Iterator[None]:
+    """Pass the tokens that the trainer counts in a micro-batch to ``add``, and leave its own total unchanged."""
     before = getattr(trainer, "_total_train_tokens", 0)
     yield
     if has_metrics(trainer):
-        step.add(**{NUM_TOKENS: trainer._total_train_tokens - before})
+        add(**{NUM_TOKENS: trainer._total_train_tokens - before})
         trainer._total_train_tokens = before

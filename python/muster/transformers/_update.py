@@ -41,7 +41,7 @@ def backward(trainer: Any, model: Any, run: AdapterRun, step: Step, batch: Any, 
     whether they were used, for :func:`stock_scale`.
     """
     (batch,), count = trainer.get_batch_samples(iter([batch]), 1, trainer.args.device)
-    step.add(flos=float(trainer.floating_point_ops(batch)), input_tokens=_count_input_tokens(trainer, batch))
+    count_inputs(trainer, step, batch)
     step.add(micro_batches=1)
     if (num_labels := count_labels(batch)) == 0:
         step.weigh(0)
@@ -55,8 +55,8 @@ def backward(trainer: Any, model: Any, run: AdapterRun, step: Step, batch: Any, 
         weight = float(count)
     if weight:
         step.weigh(weight)
-    with _trl.counting_tokens(trainer, step):
-        loss, is_mean, is_divided = _training_step(trainer, model, batch, count)
+    with _trl.counting_tokens(trainer, step.add):
+        loss, is_mean, is_divided = training_step(trainer, model, batch, count)
     run.log(loss=loss, **_trl.take_metrics(trainer, "train"))
     step.add(losses=1, means=int(is_mean), divided=int(is_divided))
     if is_mean and not is_split:
@@ -65,18 +65,23 @@ def backward(trainer: Any, model: Any, run: AdapterRun, step: Step, batch: Any, 
         step.weigh(0)
 
 
+def count_inputs(trainer: Any, step: Step, batch: Any) -> None:
+    """Add a micro-batch's operations and input tokens to the step's sums."""
+    step.add(flos=float(trainer.floating_point_ops(batch)), input_tokens=_count_input_tokens(trainer, batch))
+
+
 def trial_backward(trainer: Any, model: Any, batch: Any, num_samples: int) -> tuple[float, float]:
     """Compute a gradient outside of training. Returns the loss, and the weight that :func:`backward` gives a part."""
     (batch,), count = trainer.get_batch_samples(iter([batch]), 1, trainer.args.device)
     if (num_labels := count_labels(batch)) == 0:
         return 0.0, 0.0
     with trainer.callback_handler.muted():
-        loss, is_mean, _ = _training_step(trainer, model, batch, count)
+        loss, is_mean, _ = training_step(trainer, model, batch, count)
     weight = num_labels if count is None else float(count)
     return float(loss), weight or (num_samples if is_mean else 0)
 
 
-def _training_step(trainer: Any, model: Any, batch: Any, count: Any) -> tuple[torch.Tensor, bool, bool]:
+def training_step(trainer: Any, model: Any, batch: Any, count: Any) -> tuple[torch.Tensor, bool, bool]:
     """Return the loss, whether it ignored ``count``, and whether it was divided by the number of batches."""
     num_items = None if count is None else torch.as_tensor(count, device=trainer.args.device).as_subclass(_Divisor)
     num_batches = torch.ones((), dtype=torch.long, device=trainer.args.device).as_subclass(_Divisor)
@@ -88,11 +93,11 @@ def _training_step(trainer: Any, model: Any, batch: Any, count: Any) -> tuple[to
     return loss, num_items is None or not num_items.is_used, num_batches.is_used
 
 
-def stock_scale(step: Step, batching: Batching, mode: SplitMode) -> float:
+def stock_scale(step: Step, batching: Batching, is_split: bool) -> float:
     """Return the factor that turns the mean over a step's micro-batches into the stock trainer's loss."""
     sums = step.sums
     num_batches, num_losses = float(sums.get("micro_batches", 1)), float(sums.get("losses", 1))
-    if batching.is_split(step.num_shards, mode):
+    if is_split:
         num_batches = num_losses = min(batching.num_batches, math.ceil(step.batch_size / batching.per_device))
     multiplier = num_losses if sums.get("means") else 1
     divisor = num_batches if sums.get("divided") else 1

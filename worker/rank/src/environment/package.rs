@@ -22,7 +22,7 @@ static FILES: &[(&str, &str)] = embed! {
     "_adapter/__init__.py" "_adapter/attributes.py" "_adapter/changes.py" "_adapter/codec.py"
     "_adapter/constant_noise.py" "_adapter/folders.py" "_adapter/lists.py" "_adapter/owners.py"
     "_adapter/reports.py" "_adapter/rollback.py" "_adapter/run.py" "_adapter/split_effect.py"
-    "_adapter/splitting.py" "_adapter/store.py" "_adapter/versions.py"
+    "_adapter/splitting.py" "_adapter/store.py" "_adapter/versions.py" "_adapter/groups.py"
     "_checks/__init__.py" "_checks/clocks.py" "_checks/devices.py" "_checks/loss_graph.py"
     "_checks/monitor.py" "_checks/sharded_models.py" "_checks/variables.py" "_checks/warnings.py"
     "_data/__init__.py" "_data/generator_search.py" "_data/generators.py" "_data/loader.py"
@@ -59,13 +59,15 @@ static FILES: &[(&str, &str)] = embed! {
     "lightning/_packages.py" "lightning/_packing.py" "lightning/_progress.py" "lightning/_record.py"
     "lightning/_support.py" "lightning/_trainer.py" "lightning/_training.py"
     "lightning/_validation.py" "lightning/_warnings.py"
+    "lightning/_group_checkpoints.py" "lightning/_group_data.py" "lightning/_group_fit.py"
+    "lightning/_group_strategy.py"
     "pytorch_lightning/__init__.py"
     "transformers/__init__.py" "transformers/_batches.py" "transformers/_callbacks.py"
     "transformers/_checkpoints.py" "transformers/_evaluation.py" "transformers/_history.py"
     "transformers/_loop.py" "transformers/_options.py" "transformers/_output_dir.py"
     "transformers/_process.py" "transformers/_progress.py" "transformers/_settings.py"
     "transformers/_setup.py" "transformers/_trainer.py" "transformers/_trl.py"
-    "transformers/_update.py"
+    "transformers/_update.py" "transformers/_group_data.py" "transformers/_group_loop.py"
 };
 
 /// Adds the package's contents to a hash.

@@ -1,0 +1,99 @@
+"""The common parts of the adapters in a replica group.
+
+A group computes what the stock trainer computes under torchrun with as many processes: in each *round*, every
+data-parallel member takes one whole batch. The rounds that a step accumulates are divided among the shards.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from muster._adapter.run import AdapterRun
+from muster._adapter.splitting import Splitting
+from muster._data.samples import even_slice
+from muster._groups.accumulator import Accumulator
+from muster._groups.connection import Command
+from muster._groups.loop import GroupLoop
+from muster._host.rank import LOAD_STATE, Reply
+
+
+class GroupAdapterRun(AdapterRun, GroupLoop):
+    """An adapter's run in a replica group. The members must give the batches of a round equal weights."""
+
+    def __init__(self, *parts: Any, **options: Any) -> None:
+        super().__init__(*parts, **options)
+        self._group_callbacks: list[Callable[[], None]] = []
+        self._was_in_first_group = False
+
+    def on_first(self, callback: Callable[[], None]) -> None:
+        """Register a function that all members run when their group becomes the first. It may use collectives."""
+        self._group_callbacks.append(callback)
+
+    def prepare_inner_loop(self, splitting: Splitting) -> None:
+        self._current._monitor.defer_to_adapter(is_batch_split=False, analyzes_loss=False)
+
+    def describe_batches(self, batch_size: int, num_rounds: int, option: str) -> str:
+        """Return the message about the global batch. ``option`` is the trainer's name for ``num_rounds``."""
+        width, num_shards = self._members.data_size, self._settings.num_shards
+        return (
+            f"global batch size {batch_size * width * num_rounds} ({batch_size} per device x {width} data-parallel"
+            f" members x {option}={num_rounds}) for any number of replica groups; with {num_shards} shards, at most"
+            f" {min(num_rounds, num_shards)} of the groups can have work"
+        )
+
+    def _create_accumulator(self) -> Accumulator:
+        accumulator = super()._create_accumulator()
+        accumulator.scales_losses = False
+        return accumulator
+
+    def _request(self, result: object) -> Reply:
+        reply = super()._request(result)
+        if reply.action != LOAD_STATE:
+            self._follow_first_group()
+        return reply
+
+    def _on_evaluated(self, command: Command) -> None:
+        self._follow_first_group()
+        super()._on_evaluated(command)
+
+    def _follow_first_group(self) -> None:
+        if self.in_first_group and not self._was_in_first_group:
+            for callback in self._group_callbacks:
+                callback()
+        self._was_in_first_group = self.in_first_group
+
+
+def rounds_of(num_rounds: int, slice_number: int, num_slices: int, width: int) -> range:
+    """Return the rounds in which a slice has a batch. A shard has one slice for each of ``width`` members."""
+    return range(num_rounds)[even_slice(num_rounds, slice_number // width, num_slices // width)]
+
+
+def with_sampling(loader: DataLoader[Any], **sampling: Any) -> DataLoader[Any]:
+    """Return a loader that reads like ``loader``, but has other sampling arguments."""
+    names = ("collate_fn", "num_workers", "pin_memory", "worker_init_fn")
+    return DataLoader(loader.dataset, **sampling, **{name: getattr(loader, name) for name in names})
+
+
+def broadcast(value: Any) -> Any:
+    """Return the value of position 0 on all members of this group."""
+    values = [value]
+    torch.distributed.broadcast_object_list(values, src=0)
+    return values[0]
+
+
+@contextmanager
+def saving_optimizers(optimizers: Sequence[Optimizer]) -> Iterator[None]:
+    """Keep ``get_optimizer_state_dict`` from stepping an optimizer that has neither a state nor a gradient."""
+    groups = [group for optimizer in optimizers if not optimizer.state for group in optimizer.param_groups]
+    parameters = [parameter for group in groups for parameter in group["params"][:1] if parameter.grad is None]
+    for parameter in parameters:
+        parameter.grad = torch.zeros_like(parameter)
+    try:
+        yield
+    finally:
+        for parameter in parameters:
+            parameter.grad = None

@@ -1,0 +1,111 @@
+"""``Trainer.fit`` in a replica group. The members' batches of one round count as the micro-batches of one batch."""
+
+import logging
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any
+
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from muster._adapter.groups import GroupAdapterRun
+from muster._groups.fsdp import FsdpModules
+from muster._loop.step import Step
+from muster.lightning._data import IndexedData
+from muster.lightning._fit import Fit
+from muster.lightning._group_checkpoints import GroupCheckpoints
+from muster.lightning._group_data import GroupLayout, group_loader
+from muster.lightning._support import refuse
+from muster.lightning._training import TrainingStep
+from muster.lightning._validation import Validation
+
+
+class _GroupStep(TrainingStep):
+    def _forward(self, batch: Any, index: int) -> tuple[Tensor | None, dict[str, Any]]:
+        loss, extra = super()._forward(batch, index)
+        if loss is None:
+            refuse("returning None from training_step in a replica group", "all members must run the backward pass")
+        return loss, extra
+
+    def _weigh(self, step: Step, number: int, denominator: float | Tensor | None) -> float:
+        # FSDP averages over the members, and Lightning over the accumulated batches.
+        step.weigh(self._sizes[0] / _data_mesh(self._trainer).size())
+        return step.num_samples
+
+
+class _GroupValidation(Validation):
+    """Each round is one chunk per member, all with the same ``batch_idx``."""
+
+    def __init__(self, trainer: Any, *arguments: Any) -> None:
+        self._width = _data_mesh(trainer).size()
+        super().__init__(trainer, *arguments)
+        self._chunks = [chunk for chunk in self._chunks for _ in range(self._width)]
+        self.num_chunks = len(self._chunks)
+
+    def _find_loaders(self) -> list[Any]:
+        return [group_loader(loader, self._width) for loader in super()._find_loaders()]
+
+    def _read(self, chunk: int) -> Iterator[Any]:
+        number, batch = self._chunks[chunk]
+        starts = self._loaders[number].epoch(0).starts
+        offsets = range(starts[batch] + chunk % self._width, starts[batch + 1], self._width)
+        yield self._loaders[number].read_at([(0, offset) for offset in offsets])
+
+
+class GroupFit(Fit):
+    """One call of ``Trainer.fit`` with ``ModelParallelStrategy``."""
+
+    _training_type = _GroupStep
+    _validation_type = _GroupValidation
+    _checkpoints: GroupCheckpoints
+    _run: GroupAdapterRun
+
+    def run(self) -> None:
+        # The sanity check has left some parameters gathered.
+        FsdpModules([self._trainer.lightning_module]).reshard()
+        with ExitStack() as self._overrides:
+            super().run()
+
+    def _start(self) -> None:
+        super()._start()
+        # From here on, every member replays the results of all members.
+        self._override(self._trainer.strategy, "shares_results", value=True)
+        for metric in self._effects.metrics.by_name.values():
+            self._override(metric, "distributed_available_fn", _is_never_distributed)
+
+    def _override(self, owner: Any, name: str, value: Any) -> None:
+        self._overrides.callback(setattr, owner, name, getattr(owner, name))
+        setattr(owner, name, value)
+
+    def _create_data(self, loader: DataLoader[Any], limit: int | None) -> IndexedData:
+        width = _data_mesh(self._trainer).size()
+        loader = group_loader(loader, width)
+        layout = GroupLayout(self._trainer.accumulate_grad_batches, loader.batch_size, min_size=1, width=width)
+        return IndexedData(loader, layout, self._seed, limit)
+
+    def _create_run(self, *parts: Any, **options: Any) -> GroupAdapterRun:
+        mesh = _data_mesh(self._trainer)
+        if mesh.size() > 1 and not FsdpModules(parts).modules:
+            raise ValueError(
+                f"data_parallel_size is {mesh.size()}, but nothing averages the members' gradients; call"
+                ' fully_shard(..., mesh=self.device_mesh["data_parallel"]) in configure_model'
+            )
+        return GroupAdapterRun(*parts, data_mesh=mesh, **options)
+
+    def _sync_first_rank_role(self) -> None:
+        super()._sync_first_rank_role()
+        self._checkpoints.in_first_group = self._run.in_first_group
+
+    def _print_batch_size(self, step: Step) -> None:
+        size, num_rounds = self._trainer.train_dataloader.batch_sampler.batch_size, self._data.layout.batches_per_step
+        if self._run.is_first:
+            logging.getLogger("muster").warning(self._run.describe_batches(size, num_rounds, "accumulate_grad_batches"))
+        self._warn_about_steps()
+
+
+def _data_mesh(trainer: Any) -> Any:
+    return trainer.strategy.device_mesh["data_parallel"]
+
+
+def _is_never_distributed() -> bool:
+    return False

@@ -1,0 +1,117 @@
+"""Transformers with FSDP2, and Lightning with ``ModelParallelStrategy``, in replica groups on CPUs."""
+
+import json
+import re
+
+import torch
+from faults import Faults
+from group_support import HERE, VARIABLES, GroupTest, group_python
+
+
+class TrainerCase(GroupTest):
+    def command(self, trainer, options):
+        return [group_python(*self.MODULES), str(HERE / self.SCRIPT), trainer, json.dumps(options)]
+
+    def stock(self, size=2, **options):
+        """Run the framework's own trainer as torchrun would."""
+        folder, command = self.folder(), self.command("stock", options)
+        flags = f"--nproc={size}", "--max-restarts=0", "--detect-ms=20000"
+        launcher = self.launch(folder, *flags, command=command, **VARIABLES)
+        self.assertEqual(launcher.wait(), 0, launcher.read())
+        return folder
+
+    def train(self, *flags, groups=1, size=2, shards=2, kills=(), code=0, **options):
+        folder, (python, *script) = self.folder(), self.command("muster", options)
+        faults = Faults(folder)
+        for point, step, position in kills:
+            faults.arm("kill program", point, position, step=step)
+        sizes = {"groups": groups, "size": size, "shards": shards}
+        output = self.run_groups(folder, *flags, **sizes, script=script, python=python, code=code)
+        self.assertEqual(len(faults.victims()), len(kills), output)
+        self.assertEqual(faults.recomputed_steps(), set(), output)
+        self.assertNotIn("warning:", output)
+        return folder
+
+    def assert_same(self, actual, expected, tolerance):
+        results = [torch.load(folder / "result") for folder in (actual, expected)]
+        torch.testing.assert_close(*results, rtol=tolerance, atol=tolerance)
+        self.assertEqual(checkpoint_files(actual), checkpoint_files(expected))
+
+    def assert_matches_stock(self, shards=2, **options):
+        actual, expected = self.train(shards=shards, **options), self.stock(**options)
+        # The float32 gradients are scaled and added in another order.
+        self.assert_same(actual, expected, tolerance=2e-6)
+        return actual, expected
+
+    def assert_kills_change_nothing(self, kills):
+        expected = self.train(dropout=0.1)
+        for groups in (1, 2):
+            with self.subTest(groups=groups):
+                actual = self.train(dropout=0.1, groups=groups, kills=kills)
+                self.assert_same(actual, expected, tolerance=0)
+                self.assertEqual(parameter_hash(actual), parameter_hash(expected))
+
+    def assert_refused(self, message, *flags, **options):
+        with self.subTest(message):
+            folder = self.train(*flags, code=1, **options)
+            self.assertIn(message, (folder / "output").read_text())
+            self.assertEqual(Faults(folder).trace(), [])
+
+
+class TransformersTest(TrainerCase):
+    SCRIPT = "fsdp_transformers.py"
+    MODULES = ("transformers.trainer", "transformers.trainer_seq2seq", "transformers.models.llama.modeling_llama")
+
+    def test_matches_stock_and_either_resumes_from_the_other(self):
+        actual, expected = self.assert_matches_stock(load_best_model_at_end=True)
+        resumed = self.train(resume=f"{expected}/out/checkpoint-2")
+        self.assert_same(resumed, self.stock(resume=f"{actual}/out/checkpoint-2"), tolerance=2e-6)
+
+    def test_mean_loss_on_a_stream_matches_stock(self):
+        self.assert_matches_stock(shards=1, mean_loss=True, stream=True, max_steps=4, optim="sgd", eval_on_start=True)
+
+    def test_lora_with_activation_checkpointing_matches_stock(self):
+        options = {"fsdp_config": {"activation_checkpointing": True}, "dataloader_drop_last": True}
+        self.assert_matches_stock(shards=8, lora=True, save_total_limit=1, **options)
+
+    def test_kills_change_nothing(self):
+        self.assert_kills_change_nothing([("save", 2, 0), ("forward", 4, 1)])
+
+    def test_unsupported_options_are_refused(self):
+        self.assert_refused("has not enabled FSDP on the device cpu", cpu_fsdp=False)
+        self.assert_refused("does not support FSDP1", fsdp_config={"version": 1})
+        self.assert_refused("does not support --elastic-group", "--elastic-group")
+        self.assert_refused("--group-size needs a sharded model", fsdp=None)
+
+
+class LightningTest(TrainerCase):
+    SCRIPT = "fsdp_lightning.py"
+    MODULES = ("lightning",)
+
+    def test_matches_stock_and_either_resumes_from_the_other(self):
+        actual, expected = self.assert_matches_stock()
+        resumed = self.train(resume=f"{expected}/out/last.ckpt", max_epochs=4)
+        self.assert_same(resumed, self.stock(resume=f"{actual}/out/last.ckpt", max_epochs=4), tolerance=2e-6)
+
+    def test_tensor_parallelism_matches_stock(self):
+        self.assert_matches_stock(shards=1, layout=[1, 2], sgd=True)
+
+    def test_both_kinds_of_parallelism_match_stock_with_single_files(self):
+        self.assert_matches_stock(size=4, shards=8, layout=[2, 2], distributed=False)
+
+    def test_kills_change_nothing(self):
+        self.assert_kills_change_nothing([("save", 6, 0), ("forward", 7, 1)])
+
+    def test_unsupported_options_are_refused(self):
+        self.assert_refused("does not support strategy='fsdp'", strategy="fsdp")
+        self.assert_refused("does not support strategy='deepspeed'", strategy="deepspeed")
+        self.assert_refused("do not match --group-size 2", layout=[2, 2], devices="auto")
+        self.assert_refused("it needs use_distributed_sampler=True", use_distributed_sampler=False)
+
+
+def checkpoint_files(folder):
+    return {path.relative_to(folder) for path in (folder / "out").rglob("*") if path.name != "muster_state.bin"}
+
+
+def parameter_hash(folder):
+    return re.search(r"hash ([0-9a-f]+)", (folder / "output").read_text())[1]
