@@ -12,7 +12,7 @@ from warm_python import warm_python
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
-VARIABLES = {"PYTHONPATH": f"{ROOT}/python:{ROOT}/examples/pytorch:{HERE}", "GLOO_SOCKET_IFNAME": "lo"}
+VARIABLES = {"PYTHONPATH": f"{ROOT}/python:{ROOT}/examples/pytorch:{HERE}:{HERE.parent}", "GLOO_SOCKET_IFNAME": "lo"}
 # Members would otherwise import these at every start.
 _MODULES = (
     "torch.distributed.checkpoint.state_dict",

@@ -114,4 +114,4 @@ def checkpoint_files(folder):
 
 
 def parameter_hash(folder):
-    return re.search(r"hash ([0-9a-f]+)", (folder / "output").read_text())[1]
+    return re.search(r"bits (\w+)", (folder / "output").read_text())[1]
