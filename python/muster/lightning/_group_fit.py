@@ -1,6 +1,7 @@
 """``Trainer.fit`` in a replica group. The members' batches of one round count as the micro-batches of one batch."""
 
 import logging
+import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any
@@ -70,6 +71,8 @@ class GroupFit(Fit):
         super()._start()
         # From here on, every member replays the results of all members.
         self._override(self._trainer.strategy, "shares_results", value=True)
+        self._overrides.enter_context(warnings.catch_warnings())
+        warnings.filterwarnings("ignore", message="It is recommended to use .*sync_dist=True")
         for metric in self._effects.metrics.by_name.values():
             self._override(metric, "distributed_available_fn", _is_never_distributed)
 

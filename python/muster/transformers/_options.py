@@ -131,7 +131,10 @@ def _group_training_problems(trainer: Any) -> Iterator[str]:
         yield "FSDP1 (only version 2)"
     if trainer.accelerator.parallelism_config is not None:
         yield "parallelism_config"
-    yield from (f"FSDP's {name}" for name in ("cpu_offload", "ignored_modules") if getattr(plugin, name, None))
+    if type(plugin.cpu_offload).__name__ == "CPUOffloadPolicy":
+        yield "FSDP's cpu_offload"
+    if plugin.ignored_modules:
+        yield "FSDP's ignored_modules"
     # Sharding replaces the parameters, but keeps the modules.
     if not all(isinstance(part, nn.Module) for part in trainer._unfreeze):
         yield "parameters in unfreeze (only modules)"
