@@ -93,8 +93,9 @@ impl GroupCheckpoint {
         }
         if !self.missing.is_empty() {
             warnings.push(format!(
-                "the export lacks {}, which the checkpoint does not store as tensors; load it with \
-                 load_state_dict(..., strict=False), or call run.export(path) in the program",
+                "the export lacks {}; frozen parameters and extra state are not exported. Load the \
+                 original weights first, and then this export with \
+                 load_state_dict(..., strict=False); or call run.export(path) in the program",
                 format_keys(&Vec::from_iter(self.missing.iter().cloned()))
             ));
         }

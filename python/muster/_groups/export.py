@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from muster._groups.file_format import as_bytes
-from muster._groups.layout import OWNER, Layout, Part, local
+from muster._groups.layout import OWNER, Layout, Part
 from muster._state.export import encode_header, write_pieces
 
 _PIECE_BYTES = 64 << 20
@@ -78,7 +78,7 @@ def _gather(layout: Layout, name: str, weights: Mapping[str, Tensor]) -> Iterato
     for box in _split(Part.whole(shape, OWNER), _PIECE_BYTES // element_bytes):
         own = None
         if layout.position in owners:
-            own = local(weights[name])[owners[layout.position].overlap(box)]
+            own = layout.values(name, weights[name])[owners[layout.position].overlap(box)]
         if layout.position != 0:
             if own is not None and own.numel():
                 dist.send(as_bytes(own).to(_transport_device()), dst=0)

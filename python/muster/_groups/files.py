@@ -15,10 +15,11 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from muster._dtensor import local, mesh_of
 from muster._groups import file_format
 from muster._groups.file_format import Entry, as_bytes, from_bytes
 from muster._groups.hashing import MODULUS, hash_term
-from muster._groups.layout import DUPLICATE, OWNER, REPLICA, Layout, Part, distribute_like, is_dtensor, local
+from muster._groups.layout import DUPLICATE, OWNER, REPLICA, Layout, Part, distribute_like
 from muster._serialize import dumps, loads, require_serializable
 
 _OTHER_MODEL = "restore the model and optimizer that saved it, or start over with --fresh"
@@ -236,12 +237,12 @@ def _encode(name: str, value: Any, parameter: Tensor) -> tuple[str, Tensor]:
     if not isinstance(value, Tensor):
         require_serializable(name, value)
         return "pickled", from_bytes(dumps(value))
-    values = local(value)
-    if not is_dtensor(value):
+    values = local(value).detach()
+    if mesh_of(value) is None:
         if value.dim() != parameter.dim() or value.shape != local(parameter).shape:
             return "whole", values
-        return "local" if is_dtensor(parameter) else "sharded", values
-    if is_dtensor(parameter) and value.device_mesh == parameter.device_mesh:
+        return "local" if mesh_of(parameter) is not None else "sharded", values
+    if mesh_of(value) == mesh_of(parameter):
         if (value.shape, value.placements) == (parameter.shape, parameter.placements):
             return "sharded", values
         if all(placement.is_replicate() for placement in value.placements):
@@ -255,6 +256,6 @@ def _encode(name: str, value: Any, parameter: Tensor) -> tuple[str, Tensor]:
 def _decode(form: str, values: Tensor, parameter: Tensor) -> Any:
     if form == "pickled":
         return loads(values.numpy().tobytes())
-    if form == "replicated" and is_dtensor(parameter):
+    if form == "replicated" and mesh_of(parameter) is not None:
         return type(parameter).from_local(values, parameter.device_mesh)
     return distribute_like(parameter, values) if form == "sharded" else values

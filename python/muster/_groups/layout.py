@@ -6,7 +6,6 @@ exactly one of them owns it, so that hashes, norms and exports count every eleme
 
 import hashlib
 import math
-import sys
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -14,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from muster._dtensor import local, mesh_of
 from muster._groups.hashing import hash_term
 from muster._state.export import safetensors_dtype
 
@@ -110,7 +110,7 @@ class Layout:
 
     def values(self, name: str, tensor: Tensor) -> Tensor:
         """Return ``local(tensor)``, after checking that it has the size of this member's part of ``name``."""
-        values = local(tensor)
+        values = local(tensor).detach()
         if name not in self.parts or values.shape != self.parts[name].sizes:
             raise ValueError(
                 f"{name} was created or resized after training began, which a replica group does not support;"
@@ -141,9 +141,9 @@ class Layout:
         if tensor.is_meta:
             raise ValueError(f"{name} is on the meta device; initialize it, or remove it from this member's model")
         part, checksum = _find_part(name, tensor), None
-        mesh_size = tensor.device_mesh.size() if is_dtensor(tensor) else 1
+        mesh_size = tensor.device_mesh.size() if mesh_of(tensor) is not None else 1
         if mesh_size < self.size and part.is_owned:
-            checksum = hash_term(name, local(tensor), part.shape, part.offsets)
+            checksum = hash_term(name, local(tensor).detach(), part.shape, part.offsets)
         return _Holding(tensor.dtype, part, name in self.buffers, checksum)
 
     def _assign(self, name: str, holders: Mapping[int, _Holding]) -> dict[int, Part]:
@@ -173,22 +173,9 @@ class Layout:
         return parts
 
 
-def is_dtensor(value: Any) -> bool:
-    """Return whether ``value`` is a DTensor, without importing that slow module."""
-    return isinstance(value, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
-
-
-def local(tensor: Tensor) -> Tensor:
-    """Return this member's values of a tensor. They share its memory, and are detached."""
-    if is_dtensor(tensor):
-        with torch.no_grad():
-            tensor = tensor.to_local()
-    return tensor.detach()
-
-
 def distribute_like(tensor: Tensor, values: Tensor) -> Tensor:
     """Return local ``values`` as a tensor that is distributed like ``tensor``, without communicating."""
-    if not is_dtensor(tensor):
+    if mesh_of(tensor) is None:
         return values
     mesh, placements = tensor.device_mesh, tensor.placements
     if values.device.type != mesh.device_type:
@@ -201,7 +188,7 @@ def distribute_like(tensor: Tensor, values: Tensor) -> Tensor:
 
 def _find_part(name: str, tensor: Tensor) -> Part:
     """Return this member's part, as its owner unless the placements make it a replica."""
-    if not is_dtensor(tensor):
+    if mesh_of(tensor) is None:
         return Part.whole(tensor.shape, OWNER)
     mesh, shape = tensor.device_mesh, tuple(tensor.shape)
     coordinate = mesh.get_coordinate()

@@ -12,9 +12,10 @@ from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
+from muster._dtensor import local
 from muster._groups import export, file_format, hashing
 from muster._groups.files import GradientReader, StateReader, hash_terms, write_gradients, write_state
-from muster._groups.layout import Layout, distribute_like, local
+from muster._groups.layout import Layout, distribute_like
 from muster._state.export import write
 from torch import nn
 
@@ -114,7 +115,7 @@ class Member:
     def update(self):
         for parameter in self.model.parameters():
             if parameter.requires_grad:
-                parameter.grad = distribute_like(parameter, local(parameter).clone())
+                parameter.grad = distribute_like(parameter, local(parameter).detach().clone())
         self.optimizer.step()
         return self
 
