@@ -62,6 +62,7 @@ nav:
           - torchrun scripts: guides/torchrun.md
           - Data pipelines: guides/pytorch-data.md
           - Phases and rounds: guides/pytorch-phases.md
+          - Sharded models: guides/sharded-models.md
           - Metrics and early stopping: guides/pytorch-metrics.md
           - GPUs: guides/gpus.md
       - Built-in models:
@@ -113,6 +114,7 @@ nav:
       - PyTorch:
           - muster.Run: reference/pytorch.md
           - run.steps: reference/pytorch-data.md
+          - Replica groups: reference/replica-groups.md
           - Transformers: reference/transformers.md
           - Lightning: reference/lightning.md
           - Split batches: reference/split-batches.md

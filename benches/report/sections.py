@@ -50,6 +50,8 @@ SECTIONS = (
     ),
     Section("batches", "python benches/batches.py --steps 30 --rounds 3", TORCH),
     Section("checkpoints", "python benches/checkpoints.py muster", TORCH),
+    Section("groups-speed", "python benches/groups.py muster speed", TORCH),
+    Section("groups-recovery", "python benches/groups.py muster recovery --rounds 3", TORCH),
     Section("memory", "muster-bench memory"),
     Section("encryption", "muster-bench peers 3 encryption"),
     Section("stop", "muster-bench stop 1000"),
