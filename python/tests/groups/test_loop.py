@@ -95,7 +95,7 @@ class LoopTest(GroupTest):
         for message, changes in MISTAKES.items():
             with self.subTest(message):
                 output = self.run_groups(self.folder(main=program(**changes)), code=1)
-                self.assertRegex(output, f"(?m)^error: .*{message}")
+                self.assertRegex(output, f"(?m)^job failed.*{message}")
 
     def test_non_finite_gradient_leaves_a_checkpoint_for_only_this_experiment(self):
         setup = "model.bfloat16()[0].requires_grad_(False).bias.add_('OTHER' in os.environ); data = data.bfloat16()"
@@ -118,7 +118,7 @@ class LoopTest(GroupTest):
             command = [group_python(), "main.py"]
             launcher = self.launch(self.folder(main=program()), "--nproc=2", *options, command=command, **VARIABLES)
             self.assertEqual(launcher.wait(), 1, launcher.read())
-            self.assertRegex(launcher.read(), "(?m)^error: .*--group-size K")
+            self.assertRegex(launcher.read(), "(?m)^job failed.*--group-size K")
 
 
 class InProcessTest(unittest.TestCase):
