@@ -262,7 +262,7 @@ async fn tear_down(
     if let Some(output) = run.output.take() {
         // Once all workers have exited, the coordinator has every line of rank output.
         tokio::select! {
-            () = supervisor.shutdown_workers() => output.finish(run.failure).await,
+            () = supervisor.shutdown_workers() => output.finish(run.failure.clone()).await,
             () = signals.wait_for_immediate() => return outcome,
         }
         if let Some((event, json)) = run.final_event.take() {

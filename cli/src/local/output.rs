@@ -19,9 +19,10 @@ const MAX_TRACEBACK_LINES: usize = 100;
 /// The first line of a Python traceback.
 const TRACEBACK_HEADER: &str = "Traceback (most recent call last)";
 
-/// The details of a job failure. Both fields are set if the job's program caused the failure.
-#[derive(Clone, Copy, Debug)]
+/// The details of a job failure. The rank and the exit code are set if the job's program caused it.
+#[derive(Clone, Debug)]
 pub(crate) struct JobFailure {
+    pub(super) reason: String,
     pub(super) rank: Option<u32>,
     pub(super) exit_code: Option<u8>,
 }
@@ -92,6 +93,9 @@ struct OutputState {
     generation: u64,
     /// The first traceback of each rank in that generation.
     tracebacks: BTreeMap<u32, Traceback>,
+    /// Those of the generation before. A replica group's error ends the job only in the next world,
+    /// where the ranks may have other numbers, and the other members report their lost peer.
+    earlier_tracebacks: BTreeMap<u32, Traceback>,
 }
 
 #[derive(Debug, Default)]
@@ -137,8 +141,6 @@ impl Output {
     }
 
     /// Prints the remaining output. If a job with several ranks failed, also repeats one traceback.
-    /// Prefers the traceback of the rank that failed first, because the other ranks may only report
-    /// a lost peer. Falls back to the lowest rank that has a traceback.
     pub(crate) async fn finish(mut self, failure: Option<JobFailure>) {
         let Some((task, client, job)) = self.log_task.take() else {
             return;
@@ -162,12 +164,7 @@ impl Output {
         let Some(failure) = failure.filter(|_| lines.has_many_ranks) else {
             return;
         };
-        let failed_rank_traceback = failure
-            .rank
-            .and_then(|rank| lines.tracebacks.get_key_value(&rank));
-        if let Some((rank, traceback)) =
-            failed_rank_traceback.or_else(|| lines.tracebacks.first_key_value())
-        {
+        if let Some((rank, traceback)) = lines.traceback_of(&failure) {
             eprint_line(&format!("traceback of rank {rank}:"));
             traceback.lines.iter().for_each(|line| eprint_line(line));
         }
@@ -247,11 +244,24 @@ impl OutputState {
         self.console.print(&prefix, &line.text);
     }
 
+    /// Prefers a traceback with the job's error, because other ranks may only report a lost peer.
+    /// Next is that of the rank that failed first, and then that of the lowest rank.
+    fn traceback_of(&self, failure: &JobFailure) -> Option<(&u32, &Traceback)> {
+        let failed = (failure.rank).and_then(|rank| self.tracebacks.get_key_value(&rank));
+        let mut newest = failed.into_iter().chain(&self.tracebacks);
+        let has_error = |(_, traceback): &(_, &Traceback)| {
+            let error = traceback.lines.last().filter(|_| traceback.is_complete);
+            error.is_some_and(|error| failure.reason.contains(error))
+        };
+        let mut all = newest.clone().chain(&self.earlier_tracebacks);
+        all.find(has_error).or(newest.next())
+    }
+
     fn record_traceback(&mut self, line: &v1::LogRecord) {
         let text = without_rank(&line.text);
         if line.generation > self.generation && text.starts_with(TRACEBACK_HEADER) {
             self.generation = line.generation;
-            self.tracebacks.clear();
+            self.earlier_tracebacks = std::mem::take(&mut self.tracebacks);
         }
         if line.generation != self.generation {
             return;
@@ -273,6 +283,31 @@ impl OutputState {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn later_report_of_a_lost_peer_does_not_hide_the_error() {
+        let mut state = OutputState::default();
+        for (generation, rank, error) in [(1, 1, "ValueError: x"), (2, 0, "RuntimeError: closed")] {
+            for text in [TRACEBACK_HEADER, error] {
+                state.record_traceback(&v1::LogRecord {
+                    generation,
+                    rank,
+                    text: text.to_owned(),
+                    ..v1::LogRecord::default()
+                });
+            }
+        }
+        let rank_for = |reason: &str| {
+            let failure = JobFailure {
+                reason: reason.to_owned(),
+                rank: Some(3),
+                exit_code: Some(1),
+            };
+            state.traceback_of(&failure).map(|(rank, _)| *rank)
+        };
+        assert_eq!(rank_for("exited with code 1: ValueError: x"), Some(1));
+        assert_eq!(rank_for("killed by signal 9"), Some(0));
+    }
 
     #[test]
     fn gap_in_the_sequence_numbers_gives_a_warning() {

@@ -271,9 +271,9 @@ impl Run<'_> {
                         EventKind::Checkpoint { path, .. } => self.remove_previous(path),
                         EventKind::Unwritten { out_of_space: true, .. } => self.print_disk_space_hint(),
                         EventKind::Finished { state, path, failed_rank, exit_code, reason, .. } => {
-                            let failure = JobFailure { rank: failed_rank, exit_code };
+                            let failure = JobFailure { reason: reason.clone(), rank: failed_rank, exit_code };
                             self.failure = (state == JobState::Failed).then_some(failure);
-                            if let Some((rendezvous, _)) = self.rendezvous.zip(self.failure) {
+                            if let Some((rendezvous, _)) = self.rendezvous.zip(self.failure.as_ref()) {
                                 rendezvous.send_error(&reason);
                             }
                             self.remove_previous(path);
@@ -347,7 +347,7 @@ impl Run<'_> {
 
     /// Returns the exit code of the program that failed, or else the code for the job's state.
     fn exit_code(&self, state: &str) -> ExitCode {
-        let program_code = self.failure.and_then(|failure| failure.exit_code);
+        let program_code = self.failure.as_ref().and_then(|failure| failure.exit_code);
         // Do not pass on exit code 130. A batch script would mistake it for an interruption and
         // requeue the run.
         let program_code = program_code.filter(|code| *code != INTERRUPTED);
