@@ -34,7 +34,7 @@ class Model(nn.Module):
 
     def forward(self, tokens):
         hidden = self.embedding(tokens)
-        gate = self.gates[step.shard % 2 if "branch" in variants else 0]
+        gate = self.gates[step.shard % 2 if self.training and "branch" in variants else 0]
         return self.head(hidden + gate(hidden).sigmoid() * self.block(self.block(hidden)))
 
 
