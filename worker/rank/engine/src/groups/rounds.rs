@@ -266,9 +266,10 @@ impl<P: Process> GroupRank<P> {
         world: &mut World<P::Links>,
         own: &T,
     ) -> Result<Vec<T>, RankError> {
-        let own = serde_json::to_vec(own).map_err(|error| fatal(&error))?;
+        // Every rank decodes every status in each round, so the format omits the field names.
+        let own = rmp_serde::to_vec(own).map_err(|error| fatal(&error))?;
         let all = self.all_gather_bytes(world, own).await?;
-        let decode = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(|error| fatal(&error));
+        let decode = |bytes: Vec<u8>| rmp_serde::from_slice(&bytes).map_err(|error| fatal(&error));
         all.into_iter().map(decode).collect()
     }
 
