@@ -164,8 +164,8 @@ impl Profile {
             num_workers: 0,
             min,
             max,
-            first_fault_at: rng.between(500 * MS, 2 * SECOND),
-            fault_duration: rng.between(3 * SECOND, 8 * SECOND),
+            first_fault_at: rng.between(300 * MS, 1_200 * MS),
+            fault_duration: rng.between(3 * SECOND, 6 * SECOND),
             mean_fault_interval: rng.between(50 * MS, longest_interval),
             ..profile
         }

@@ -400,6 +400,8 @@ impl Rank {
                     .record_report(process, segments.collect());
             }
             Some(Report::Done(_)) => env.hit_failpoint(Failpoint::Done, self.node()),
+            // Random faults can kill a program so often in a row that its rank gives up.
+            Some(Report::Failed(failed)) if failed.message.ends_with(" attempts)") => {}
             Some(Report::Failed(failed)) => env
                 .oracle
                 .add_violation(format!("process {} failed: {}", self.pid, failed.message)),

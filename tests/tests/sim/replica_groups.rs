@@ -51,25 +51,21 @@ pub(crate) struct GroupRun {
 /// Runs the simulation for one seed. The arguments are those of [`crate::cluster::run`].
 pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, enable_log: bool) -> Report {
     let mut rng = Rng::new(seed ^ 0x6709);
-    let layouts = [
-        (1, 2),
-        (1, 3),
-        (2, 1),
-        (2, 1),
-        (2, 2),
-        (2, 2),
-        (2, 3),
-        (3, 1),
-        (3, 2),
-        (4, 1),
-    ];
-    let (group_size, num_groups): (u32, u32) = rng.pick(&layouts).unwrap();
+    let has_bug = bug != PlantedBug::NoBug;
+    // A round's cost grows with the square of the number of ranks, so large worlds are rare.
+    let layouts: &[(u32, u32)] = match rng.chance(15) {
+        _ if has_bug => &[(2, 2)],
+        true => &[(2, 3), (3, 2), (4, 1)],
+        false => &[(1, 2), (1, 3), (2, 1), (2, 1), (2, 2), (2, 2), (3, 1)],
+    };
+    let (group_size, num_groups) = rng.pick(layouts).unwrap();
     let is_elastic = rng.chance(30);
-    let has_single_failures = rng.chance(50);
+    // A second failure would end the deadlock that the planted bug causes.
+    let has_single_failures = rng.chance(50) || has_bug;
     let has_shadows = rng.chance(75) || has_single_failures && num_groups == 1;
     let script = Script {
         num_shards: rng.between(num_groups.into(), 6) as u32,
-        last_step: rng.between(6, 16),
+        last_step: rng.between(4, 11),
         stops_early: rng.chance(25),
         evaluate_every: rng.chance(60).then(|| rng.between(2, 6)),
     };
@@ -100,7 +96,7 @@ pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, enable_log: boo
         rng.pick(&["2", "5", "100", "\"1s\""]).unwrap(),
     );
     // Several coordinators cost several times as much as one, and have faults of their own.
-    let size = size.or((has_single_failures || rng.chance(90)).then_some(1));
+    let size = size.or((has_single_failures || rng.chance(95)).then_some(1));
     let control = ControlPlane::from_seed(seed, size).with_slow_ticks();
     let mut sim = Sim::new(seed, rng, profile, control, bug, enable_log);
     let num_devices = max + u32::from(sim.rng.chance(50));

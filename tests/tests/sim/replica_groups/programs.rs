@@ -250,6 +250,7 @@ impl Programs {
                     let mut channel = program.handle.channel.borrow_mut();
                     program.member.apply(command, &mut channel)?;
                 }
+                env.oracle.counts.steps += u64::from(program.command == Some(Command::Update));
                 if program.command == Some(Command::Finish) {
                     self.has_finished |= program.in_first_group && program.member.position == 0;
                     self.exit(pid, ExitKind::Succeeded, env);
