@@ -37,9 +37,10 @@ mod verdict;
 mod workers;
 mod world_reason;
 
-pub use groups::holdings::{GroupHoldings, ShadowCopy};
 pub use observed::Observed;
-pub use observed_world::{CloseReport, Failures, ObservedWorld, Standby, SuspectSamples};
+pub use observed_world::{
+    CloseReport, Failures, GroupHoldings, ObservedWorld, ShadowCopy, Standby, SuspectSamples,
+};
 pub use pass::{MAX_WORLDS_WITHOUT_PROGRESS, Plan, plan};
 pub use queue::QueueStatus;
 pub use start_failures::{StartFailures, Suspects};

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::groups::holdings::GroupHoldings;
 use super::isolation;
 use super::straggler::WorldTimings;
 use super::timeouts::Timeouts;
@@ -103,6 +102,24 @@ pub struct CloseReport {
     pub has_current_parameters: bool,
     /// The rank's part of the state, if the job has replica groups.
     pub group: GroupHoldings,
+}
+
+/// The state that a rank holds in a job with replica groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupHoldings {
+    /// Whether the rank's program is running, and has the state of its position.
+    pub is_active: bool,
+    pub shadows: Vec<ShadowCopy>,
+}
+
+/// A copy of one position's state in a rank's memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShadowCopy {
+    /// The number of steps after which the copy restores the state.
+    pub step: Step,
+    pub position: u32,
+    /// The size of the group that wrote it.
+    pub group_size: u32,
 }
 
 /// The progress of a process that waits to join a world.

@@ -7,24 +7,6 @@ use crate::ids::Step;
 use crate::plan::rank_status::{RankStatus, RunningJob};
 use crate::state::World;
 
-/// The state that a rank holds in a job with replica groups.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GroupHoldings {
-    /// Whether the rank's program is running, and has the state of its position.
-    pub is_active: bool,
-    pub shadows: Vec<ShadowCopy>,
-}
-
-/// A copy of one position's state in a rank's memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ShadowCopy {
-    /// The number of steps after which the copy restores the state.
-    pub step: Step,
-    pub position: u32,
-    /// The size of the group that wrote it.
-    pub group_size: u32,
-}
-
 /// The complete copies of the state that have survived. There is at least one.
 pub(in crate::plan) struct SurvivingState {
     /// The highest step that any rank has reported.
