@@ -183,6 +183,30 @@ impl ShardMetadata {
     }
 }
 
+impl Metrics {
+    /// Appends the metrics to `out`.
+    ///
+    /// # Panics
+    /// Panics if a name is longer than 255 bytes or there are more than 1024 metrics.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        EncodedMetrics::from(self.clone()).encode(out);
+    }
+
+    /// Decodes metrics from the start of `bytes` and advances `bytes` past them.
+    ///
+    /// # Errors
+    /// Returns a [`MetadataError`] if the bytes are not valid output of [`Metrics::encode`].
+    pub fn decode(bytes: &mut &[u8]) -> Result<Self, MetadataError> {
+        let encoded = EncodedMetrics::decode(bytes)?;
+        let (mut entries, mut sums) = (&encoded.entries[..], BTreeMap::new());
+        while let Ok((name, sum)) = read_metric(&mut entries) {
+            sums.insert(String::from_utf8_lossy(name).into_owned(), sum);
+        }
+        let num_samples = encoded.num_samples;
+        Ok(Self { num_samples, sums })
+    }
+}
+
 impl From<Metrics> for EncodedMetrics {
     /// # Panics
     /// Panics if a name is longer than 255 bytes or there are more than 1024 metrics. Names are
@@ -311,6 +335,13 @@ mod tests {
         assert_eq!(ShardMetadata::decode(&mut rest), Ok(metadata()));
         assert_eq!(ShardMetadata::decode(&mut rest), Ok(other));
         assert!(rest.is_empty());
+    }
+
+    #[test]
+    fn metrics_survive_a_round_trip() {
+        let (metrics, mut bytes) = (ShardMetadata::total(&[metadata()]), Vec::new());
+        metrics.encode(&mut bytes);
+        assert_eq!(Metrics::decode(&mut &bytes[..]), Ok(metrics));
     }
 
     #[test]
