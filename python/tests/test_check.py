@@ -116,7 +116,8 @@ class CheckTest(LauncherTest):
         scripts = sorted([*examples.glob("pytorch/*.py"), *examples.glob("lightning/*.py")])
         commands = [[LOOP, feature] for feature in ("bfloat16", "sampled-labels", "masking")]
         commands.append([TESTS / "adapters/checked_script.py"])
-        for command in commands + [[script] for script in scripts if script.name != "exported.py"]:
+        # llama.py needs replica groups, which `muster check` refuses.
+        for command in commands + [[script] for script in scripts if script.name not in ("exported.py", "llama.py")]:
             with self.subTest(command):
                 self.finish(self.start("--steps=24", *command), code=0)
 
