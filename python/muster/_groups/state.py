@@ -41,6 +41,9 @@ class _OptimizerSettings(OptimizerState):
 
     def _prepare_storage(self, declared: Sequence[Tensor]) -> None:
         self.slots, self.is_present, self._modes = [], b"", {}
+        # Older versions of PyTorch count steps in `_step_count`, but only for a warning.
+        attributes = vars(self.optimizer).items()
+        self._counters = {key: value for key, value in attributes if type(value) is int and key != "_step_count"}
 
     def check_groups(self, name_of: Callable[[int], str]) -> None:
         if self._group_ids() != self._initial_groups:
@@ -48,6 +51,12 @@ class _OptimizerSettings(OptimizerState):
                 f"the parameter groups of {type(self.optimizer).__name__} changed, which a replica group does not"
                 " support; create all groups first, and declare frozen parameters with muster.Run(..., unfreeze=[...])"
             )
+        for key, initial in self._counters.items():
+            if getattr(self.optimizer, key) != initial:
+                raise RuntimeError(
+                    f"{type(self.optimizer).__name__}.{key} changed, but a restart would reset it; keep it in the"
+                    " optimizer's state or param_groups"
+                )
 
     def load(self, is_present: Any, scalars: Any, groups: Sequence[dict[str, Any]], added: Any) -> None:
         self._load_groups(groups)

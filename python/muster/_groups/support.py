@@ -5,6 +5,7 @@ from typing import Any
 
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
 from muster._groups.elastic_support import elastic_problems
 from muster._groups.members import Members, positions_in
@@ -70,3 +71,16 @@ def _part_problems(state: GroupState) -> Iterator[str]:
         kind = type(optimizer).__name__
         if kind == "ZeroRedundancyOptimizer" or find_modes(optimizer):
             yield f"a replica group cannot save the state of {kind}; use an optimizer such as torch.optim.AdamW"
+        for inner in _wrapped_optimizers(optimizer):
+            if all(inner.state is not saved.state for saved in state.optimizers):
+                yield (
+                    f"{kind} wraps {type(inner).__name__}, whose state a restart would lose; pass the wrapped"
+                    " optimizers to muster.Run"
+                )
+
+
+def _wrapped_optimizers(optimizer: Optimizer) -> Iterator[Optimizer]:
+    for value in vars(optimizer).values():
+        items = [*value.values()] if isinstance(value, dict) else value
+        candidates = items if isinstance(items, list | tuple) else [items]
+        yield from (candidate for candidate in candidates if isinstance(candidate, Optimizer))

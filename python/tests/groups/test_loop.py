@@ -9,6 +9,7 @@ import torch
 from faults import Faults
 from group_support import HERE, VARIABLES, GroupTest, group_python
 from muster._groups.loss_scaling import LossScaler
+from muster._groups.state import GroupState
 from sharded_case import result
 
 SETUP = """
@@ -30,6 +31,9 @@ refuses("mesh of size 1 leaves out member 1", model, data_mesh=init_device_mesh(
 refuses("DistributedDataParallel", nn.parallel.DistributedDataParallel(nn.Linear(2, 2)))
 refuses("running statistics", nn.BatchNorm1d(2))
 refuses("GradScaler", model, torch.amp.GradScaler("cpu"))
+container = torch.optim.Optimizer(model.parameters(), {})
+container.optimizers = [torch.optim.AdamW(model.parameters())]
+refuses("wraps AdamW, whose state a restart would lose", model, container)
 grid = init_device_mesh("cpu", (1, 2), mesh_dim_names=("dp", "tp"))
 refuses("does not average", fully_shard(nn.Linear(2, 2), mesh=grid["dp"]), data_mesh=grid["tp"])
 fully_shard(model, mesh=mesh)
@@ -126,6 +130,15 @@ class InProcessTest(unittest.TestCase):
         for name, message in {"FullyShardedDataParallel": "FSDP1", "DeepSpeedEngine": "DeepSpeed"}.items():
             with self.assertRaisesRegex(TypeError, f"{message}.*fully_shard"):
                 muster.Run(torch.nn.Sequential(type(name, (torch.nn.Module,), {})()))
+
+    def test_counter_outside_the_optimizers_state_is_an_error(self):
+        model = torch.nn.Linear(2, 2)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        optimizer.num_steps = 0
+        (state := GroupState([model, optimizer], reserve_bytes=0, unfreeze=())).open()
+        optimizer.num_steps += 1
+        with self.assertRaisesRegex(RuntimeError, "SGD.num_steps changed"):
+            state.save()
 
     def test_weight_that_cannot_be_applied_is_an_error(self):
         self.addCleanup((scaler := LossScaler()).close)
