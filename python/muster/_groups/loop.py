@@ -50,11 +50,12 @@ class _FirstGroup(FirstRank):
     _state: GroupState
     in_first_group = False
 
-    def __init__(self, state: GroupState, warnings: Warnings, in_first_group: bool) -> None:
+    def __init__(self, state: GroupState, warnings: Warnings, members: Members, in_first_group: bool) -> None:
         super().__init__(state, warnings)
-        self.in_first_group = in_first_group
+        self._members, self.in_first_group = members, in_first_group
 
     def _write(self, path: str | os.PathLike[str]) -> None:
+        self._members.require_process_group("run.export")
         self._state.fsdp.reshard()
         export(path, self._state.weights(), self._state.buffer_names)
 
@@ -69,7 +70,7 @@ class GroupLoop(OuterLoop):
 
     def __init__(self, state: GroupState, seed: int, shards: int, not_finite: str) -> None:
         super().__init__(state, seed, shards, not_finite)
-        self._first_rank = _FirstGroup(state, self._warnings, self._settings.in_first_group)
+        self._first_rank = _FirstGroup(state, self._warnings, self._members, self._settings.in_first_group)
         self._has_state = self._has_left_loop = False
         self._loader: saving.Loader | None = None
         # Whether the program has yet to move to the loop of the loaded phase, and the command that waits for that.

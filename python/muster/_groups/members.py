@@ -27,7 +27,8 @@ class Members:
         self.data_positions = [self.position] if data_mesh is None else positions_in(data_mesh)
         self.data_size = len(self.data_positions)
         self._group = Group(torch.device("cpu"), generation=0, rank=self.position, size=self.size)
-        if torch.distributed.is_initialized() and self.size > 1:
+        self.require_process_group("muster.Run")
+        if self.size > 1:
             # Another member may still be loading data for longer than connecting may take. The store has the timeout
             # that the program has chosen.
             _wait_for_all(self.position, self.size, f"muster/arrived/{next(_connection_numbers)}")
@@ -39,6 +40,14 @@ class Members:
     def coordinate(self) -> int:
         """This member's index in the data mesh. Members with the same one get the same samples and seeds."""
         return self.data_positions.index(self.position)
+
+    def require_process_group(self, caller: str) -> None:
+        """Raise an error without a default process group. Each member would take its tensors for the whole model."""
+        if self.size > 1 and not torch.distributed.is_initialized():
+            raise RuntimeError(
+                f"{caller} needs the default process group, because --group-size is {self.size}; call it after"
+                " init_process_group or init_device_mesh, and before destroy_process_group"
+            )
 
     def gather(self, purpose: str, value: Any = None) -> list[Any]:
         """Return the values of all members, by position. All must call this with the same ``purpose``."""

@@ -42,7 +42,11 @@ refuses("must be a DeviceMesh", model, data_mesh="dp")
 refuses("use a multiple of 4", model, data_mesh=mesh, batch_size=6)
 refuses("different training data", model, data_mesh=mesh, data=data + position)
 refuses("different seeds", model, data_mesh=mesh, seed=position)
+run = muster.Run(nn.Linear(2, 2))
 torch.distributed.barrier()
+torch.distributed.destroy_process_group()
+for call in (lambda: run.export("weights.safetensors"), lambda: muster.Run(nn.Linear(2, 2))):
+    unittest.TestCase().assertRaisesRegex(RuntimeError, "needs the default process group", call)
 raise SystemExit("all were refused")
 """
 
