@@ -19,6 +19,13 @@ class FsdpModules:
         for module in self.modules:
             module.reshard()
 
+    def refresh_dtypes(self) -> None:
+        """Apply mixed precision to unfrozen modules. FSDP skips those that are frozen in a process's first forward."""
+        for group in self.parameter_groups():
+            has_dtypes = getattr(group, "_orig_dtype", None) is not None
+            if not has_dtypes and any(parameter.sharded_param.requires_grad for parameter in group.fsdp_params):
+                group._init_mp_dtypes()
+
     def meshes(self) -> list[Any]:
         """Return the meshes over which gradients are averaged."""
         return [group.mesh_info.mesh for group in self.parameter_groups()]

@@ -104,6 +104,7 @@ class GroupStep(Step):
                 "parameters were changed before the inner loop, which a replica group would repeat after a failure;"
                 " change them after optimizer.step()"
             )
+        self._state.fsdp.refresh_dtypes()
         buffers = self._state.buffers.snapshot()
         while self._reply.action == COMPUTE:
             self.mean = None

@@ -50,6 +50,19 @@ for call in (lambda: run.export("weights.safetensors"), lambda: muster.Run(nn.Li
 raise SystemExit("all were refused")
 """
 
+UNFROZEN = """
+policy = torch.distributed.fsdp.MixedPrecisionPolicy(torch.bfloat16, reduce_dtype=torch.float32)
+for module in (model[0].requires_grad_(False), model):
+    fully_shard(module, mesh=mesh, mp_policy=policy)
+run = muster.Run(model, data_mesh=mesh, unfreeze=model[0])
+for step in run.steps(data, 4, count=2):
+    for batch in step:
+        model(batch).square().mean().backward()
+        if run.step:
+            print("reduced to", model[0].weight.grad.dtype)
+    model.requires_grad_()
+"""
+
 # The changes to `program`, by the error that they cause.
 MISTAKES = {
     "changed the buffer count": {"inner": "model.count += 1"},
@@ -95,6 +108,9 @@ class LoopTest(GroupTest):
 
     def test_pipeline_has_the_weights_and_metrics_of_the_whole_model(self):
         self.assertIn("the pipeline matches", self.run_groups(self.folder(), script=[HERE / "staged_loop.py"]))
+
+    def test_mixed_precision_applies_to_an_unfrozen_module(self):
+        self.assertIn("reduced to torch.float32", self.run_groups(self.folder(main=SETUP + UNFROZEN)))
 
     def test_unsupported_programs_are_refused_before_training(self):
         self.assertIn("all were refused", self.run_groups(self.folder(main=SETUP + REFUSED), code=1))
