@@ -9,7 +9,9 @@ import torch
 from faults import Faults
 from group_support import HERE, VARIABLES, GroupTest, group_python
 from muster._groups.loss_scaling import LossScaler
+from muster._groups.results import merge_reports
 from muster._groups.state import GroupState
+from muster._results import Results
 from sharded_case import result
 
 SETUP = """
@@ -159,6 +161,12 @@ class InProcessTest(unittest.TestCase):
         optimizer.num_steps += 1
         with self.assertRaisesRegex(RuntimeError, "SGD.num_steps changed"):
             state.save()
+
+    def test_indices_of_another_members_experts_are_ignored(self):
+        results = [Results(weight=1, without_gradient=[stage], frozen=[stage]) for stage in range(2)]
+        reports = [(stage, stage, b"", each.encode(1 << 10)) for stage, each in enumerate(results)]
+        slices, _ = merge_reports(reports, num_slices=2, stage=0)
+        self.assertEqual([(last.without_gradient, last.frozen) for (last,) in slices], [([0], [0])] * 2)
 
     def test_weight_that_cannot_be_applied_is_an_error(self):
         self.addCleanup((scaler := LossScaler()).close)
