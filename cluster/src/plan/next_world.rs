@@ -66,7 +66,7 @@ impl<'a> NextWorld<'a> {
             return self.fail(num_without_progress);
         }
         if restarts.is_none()
-            && let Some(wait) = self.back_off(num_without_progress)
+            && let Some(wait) = self.back_off(num_without_progress, 1)
         {
             return wait;
         }
@@ -265,9 +265,9 @@ impl<'a> NextWorld<'a> {
 
     /// Delays the next world after several consecutive worlds without progress, because its ranks
     /// would probably close again. The delay doubles each time, until the job falls back or fails.
-    fn back_off(&self, num_without_progress: u32) -> Option<Verdict> {
+    fn back_off(&self, num_without_progress: u32, num_immediate: u32) -> Option<Verdict> {
         let running = self.running;
-        let doublings = num_without_progress.checked_sub(2)?;
+        let doublings = num_without_progress.checked_sub(num_immediate + 1)?;
         let pause_ms = running
             .timeouts
             .detect_ms

@@ -15,9 +15,9 @@ use crate::plan::verdict::{Verdict, closing};
 use crate::state::{CatchUp, DeviceLocation, Phase, Placement, RankRecovery, RecoveryPlan, World};
 use crate::tree::IndexRange;
 
-/// The number of additional worlds without progress before the backoff begins. Each death of a
+/// The number of consecutive worlds without progress before the backoff begins. Each death of a
 /// program closes a world, and the ranks themselves give up after five.
-const NUM_IMMEDIATE_RETRIES: u32 = 4;
+const NUM_IMMEDIATE_RETRIES: u32 = 5;
 
 /// The number of worlds without progress after which lost connections count as broken links.
 const BROKEN_LINK_WORLDS: u32 = 3;
@@ -66,9 +66,7 @@ pub(in crate::plan) fn decide<'a>(
 impl<'a> NextWorld<'a> {
     fn decide_groups(&self, state: &SurvivingState, sizes: Sizes) -> Verdict {
         let (job, num_without_progress) = (self.running.job, self.num_without_progress());
-        if let Some(wait) =
-            self.back_off(num_without_progress.saturating_sub(NUM_IMMEDIATE_RETRIES))
-        {
+        if let Some(wait) = self.back_off(num_without_progress, NUM_IMMEDIATE_RETRIES) {
             return wait;
         }
         let mut disconnected = Vec::new();
