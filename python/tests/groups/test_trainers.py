@@ -49,7 +49,7 @@ class TrainerCase(GroupTest):
             with self.subTest(groups=groups):
                 actual = self.train(dropout=0.1, groups=groups, kills=kills)
                 self.assert_same(actual, expected, tolerance=0)
-                self.assertEqual(parameter_hash(actual), parameter_hash(expected))
+                self.assertEqual(hashes(actual), hashes(expected))
 
     def assert_refused(self, message, *flags, **options):
         with self.subTest(message):
@@ -63,9 +63,10 @@ class TransformersTest(TrainerCase):
     MODULES = ("transformers.trainer", "transformers.trainer_seq2seq", "transformers.models.llama.modeling_llama")
 
     def test_matches_stock_and_either_resumes_from_the_other(self):
-        actual, expected = self.assert_matches_stock(load_best_model_at_end=True)
-        resumed = self.train(resume=f"{expected}/out/checkpoint-2")
-        self.assert_same(resumed, self.stock(resume=f"{actual}/out/checkpoint-2"), tolerance=2e-6)
+        options = {"load_best_model_at_end": True}
+        actual, expected = self.assert_matches_stock(**options)
+        resumed = self.train(groups=2, resume=f"{expected}/out/checkpoint-2", **options)
+        self.assert_same(resumed, self.stock(resume=f"{actual}/out/checkpoint-2", **options), tolerance=2e-6)
 
     def test_mean_loss_on_a_stream_matches_stock(self):
         self.assert_matches_stock(shards=1, mean_loss=True, stream=True, max_steps=4, optim="sgd", eval_on_start=True)
@@ -113,5 +114,5 @@ def checkpoint_files(folder):
     return {path.relative_to(folder) for path in (folder / "out").rglob("*") if path.name != "muster_state.bin"}
 
 
-def parameter_hash(folder):
-    return re.search(r"bits (\w+)", (folder / "output").read_text())[1]
+def hashes(folder):
+    return re.search(r"hashes +(parameters .*)", (folder / "output").read_text())[1]
