@@ -19,7 +19,7 @@ use super::status::{ProgramState, Status};
 use super::survey::{Phase, Survey};
 use crate::control::{ActivityKind, Revoker};
 use crate::error::{RankError, fatal};
-use crate::machine::{Cause, RankPlan};
+use crate::machine::{Cause, RankMachine, RankPlan};
 use crate::process::{Connector as _, FaultSite, LifecyclePoint, Links as _, Process, wait_for};
 use crate::wire::{decode_records, encode_records};
 
@@ -200,6 +200,10 @@ impl<P: Process> GroupRank<P> {
             && survey.any(|status| status.checkpoints.is_writing)
         {
             *time = now;
+        }
+        if survey.any(|status| status.is_stopped) {
+            // This rank's own directive may come late, and must not abandon the final checkpoint.
+            self.machine(RankMachine::stop);
         }
         let acked = survey.statuses.iter().map(|status| status.acked).max();
         self.machine(|machine| machine.on_acked_by_all(acked.unwrap_or_default()));
