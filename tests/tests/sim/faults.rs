@@ -98,7 +98,7 @@ pub(super) struct Profile {
     pub(super) first_fault_at: Time,
     pub(super) fault_duration: Time,
     mean_fault_interval: Time,
-    faults: Vec<Fault>,
+    pub(super) faults: Vec<Fault>,
 }
 
 impl Profile {

@@ -16,7 +16,7 @@ use muster_trainer::group::ExitKind;
 use crate::cluster::{Report, Sim, run_to_end};
 use crate::control::ControlPlane;
 use crate::env::PlantedBug;
-use crate::faults::Profile;
+use crate::faults::{Fault, Profile};
 use crate::net::{MS, Time};
 use crate::rng::Rng;
 pub(crate) use handle::ProgramHandle;
@@ -112,7 +112,9 @@ pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, enable_log: boo
     sim.env.log(format_args!(
         "{script:?}, single failures: {has_single_failures}"
     ));
-    sim.env.is_disk_sometimes_full &= !has_single_failures;
+    // A rank gives up on a checkpoint that it cannot write if a user then stops the job.
+    sim.env.is_disk_sometimes_full &=
+        !has_single_failures && !sim.profile.faults.contains(&Fault::Stop);
     sim.env.oracle.script = Some(script);
     sim.env.oracle.replicas.skips_periodic_comparison = true;
     sim.replica_groups = Some(GroupRun {

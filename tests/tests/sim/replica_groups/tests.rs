@@ -23,7 +23,7 @@ fn check_seeds(seeds: impl IntoIterator<Item = u64>) {
 
 #[test]
 fn groups_reach_the_same_final_state_under_random_faults() {
-    check_seeds(0..60);
+    check_seeds(0..100);
 }
 
 #[test]
