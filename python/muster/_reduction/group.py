@@ -49,6 +49,8 @@ class Group:
     """A process group. Any thread may abort it, but only one at a time may run its operations."""
 
     def __init__(self, device: torch.device, generation: int, rank: int, size: int) -> None:
+        # The time limit of `exchange` over gloo.
+        self.timeout = _NO_TIMEOUT
         self.generation, self.rank, self.size = generation, rank, size
         # The address of each rank's machine, once the group is connected.
         self.machines = [""] * size
@@ -87,7 +89,7 @@ class Group:
                 works = [self._backend.recv([tensor], peer, _DATA_TAG) for peer, tensor in receives.items()]
                 works += [self._backend.send([tensor], peer, _DATA_TAG) for peer, tensor in sends.items()]
                 for work in works:
-                    work.wait(_NO_TIMEOUT)
+                    work.wait(self.timeout)
             else:
                 empty = torch.empty(0, device=self._device)
                 received = [receives.get(peer, empty) for peer in range(self.size)]

@@ -42,6 +42,8 @@ class Faults:
         action, target = kind.split()
         if action == "raise":
             raise ValueError("a planted error")
+        if action == "hang":
+            threading.Event().wait()
         number = signal.SIGKILL if action == "kill" else signal.SIGSTOP
         rank = int(os.environ["MUSTER_PROGRAM"].rpartition("-")[2])
         if target == "worker":

@@ -7,6 +7,7 @@ has the others.
 import os
 import sys
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import muster
@@ -64,6 +65,8 @@ def measure(windows):
     return {"loss": next_byte_loss(model, windows)}
 
 
+if "GROUP_TIMEOUT_S" in os.environ:
+    dist.init_process_group("gloo", timeout=timedelta(seconds=int(os.environ["GROUP_TIMEOUT_S"])))
 degree = 2 if layout == "tensor" else 1
 mesh = init_device_mesh("cpu", (size // degree, degree), mesh_dim_names=("dp", "tp"))
 torch.manual_seed(0)

@@ -33,6 +33,14 @@ class FailureTest(ShardedCase):
         self.run_groups(folder, script=script(folder, steps=6))
         self.assert_undisturbed_result(folder)
 
+    def test_hung_member_restarts_its_group_after_the_timeout(self):
+        faults = Faults(folder := self.folder())
+        # The other member then waits in a message of Muster's, not in one of the program's collectives.
+        faults.arm("hang program", "updated", position=1, step=1)
+        self.run_groups(folder, script=script(folder, steps=3), GROUP_TIMEOUT_S="15")
+        self.assertEqual(len(faults.victims()), 1)
+        self.assert_undisturbed_result(folder)
+
     def test_lone_group_without_shadows_falls_back_to_its_checkpoint(self):
         faults, reference = Faults(folder := self.folder()), self.folder()
         faults.arm("kill program", "forward", position=0, step=5)
