@@ -20,7 +20,8 @@ PTXAS = Path(os.environ["CUDA_PATH"]) / "bin/ptxas"
 
 def collect_kernels(job, architecture):
     with Machine(1, STANDIN_CAPABILITY=f"{architecture / 10}", STANDIN_SKIP_KERNELS="1") as machine:
-        machine.train(job, 1, "train.steps=1").finish()
+        # No kernel runs, so the gradient is whatever the memory held before.
+        machine.train(job, 1, "train.steps=1", "train.not_finite=skip").finish()
 
 
 def assemble(path, architecture):
