@@ -1,4 +1,4 @@
-"""Measure Muster, and write the tables and charts of docs/reference/performance.md and large-jobs.md.
+"""Measure Muster, and write the tables and charts of the performance pages in docs/reference.
 
 python -m benches.report               run every section of the pages, then write the pages
 python -m benches.report SECTION...    run only these sections, and print their figures

@@ -9,7 +9,11 @@ from .results import Result
 from .tables import format_header, format_row
 
 # Each page, with its charts.
-PAGES = {ROOT / "docs/reference/performance.md": CHARTS, ROOT / "docs/reference/large-jobs.md": ()}
+PAGES = {
+    ROOT / "docs/reference/performance.md": CHARTS,
+    ROOT / "docs/reference/large-jobs.md": (),
+    ROOT / "docs/reference/replica-groups.md": (),
+}
 IMAGES = ROOT / "docs/images"
 BLOCK = re.compile(r"(<!-- report: ([\w-]+) -->).*?(<!-- end -->)", re.DOTALL)
 # The block that describes the machine. Every other block is named after a section.
