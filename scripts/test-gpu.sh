@@ -5,7 +5,7 @@
 #     sh scripts/test-gpu.sh test_faults ...    only these tests of tests/gpu/jobs
 #
 # It installs LLVM (scripts/llvm-sdk.sh), and NVIDIA's assembler and math library from PyPI. It needs x86-64 Linux and
-# python3 with pip. MUSTER_CUDA and MUSTER name binaries with and without the cuda feature; by default, they are built.
+# python3 with pip. MUSTER_CUDA names a binary with the cuda feature; without it, that of this checkout is built.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -48,12 +48,9 @@ cargo test --locked --workspace --test conformance --test nccl
 rm -rf "$GPU_TEST_DIR/kernels" "$GPU_TEST_DIR"/ptx/*
 python3 -B -m unittest discover --verbose --start-directory tests/gpu/jobs
 python3 -B tests/gpu/jobs/assemble.py mlp
+sh scripts/test-torch-device.sh
 
 # Programs get their GPUs in the default build too.
-if [ -z "${MUSTER:-}" ]; then
-    cargo build --locked -p muster
-    export MUSTER="$target/debug/muster"
-fi
-sh scripts/test-torch-device.sh
-(cd python/tests && MUSTER_TEST_ALL_GPUS=1 OMP_NUM_THREADS=1 PYTHONPATH=.. \
+cargo build --locked -p muster -p muster-standin-nvml
+(cd python/tests && MUSTER="$target/debug/muster" MUSTER_TEST_ALL_GPUS=1 OMP_NUM_THREADS=1 PYTHONPATH=.. \
     "$target/adapters/newest/bin/python" -m unittest test_gpu_faults)
