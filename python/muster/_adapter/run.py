@@ -91,6 +91,8 @@ class AdapterRun(Run):
     @property
     def split_mode(self) -> SplitMode:
         """How batches are computed if there are more shards than batches in a step."""
+        if self._splitting is not None and self._splitting.keeps_whole:
+            return SplitMode.WHOLE
         return SplitMode(self._state.position.get("split", SplitMode.WEIGHTED.value))
 
     def prepare_inner_loop(self, splitting: Splitting) -> None:
@@ -111,7 +113,7 @@ class AdapterRun(Run):
         splitting, step, source = self._splitting, self._current_step, self._schedule.phases[0].source
         if splitting is None:
             return
-        if splitting.num_parts > 1 and "split" not in self._state.position:
+        if splitting.num_parts > 1 and not splitting.keeps_whole and "split" not in self._state.position:
             mode, warning = choose_mode(splitting, lambda: self._measure_split(splitting), is_new=self.step == 0)
             self._state.position["split"] = mode.value
             if warning:

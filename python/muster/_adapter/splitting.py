@@ -44,6 +44,8 @@ class Splitting:
     scaling_advice: str
     # Another way to correct a split loss, as a sentence.
     loss_advice: str = ""
+    # Whether batches stay whole for any number of shards, without a measurement.
+    keeps_whole: bool = False
 
     @property
     def has_default_shards(self) -> bool:

@@ -28,9 +28,11 @@ class Batching:
     stock_size: int
     # The number of batches that are computed together: the size of the replica group, if there is one.
     width: int = 1
+    # Whether a batch is never split, whatever the number of shards.
+    keeps_whole: bool = False
 
     @classmethod
-    def choose(cls, args: Any, global_batch_size: int | None) -> "Batching":
+    def choose(cls, args: Any, global_batch_size: int | None, keeps_whole: bool = False) -> "Batching":
         """Use ``global_batch_size``, or else the environment variable, or else the stock trainer's own size."""
         per_device = args.per_device_train_batch_size
         width = int(os.environ["WORLD_SIZE"]) if is_in_group() else 1
@@ -44,7 +46,7 @@ class Batching:
                 f"{name} must be a positive multiple of per_device_train_batch_size ({per_device}){factor}, got"
                 f" {text!r}"
             )
-        return cls(per_device, int(text) // per_device, stock_size, width)
+        return cls(per_device, int(text) // per_device, stock_size, width, keeps_whole)
 
     @property
     def size(self) -> int:
@@ -54,7 +56,9 @@ class Batching:
     @property
     def default_shards(self) -> int:
         """One shard per batch. A single batch is split, so that several ranks can share it."""
-        return self.num_batches if self.num_batches > 1 else min(_SHARDS_OF_ONE_BATCH, self.per_device)
+        if self.num_batches > 1 or self.keeps_whole:
+            return self.num_batches
+        return min(_SHARDS_OF_ONE_BATCH, self.per_device)
 
     def is_split(self, num_shards: int, mode: SplitMode) -> bool:
         """Return whether the stock trainer's batches are split into smaller micro-batches."""

@@ -41,6 +41,9 @@ class TrainerEvaluator:
     The names of its metrics lack the ``eval_`` prefix, so that the dashboard pairs them with the training metrics.
     """
 
+    # The packages whose `evaluate` and `evaluation_loop` this class reproduces.
+    _known_packages: tuple[str, ...] = ("transformers.", "trl.")
+
     def __init__(self, trainer: Any, ignore_keys: list[str] | None, finish: Callable[[dict[str, float]], None]) -> None:
         self._trainer, self._ignore_keys, self._finish = trainer, ignore_keys, finish
         self._sets: list[_ValidationSet] = []
@@ -84,7 +87,7 @@ class TrainerEvaluator:
         """Split the validation sets into chunks, or return the reason why they cannot be split."""
         trainer = self._trainer
         for name in ("evaluate", "evaluation_loop"):
-            if not getattr(trainer, name).__module__.startswith(("transformers.", "trl.")):
+            if not getattr(trainer, name).__module__.startswith(self._known_packages):
                 return f"{type(trainer).__name__} overrides {name}"
         if trainer.args.batch_eval_metrics:
             return "batch_eval_metrics keeps totals from batch to batch"

@@ -39,13 +39,14 @@ class Loop:
     preparation_type = Preparation
     _checkpoints_type = Checkpoints
     _evaluator_type = TrainerEvaluator
+    _progress_type = Progress
 
     def __init__(self, trainer: Any, setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
         self._trainer, self._args, self._setup = trainer, trainer.args, setup
         self._resume, self._ignore_keys = resume, ignore_keys
         # The steps and samples since this process started.
         self._num_steps = self._num_samples = 0
-        self._progress = Progress(trainer)
+        self._progress = self._progress_type(trainer)
         self.checkpoints = self._checkpoints_type(trainer, self._progress)
         if resume and self._args.ignore_data_skip:
             raise ValueError("muster.transformers does not support ignore_data_skip; remove it to resume")
@@ -55,12 +56,10 @@ class Loop:
             claim_output_dir(self._args.output_dir)
         trainer.control = trainer.callback_handler.begin(self._args, trainer.state, trainer.control)
         self._progress.track_attributes(setup.loader, lambda topic, text: self._run.warnings.warn(topic, text))
-        scalers = [trainer.accelerator.scaler] if trainer.accelerator.scaler is not None else []
-        parts = [trainer.model, trainer.optimizer, trainer.lr_scheduler, *scalers, self._progress]
         self._run: AdapterRun = self._create_run(
-            *parts,
+            *self._parts(),
             advice={},
-            settings=settings_of(trainer),
+            settings=self._settings(),
             is_stop_pending=lambda: bool(trainer.control.should_training_stop),
             seed=self._args.seed,
             shards=setup.num_shards,
@@ -74,7 +73,7 @@ class Loop:
             self._run.warnings.topics.add("weights")
         set_run(self._run)
         self._run.on_first(self._become_first)
-        if trainer.eval_dataset is not None:
+        if self._can_evaluate():
             self._run.set_evaluator(self._evaluator_type(trainer, ignore_keys, self._finish_evaluation))
 
     def train(self) -> TrainOutput:
@@ -94,6 +93,18 @@ class Loop:
             else:
                 self._apply(step)
         return self._finish(speed_metrics("train", start, num_samples=self._num_samples, num_steps=self._num_steps))
+
+    def _parts(self) -> list[Any]:
+        """Return the objects that make up the training state."""
+        trainer = self._trainer
+        scalers = [trainer.accelerator.scaler] if trainer.accelerator.scaler is not None else []
+        return [trainer.model, trainer.optimizer, trainer.lr_scheduler, *scalers, self._progress]
+
+    def _settings(self) -> dict[str, Any]:
+        return settings_of(self._trainer)
+
+    def _can_evaluate(self) -> bool:
+        return self._trainer.eval_dataset is not None
 
     def _create_run(self, *parts: Any, **options: Any) -> AdapterRun:
         return AdapterRun(*parts, **options)
@@ -147,6 +158,7 @@ class Loop:
             batches_per_step=batching.num_batches,
             num_parts=1 if loader.batch_sampler is None else num_parts,
             shards=trainer._shards,
+            keeps_whole=batching.keeps_whole,
             backward=partial(_update.trial_backward, trainer, self._setup.model),
             owners=[trainer.model, trainer, trainer.state, trainer.control, trainer.data_collator, loader.collate_fn],
             reading=self._progress.attributes.reading,
@@ -205,7 +217,7 @@ class Loop:
             if trainer.control.should_log and counters.latest:
                 trainer.log(counters.take_logs())
             if trainer.control.should_evaluate:
-                if trainer.eval_dataset is None:
+                if not self._can_evaluate():
                     raise ValueError("a callback set control.should_evaluate, but the trainer has no eval_dataset")
                 if metrics is None:
                     self._run.request_evaluation()

@@ -57,7 +57,7 @@ _REPLACED_METHODS = (
 
 def check_arguments(args: Any) -> None:
     """Raise an error for unsupported ``TrainingArguments``."""
-    _reject(next(_argument_problems(args), None))
+    reject(next(_argument_problems(args), None))
     has_variable = os.environ.get("ACCELERATE_USE_FSDP", "").lower() in ("1", "true")
     if is_in_group():
         if not (args.fsdp or has_variable):
@@ -65,29 +65,31 @@ def check_arguments(args: Any) -> None:
         reject_in_group(next(_group_argument_problems(args), None))
     elif args.fsdp or has_variable:
         name = "fsdp" if args.fsdp else "ACCELERATE_USE_FSDP"
-        _reject(f"{name} without replica groups (`muster run --group-size K`)")
+        reject(f"{name} without replica groups (`muster run --group-size K`)")
 
 
-def check_class(trainer_class: type) -> None:
+def check_class(trainer_class: type, known_classes: tuple[type, ...]) -> None:
     """Raise an error for a trainer whose own training logic the adapter would not run correctly."""
     for base in trainer_class.__mro__:
+        if any(base in known.__mro__ for known in known_classes):
+            continue
         # TRL's other trainers keep rollouts or reference outputs between micro-batches.
         if base.__module__.startswith("trl.") and base.__name__.lstrip("_") not in ("SFTTrainer", "BaseTrainer"):
-            _reject(f"TRL's {base.__name__} (only SFTTrainer)")
+            reject(f"TRL's {base.__name__} (only the trainers in muster.trl, and their subclasses)")
         if base is not transformers.Trainer and not base.__module__.startswith("muster."):
             for name in vars(base).keys() & _REPLACED_METHODS:
-                _reject(f"overriding {name}, as {base.__name__} does")
+                reject(f"overriding {name}, as {base.__name__} does")
 
 
 def check_training(trainer: Any, trial: Any) -> None:
     """Raise an error for an unsupported model, device or search."""
     check_arguments(trainer.args)
     if trial is not None:
-        _reject("hyperparameter_search")
+        reject("hyperparameter_search")
     if trainer.is_model_parallel:
-        _reject("a device_map with several devices")
+        reject("a device_map with several devices")
     if getattr(trainer, "is_distributed_loading_by_transformers", False) or getattr(trainer, "is_tp_enabled", False):
-        _reject("a model that is sharded when it is loaded (tp_plan, DistributedConfig)")
+        reject("a model that is sharded when it is loaded (tp_plan, DistributedConfig)")
     if trainer.args.n_gpu > 1:
         raise ValueError(
             f"this process sees {trainer.args.n_gpu} GPUs, and muster.transformers does not support DataParallel; start"
@@ -102,9 +104,15 @@ def check_training(trainer: Any, trial: Any) -> None:
         reject_in_group(next(_group_training_problems(trainer), None))
 
 
+def reject(name: str | None, adapter: str = "muster.transformers") -> None:
+    """Raise an error for an unsupported feature, unless ``name`` is None."""
+    if name:
+        raise ValueError(f"{adapter} does not support {name}; {_ADVICE}")
+
+
 def reject_in_group(name: str | None) -> None:
     """Raise an error for a feature that a replica group does not support, unless ``name`` is None."""
-    _reject(name and f"{name} in a replica group")
+    reject(name and f"{name} in a replica group")
 
 
 def _group_argument_problems(args: Any) -> Iterator[str]:
@@ -151,8 +159,3 @@ def _argument_problems(args: Any) -> Iterator[str]:
         yield "train_sampling_strategy='batch_rebalance'"
     if args.accelerator_config.split_batches:
         yield "split_batches"
-
-
-def _reject(name: str | None) -> None:
-    if name:
-        raise ValueError(f"muster.transformers does not support {name}; {_ADVICE}")

@@ -15,7 +15,7 @@ from muster._state.state import Unfreezable
 from muster.transformers._batches import Batching
 from muster.transformers._callbacks import Callbacks
 from muster.transformers._loop import Loop
-from muster.transformers._options import check_arguments, check_class, check_training
+from muster.transformers._options import check_arguments, check_class, check_training, reject_in_group
 from muster.transformers._process import is_in_other_group, leave_torchrun_mode
 from muster.transformers._setup import prepare
 
@@ -35,6 +35,13 @@ class TrainerMixin(transformers.Trainer):
         *args, **kwargs: The arguments of the stock trainer.
     """
 
+    # The adapters for libraries that extend the stock trainer override these, and `_choose_batching`.
+    _loop_type: type[Loop] = Loop
+    _keeps_batches_whole = False
+    _supports_groups = True
+    # The library's classes whose training logic the adapter handles. `check_class` accepts them and their bases.
+    _known_classes: tuple[type, ...] = ()
+
     def __init__(
         self,
         *args: Any,
@@ -46,7 +53,9 @@ class TrainerMixin(transformers.Trainer):
         deterministic: bool = True,
         **kwargs: Any,
     ) -> None:
-        check_class(type(self))
+        check_class(type(self), self._known_classes)
+        if is_in_group() and not self._supports_groups:
+            reject_in_group(type(self).__name__)
         require_at_least(1, shards=shards)
         self._global_batch_size, self._shards, self._not_finite = global_batch_size, shards, not_finite
         self._unfreeze = [unfreeze] if isinstance(unfreeze, Unfreezable) else list(unfreeze)
@@ -57,7 +66,7 @@ class TrainerMixin(transformers.Trainer):
         if isinstance(arguments.get("args"), transformers.TrainingArguments):
             check_arguments(arguments["args"])
             _redirect_outputs(arguments["args"])
-            batching = Batching.choose(arguments["args"], global_batch_size)
+            batching = self._choose_batching(arguments["args"])
             # Relaunch now rather than in `train`, so that a subclass does not load its model and tokenize twice.
             if arguments.get("train_dataset") is not None:
                 leave_torchrun_mode(shards or batching.default_shards, is_default=shards is None)
@@ -82,6 +91,10 @@ class TrainerMixin(transformers.Trainer):
         """Return whether this process acts for its machine. With replica groups, only those of the first do."""
         return super().is_local_process_zero() and not is_in_other_group()
 
+    def _choose_batching(self, args: Any) -> Batching:
+        """Return the batches of a step. This runs before the stock constructor, and again in ``train``."""
+        return Batching.choose(args, self._global_batch_size, self._keeps_batches_whole)
+
     def _inner_training_loop(
         self, *_: Any, trial: Any = None, ignore_keys_for_eval: list[str] | None = None, **__: Any
     ) -> TrainOutput:
@@ -91,12 +104,12 @@ class TrainerMixin(transformers.Trainer):
                 "train() can be called only once under `muster run`; run each stage or fold as a job of its own, and"
                 " pass the weights on with save_model and from_pretrained"
             )
-        batching = Batching.choose(self.args, self._global_batch_size)
+        batching = self._choose_batching(self.args)
         num_shards = self._shards or batching.default_shards
         leave_torchrun_mode(num_shards, is_default=self._shards is None)
         # Samplers, trackers and model cards derive the global batch from this.
         self.args.gradient_accumulation_steps = batching.num_batches // batching.width
-        loop_type = _loop_type()
+        loop_type = _group_loop_type() if is_in_group() else self._loop_type
         setup = prepare(self, loop_type.preparation_type(self), batching, num_shards, self._not_finite, self._unfreeze)
         initial_seed = torch.initial_seed()
         self._loop = loop_type(self, setup, self._resume_from_checkpoint, ignore_keys_for_eval)
@@ -127,9 +140,7 @@ class Seq2SeqTrainer(TrainerMixin, transformers.Seq2SeqTrainer):
     """A fault-tolerant ``transformers.Seq2SeqTrainer``. See :class:`TrainerMixin` for its additional arguments."""
 
 
-def _loop_type() -> type[Loop]:
-    if not is_in_group():
-        return Loop
+def _group_loop_type() -> type[Loop]:
     from muster.transformers._group_loop import FsdpLoop
 
     return FsdpLoop
