@@ -31,7 +31,7 @@ from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOA
 from muster._loop.first_rank import FirstRank
 from muster._loop.outer import OuterLoop
 from muster._loop.step import Step
-from muster._memory import create_file
+from muster._memory import create_file, release_freed_memory
 from muster._reduction.group import GroupError
 
 # The commands that run the program's code. All members get them, so only these may use collectives.
@@ -117,6 +117,8 @@ class GroupLoop(OuterLoop):
             # Otherwise, each process's first random operation on a DTensor would broadcast the seed of position 0.
             dtensor_random.manual_seed(self._run_seed, state.meshes[0])
         self._column = Column(settings, state.local_shapes, state.device)
+        # The program may have built the whole model before sharding it, and the rank checks the free memory next.
+        release_freed_memory()
         self._shadow_bytes = saving.estimate_shadow_bytes(state)
         self._connection = Connection(num_slices, settings.not_finite)
         self._host = cast(Host, self._connection)

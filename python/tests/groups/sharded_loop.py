@@ -1,4 +1,4 @@
-"""Trains the Llama example in one of four layouts: ``sharded_loop.py FOLDER LAYOUT STEPS [WIDTH LAYERS]``.
+"""Trains the Llama example in one of five layouts: ``sharded_loop.py FOLDER LAYOUT STEPS [WIDTH LAYERS]``.
 
 Files in the folder control it: ``stop`` ends training, ``slow`` leaves the CPUs to a starting group, and ``faults.py``
 has the others.
@@ -70,7 +70,9 @@ if "GROUP_TIMEOUT_S" in os.environ:
 degree = 2 if layout == "tensor" else 1
 mesh = init_device_mesh("cpu", (size // degree, degree), mesh_dim_names=("dp", "tp"))
 torch.manual_seed(0)
-model, data_mesh = Llama(width, num_layers), mesh["dp"]
+# The layout `meta` is FSDP for a model that no member could hold whole.
+with torch.device("meta" if layout == "meta" else "cpu"):
+    model, data_mesh = Llama(width, num_layers), mesh["dp"]
 if layout == "pipeline":
     layers, model, data_mesh = list(model.named_children()), nn.Sequential(), None
     for name, layer in layers[2 * position : 2 * position + 2]:
@@ -83,6 +85,10 @@ elif layout == "experts":
 else:
     shard(model, data_mesh, mesh["tp"])
     model.blocks.append(nn.Dropout(0.1))
+if layout == "meta":
+    torch.manual_seed(position)
+    for parameter in model.to_empty(device="cpu").parameters():
+        nn.init.normal_(parameter.detach().to_local(), std=0.02)
 
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.99)
@@ -94,7 +100,7 @@ for step in run.steps(windows, batch_size=16, count=num_steps):
         faults.reach("forward", run.step)
         (compute_in_pipeline if layout == "pipeline" else compute)(batch)
     faults.reach("clip", run.step)
-    if layout in ("fsdp", "tensor"):
+    if layout in ("fsdp", "meta", "tensor"):
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)
     else:
         dist.barrier()

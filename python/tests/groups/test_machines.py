@@ -102,7 +102,7 @@ class MemoryTest(ShardedCase):
         faults.arm("kill rank", "step", position=5, step=2)
         for number, prefix in enumerate(prefixes):
             cluster.start_worker(f"w{number}", prefix=prefix)
-        cluster.submit([sys.executable, *script(folder, "fsdp", 4, *LARGE_MODEL)], groups=1, size=8, shards=1)
+        cluster.submit([sys.executable, *script(folder, "meta", 4, *LARGE_MODEL)], groups=1, size=8, shards=1)
         cluster.muster("wait", "job")
         self.assertEqual((len(faults.victims()), faults.recomputed_steps()), (1, set()))
         # The group has started twice, so the limit has killed nothing.

@@ -19,7 +19,7 @@
 //! A program may instead keep its state and gradients on its device; see `resident`.
 
 pub(crate) mod abort;
-mod allocator;
+pub(crate) mod allocator;
 mod commands;
 mod copy_policy;
 mod extra;

@@ -20,6 +20,7 @@ use rustix::process::{Pid, Signal, test_kill_process};
 use serde::Serialize;
 
 use crate::attached::abort::AbortPipe;
+use crate::attached::allocator::HeapUse;
 use crate::attached::process::{launch_settings, listen};
 use crate::attached::{invalid_message, unavailable};
 use crate::environment::{LaunchSettings, RankPosition, variables};
@@ -106,7 +107,11 @@ impl GroupMember {
         let (listener, name) = listen()?;
         connection::serve(listener, post.clone())?;
         let mut program = Program::new(options.binary, move |exit| post(Message::Exited(exit)))?;
-        let mut launch = launch_settings(program_spec, &name);
+        let heap = match options.has_gpu {
+            true => HeapUse::General,
+            false => HeapUse::ShardedModel,
+        };
+        let mut launch = launch_settings(program_spec, &name, heap);
         if std::env::var_os("NCCL_NVLS_ENABLE").is_none() {
             // The sums of NVLink switches can vary between calls. The job's variables come later.
             launch

@@ -12,21 +12,42 @@ const VARIABLE: &str = "GLIBC_TUNABLES";
 const TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold=33554432:\
                         glibc.malloc.trim_threshold=268435456";
 
+/// Turns off the caches of small blocks. Their blocks keep the free ones between them from merging,
+/// so each layer that FSDP gathers would take new memory, and the heap would outgrow the whole model.
+const SHARDED_TUNABLES: &str = "glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0";
+
 /// A copy of the defaults. If they are still in effect, the Python package reserves heap memory
 /// for the model's larger gradients.
 const DEFAULTS_VARIABLE: &str = "MUSTER_PROGRAM_TUNABLES";
 
+/// What a program keeps on its heap.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum HeapUse {
+    /// A whole model, or only what a GPU does not hold.
+    General,
+    /// The part of a model that a member of a replica group trains on CPUs.
+    ShardedModel,
+}
+
 /// Returns the environment variables with the default settings, unless the user has configured the
 /// allocator. `names` lists the program's other environment variables.
 pub(super) fn default_variables(
+    heap: HeapUse,
     mut names: impl Iterator<Item = String>,
-) -> &'static [(&'static str, &'static str)] {
+) -> Vec<(String, String)> {
     // Many platforms limit the number of arenas, which the defaults do not affect.
     let is_setting = |name: &str| name.starts_with("MALLOC_") && !name.starts_with("MALLOC_ARENA_");
-    match names.any(|name| name == VARIABLE || is_setting(&name)) {
-        true => &[],
-        false => &[(VARIABLE, TUNABLES), (DEFAULTS_VARIABLE, TUNABLES)],
+    if names.any(|name| name == VARIABLE || is_setting(&name)) {
+        return Vec::new();
     }
+    let tunables = match heap {
+        HeapUse::General => TUNABLES.to_owned(),
+        HeapUse::ShardedModel => format!("{TUNABLES}:{SHARDED_TUNABLES}"),
+    };
+    vec![
+        (VARIABLE.to_owned(), tunables.clone()),
+        (DEFAULTS_VARIABLE.to_owned(), tunables),
+    ]
 }
 
 #[cfg(test)]
@@ -42,7 +63,8 @@ mod tests {
             ("MALLOC_TRIM_THRESHOLD_", false),
         ] {
             let names = ["PATH", name].map(str::to_owned).into_iter();
-            assert_eq!(!default_variables(names).is_empty(), applies, "{name}");
+            let variables = default_variables(HeapUse::General, names);
+            assert_eq!(!variables.is_empty(), applies, "{name}");
         }
     }
 }

@@ -13,8 +13,9 @@ use muster_trainer::{DeviceError, Error};
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Signal, getuid};
 
+use super::allocator::{self, HeapUse};
+use super::unavailable;
 use super::wire::Hello;
-use super::{allocator, unavailable};
 use crate::failure::{describe, gpu_error, is_crash, log_length, log_since};
 use crate::jobs::ProgramSpec;
 use crate::keeper::{ExitReason, Launch, Program};
@@ -71,7 +72,7 @@ pub(crate) fn listen() -> io::Result<(UnixListener, String)> {
 }
 
 /// Returns the command and the environment of a program that connects to `socket`.
-pub(crate) fn launch_settings(spec: &ProgramSpec, socket: &str) -> Launch {
+pub(crate) fn launch_settings(spec: &ProgramSpec, socket: &str, heap: HeapUse) -> Launch {
     let threads = spec.threads.to_string();
     let extra_variables = [
         ("MUSTER_PROGRAM", socket),
@@ -85,12 +86,8 @@ pub(crate) fn launch_settings(spec: &ProgramSpec, socket: &str) -> Launch {
     let names = spec.variables.iter().map(|(name, _)| name.clone());
     let extra_variables = extra_variables
         .into_iter()
-        .chain(
-            allocator::default_variables(names.chain(inherited))
-                .iter()
-                .copied(),
-        )
-        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .chain(allocator::default_variables(heap, names.chain(inherited)));
     Launch {
         command: spec.command.clone(),
         folder: spec.folder.clone(),
@@ -139,7 +136,7 @@ impl Process {
             let _ = events.send(Event::Exited(exit_reason));
         })
         .map_err(unavailable)?;
-        let launch = launch_settings(spec, &name);
+        let launch = launch_settings(spec, &name, HeapUse::General);
         program
             .prepare(&launch, spec.preload.as_deref())
             .map_err(unavailable)?;
