@@ -1,6 +1,6 @@
 """Compares replica groups with stock FSDP2 and HSDP under torchrun, and times their recovery from a kill.
 
-    python benches/groups.py MUSTER speed [--width 768] [--layers 13] [--steps 4] [--rounds 1]
+    python benches/groups.py MUSTER speed [--width 768] [--layers 13] [--rounds 3]
     python benches/groups.py MUSTER recovery [--rounds 3]
 
 Both use the Llama example in groups of two, with one shard per group.
@@ -11,6 +11,8 @@ import os
 import subprocess
 import sys
 import tempfile
+import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -29,16 +31,55 @@ class Event(NamedTuple):
     time: float
 
 
+class Job:
+    """A running benchmark script."""
+
+    def __init__(self, folder: Path, launcher: list[str], options: list[str]) -> None:
+        variables = os.environ | allocator_variables(in_group=True) | {"MUSTER_STATE": str(folder)}
+        variables |= {"PYTHONPATH": f"{ROOT}/python:{ROOT}/examples/pytorch"}
+        variables |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+        self._events, self._log = folder / "events", folder / "log"
+        self._events.touch()
+        with self._log.open("w") as log:
+            command = [*launcher, str(SCRIPT), str(folder), *options]
+            self.process = subprocess.Popen(command, env=variables, stdout=log, stderr=log)
+
+    def events(self) -> list[Event]:
+        if self.process.poll():
+            sys.exit(self._log.read_text())
+        lines = map(str.split, self._events.read_text().splitlines())
+        return [Event(name, int(step), float(seconds)) for name, step, seconds in lines]
+
+    def wait_for_update(self, step: int, num_processes: int) -> float:
+        """Return the time at which the last process has finished ``step``."""
+        while len(ends := [event.time for event in self.events() if event[:2] == ("updated", step)]) < num_processes:
+            time.sleep(0.2)
+        return max(ends)
+
+
 def train(launcher: list[str], options: list[str]) -> list[Event]:
     with tempfile.TemporaryDirectory() as folder:
-        variables = os.environ | allocator_variables() | {"MUSTER_STATE": folder, "OMP_NUM_THREADS": "1"}
-        variables |= {"PYTHONPATH": f"{ROOT}/python:{ROOT}/examples/pytorch", "GLOO_SOCKET_IFNAME": "lo"}
-        command = [*launcher, str(SCRIPT), folder, *options]
-        result = subprocess.run(command, env=variables, capture_output=True, text=True)
-        if result.returncode:
-            sys.exit(result.stdout + result.stderr)
-        lines = map(str.split, Path(folder, "events").read_text().splitlines())
-        return [Event(name, int(step), float(time)) for name, step, time in lines]
+        job = Job(Path(folder), launcher, options)
+        job.process.wait()
+        return job.events()
+
+
+def time_steps(launcher: list[str], num_groups: int, num_steps: int, args: argparse.Namespace) -> Iterator[float]:
+    """Run one step for each value that is read, and yield its seconds. In between, the job waits after its update."""
+    last_step = WARM_UP_STEPS + num_steps
+    sizes = [f"--width={args.width}", f"--layers={args.layers}", "--length=128", "--batch-size=16"]
+    with tempfile.TemporaryDirectory() as folder:
+        holds = {step: Path(folder, f"hold-{step}") for step in range(WARM_UP_STEPS + 1, last_step + 2)}
+        for hold in holds.values():
+            hold.touch()
+        job = Job(Path(folder), launcher, [*sizes, f"--steps={last_step}"])
+        job.wait_for_update(WARM_UP_STEPS, num_groups * GROUP_SIZE)
+        for step, hold in holds.items():
+            start = time.monotonic()
+            hold.unlink()
+            if step <= last_step:
+                yield job.wait_for_update(step, num_groups * GROUP_SIZE) - start
+        job.process.wait()
 
 
 def under_muster(muster: str, num_groups: int, *flags: str) -> list[str]:
@@ -56,23 +97,21 @@ def step_seconds(events: list[Event], last_step: int) -> float:
     return (ends[last_step] - ends[WARM_UP_STEPS]) / (last_step - WARM_UP_STEPS)
 
 
+def print_speedup(name: str, ours: Iterable[float], stock_name: str, stock: Iterable[float]) -> None:
+    pairs = list(zip(ours, stock, strict=True))
+    own_seconds, stock_seconds = (f"{median(times):.1f}" for times in zip(*pairs, strict=True))
+    speedup = Spread.of(theirs / own for own, theirs in pairs)
+    print(format_row(name, own_seconds, stock_name, stock_seconds, speedup), flush=True)
+
+
 def speed(args: argparse.Namespace) -> None:
-    options = [f"--width={args.width}", f"--layers={args.layers}", f"--steps={args.steps}", "--length=128"]
-    launchers = {
-        "one group without shadow copies": under_muster(args.muster, 1, "--no-shadows"),
-        "FSDP2": under_torchrun(1),
-        "one group": under_muster(args.muster, 1),
-        "HSDP": under_torchrun(2),
-        "two groups": under_muster(args.muster, 2),
-    }
-    times: dict[str, list[float]] = {name: [] for name in launchers}
-    for _ in range(args.rounds):
-        for name, launcher in launchers.items():
-            times[name].append(step_seconds(train(launcher, [*options, "--batch-size=16"]), args.steps))
     print(format_header("Muster", "step, s", "torchrun", "its step, s", "speedup"))
-    for ours, stock in [("one group without shadow copies", "FSDP2"), ("one group", "FSDP2"), ("two groups", "HSDP")]:
-        speedup = Spread.of(theirs / own for theirs, own in zip(times[stock], times[ours], strict=True))
-        print(format_row(ours, f"{median(times[ours]):.1f}", stock, f"{median(times[stock]):.1f}", speedup))
+    for name, flags in {"one group without shadow copies": ["--no-shadows"], "one group": []}.items():
+        ours = time_steps(under_muster(args.muster, 1, *flags), 1, args.rounds, args)
+        print_speedup(name, ours, "FSDP2", time_steps(under_torchrun(1), 1, args.rounds, args))
+    # Eight processes do not fit in memory together, so these jobs run one after the other.
+    times = list(time_steps(under_muster(args.muster, 2), 2, args.rounds, args))
+    print_speedup("two groups", times, "HSDP", time_steps(under_torchrun(2), 2, args.rounds, args))
 
 
 def recover(muster: str, num_groups: int) -> tuple[float, float, float]:
@@ -94,7 +133,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("muster")
     parser.add_argument("part", choices=["speed", "recovery"])
-    for name, default in {"width": 768, "layers": 13, "steps": 4, "rounds": 1}.items():
+    for name, default in {"width": 768, "layers": 13, "rounds": 3}.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     args = parser.parse_args()
     {"speed": speed, "recovery": recovery}[args.part](args)

@@ -21,6 +21,11 @@ def record(name: str, step: int = 0) -> None:
         events.write(f"{name} {step} {time.monotonic()}\n")
 
 
+def wait_for_turn(step: int) -> None:
+    while (args.folder / f"hold-{step}").exists():
+        time.sleep(0.02)
+
+
 def kill_once(step: int) -> None:
     with suppress(FileExistsError):
         (args.folder / "killed").touch(exist_ok=False)
@@ -54,6 +59,7 @@ def main() -> None:
         optimizer.step()
         optimizer.zero_grad()
         record("updated", step)
+        wait_for_turn(step + 1)
 
     if "MUSTER_GROUP" in os.environ:
         run = muster.Run(model, optimizer, data_mesh=mesh["shard"])
