@@ -24,7 +24,7 @@ use profile::Profile;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example: muster bench --nproc 2 -- python train.py --lr 0.1\n\nThe program must \
-     train with muster.Run, muster.transformers or muster.lightning. Job state, exports and the \
+     train with muster.Run or one of Muster's framework adapters. Job state, exports and the \
      trainers' output folders go to a temporary directory. Files that the program's own code writes \
      are written as usual.\n\nExit code: 0 measured, 2 the program could not be measured, 130 \
      interrupted."

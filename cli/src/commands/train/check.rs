@@ -28,7 +28,7 @@ use runner::Runner;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example: muster check -- python train.py --lr 0.1\n\nThe program must train with \
-     muster.Run, muster.transformers or muster.lightning. Its first steps run undisturbed, on \
+     muster.Run or one of Muster's framework adapters. Its first steps run undisturbed, on \
      several ranks, with kills, with a stop and resume, and with one shard. Job state goes to a \
      temporary directory, but the program writes its own output files as usual.\n\nExit code: 0 no \
      problem found, 1 a problem found, 2 the program could not be checked, 130 interrupted."

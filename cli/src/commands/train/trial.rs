@@ -22,8 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The explanation for a run that succeeded without writing records.
-pub(super) const NO_TRAINING: &str = "it exited without training with muster.Run, \
-    muster.transformers or muster.lightning, or its muster package is older than this command";
+pub(super) const NO_TRAINING: &str = "it exited without training with muster.Run or an adapter \
+    such as muster.transformers, or its muster package is older than this command";
 
 /// Refuses `--group-size`, because the probe does not run in replica groups.
 pub(super) fn refuse_groups(
