@@ -96,10 +96,10 @@ class Progress:
             has_workers=loader.num_workers > 0,
         )
         self.attributes = AttributeTracker(
-            roots,
+            self._extend_roots(roots),
             warn,
             trainer._reserve_bytes,
-            notes=lambda: {"output_dir": self._output_dir.choice},
+            notes=self._notes,
             exported=lambda: [each.state() for each in callbacks.values() if isinstance(each, ExportableState)],
         )
         self.appendix = self.attributes.appendix
@@ -124,8 +124,18 @@ class Progress:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._load(state_dict)
-        self._output_dir.load(self.attributes.load(self.appendix.records).get("output_dir"))
+        self._load_notes(self.attributes.load(self.appendix.records))
         self.num_loads += 1
+
+    def _extend_roots(self, roots: Roots) -> Roots:
+        return roots
+
+    def _notes(self) -> dict[str, Any]:
+        """Return the saved values that may differ between ranks."""
+        return {"output_dir": self._output_dir.choice}
+
+    def _load_notes(self, notes: dict[str, Any]) -> None:
+        self._output_dir.load(notes.get("output_dir"))
 
     def _load(self, state_dict: dict[str, Any]) -> None:
         trainer = self._trainer
