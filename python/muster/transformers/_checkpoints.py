@@ -25,7 +25,7 @@ from muster.transformers._progress import Progress
 _NAME = re.compile(r"checkpoint-(\d+)")
 _STAGING_PREFIX = "_partial-"
 _TRAINER_STATE_FILE = "trainer_state.json"
-_PROGRESS_FILE = "muster_state.bin"
+PROGRESS_FILE = "muster_state.bin"
 
 # How long other ranks wait for rank 0 to write the best checkpoint.
 _WAIT_S = 60
@@ -87,7 +87,7 @@ class Checkpoints:
         if trainer.accelerator.scaler is not None:
             trainer._load_scaler(path)
         loaded = TrainerState.load_from_json(os.path.join(path, _TRAINER_STATE_FILE))
-        file = Path(path, _PROGRESS_FILE)
+        file = Path(path, PROGRESS_FILE)
         extra_state = loads(file.read_bytes()) if file.is_file() else {}
         self._progress.resume(loaded, extra_state)
         if not extra_state:
@@ -149,7 +149,7 @@ class Checkpoints:
             if saved_best != best:
                 trainer.state.save_to_json(os.path.join(staging, path.name, _TRAINER_STATE_FILE))
             extra_state = {**self._progress.extra_state(), "submission": submission_id()}
-            Path(staging, path.name, _PROGRESS_FILE).write_bytes(dumps(extra_state))
+            Path(staging, path.name, PROGRESS_FILE).write_bytes(dumps(extra_state))
             if path.exists():
                 path.rename(Path(staging, "replaced"))
             Path(staging, path.name).rename(path)
@@ -171,7 +171,7 @@ class Checkpoints:
     def _is_written(self) -> bool:
         """Return whether this step's checkpoint exists and was written by this run."""
         try:
-            saved = loads(Path(self._path(self._trainer.state.global_step), _PROGRESS_FILE).read_bytes())
+            saved = loads(Path(self._path(self._trainer.state.global_step), PROGRESS_FILE).read_bytes())
         except FileNotFoundError:
             return False
         return repr(saved["counters"]["total_loss"]) == repr(self._progress.counters.total_loss)

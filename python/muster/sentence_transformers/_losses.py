@@ -1,0 +1,55 @@
+"""A trainer's losses. Each is a module that contains the model, and may have weights of its own."""
+
+from typing import Any
+
+from torch import Tensor, nn
+
+from muster._state.experiment import numeric_settings
+
+_GUIDED_LOSSES = ("GISTEmbedLoss", "CachedGISTEmbedLoss")
+
+
+class Losses:
+    """The modules and tensors that a loss, or a dict of losses, adds to the model."""
+
+    def __init__(self, loss: nn.Module | dict[str, nn.Module], model: nn.Module) -> None:
+        # A dataset's name may not be valid as a module's.
+        self.module = nn.ModuleList(loss.values() if isinstance(loss, dict) else [loss])
+        self._of_model = {*model.modules(), *model.parameters(), *model.buffers()}
+        self._modules = {name: part for name, part in self.module.named_modules() if part not in self._of_model}
+        self.parameters = [parameter for parameter in self.module.parameters() if parameter not in self._of_model]
+        guides = nn.ModuleList(part.guide for part in self._modules.values() if type(part).__name__ in _GUIDED_LOSSES)
+        self._of_guides = {parameter for parameter in guides.parameters() if parameter.requires_grad} - self._of_model
+        # These are read now, because a callback may schedule them.
+        self.settings: dict[str, Any] = {"loss": ", ".join(type(part).__name__ for part in self.module)}
+        for name, part in self._modules.items():
+            public = {key: value for key, value in vars(part).items() if key[0] != "_" and key != "training"}
+            if "Loss" in type(part).__name__:
+                self.settings.update(numeric_settings(public, prefix=f"loss.{name}."))
+
+    def check(self) -> None:
+        """Raise an error for a loss that needs the batches of other ranks."""
+        for part in self._modules.values():
+            if getattr(part, "gather_across_devices", False):
+                raise ValueError(
+                    f"muster.sentence_transformers does not support gather_across_devices in {type(part).__name__},"
+                    " because each batch is computed on its own; for as many negatives as on N devices, remove it,"
+                    " multiply per_device_train_batch_size by N, and use a cached loss to save memory"
+                )
+
+    def freeze_guides(self, is_frozen: bool) -> None:
+        """Freeze or unfreeze the guide models. They get no gradients, but a run stores all that is trainable."""
+        for parameter in self._of_guides:
+            parameter.requires_grad_(not is_frozen)
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the parameters and buffers, except for the model's and for the weights of guide models."""
+        named = [*self.module.named_parameters(), *self.module.named_buffers()]
+        return {name: each for name, each in named if each not in self._of_model and each not in self._of_guides}
+
+
+def take_components(trainer: Any, mode: str) -> list[tuple[str, Tensor]]:
+    """Remove the loss terms of the ``"train"`` or ``"eval"`` batches since the last call, and return their means."""
+    sums, trainer.accum_loss_components[mode] = trainer.accum_loss_components[mode], {}
+    count = sums.pop("steps", None)
+    return [(name, total / count) for name, total in sums.items() if name != "loss"]
