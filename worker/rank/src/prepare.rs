@@ -106,6 +106,9 @@ pub(crate) fn build_trainer(
     match job {
         Job::Program(mut program) => {
             program.variables.extend(submission_variables(assignment));
+            // An Accelerate script derives its schedule from this before it connects.
+            let num_shards = ("MUSTER_NUM_SHARDS".to_owned(), spec.num_shards.to_string());
+            program.variables.push(num_shards);
             if assignment.cuda.is_some() {
                 // The program sees only its own GPU, whatever rank it has in a later world.
                 program
