@@ -50,6 +50,10 @@ class AdapterRun(Run):
         """Whether the optimizer's state is divided among the ranks, so that the trainer cannot save it."""
         return self._state.is_sharded
 
+    def watch_frozen(self, parameters: list[tuple[str, Any]]) -> None:
+        """Check named parameters outside the run's models like its own frozen ones. Call this before :meth:`steps`."""
+        self._state.frozen += parameters
+
     def set_evaluator(self, evaluator: Evaluator) -> None:
         """Run ``evaluator`` after each :meth:`request_evaluation`. Call this once, before :meth:`steps`."""
         self._set_evaluator(evaluator)

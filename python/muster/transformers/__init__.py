@@ -2,9 +2,9 @@
 
     from muster.transformers import Trainer
 
-For a subclass of ``transformers.Trainer``, such as TRL's, put the mixin first:
+TRL's trainers are in ``muster.trl``. For another subclass of ``transformers.Trainer``, put the mixin first:
 
-    class Trainer(TrainerMixin, trl.SFTTrainer):
+    class Trainer(TrainerMixin, QuestionAnsweringTrainer):
         pass
 
 In this package, "stock" refers to the unmodified ``transformers.Trainer``.

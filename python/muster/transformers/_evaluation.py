@@ -155,7 +155,10 @@ class TrainerEvaluator:
             and arrays["label_ids"] is not None
         ):
             metrics.update(denumpify_detensorize(trainer.compute_metrics(transformers.EvalPrediction(**arrays))))
-        metrics.update({name: fmean(output["extra"][name] for output in outputs) for name in outputs[0]["extra"]})
+        # A batch may lack a metric, such as KTO's reward for desirable completions.
+        extras = [output["extra"] for output in outputs]
+        for name in dict.fromkeys(name for extra in extras for name in extra):
+            metrics[name] = fmean(extra[name] for extra in extras if name in extra)
         if losses is not None:
             losses = np.concatenate(losses) if isinstance(losses, list) else losses
             is_finite = np.isfinite(losses)

@@ -142,6 +142,9 @@ class Loop:
     def _backward(self, step: Step, batch: Any) -> None:
         _update.backward(self._trainer, self._setup.model, self._run, step, batch, self._setup.batching)
 
+    def _count_metrics(self, step: Step) -> None:
+        self._progress.counters.add(self._run.means)
+
     def _ends_step(self, step: Step) -> bool:
         return step.shard + self._setup.batching.width >= step.num_shards
 
@@ -197,7 +200,7 @@ class Loop:
         counters.latest = {"grad_norm": norm, "learning_rate": trainer._get_learning_rate()}
         if has_stepped and not _needs_metric(trainer.lr_scheduler):
             trainer.lr_scheduler.step()
-        counters.add(self._run.means)
+        self._count_metrics(step)
         if _trl.has_metrics(trainer):
             trainer._total_train_tokens += int(step.sums.get(_trl.NUM_TOKENS, 0))
             counters.latest[_trl.NUM_TOKENS] = trainer._total_train_tokens

@@ -33,8 +33,8 @@ class _Divisor(torch.Tensor):
             return func(*args, **(kwargs or {}))
 
 
-def backward(trainer: Any, model: Any, run: AdapterRun, step: Step, batch: Any, batching: Batching) -> None:
-    """Compute the gradient of a micro-batch, and set its weight in the step's mean.
+def backward(trainer: Any, model: Any, run: AdapterRun, step: Step, batch: Any, batching: Batching) -> dict[str, float]:
+    """Compute the gradient of a micro-batch, and set its weight in the step's mean. Returns the trainer's own metrics.
 
     The stock trainer sums the losses of a step's batches. Each loss may be divided by the step's number of labels, by
     its number of batches, or by neither. The method signatures do not show which applies, so both divisors record
@@ -45,7 +45,7 @@ def backward(trainer: Any, model: Any, run: AdapterRun, step: Step, batch: Any, 
     step.add(micro_batches=1)
     if (num_labels := count_labels(batch)) == 0:
         step.weigh(0)
-        return
+        return {}
     # The all-reduce can overlap with the backward pass only if the weight is known by then. This is its usual value.
     is_split = batching.is_split(step.num_shards, run.split_mode)
     weight: float | None = num_labels if is_split else batching.per_device
@@ -57,12 +57,14 @@ def backward(trainer: Any, model: Any, run: AdapterRun, step: Step, batch: Any, 
         step.weigh(weight)
     with _trl.counting_tokens(trainer, step.add):
         loss, is_mean, is_divided = training_step(trainer, model, batch, count)
-    run.log(loss=loss, **_trl.take_metrics(trainer, "train"))
+    metrics = _trl.take_metrics(trainer, "train")
+    run.log(loss=loss, **metrics)
     step.add(losses=1, means=int(is_mean), divided=int(is_divided))
     if is_mean and not is_split:
         step.weigh(batching.per_device)
     elif not weight and not is_mean:
         step.weigh(0)
+    return metrics
 
 
 def count_inputs(trainer: Any, step: Step, batch: Any) -> None:

@@ -1,0 +1,35 @@
+"""Fault-tolerant replacements for the trainers of TRL.
+
+    from muster.trl import DPOConfig, DPOTrainer
+
+TRL's other names, such as its configurations, can be imported from here too. Its other trainers cannot.
+"""
+
+from typing import Any
+
+import trl
+
+from muster._adapter.versions import warn_if_untested
+
+if trl.__version__.startswith("0."):
+    raise ImportError(
+        f"muster.trl does not support TRL {trl.__version__}; upgrade to 1.20, or use muster.transformers.TrainerMixin"
+        " with this version's SFTTrainer"
+    )
+
+from muster.trl._trainers import DPOTrainer, KTOTrainer, RewardTrainer, SFTTrainer
+
+__all__ = ["DPOTrainer", "KTOTrainer", "RewardTrainer", "SFTTrainer"]
+
+warn_if_untested("trl", trl.__version__, "1.20", "1.20")
+
+
+def __getattr__(name: str) -> Any:
+    if name not in trl.__all__ and name != "__version__":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name.endswith("Trainer"):
+        raise ImportError(
+            f"muster.trl does not support {name} (only {', '.join(__all__)}); import it from trl and use `muster run`"
+            " as a replacement for torchrun, which restarts from your last checkpoint"
+        )
+    return getattr(trl, name)

@@ -1,0 +1,87 @@
+"""The training loop of TRL's trainers, which adds their reference model, settings and metrics."""
+
+import re
+from dataclasses import fields
+from typing import Any
+
+from transformers import TrainingArguments
+
+from muster._adapter.owners import LOCAL_DECLARATION, local_keys
+from muster._adapter.run import AdapterRun
+from muster._host.console import print_line
+from muster._loop.step import Step
+from muster.transformers import _update
+from muster.transformers._checkpoints import Checkpoints
+from muster.transformers._loop import Loop
+from muster.transformers._setup import Setup
+from muster.trl._reference import ReferenceCheckpoints, has_changing_reference
+
+# The fields of TRL's configurations that may hold paths or arbitrary objects, or that do not affect the results.
+_IGNORED_FIELDS = re.compile(r"^(log_|vllm_|trust_)|_(kwargs|path|num_proc|offloading|to_print)$")
+
+
+class TrlLoop(Loop):
+    """One call of ``train`` on one of TRL's trainers."""
+
+    _checkpoints_type: type[Checkpoints] = ReferenceCheckpoints
+
+    def __init__(self, trainer: Any, setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
+        self._reference = getattr(trainer, "ref_model", None)
+        # Around each reference pass, TRL switches off activation checkpointing and adapters, which rebinds functions.
+        _declare_local(trainer.model, "forward", "prepare_inputs_for_generation")
+        for module in trainer.model.modules():
+            if hasattr(module, "_gradient_checkpointing_func"):
+                _declare_local(module, "_gradient_checkpointing_func")
+        if has_changing_reference(trainer):
+            # The run stores this model, so it is not saved a second time as a callback's attribute.
+            for callback in trainer.callback_handler.callbacks:
+                if keys := [key for key, value in vars(callback).items() if value is self._reference]:
+                    _declare_local(callback, *keys)
+        super().__init__(trainer, setup, resume, ignore_keys)
+
+    def _create_run(self, *parts: Any, **options: Any) -> AdapterRun:
+        if self._reference is None:
+            return super()._create_run(*parts, **options)
+        shared = set(self._trainer.model.parameters())
+        own = [(name, each) for name, each in self._reference.named_parameters("ref_model") if each not in shared]
+        for _, parameter in own:
+            parameter.requires_grad_(False)
+        if has_changing_reference(self._trainer):
+            options["unfreeze"] = [*options["unfreeze"], self._reference]
+            return super()._create_run(*parts, self._reference, **options)
+        run = super()._create_run(*parts, **options)
+        run.watch_frozen(own)
+        return run
+
+    def _settings(self) -> dict[str, Any]:
+        configs = [base for base in type(self._args).__mro__ if base.__module__.startswith("trl.")]
+        names = {field.name for config in configs for field in fields(config)}
+        names -= {field.name for field in fields(TrainingArguments)}
+        own = {name: getattr(self._args, name) for name in sorted(names) if not _IGNORED_FIELDS.search(name)}
+        return {**super()._settings(), **own}
+
+    def _backward(self, step: Step, batch: Any) -> None:
+        metrics = _update.backward(self._trainer, self._setup.model, self._run, step, batch, self._setup.batching)
+        if not self._is_split(step):
+            step.gather(batch_metrics=[metrics])
+
+    def _count_metrics(self, step: Step) -> None:
+        """Give each batch that has a metric the same weight in the next log entry, as TRL does."""
+        batches = step.gathered.get("batch_metrics", [])
+        names = {name for metrics in batches for name in metrics}
+        self._progress.counters.add({name: mean for name, mean in self._run.means.items() if name not in names})
+        for metrics in batches:
+            self._progress.counters.add(metrics)
+
+    def _print_batch_size(self, step: Step) -> None:
+        super()._print_batch_size(step)
+        batching = self._setup.batching
+        if getattr(self._trainer, "calculate_KL", False) and batching.num_batches > 1:
+            print_line(
+                f"KTO estimates its KL term from each batch of {batching.per_device} samples, as in a single process;"
+                " torchrun would average it over the processes"
+            )
+
+
+def _declare_local(owner: Any, *keys: str) -> None:
+    setattr(owner, LOCAL_DECLARATION, tuple(sorted({*local_keys(owner), *keys})))

@@ -1,0 +1,73 @@
+"""The trainers that learn from a fixed dataset."""
+
+from typing import Any
+
+import trl
+from transformers.trainer_utils import TrainOutput
+
+from muster.transformers import TrainerMixin
+from muster.transformers._loop import Loop
+from muster.transformers._options import reject
+from muster.trl._loop import TrlLoop
+from muster.trl._reference import precomputing
+
+
+class TrlMixin(TrainerMixin):
+    """The base of all trainers in this package."""
+
+    _loop_type: type[Loop] = TrlLoop
+    # Measuring a split would miss KTO's KL term, which is zero while the policy equals its reference. Metrics such as
+    # `min_reward` also need whole batches.
+    _keeps_batches_whole = True
+    _supports_groups = False
+
+    def _inner_training_loop(self, *args: Any, **kwargs: Any) -> TrainOutput:
+        # Its `on_train_begin` cannot be repeated, as it is when a rank becomes the first.
+        if any(isinstance(callback, trl.BEMACallback) for callback in self.callback_handler.callbacks):
+            reject("BEMACallback", "muster.trl")
+        return super()._inner_training_loop(*args, **kwargs)
+
+
+class _PrecomputingMixin(TrlMixin):
+    def _precompute_ref_logps(self, dataset: Any, name: str, batch_size: int) -> Any:
+        with precomputing(self, dataset, batch_size) as keyed:
+            return super()._precompute_ref_logps(keyed, name, batch_size)
+
+
+class SFTTrainer(TrlMixin, trl.SFTTrainer):
+    """A fault-tolerant ``trl.SFTTrainer``, with the arguments of :class:`muster.transformers.TrainerMixin`."""
+
+    _known_classes = (trl.SFTTrainer,)
+    _keeps_batches_whole = False
+    _supports_groups = True
+
+    def compute_loss(
+        self, model: Any, inputs: Any, return_outputs: bool = False, num_items_in_batch: Any = None
+    ) -> Any:
+        """Return the stock trainer's loss."""
+        num_batches = getattr(self, "current_gradient_accumulation_steps", 1)
+        if self.aux_loss_enabled:
+            # TRL divides only the router's loss by this. The loop would see that, and divide the whole loss.
+            self.current_gradient_accumulation_steps = 1
+        try:
+            return super().compute_loss(model, inputs, return_outputs, num_items_in_batch)
+        finally:
+            self.current_gradient_accumulation_steps = num_batches
+
+
+class DPOTrainer(_PrecomputingMixin, trl.DPOTrainer):
+    """A fault-tolerant ``trl.DPOTrainer``, with the arguments of :class:`muster.transformers.TrainerMixin`."""
+
+    _known_classes = (trl.DPOTrainer,)
+
+
+class KTOTrainer(_PrecomputingMixin, trl.KTOTrainer):
+    """A fault-tolerant ``trl.KTOTrainer``, with the arguments of :class:`muster.transformers.TrainerMixin`."""
+
+    _known_classes = (trl.KTOTrainer,)
+
+
+class RewardTrainer(TrlMixin, trl.RewardTrainer):
+    """A fault-tolerant ``trl.RewardTrainer``, with the arguments of :class:`muster.transformers.TrainerMixin`."""
+
+    _known_classes = (trl.RewardTrainer,)
