@@ -32,6 +32,8 @@ def checkpoints(folder):
 
 
 class TransformersTest(unittest.TestCase):
+    script = SCRIPT
+
     def folder(self):
         folder = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
         self.addCleanup(folder.cleanup)
@@ -39,7 +41,7 @@ class TransformersTest(unittest.TestCase):
 
     def start(self, folder, ranks=0, options=(), kills=(), variables=None, variations=(), **settings):
         """Run the script, and return its exit code and output."""
-        arguments = [SCRIPT, json.dumps({**settings, "with": variations})]
+        arguments = [self.script, json.dumps({**settings, "with": variations})]
         return server().run(folder, arguments, ranks, options, kills, **(variables or {}))
 
     def train(self, folder=None, **settings):
