@@ -2,6 +2,7 @@
 //! its progress bars, and the records of the rank's own logger.
 
 use muster_program::failure::RESTART_LOG_TARGET;
+use muster_rank::FAILURE_LOG_TARGET;
 
 use crate::render::output::{print_transient, print_verbatim};
 
@@ -60,8 +61,8 @@ impl Console {
             return Line::Bar(text);
         }
         match rank_record(&text).filter(|_| !self.is_verbose) {
-            // The job's events report the same changes.
-            Some(("INFO", ..)) => Line::Hidden,
+            // The job's events report the same changes, and the same failure.
+            Some(("INFO", ..) | (_, FAILURE_LOG_TARGET, _)) => Line::Hidden,
             // Like the event for a lost rank, this asks nothing of the user.
             Some((_, RESTART_LOG_TARGET, message)) => Line::Text(message.to_owned()),
             Some(("WARN", _, message)) => Line::Text(format!("warning: {message}")),
@@ -104,6 +105,7 @@ mod tests {
         );
         let text = |text: &str| Line::Text(text.to_owned());
         let joined = format!("{bar}losses [1, 2]");
+        let failure = format!("12:00Z ERROR {FAILURE_LOG_TARGET}: the job cannot continue");
         let mut console = Console::default();
         for (line, expected) in [
             ("", text("")),
@@ -112,6 +114,7 @@ mod tests {
             (&joined, text(&joined)),
             (full, text(full)),
             (full, Line::Hidden),
+            (&failure, Line::Hidden),
             ("12:00Z  INFO muster_rank: joined", Line::Hidden),
             (
                 "12:00Z  WARN muster_rank::code: a: b",

@@ -66,6 +66,7 @@ pub use checkpoints::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer};
 pub use class::{check_cpu_features, class, probe};
 pub use code::{OutputsSummary, ProgramFolder, write_outputs};
 pub use leave::leave;
+pub use muster_rank_engine::control::FAILURE_LOG_TARGET;
 pub use parent_watch::exit_with_tree_root;
 pub use prepare::Build;
 pub use process::rank_main;

@@ -29,6 +29,9 @@ use mailbox::Mailbox;
 pub use mailbox::{Event, ReceivedPart, StandbyMessage};
 pub use program_event::ProgramEvent;
 
+/// The target of the log record about an error that fails the job.
+pub const FAILURE_LOG_TARGET: &str = "muster_rank_engine::control::failure";
+
 /// The maximum number of unacknowledged step records (metrics). A rank that reaches it blocks.
 const MAX_UNACKED: usize = 65_536;
 
@@ -495,7 +498,7 @@ impl<L> Control<L> {
     }
 
     fn fail_job(&mut self, message: String, ranks: Vec<u32>, exit_code: u8) -> ProcessExit {
-        tracing::error!(reason = message, "the job cannot continue");
+        tracing::error!(target: FAILURE_LOG_TARGET, reason = message, "the job cannot continue");
         self.machine.on_failed(v1::Failed {
             message,
             ranks,
