@@ -3,10 +3,11 @@
 import math
 import os
 from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import cache, partial
 from typing import Any, cast
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.distributed.tensor import _random as dtensor_random
 
 from muster._checks.warnings import Warnings
@@ -23,8 +24,10 @@ from muster._groups.export import export
 from muster._groups.identity import GroupIdentity
 from muster._groups.members import Members
 from muster._groups.results import Mean, merge_reports
+from muster._groups.stage_seeds import StageSeeds
 from muster._groups.state import GroupState
 from muster._groups.step import GroupStep
+from muster._groups.stock_clipping import refuse_clipping
 from muster._groups.sums import Column
 from muster._groups.support import check_support
 from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOAD_STATE, UPDATE, Host, Reply
@@ -72,6 +75,7 @@ class GroupLoop(OuterLoop):
         super().__init__(state, seed, shards, not_finite)
         self._first_rank = _FirstGroup(state, self._warnings, self._members, self._settings.in_first_group)
         self._has_state = self._has_left_loop = False
+        self._stage_seeds, self._patches = StageSeeds(), ExitStack()
         self._loader: saving.Loader | None = None
         # Whether the program has yet to move to the loop of the loaded phase, and the command that waits for that.
         self._is_newly_loaded = False
@@ -123,6 +127,14 @@ class GroupLoop(OuterLoop):
         self._connection = Connection(num_slices, settings.not_finite)
         self._host = cast(Host, self._connection)
         self._current = GroupStep(self._step_context(self._host), state, members, self._accumulator)
+        self._stage_seeds.install(self._patches)
+        refuse_clipping(state, lambda: self._current._results is not None, self._patches)
+        has_dropout = any(isinstance(module, nn.Dropout) and module.p for _, module in state.submodules)
+        self._needs_stage_seeds = has_dropout and state.has_stages and members.data_size < members.size
+
+    def _seed(self, shard: int, micro_batch: int = 0) -> None:
+        super()._seed(shard, micro_batch)
+        self._stage_seeds.reset()
 
     def _divide_data(self, num_slices: int) -> None:
         num_shards = self._settings.num_shards
@@ -250,6 +262,13 @@ class GroupLoop(OuterLoop):
         self._hashes = self._hashes or files.hash_terms(state.layout, state.saved_tensors, state.optimizers)
 
     def _on_reduce(self, command: Command) -> dict[str, Any]:
+        if self._needs_stage_seeds and self._accumulator.sums.shards and not self._stage_seeds.has_seeded:
+            self._warnings.warn(
+                "stage seeds",
+                "members with different layers get the same seed, so their dropout masks can be equal; in a pipeline"
+                " without torch.distributed.pipelining, call torch.manual_seed(torch.initial_seed() + stage * 7919)"
+                " before the forward pass",
+            )
         self._current.mean = None
         try:
             tensors = self._column.reduce(command, self._accumulator.sums)
@@ -285,6 +304,7 @@ class GroupLoop(OuterLoop):
     def _finish(self) -> None:
         self._current._monitor.unwatch()
         self._accumulator.scaler.close()
+        self._patches.close()
         self._column.close()
         super()._finish()
 

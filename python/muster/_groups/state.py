@@ -13,6 +13,7 @@ from torch import Tensor
 from muster._dtensor import local, mesh_of
 from muster._groups.fsdp import FsdpModules
 from muster._groups.layout import Layout
+from muster._groups.optimizer_attributes import OptimizerAttributes
 from muster._memory import allocate_vector, as_integers, is_on_device
 from muster._serialize import dumps, loads
 from muster._state.optimizers import OptimizerState
@@ -41,9 +42,7 @@ class _OptimizerSettings(OptimizerState):
 
     def _prepare_storage(self, declared: Sequence[Tensor]) -> None:
         self.slots, self.is_present, self._modes = [], b"", {}
-        # Older versions of PyTorch count steps in `_step_count`, but only for a warning.
-        attributes = vars(self.optimizer).items()
-        self._counters = {key: value for key, value in attributes if type(value) is int and key != "_step_count"}
+        self._attributes = OptimizerAttributes(self.optimizer)
 
     def check_groups(self, name_of: Callable[[int], str]) -> None:
         if self._group_ids() != self._initial_groups:
@@ -51,12 +50,7 @@ class _OptimizerSettings(OptimizerState):
                 f"the parameter groups of {type(self.optimizer).__name__} changed, which a replica group does not"
                 " support; create all groups first, and declare frozen parameters with muster.Run(..., unfreeze=[...])"
             )
-        for key, initial in self._counters.items():
-            if getattr(self.optimizer, key) != initial:
-                raise RuntimeError(
-                    f"{type(self.optimizer).__name__}.{key} changed, but a restart would reset it; keep it in the"
-                    " optimizer's state or param_groups"
-                )
+        self._attributes.require_unchanged()
 
     def load(self, is_present: Any, scalars: Any, groups: Sequence[dict[str, Any]], added: Any) -> None:
         self._load_groups(groups)

@@ -15,6 +15,7 @@ from muster._loop.step import Step
 from muster.lightning._data import IndexedData
 from muster.lightning._fit import Fit
 from muster.lightning._group_checkpoints import GroupCheckpoints
+from muster.lightning._group_collectives import refuse_collectives_in_hooks
 from muster.lightning._group_data import GroupLayout, group_loader
 from muster.lightning._support import refuse
 from muster.lightning._training import TrainingStep
@@ -71,6 +72,7 @@ class GroupFit(Fit):
         super()._start()
         # From here on, every member replays the results of all members.
         self._override(self._trainer.strategy, "shares_results", value=True)
+        refuse_collectives_in_hooks(self._trainer.lightning_module, self._overrides)
         self._overrides.enter_context(warnings.catch_warnings())
         warnings.filterwarnings("ignore", message="It is recommended to use .*sync_dist=True")
         for metric in self._effects.metrics.by_name.values():

@@ -97,5 +97,5 @@ class GroupStrategy(ModelParallelStrategy):
             logging.getLogger("muster").warning(
                 "warning: every member already has the values that the steps of all members log and collect, so"
                 " all_gather and sync_dist do not communicate in hooks, and a step should collect only its own values;"
-                " for a value that differs between members, such as the norm of a shard, use torch.distributed"
+                " for a value that differs between members, such as the norm of a shard, use a DTensor"
             )

@@ -2,15 +2,18 @@
 
 import json
 import sys
+import unittest
 
 import lightning
 import torch
+import torch.distributed as dist
 from faults import Faults
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch import nn
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, Partial
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import SumMetric
@@ -53,6 +56,8 @@ class Model(lightning.LightningModule):
 
     def training_step(self, batch):
         FAULTS.reach("forward", self.global_step)
+        # Unlike a hook, a step has only its own member's values, and may sum them.
+        dist.all_reduce(torch.ones(1))
         return self.loss("loss", batch)
 
     def validation_step(self, batch, batch_idx):
@@ -70,6 +75,22 @@ class Model(lightning.LightningModule):
 
     def on_train_epoch_end(self):
         self.history.append({name: float(value) for name, value in self.trainer.callback_metrics.items()})
+        if sys.argv[1] == "muster":
+            self.check_collectives()
+
+    def check_collectives(self):
+        one, size = torch.ones(1), dist.get_world_size()
+        for collective, *arguments in [
+            (dist.all_reduce, one),
+            (dist.reduce, one, 0),
+            (dist.all_gather_into_tensor, torch.empty(size), one),
+            (dist.all_gather_object, [None] * size, self.history),
+        ]:
+            with unittest.TestCase().assertRaisesRegex(RuntimeError, f"on_train_epoch_end .* count {size} times"):
+                collective(*arguments)
+        dist.all_reduce(one, dist.ReduceOp.MAX)
+        mesh = self.device_mesh["data_parallel"]
+        assert DTensor.from_local(one, mesh, [Partial()]).full_tensor() == mesh.size()
 
 
 def loader(count, shuffle):

@@ -65,6 +65,24 @@ for step in run.steps(data, 4, count=2):
     model.requires_grad_()
 """
 
+CLIPPED = """
+from torch.nn.utils import clip_grad_norm_, clip_grad_value_, get_total_norm
+
+def try_clipping():
+    get_total_norm([parameter.grad for parameter in model.parameters()])
+    for clip in (clip_grad_norm_, clip_grad_value_):
+        for foreach in (True, False):
+            with unittest.TestCase().assertRaisesRegex(RuntimeError, "inner loop clips the gradient of 0.weight"):
+                clip(model.parameters(), 1.0, foreach=foreach)
+"""
+
+OWN_STAGES = """
+model = nn.ModuleDict({str(position): nn.Sequential(nn.Linear(2, 2), nn.Dropout())})
+for step in muster.Run(model).steps(data, 4, count=1):
+    for batch in step:
+        model[str(position)](batch).mean().backward()
+"""
+
 # The changes to `program`, by the error that they cause.
 MISTAKES = {
     "changed the buffer count": {"inner": "model.count += 1"},
@@ -95,6 +113,14 @@ print("finite:", model[1].weight.full_tensor().isfinite().all().item())
 
 
 class LoopTest(GroupTest):
+    def assert_one_error(self, output, message):
+        """Check that Muster reports only the failure. Lines with a rank's prefix are its program's own output."""
+        self.assertRegex(output, f"(?m)^job failed.*{message}")
+        self.assertEqual(
+            output.count("its program exited"), output.splitlines()[-1].count("its program exited"), output
+        )
+        self.assertNotRegex(output, "resuming|restarting|falling back| ERROR ")
+
     def test_features_match_an_unsharded_model_and_survive_kills(self):
         reference, folder = self.folder(), self.folder()
         self.run_groups(reference, groups=2, script=[HERE / "feature_loop.py", reference])
@@ -111,17 +137,38 @@ class LoopTest(GroupTest):
     def test_pipeline_has_the_weights_and_metrics_of_the_whole_model(self):
         self.assertIn("the pipeline matches", self.run_groups(self.folder(), script=[HERE / "staged_loop.py"]))
 
+    def test_stages_have_their_own_dropout_masks(self):
+        output = self.run_groups(self.folder(), size=4, script=[HERE / "dropout_loop.py"])
+        self.assertIn("the masks are independent", output)
+        self.assertNotIn("warning:", output)
+        self.assertIn("dropout masks can be equal", self.run_groups(self.folder(main=SETUP + OWN_STAGES)))
+
+    def test_stock_clipping_is_refused_only_in_the_inner_loop(self):
+        main = program(CLIPPED, inner="try_clipping()", after="clip_grad_norm_(model.parameters(), 1.0)")
+        self.assertIn("finite: True", self.run_groups(self.folder(main=main)))
+
     def test_mixed_precision_applies_to_an_unfrozen_module(self):
         self.assertIn("reduced to torch.float32", self.run_groups(self.folder(main=SETUP + UNFROZEN)))
 
     def test_unsupported_programs_are_refused_before_training(self):
-        self.assertIn("all were refused", self.run_groups(self.folder(main=SETUP + REFUSED), code=1))
+        self.assert_one_error(self.run_groups(self.folder(main=SETUP + REFUSED), code=1), "all were refused")
 
     def test_mistakes_in_the_loop_fail_the_job(self):
         for message, changes in MISTAKES.items():
             with self.subTest(message):
                 output = self.run_groups(self.folder(main=program(**changes)), code=1)
-                self.assertRegex(output, f"(?m)^job failed.*{message}")
+                self.assert_one_error(output, message)
+
+    def test_error_of_one_member_is_not_reported_as_a_lost_peer(self):
+        main = program(before="assert (run.step, position) != (1, 1), 'planted'")
+        output = self.run_groups(self.folder(main=main), "--no-shadows", code=1)
+        self.assert_one_error(output, "rank 1 .*planted")
+
+    def test_bad_flags_print_one_line(self):
+        for flags, message in [(["--nproc=3"], "not a multiple"), (["--nproc=2", "--shard-optimizer"], "conflicts")]:
+            launcher = self.launch(self.folder(main=""), "--group-size=2", *flags, command=[group_python(), "main.py"])
+            self.assertEqual(launcher.wait(), 2, launcher.read())
+            self.assertRegex(launcher.read(), rf"\Aerror: .*{message}.*\n\Z")
 
     def test_non_finite_gradient_leaves_a_checkpoint_for_only_this_experiment(self):
         setup = "model.bfloat16()[0].requires_grad_(False).bias.add_('OTHER' in os.environ); data = data.bfloat16()"
@@ -144,7 +191,7 @@ class LoopTest(GroupTest):
             command = [group_python(), "main.py"]
             launcher = self.launch(self.folder(main=program()), "--nproc=2", *options, command=command, **VARIABLES)
             self.assertEqual(launcher.wait(), 1, launcher.read())
-            self.assertRegex(launcher.read(), "(?m)^job failed.*--group-size K")
+            self.assert_one_error(launcher.read(), "--group-size K")
 
 
 class InProcessTest(unittest.TestCase):
@@ -153,14 +200,31 @@ class InProcessTest(unittest.TestCase):
             with self.assertRaisesRegex(TypeError, f"{message}.*fully_shard"):
                 muster.Run(torch.nn.Sequential(type(name, (torch.nn.Module,), {})()))
 
-    def test_counter_outside_the_optimizers_state_is_an_error(self):
-        model = torch.nn.Linear(2, 2)
-        optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        optimizer.num_steps = 0
-        (state := GroupState([model, optimizer], reserve_bytes=0, unfreeze=())).open()
-        optimizer.num_steps += 1
-        with self.assertRaisesRegex(RuntimeError, "SGD.num_steps changed"):
+    def test_change_outside_the_optimizers_state_is_an_error(self):
+        changes = {
+            "count": lambda values: values.update(count=1),
+            "scale": lambda values: values.update(scale=0.5),
+            "is_first": lambda values: values.update(is_first=False),
+            "average": lambda values: values["average"].data.add_(0.3),
+            "history": lambda values: values["history"]["norms"].append(1.0),
+            "created": lambda values: values.update(created=torch.zeros(())),
+        }
+        for name, change in changes.items():
+            model = torch.nn.Linear(2, 2)
+            optimizer = torch.optim.AdamW(model.parameters(), torch.tensor(0.1))
+            schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+            vars(optimizer).update(
+                count=0, scale=torch.nan, is_first=True, average=torch.ones(2), history={"norms": []}
+            )
+            optimizer.aliases = [*model.parameters(), *optimizer.param_groups, optimizer.state]
+            (state := GroupState([model, optimizer, schedule], reserve_bytes=0, unfreeze=())).open()
+            model(torch.ones(2)).sum().backward()
+            optimizer.step()
+            schedule.step()
             state.save()
+            change(vars(optimizer))
+            with self.assertRaisesRegex(RuntimeError, f"AdamW.{name} changed"):
+                state.save()
 
     def test_indices_of_another_members_experts_are_ignored(self):
         results = [Results(weight=1, without_gradient=[stage], frozen=[stage]) for stage in range(2)]

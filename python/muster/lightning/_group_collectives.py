@@ -1,0 +1,59 @@
+"""Refuses a hook's own sums and gathers in a replica group. Each member already has the results of all members."""
+
+import sys
+import traceback
+from contextlib import ExitStack
+from typing import Any
+
+from torch.distributed import ProcessGroup, ReduceOp
+
+# The methods behind the functions of `torch.distributed`, which a script may have imported by name.
+_REDUCTIONS = ("allreduce", "allreduce_coalesced", "reduce")
+_GATHERS = ("allgather", "allgather_coalesced", "all_gather_single", "_allgather_base", "gather")
+
+# These hooks see only this member's batch.
+_LOCAL_HOOKS = ("on_before_batch_transfer", "on_after_batch_transfer", "on_before_backward")
+
+# The modules between those methods and the code that asked for the collective.
+_WRAPPERS = (
+    __name__,
+    "torch.autograd.function",
+    "torch.distributed.c10d_logger",
+    "torch.distributed.distributed_c10d",
+    "torch.distributed.nn.functional",
+    "typing_extensions",
+    "warnings",
+    "_py_warnings",
+)
+
+
+def refuse_collectives_in_hooks(module: Any, patches: ExitStack) -> None:
+    """Guard the hooks of a ``LightningModule`` and of its callbacks, until ``patches`` is closed."""
+    for name in (*_REDUCTIONS, *_GATHERS):
+        if original := vars(ProcessGroup).get(name):
+            patches.callback(setattr, ProcessGroup, name, original)
+            setattr(ProcessGroup, name, _guarded(original, module, is_reduction=name in _REDUCTIONS))
+
+
+def _guarded(original: Any, module: Any, is_reduction: bool) -> Any:
+    def method(group: ProcessGroup, *args: Any, **kwargs: Any) -> Any:
+        hook = module._current_fx_name or ""
+        if hook.startswith("on_") and hook not in _LOCAL_HOOKS and group.size() > 1:
+            operation = next((each.reduceOp for each in args if hasattr(each, "reduceOp")), ReduceOp.SUM)
+            if operation in (ReduceOp.SUM, ReduceOp.PRODUCT) and _is_called_by_hook():
+                raise RuntimeError(
+                    f"{hook} {'sums' if is_reduction else 'gathers'} with torch.distributed, but every member already"
+                    f" has the results of all members, which would count {group.size()} times; remove the call (for a"
+                    " metric created in the hook, pass sync_on_compute=False), or if the members' values differ, use"
+                    " DTensor.from_local(...).full_tensor()"
+                )
+        return original(group, *args, **kwargs)
+
+    return method
+
+
+def _is_called_by_hook() -> bool:
+    """Return False for the collectives of a model's forward pass, and for those of PyTorch and Muster themselves."""
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe())]
+    caller = next(name for name in modules if name not in _WRAPPERS)
+    return not caller.startswith(("torch.", "muster.")) and "torch.nn.modules.module" not in modules
