@@ -5,8 +5,8 @@ from typing import Any
 
 from muster.transformers._evaluation import PREFIX
 
-# The primary metric and all metrics of each evaluator, by its position among the nested evaluators.
-MetricNames = dict[int, tuple[str | None, list[str]]]
+# The primary metric and all metrics of each evaluator, by its position, class and name.
+MetricNames = dict[str, tuple[str | None, list[str]]]
 
 
 class ModelCard:
@@ -14,7 +14,10 @@ class ModelCard:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._data = trainer, trainer.model.model_card_data
-        self._evaluators = dict(enumerate(_nested(trainer.evaluator)))
+        self._evaluators = {
+            f"{number} {type(evaluator).__name__} {getattr(evaluator, 'name', '')}": evaluator
+            for number, evaluator in enumerate(_nested(trainer.evaluator))
+        }
         self._earlier_rows = list(self._data.training_logs)
         # An evaluator chooses these names when it runs, which it does on only one rank.
         self.names: MetricNames = {}
@@ -22,8 +25,8 @@ class ModelCard:
     def local_names(self) -> MetricNames:
         """Return the names of the evaluators that have run in this process."""
         return {
-            number: (getattr(evaluator, "primary_metric", None), list(results))
-            for number, evaluator in self._evaluators.items()
+            label: (getattr(evaluator, "primary_metric", None), list(results))
+            for label, evaluator in self._evaluators.items()
             for known, results in self._data.eval_results_dict.items()
             if known is evaluator
         }
@@ -36,15 +39,13 @@ class ModelCard:
         if isinstance(datasets, dict):
             columns.update({f"{PREFIX}{name}_loss": f"{name} loss".replace("_", " ") for name in datasets})
         latest = {key: value for entry in history for key, value in entry.items()}
-        for number, evaluator in self._evaluators.items():
-            primary, names = self.names.get(number, (None, []))
+        for label, evaluator in self._evaluators.items():
+            primary, names = self.names.get(label, (None, []))
             if results := {name: latest[_key(name)] for name in names if _key(name) in latest}:
                 self._data.eval_results_dict[evaluator] = results
             if primary:
                 columns[_key(primary)] = primary
-                # The first run prefixes the evaluator's name. A resumed script may have another evaluator.
-                if primary.startswith(getattr(evaluator, "name", None) or ""):
-                    evaluator.primary_metric = primary
+                evaluator.primary_metric = primary
         rows: dict[int, dict[str, Any]] = {}
         for entry in history:
             if values := {title: entry[key] for key, title in columns.items() if key in entry}:
