@@ -17,9 +17,10 @@ if trl.__version__.startswith("0."):
         " with this version's SFTTrainer"
     )
 
+from muster.trl._grpo import GRPOTrainer
 from muster.trl._trainers import DPOTrainer, KTOTrainer, RewardTrainer, SFTTrainer
 
-__all__ = ["DPOTrainer", "KTOTrainer", "RewardTrainer", "SFTTrainer"]
+__all__ = ["DPOTrainer", "GRPOTrainer", "KTOTrainer", "RewardTrainer", "SFTTrainer"]
 
 warn_if_untested("trl", trl.__version__, "1.20", "1.20")
 
