@@ -45,6 +45,8 @@ class Source:
         self.batch_size, self.num_samples = batch_size, 0
         # The number of shards that get samples. With a loader that keeps batches whole, the run may have more.
         self.num_shards = 1
+        # Whether each shard adds batches of its own, so that the number of shards determines a step's samples.
+        self.is_per_shard = False
         self._number = 0
 
     def num_batches(self, epochs: float) -> int | None:

@@ -332,10 +332,14 @@ class Step:
 
     def _require_unchanged(self, versions: list[Any]) -> None:
         if self._versions() != versions:
+            advice = self._context.warnings.advice.get(
+                "inner change",
+                "only compute gradients there, and call optimizer.step() and scheduler.step() after it, in the outer"
+                " loop",
+            )
             raise RuntimeError(
                 "the inner loop changed a parameter, a scheduler or run.state, which would make the ranks diverge;"
-                " only compute gradients there, and call optimizer.step() and scheduler.step() after it, in the"
-                " outer loop"
+                f" {advice}"
             )
 
     def _current_results(self, method: str) -> Results:

@@ -46,7 +46,7 @@ class Probe:
             has_default_shards="MUSTER_DEFAULT_SHARDS" in os.environ,
             num_phases=len(sources),
             has_evaluation=has_evaluation,
-            has_batches=isinstance(sources[0], IndexedSource | IterableSource),
+            has_batches=isinstance(sources[0], IndexedSource | IterableSource) and not sources[0].is_per_shard,
         )
         self._write_values(0, "weights", state.frozen)
 

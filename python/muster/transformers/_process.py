@@ -4,76 +4,32 @@ Both libraries see a single process without a process group, so every rank would
 replica group they see its members, and need a main process in every group, so only saving and logging are restricted.
 """
 
-import fcntl
-import logging
 import os
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
 from typing import Any
 
-import torch
-from accelerate import PartialState
 from transformers import TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
-from muster._adapter.run import AdapterRun
-from muster._host.launcher import (
-    group_setting,
-    has_process_group,
-    is_in_group,
-    is_on_rank,
-    require_ranks,
-    starts_as_first_rank,
+from muster._adapter.main_process import (
+    in_first_group,
+    is_first,
+    is_in_other_group,
+    leave_torchrun_mode,
+    override_on_other_ranks,
+    patch_partial_state,
+    set_run,
+    warn,
+    with_lock,
 )
-from muster._loop.barrier import BARRIER
+from muster._host.launcher import is_in_group, is_on_rank
+
+__all__ = ["in_first_group", "is_first", "is_in_other_group", "leave_torchrun_mode", "set_run", "warn"]
 
 # A file in `output_dir` with the name of the job that writes there.
 _JOB_FILE = ".muster-job"
-
-_run: AdapterRun | None = None
-_has_lock = False
-
-
-def is_first() -> bool:
-    """Return whether this process is the one that prints and writes files."""
-    if _run is not None:
-        return _run.is_first
-    if "MUSTER_SHARDS_FILE" in os.environ:
-        return os.environ.get("RANK", "0") == "0"
-    return starts_as_first_rank()
-
-
-def is_in_other_group() -> bool:
-    """Return whether this process is a member of a replica group other than the first."""
-    return is_in_group() and not (_run.in_first_group if _run else group_setting("in_first_group"))
-
-
-def in_first_group() -> bool:
-    """Return whether this process takes part in saving. Without replica groups, only rank 0 does."""
-    return not is_in_other_group() if is_in_group() else is_first()
-
-
-def set_run(run: AdapterRun) -> None:
-    """Use ``run`` from now on to determine whether this process is rank 0."""
-    global _run
-    _run = run
-
-
-def warn(message: str) -> None:
-    """Print a warning on rank 0."""
-    if is_first():
-        logging.getLogger("muster").warning("warning: %s", message)
-
-
-def leave_torchrun_mode(num_shards: int, is_default: bool) -> None:
-    """If the script was launched in torchrun mode, have ``muster run`` relaunch it, or exit with instructions."""
-    if not is_on_rank():
-        # `TrainingArguments` has created this group from torchrun's variables, which the next launch does not have.
-        if has_process_group() and ("MUSTER_SHARDS_FILE" in os.environ or torch.distributed.get_world_size() > 1):
-            torch.distributed.destroy_process_group()
-        require_ranks(num_shards, is_default)
 
 
 def claim_output_dir(output_dir: str) -> None:
@@ -91,61 +47,15 @@ def follow_first_rank() -> None:
             setattr(TrainingArguments, name, _only_in_first_group(getattr(TrainingArguments, name)))
         return
     for name in ("process_index", "local_process_index"):
-        setattr(TrainingArguments, name, _override_on_other_ranks(getattr(TrainingArguments, name), 1))
-    for name in ("is_main_process", "is_local_main_process"):
-        setattr(PartialState, name, _override_on_other_ranks(getattr(PartialState, name), False))
-    TrainingArguments.main_process_first = _with_lock(TrainingArguments.main_process_first)
-    PartialState.main_process_first = _with_lock(PartialState.main_process_first)
-    PartialState.local_main_process_first = _with_lock(PartialState.local_main_process_first)
-    if BARRIER.open():
-        PartialState.wait_for_everyone = _with_barrier(PartialState.wait_for_everyone)
+        setattr(TrainingArguments, name, override_on_other_ranks(getattr(TrainingArguments, name), 1))
+    TrainingArguments.main_process_first = with_lock(TrainingArguments.main_process_first)
+    patch_partial_state()
     if hasattr(TrainingArguments, "overwrite_output_dir"):
         TrainingArguments.__post_init__ = _allow_own_output_files(TrainingArguments.__post_init__)
 
 
 def _only_in_first_group(original: property) -> property:
     return property(lambda self: original.__get__(self) and not is_in_other_group())
-
-
-def _override_on_other_ranks(original: property, value: int) -> property:
-    return property(lambda self: original.__get__(self) if is_first() or has_process_group() else value)
-
-
-def _with_barrier(original: Callable[[Any], None]) -> Callable[[Any], None]:
-    @wraps(original)
-    def wait_for_everyone(state: Any) -> None:
-        # Inside `main_process_first`, rank 0 may be waiting for this process's lock.
-        if has_process_group() or _has_lock:
-            original(state)
-        else:
-            BARRIER.wait("wait_for_everyone")
-
-    return wait_for_everyone
-
-
-def _with_lock(original: Callable[..., AbstractContextManager[None]]) -> Callable[..., Any]:
-    """Replace a barrier with a lock, which also works on the machines that do not have rank 0."""
-
-    @contextmanager
-    def locked(*args: Any, **kwargs: Any) -> Iterator[None]:
-        global _has_lock
-        if _has_lock or has_process_group() or "MUSTER_RANK_JOB" not in os.environ:
-            with original(*args, **kwargs):
-                yield
-            return
-        # The ranks on a machine share their working directory, and locking it leaves no file behind.
-        directory = os.open(".", os.O_RDONLY)
-        try:
-            fcntl.flock(directory, fcntl.LOCK_EX)
-            _has_lock = True
-            yield
-        finally:
-            _has_lock = False
-            # Closing is not enough if a forked child has inherited the descriptor.
-            fcntl.flock(directory, fcntl.LOCK_UN)
-            os.close(directory)
-
-    return locked
 
 
 def _allow_own_output_files(original: Callable[[Any], None]) -> Callable[[Any], None]:

@@ -1,0 +1,25 @@
+"""A fault-tolerant replacement for the ``Accelerator`` of Hugging Face Accelerate.
+
+    from muster.accelerate import Accelerator
+
+    global_step = accelerator.completed_steps
+    for epoch in accelerator.epochs(range(num_epochs)):
+        for batch in loader:
+            ...
+
+In this package, "stock" refers to the unmodified ``accelerate.Accelerator``.
+"""
+
+# `_accelerator` has the public class. It forwards the script's loop to `_epochs` and `_batches`, which drive `_run`.
+# `_counters` and `_objects` check the script's variables.
+
+import accelerate
+
+from muster._adapter.versions import warn_if_untested
+from muster.accelerate._accelerator import Accelerator
+from muster.accelerate._process import follow_first_rank
+
+__all__ = ["Accelerator"]
+
+warn_if_untested("accelerate", accelerate.__version__, "1.10", "1.16")
+follow_first_rank()

@@ -1,0 +1,86 @@
+"""Checks the numbers in the script's variables, which decide when training ends, but are not saved."""
+
+import logging
+from collections.abc import Collection, Sequence
+
+from muster._checks.clocks import clock_of
+from muster.accelerate._variables import LITERAL, script_variables
+
+
+class Counters:
+    """The numbers that exist before the epoch loop. Step counters are those that grow with the first step."""
+
+    def __init__(self, saved: Collection[int], first_step: int, is_resumed: bool) -> None:
+        self._saved, self._first_step, self._is_resumed = saved, first_step, is_resumed
+        self._initial = self._at_backward = self._read()
+        # The difference between each step counter and the number of completed steps.
+        self._offsets: dict[str, float] = {}
+        self._reported: set[str] = set()
+
+    def on_backward(self, step: int) -> None:
+        """Observe the end of the backward pass that completes the gradient of ``step``."""
+        if step == self._first_step + 1:
+            self._at_backward = self._read()
+
+    def check(self, step: int, num_batches: int, reads_step: bool, is_guarded: bool) -> None:
+        """Raise an error if the script counts steps, but would miscount them after a failure.
+
+        Args:
+            step: The number of completed steps.
+            num_batches: The number of batches that this process has computed in the last one.
+            reads_step: Whether the script has read ``completed_steps``.
+            is_guarded: Whether it can tell the last batch of a step from the others.
+        """
+        numbers = self._read()
+        # A script that has come this far without `completed_steps` has no counter.
+        if step == self._first_step + 1 and (reads_step or not self._is_resumed):
+            self._find_counters(numbers, num_batches)
+        wrong = [name for name, offset in self._offsets.items() if numbers.get(name, step + offset) != step + offset]
+        if self._offsets and len(wrong) == len(self._offsets):
+            problem = f"is {numbers[wrong[0]]} after step {step}"
+        elif self._offsets and not reads_step:
+            problem = "would start over after a restart"
+        elif self._offsets and not is_guarded:
+            problem = "counts batches, whose number in a step depends on the number of ranks"
+        else:
+            return
+        name = next(iter(self._offsets))
+        raise RuntimeError(
+            f"the step counter {name} {problem}; set `{name} = accelerator.completed_steps` right before the epoch"
+            " loop, and increase it only under `if accelerator.sync_gradients`"
+        )
+
+    def warn_about_resets(self) -> None:
+        """Warn about each number that the loop has changed, if this process has missed the earlier changes."""
+        if not self._is_resumed:
+            return
+        for name, value in self._read().items():
+            initial = self._initial.get(name, value)
+            if repr(value) != repr(initial) and name not in self._offsets and name not in self._reported:
+                self._reported.add(name)
+                logging.getLogger("muster").warning(
+                    f"warning: this process resumed at step {self._first_step}, but its variable {name} started over"
+                    f" from {initial}; if training or a saved model depends on it, keep it in an object that you pass"
+                    " to accelerator.register_for_checkpointing"
+                )
+
+    def limits(self, step: int) -> list[str]:
+        """Return the names of the settings that may have made the script leave its loop after ``step``."""
+        return [name for name, value in self._initial.items() if value == step]
+
+    def is_raised(self, limits: Sequence[str]) -> bool:
+        """Return whether one of the :meth:`limits` of an earlier launch now allows more steps."""
+        if named := [name for name in limits if not name.startswith(LITERAL)]:
+            return any(self._initial.get(name, 0) > self._first_step for name in named)
+        return any(name not in self._initial for name in limits)
+
+    def _find_counters(self, numbers: dict[str, float], num_batches: int) -> None:
+        for name, initial in self._initial.items():
+            value = numbers.get(name)
+            if type(value) is int and (value - 1 == self._at_backward.get(name) or value - initial == num_batches):
+                # A script may number its steps from 1.
+                self._offsets[name] = 1 if initial == self._first_step + 1 else 0
+
+    def _read(self) -> dict[str, float]:
+        variables = script_variables(self._saved).items()
+        return {name: value for name, value in variables if type(value) in (int, float) and not clock_of(value)}

@@ -1,0 +1,96 @@
+"""Watches the body of the script's loop for patterns that hold only with a fixed number of processes."""
+
+from dataclasses import dataclass
+
+from muster.accelerate._counters import Counters
+from muster.accelerate._objects import Objects, Sample
+
+_ACCUMULATION_ADVICE = (
+    "pass gradient_accumulation_steps to the Accelerator, and call backward and optimizer.step() for every batch, in"
+    " `with accelerator.accumulate(model)`"
+)
+
+
+@dataclass
+class Calls:
+    """The script's use of the accelerator."""
+
+    is_accumulating: bool = False
+    has_read_step: bool = False
+    # Since the last backward pass: a read of `sync_gradients` or `completed_steps`, and a call of an optimizer.
+    has_read_progress: bool = False
+    has_used_optimizer: bool = False
+
+
+class Monitor:
+    """Runs the checks. Those that search the script's variables run at growing intervals."""
+
+    def __init__(self, calls: Calls, counters: Counters, objects: Objects, accumulate: int, num_shards: int) -> None:
+        self._calls, self.counters, self._objects = calls, counters, objects
+        self._accumulate = accumulate
+        # Whether the script can tell the last batch of a step from the others.
+        self._is_guarded = accumulate * num_shards == 1
+        self._num_steps = self._num_partial = self._num_batches = self._max_batches = 0
+        self._registered: Sample = {}
+        self._generators: Sample = {}
+
+    def before_batch(self) -> None:
+        """Observe that the script gets a batch."""
+        self._num_batches += 1
+        self._generators = {} if self._num_steps else self._objects.sample_generators()
+
+    def before_backward(self) -> None:
+        """Check the code since the previous backward pass of the step."""
+        if self._accumulate > 1 and not self._calls.is_accumulating:
+            raise RuntimeError(f"gradient_accumulation_steps has no effect without accumulate; {_ACCUMULATION_ADVICE}")
+        if self._generators:
+            self._objects.check_generators(self._generators)
+        if self._registered:
+            self._objects.check_registered(self._registered)
+
+    def after_backward(self, step: int, is_complete: bool) -> None:
+        """Observe a backward pass, which may have completed the gradient of ``step``."""
+        self._calls.has_read_progress = self._calls.has_used_optimizer = False
+        if is_complete:
+            self._num_steps += 1
+            self.counters.on_backward(step)
+            is_due = not self._is_guarded and _is_due(self._num_steps)
+        else:
+            self._num_partial += 1
+            is_due = _is_due(self._num_partial)
+        self._registered = self._objects.sample_registered() if is_due else {}
+
+    def after_batch(self, is_complete: bool) -> None:
+        """Check that the script has left it to the accelerator when to update."""
+        calls = self._calls
+        self._is_guarded |= calls.has_read_progress
+        if not calls.has_used_optimizer and (is_complete or not calls.has_read_progress):
+            raise RuntimeError(
+                "no prepared optimizer was stepped after accelerator.backward. Accumulating by `step % k` is not"
+                f" supported, because a rank's number of batches varies; {_ACCUMULATION_ADVICE}. To skip an update,"
+                " call optimizer.zero_grad()"
+            )
+
+    def after_step(self, step: int) -> None:
+        """Check the script's variables after an update."""
+        if self._registered and not self._is_guarded:
+            self._objects.check_registered(self._registered)
+        if _is_due(self._num_steps) or self._num_batches > self._max_batches:
+            self.counters.check(step, self._num_batches, self._calls.has_read_step, self._is_guarded)
+            self.check_unsaved()
+        self._max_batches = max(self._max_batches, self._num_batches)
+        self._num_batches, self._registered = 0, {}
+
+    def after_break(self) -> None:
+        """Observe that the script has left the loader after an update."""
+        self._num_batches, self._registered = 0, {}
+
+    def check_unsaved(self) -> None:
+        """Check for changes that a restart would lose, or has lost."""
+        self._objects.check_unsaved()
+        if self._max_batches:
+            self.counters.warn_about_resets()
+
+
+def _is_due(count: int) -> bool:
+    return count.bit_count() == 1 or count % 1024 == 0

@@ -1,0 +1,51 @@
+"""The number of shards, and Accelerate's view of the processes that they stand for."""
+
+import os
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from accelerate.state import AcceleratorState, PartialState
+
+from muster._adapter.main_process import is_first, leave_torchrun_mode, patch_partial_state
+from muster._host.launcher import check_plan, has_process_group, is_in_group, is_on_rank
+from muster._run import require_at_least
+
+SHARDS_VARIABLE = "MUSTER_NUM_SHARDS"
+
+
+def choose_shards(requested: int | None) -> int:
+    """Return the job's number of shards. If it has none yet, ``muster run`` launches the script again."""
+    require_at_least(1, shards=requested)
+    if is_on_rank():
+        return int(os.environ.get(SHARDS_VARIABLE) or requested or 1)
+    # `muster check` begins with one rank, but needs work for two.
+    default = 2 if check_plan() else int(os.environ.get("WORLD_SIZE") or 1)
+    leave_torchrun_mode(requested or default, is_default=requested is None)
+    return requested or 1
+
+
+def follow_first_rank() -> None:
+    """Patch Accelerate's global state. A stock ``Accelerator`` outside Muster is not affected."""
+    if is_in_group():
+        return
+    patch_partial_state()
+    for name in ("on_main_process", "on_local_main_process", "on_last_process"):
+        setattr(PartialState, name, _only_on_first_rank(getattr(PartialState, name)))
+    # Each `AcceleratorState()` overwrites a plain attribute. Prepared schedulers step this many times.
+    AcceleratorState.num_processes = property(
+        lambda state: vars(state).get("num_shards") or vars(state)["num_processes"],
+        lambda state, value: vars(state).update(num_processes=value),
+    )
+
+
+def _only_on_first_rank(decorator: Callable[..., Any]) -> Callable[..., Any]:
+    """Make a decorator choose the process at each call, because the role of rank 0 can move."""
+
+    @wraps(decorator)
+    def decorate(state: Any, function: Callable[..., Any]) -> Any:
+        if has_process_group():
+            return decorator(state, function)
+        return wraps(function)(lambda *args, **kwargs: function(*args, **kwargs) if is_first() else None)
+
+    return decorate

@@ -1,0 +1,167 @@
+"""``ScriptRun``: a run whose steps are advanced by calls, because the script owns the loop and decides when it ends.
+
+It adds these keys to the state's position.
+
+- ``first_epoch``: the number that the script gives to its first epoch.
+- ``ended``: the script's planned end in epochs, if the last step ended training.
+"""
+
+import os
+import signal
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from muster._adapter.run import AdapterRun
+from muster._data.phases import UNKNOWN_STEPS
+from muster._data.sources import Source
+from muster._host.rank import Reply, ShardResult, Status
+from muster._loop.step import Step
+from muster._state.weights import Baseline
+from muster.accelerate._process import SHARDS_VARIABLE
+from muster.accelerate._state import Notes, ScriptState
+
+_ADVICE = {
+    "scheduler": "pass it to accelerator.prepare or accelerator.register_for_checkpointing",
+    "mode": "call train() at the start of each epoch and after each evaluation",
+    "attribute": "unless it is a cache, make it a persistent buffer",
+    "buffer": "to count or sum, update it under `if accelerator.sync_gradients`",
+    "inner change": "change them only after accelerator.backward, under `if accelerator.sync_gradients`",
+    "data": "change parameters under `if accelerator.sync_gradients`",
+}
+
+
+class Position(NamedTuple):
+    """The number of completed steps, and the place of the next one in the data."""
+
+    step: int = 0
+    epoch: int = 0
+    step_in_epoch: int = 0
+    first_epoch: int = 0
+
+
+class ScriptRun(AdapterRun):
+    """A run of unknown length. It is its own evaluator: an empty evaluation is the barrier at the end of an epoch."""
+
+    num_chunks = num_samples = 1
+    _state: ScriptState
+
+    def __init__(self, *parts: Any, source: Source, **options: Any) -> None:
+        self.notes, self.source = Notes(), source
+        super().__init__(*parts, self.notes, advice=_ADVICE, is_stop_pending=lambda: False, **options)
+        self.position = self._state.position
+        # The step that is being computed or applied, or None if the host has ended training.
+        self.current: Step | None = None
+        # Whether this process has become the main one, and its predecessor may not have finished the last epoch.
+        self.owes_epoch = False
+        self._has_ended_epoch_as_first = self._is_exhausted = self._is_isolated = False
+        self.set_evaluator(self)  # type: ignore[arg-type]
+        self._remaining = self.steps(source, count=UNKNOWN_STEPS)
+
+    def start(self, initial: Position) -> None:
+        """Restore the job's state, or begin at ``initial`` if it has none."""
+        if initial.step:
+            self.skip_to(initial.step, initial.epoch, initial.step_in_epoch)
+            self.position["first_epoch"] = initial.first_epoch
+        self.current = next(self._remaining, None)
+
+    @property
+    def is_in_update(self) -> bool:
+        """Whether the current step's gradient is complete, and the step has not been saved yet."""
+        return self.current is not None and not self.current._is_inner_loop_pending and not self._is_counted
+
+    def progress(self) -> Position:
+        """Return the position, counting a step as soon as its gradient is complete."""
+        cursor = self._current_step._progress[0] if self.is_in_update else self._schedule._cursor
+        epoch, index = [value for value in cursor or (0, 0) if isinstance(value, int)]
+        step = self.step + 1 if self.is_in_update else self.step
+        return Position(step + self._schedule.num_skipped, epoch, index, self.position.get("first_epoch", 0))
+
+    def begin_step(self) -> Step:
+        """Return the current step, with the state that the previous one has saved."""
+        if self._is_isolated:
+            self.revert()
+        super()._print_notices()
+        self.position.pop("ended", None)
+        return self._current_step
+
+    def end_step(self) -> None:
+        """Save the current step, and wait for the next one."""
+        self.current = next(self._remaining, None)
+
+    def end_epoch(self, is_last: bool) -> None:
+        """Save the current step, and wait until the main process has finished the epoch or has been replaced."""
+        self._is_exhausted, self._has_ended_epoch_as_first = is_last, self.is_first
+        self.request_evaluation()
+        self.end_step()
+
+    def isolate(self) -> None:
+        """Keep the script's changes out of the saved state, until :meth:`revert`."""
+        if self.current is not None and not self._is_isolated:
+            self._is_isolated = True
+            self._state.copy_to_host()
+            self._detach()
+
+    def revert(self) -> None:
+        """Discard the changes since :meth:`isolate`."""
+        self._is_isolated = False
+        self._state.revert()
+        self._current_step._gradients.begin_step()
+
+    def leave(self) -> None:
+        """End training although the host expects more steps. The script's exit code tells it whether all went well."""
+        if self.current is not None:
+            if self._is_isolated:
+                # The memory still has the saved state.
+                assert self._host is not None
+                self._host.report_loop_exit(self.step, self._status(left="before_update"))
+            else:
+                self._on_early_exit()
+        self.current = None
+        self._remaining.close()
+        self.source.close()
+
+    def check_finished(self) -> None:
+        """Raise an error if the finished job belongs to another experiment."""
+        if self._identity:
+            self._identity.check_finished(self.step)
+
+    def placeholder(self) -> Any:
+        """Return any training batch."""
+        if self.current is None:
+            self._schedule.seek(self.step)
+        # In a step with fewer batches than shards, the first shards are empty.
+        return self.source.example(self._shards - 1)[0]
+
+    def finish(self, metrics: dict[str, float]) -> None:
+        """Record that all remaining ranks have finished an epoch."""
+        self.owes_epoch = self.is_first and not self._has_ended_epoch_as_first
+
+    def _evaluate(self, reply: Reply, num_shards: int, baseline: Baseline | None) -> ShardResult:
+        return ShardResult(0)
+
+    def _create_state(self, parts: Sequence[Any], reserve_bytes: int, unfreeze: Any, data_mesh: Any) -> ScriptState:
+        return ScriptState(parts, reserve_bytes, unfreeze)
+
+    def _connect(self) -> None:
+        super()._connect()
+        step = self._current_step
+        if step.num_shards != self._shards:
+            raise SystemExit(
+                f"the job has {step.num_shards} shards, but the script was prepared for {self._shards}; install the"
+                f" same version of the muster command and its Python package, or set {SHARDS_VARIABLE}={step.num_shards}"
+            )
+        # Each shard sees the same batches as a stock process.
+        step._monitor._analyzes_loss = False
+        self.warnings.topics.add("batch norm")
+
+    def _status(self, **fields: Any) -> Status:
+        return super()._status(**fields, exhausted=self._is_exhausted)
+
+    def _print_notices(self) -> None:
+        """Keep the notices until it is known whether training continues."""
+
+    def _load_state(self, reply: Reply) -> None:
+        if self.current is not None and reply.step != self.step:
+            # The script's variables cannot jump to another step. The rank restarts it with the new state.
+            os.kill(os.getpid(), signal.SIGKILL)
+        super()._load_state(reply)

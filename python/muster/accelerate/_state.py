@@ -1,0 +1,100 @@
+"""The training state of an Accelerate script, including its moving averages."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from muster._serialize import dumps, loads
+from muster._state.appendix import Appendix
+from muster._state.state import State
+
+# The list of tensors in the moving averages of diffusers and torch_ema.
+_SHADOWS = "shadow_params"
+
+
+class Notes:
+    """Values that are saved with the state, but are neither hashed nor compared between ranks."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, Any] = {}
+        self.appendix = Appendix(lambda _: [dumps(self.values)], reserve_bytes=0)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self.values = loads(self.appendix.records[0]) if self.appendix.records else {}
+
+
+class MovingAverage(Optimizer):
+    """Holds tensors as optimizer state, which is neither serialized in each step nor sent with the gradients."""
+
+    def step(self, closure: Any = None) -> Any:
+        """Do nothing: the script updates the tensors."""
+
+
+class _Average:
+    """A moving average without its tensors, which ``storage`` holds as the state of any trained parameter."""
+
+    def __init__(self, average: Any, anchor: Tensor) -> None:
+        self._average, self._anchor = average, anchor
+        self.storage = MovingAverage([anchor], {})
+        self.to_storage()
+
+    def to_storage(self) -> None:
+        shadows = getattr(self._average, _SHADOWS)
+        self.storage.state[self._anchor] = {f"average_{index}": tensor for index, tensor in enumerate(shadows)}
+        # The run would keep this gradient for an optimizer that has not stepped.
+        self._anchor.grad = None
+
+    def from_storage(self) -> None:
+        state = self.storage.state[self._anchor]
+        setattr(self._average, _SHADOWS, [state[f"average_{index}"] for index in range(len(state))])
+
+    def state_dict(self) -> dict[str, Any]:
+        return {key: value for key, value in self._average.state_dict().items() if key != _SHADOWS}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._average.load_state_dict({**state_dict, _SHADOWS: getattr(self._average, _SHADOWS)})
+        self.from_storage()
+
+
+class ScriptState(State):
+    """A state that keeps moving averages in the shared memory, and that can undo a repeated part of the script."""
+
+    def __init__(self, parts: Sequence[Any], reserve_bytes: int, unfreeze: Any) -> None:
+        parameters = (each for part in parts if isinstance(part, nn.Module) for each in part.parameters())
+        if (anchor := next((each for each in parameters if each.requires_grad), None)) is None:
+            raise ValueError("no prepared model has a trainable parameter; pass the model to accelerator.prepare")
+        parts = [_Average(part, anchor) if _is_average(part) else part for part in parts]
+        self._averages = [part for part in parts if isinstance(part, _Average)]
+        super().__init__([*parts, *(average.storage for average in self._averages)], reserve_bytes, unfreeze)
+        self._update_averages()
+
+    def save(self) -> None:
+        for average in self._averages:
+            average.to_storage()
+        super().save()
+        self._update_averages()
+
+    def detach(self, memory_file: int) -> None:
+        super().detach(memory_file)
+        self._update_averages()
+
+    def revert(self) -> None:
+        """Discard the changes since :meth:`detach`, without writing to the memory, which the rank may be reading."""
+        for weight in self._weights:
+            weight.load()
+        saved, _ = self._object_area.read()
+        self.buffers.load(self._buffer_views, saved["buffers"])
+        self._load_fields(saved)
+
+    def _update_averages(self) -> None:
+        for average in self._averages:
+            average.from_storage()
+
+
+def _is_average(part: Any) -> bool:
+    return isinstance(getattr(part, _SHADOWS, None), list) and _SHADOWS in part.state_dict()

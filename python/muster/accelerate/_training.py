@@ -1,0 +1,179 @@
+"""Connects the objects that a script has prepared to a run."""
+
+import math
+from collections.abc import Iterable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import accelerate
+import torch
+from accelerate.utils import send_to_device
+from torch import Tensor, nn
+
+from muster._adapter.main_process import set_run
+from muster._host.console import print_line
+from muster._loop.step import Step
+from muster.accelerate._batches import Batches, Stage
+from muster.accelerate._checkpoints import Checkpoints, position_of
+from muster.accelerate._collectives import Collectives
+from muster.accelerate._counters import Counters
+from muster.accelerate._data import PreparedLoader, TrainingData
+from muster.accelerate._epochs import Epochs
+from muster.accelerate._monitor import Calls, Monitor
+from muster.accelerate._objects import Objects
+from muster.accelerate._run import Position, ScriptRun
+from muster.accelerate._trackers import Trackers
+
+
+class Training:
+    """The training of one accelerator. ``options`` are those of ``muster.Run``."""
+
+    def __init__(self, accelerator: Any, num_shards: int, **options: Any) -> None:
+        self._accelerator, self.num_shards, self._options = accelerator, num_shards, options
+        self.calls, self.collectives = Calls(), Collectives(num_shards)
+        self.checkpoints = Checkpoints(accelerator, lambda: self.run.progress() if self.run else self._initial())
+        self.trackers = Trackers(partial(accelerate.Accelerator.init_trackers, accelerator))
+        self.data: TrainingData | None = None
+        self.run: ScriptRun | None = None
+        self.epochs: Epochs | None = None
+        # The checkpoint that the script has loaded before training.
+        self.loaded: Path | None = None
+        # The number of unfinished loops over other loaders that began in the epoch loop, before any backward pass.
+        self._num_side_loops = 0
+        self._has_trained = False
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the script has left its epoch loop."""
+        return self.epochs is not None and self.epochs.has_ended
+
+    def stage(self) -> Stage:
+        """Return the place of the script in the body of its loop."""
+        return self.epochs.batches.stage if self.epochs and not self.has_ended else Stage.OUTSIDE
+
+    def require_unstarted(self, name: str) -> None:
+        """Raise an error if it is too late to add to the training state."""
+        if self.run and not self.has_ended:
+            raise RuntimeError(
+                f"accelerator.{name} was called after the job's state was restored; call it before reading"
+                " accelerator.completed_steps, and before accelerator.epochs"
+            )
+
+    def start(self) -> ScriptRun:
+        """Return the run. The first call restores the job's state."""
+        accelerator = self._accelerator
+        if self.run:
+            return self.run
+        if not (self.data and accelerator._models and accelerator._optimizers):
+            raise RuntimeError(
+                "pass the model, its optimizer and the training DataLoader to accelerator.prepare before using"
+                " accelerator.completed_steps or accelerator.epochs"
+            )
+        self._accumulate = accelerator.gradient_accumulation_steps
+        parts = {id(part): part for part in map(_unwrap, [*self._prepared(), *accelerator._custom_objects])}
+        run = self.run = ScriptRun(
+            *parts.values(),
+            source=self.data.create_source(self._accumulate),
+            settings={"mixed_precision": accelerator.mixed_precision},
+            seed=self.data.seed,
+            shards=self.num_shards,
+            unfreeze=[part for part in accelerator._custom_objects if isinstance(part, nn.Module)],
+            **self._options,
+        )
+        set_run(run)
+        run.on_first(self.checkpoints.repair)
+        run.start(self._initial())
+        if run.is_first:
+            print_line(self._describe(run))
+        return run
+
+    def iterate_epochs(self, numbers: Iterable[int]) -> Iterator[int]:
+        """Return the epochs that the script must run."""
+        if self.epochs:
+            raise RuntimeError("accelerator.epochs was already called; use one loop for all epochs")
+        run, registered = self.start(), self._accelerator._custom_objects
+        prepared = {id(_unwrap(part)) for part in self._prepared()}
+        unprepared = [part for part in registered if id(_unwrap(part)) not in prepared]
+        objects = Objects([*self._prepared(), *registered], unprepared)
+        counters = Counters(objects.saved_ids, run.progress().step, is_resumed=run.step > 0)
+        monitor = Monitor(self.calls, counters, objects, self._accumulate, self.num_shards)
+        self.epochs = Epochs(run, Batches(run, monitor, self._compute), monitor)
+        return self.epochs.iterate(numbers)
+
+    def iterate_loader(self, loader: PreparedLoader) -> Iterator[Any]:
+        """Yield this rank's batches in an epoch's first pass over the training loader, and otherwise all batches."""
+        data = loader.training
+        if data and self.epochs and torch.is_grad_enabled() and (batches := self.epochs.claim_batches()):
+            for batch in batches:
+                self.collectives.is_whole = False
+                yield send_to_device(batch, data.device, data.config.non_blocking) if data.device else batch
+            return
+        count = 1 if self.epochs and not self._has_trained else 0
+        self._num_side_loops += count
+        try:
+            for batch in loader.whole:
+                self.collectives.is_whole = True
+                yield batch
+        finally:
+            self._num_side_loops -= count
+
+    def backward(self, loss: Tensor, **options: Any) -> None:
+        """Finish the current training batch."""
+        if not (self.run and self.epochs) or self.stage() is Stage.OUTSIDE:
+            raise RuntimeError(
+                "accelerator.backward needs a batch of the training loader, which is the first one that was prepared;"
+                " iterate over it once in each epoch of `for epoch in accelerator.epochs(range(num_epochs))`"
+            )
+        if self._num_side_loops:
+            raise RuntimeError(
+                "training reads from a second prepared loader, whose position would depend on the batches that this"
+                " rank has computed; combine the datasets in one loader"
+            )
+        self._has_trained = True
+        self.epochs.batches.backward(loss, **options)
+        self.collectives.receive(self.run, loss)
+        self.trackers.receive(self.run)
+
+    def _compute(self, step: Step, loss: Tensor, **options: Any) -> None:
+        assert self.run and self.data
+        accelerator, value = self._accelerator, loss.detach().float().mean()
+        if accelerator.gradient_accumulation_steps != self._accumulate:
+            raise RuntimeError("gradient_accumulation_steps changed during training; keep it constant")
+        # As in DDP, all batches count equally. The run takes their mean, whereas Accelerate divides their sum by the
+        # full number, even in a short last step.
+        step.weigh(step._unit_weight())
+        if (count := self.data.num_accumulated(self.run.source, step)) != self._accumulate:
+            loss = loss * (count / self._accumulate)
+        scaled: Any = loss if accelerator.scaler is None else accelerator.scaler.scale(loss)
+        scaled.backward(**options)
+        self.run.log(loss=value)
+        self.trackers.contribute(step)
+        self.collectives.contribute(step, value)
+
+    def _prepared(self) -> list[Any]:
+        accelerator = self._accelerator
+        prepared = [*accelerator._models, *accelerator._optimizers, *accelerator._schedulers, accelerator.scaler]
+        return [part for part in prepared if part is not None]
+
+    def _initial(self) -> Position:
+        data, accumulate = self.data, self._accelerator.gradient_accumulation_steps
+        if not (self.loaded and data):
+            return Position()
+        return position_of(self.loaded, self._accelerator._optimizers, lambda: math.ceil(data.length() / accumulate))
+
+    def _describe(self, run: ScriptRun) -> str:
+        shards = f"{self.num_shards} shards" if self.num_shards > 1 else "1 shard"
+        text = (
+            f"global batch size {run.source.batch_size} for any number of ranks, in {shards}, as under `accelerate"
+            f" launch --num_processes {self.num_shards}`"
+        )
+        if self.loaded and run.step:
+            return f"{text}; the job's own state is used instead of {self.loaded}, unless you pass --fresh"
+        return f"{text}; resuming from {self.loaded} at step {run.progress().step}" if self.loaded else text
+
+
+def _unwrap(part: Any) -> Any:
+    if isinstance(part, accelerate.optimizer.AcceleratedOptimizer):
+        return part.optimizer
+    return part.scheduler if isinstance(part, accelerate.scheduler.AcceleratedScheduler) else part
