@@ -1,0 +1,91 @@
+"""Compares `muster.accelerate` in one process with as many stock processes as it has shards."""
+
+from accelerate_case import RANDOM_LAYERS, AccelerateTest, loader_option, option, step_limit
+
+STREAM = """
+class Rows(torch.utils.data.IterableDataset):
+    def __iter__(self): return iter(rows[:28])
+    def __len__(self): return 28
+loader = DataLoader(Rows(), batch_size=2)
+"""
+
+
+def numbers(value):
+    if isinstance(value, dict):
+        return numbers(list(value.values()))
+    return [number for item in value for number in numbers(item)] if isinstance(value, list) else [value]
+
+
+def resume_from(folder):
+    return {"# Before training.": f"accelerator.load_state('{folder}')"}
+
+
+class StockTest(AccelerateTest):
+    def assert_close(self, actual, expected):
+        # The float32 gradients are added in a different order.
+        for ours, theirs in zip(numbers(actual), numbers(expected), strict=True):
+            self.assertAlmostEqual(ours, theirs, delta=1e-5)
+
+    def compare(self, *edits, shards=2):
+        actual, expected = self.train(*edits, shards=shards), self.train_stock(*edits, processes=shards)
+        self.assertEqual(sorted(actual.batches), sorted(expected.batches))
+        self.assert_close([actual.log, actual.epochs, actual.final], [expected.log, expected.epochs, expected.final])
+        self.assertEqual(actual.warnings, [])
+        return actual
+
+    def test_samples_schedule_clipping_and_collectives_match_with_an_uneven_last_step(self):
+        actual = self.compare(shards=3)
+        self.assertEqual((actual.final["step"], actual.final["metrics"]["ids"]), (12, list(range(39, 50))))
+
+    def test_loaders_match(self):
+        for edits in (
+            {"batch_size=2": "batch_size=2, drop_last=True, num_workers=1"},
+            {"shuffle=True": "shuffle=True, generator=torch.Generator().manual_seed(7)"},
+            {"shuffle=True": "sampler=torch.utils.data.WeightedRandomSampler(range(1, 40), 21)"},
+            {"loader = DataLoader(rows[:39], batch_size=2, shuffle=True)": STREAM},
+            loader_option("use_seedable_sampler=True, data_seed=5"),
+            loader_option("split_batches=True") | {"batch_size=2": "batch_size=6", "batch_size=3": "batch_size=4"},
+            loader_option("even_batches=False") | {"rows[39:]": "rows[38:]"},
+        ):
+            with self.subTest(edits):
+                self.compare(edits)
+
+    def test_one_shard_matches_a_plain_process(self):
+        self.compare(loader_option("use_seedable_sampler=True"), shards=1)
+
+    def test_loop_without_accumulate_matches_up_to_a_step_limit(self):
+        edits = {"steps=2": "steps=1", "with accelerator.accumulate(model)": "if True"}
+        self.assertEqual(self.compare(edits, step_limit(13)).final["step"], 13)
+
+    def test_scheduler_that_steps_once_per_epoch_matches(self):
+        edits = {"scheduler.step()": "", "# After the epoch.": "scheduler.step()"}
+        self.compare(edits, option("step_scheduler_with_optimizer=False"))
+
+    def test_autocast_matches(self):
+        # In later steps, rounding to bfloat16 would amplify the differences.
+        edits = {"loss = F.": "record('dtypes', str((inputs @ inputs.T).dtype))\nloss = F."}
+        actual = self.compare(edits, option("mixed_precision='bf16'"), step_limit(1))
+        self.assertEqual(set(actual.dtypes), {"torch.bfloat16"})
+
+    def test_checkpoints_load_in_both_directions(self):
+        adam = {"SGD(model.parameters(), 0.2, momentum=0.9)": "AdamW(model.parameters(), 0.01)"}
+        stock = self.train_stock(adam)
+        ours = self.train(adam, resume_from(stock.folder / "step_6"))
+        self.assert_close(ours.final, stock.final)
+        only_evaluates = {"range(3)": "()", 'kill_point("after"': 'metrics = evaluate()\nkill_point("after"'}
+        loaded = self.train_stock(adam, resume_from(ours.folder / "step_12"), only_evaluates)
+        self.assertEqual(loaded.final["weights"], ours.final["weights"])
+
+
+class CheckpointTest(AccelerateTest):
+    def test_load_state_continues_in_the_middle_of_an_epoch(self):
+        expected = self.train(RANDOM_LAYERS)
+        skips = {"in loader:": "in accelerator.skip_first_batches(loader, 4 if epoch == 1 else 0):"}
+        actual = self.train(RANDOM_LAYERS, resume_from(expected.folder / "step_6"), skips)
+        self.assertEqual((actual.final, actual.epochs), (expected.final, expected.epochs[1:]))
+        self.assertEqual(actual.log, [entry for entry in expected.log if entry[0] > 6])
+
+    def test_automatic_names_keep_the_newest_checkpoints(self):
+        project = "accelerate.utils.ProjectConfiguration('.', automatic_checkpoint_naming=True, total_limit=2)"
+        folder = self.train(option(f"project_config={project}")).folder / "checkpoints"
+        self.assertEqual({path.name for path in folder.iterdir()}, {"checkpoint_2", "checkpoint_3"})

@@ -1,0 +1,64 @@
+"""Tests that `muster.accelerate` reports options and loops whose results would be wrong."""
+
+from accelerate_case import AccelerateTest, loader_option, option
+
+
+class ErrorsTest(AccelerateTest):
+    def assert_all_fail(self, *cases):
+        for message, edits in cases:
+            with self.subTest(edits):
+                self.assert_fails(message, edits)
+
+    def test_unsupported_options_are_refused_by_name(self):
+        hook = "accelerate.DistributedDataParallelKwargs(comm_hook=accelerate.DDPCommunicationHookType.FP16)"
+        self.assert_all_fail(
+            ("support FSDP (fsdp_plugin)", option("fsdp_plugin=object()")),
+            ("support FP8", option("mixed_precision='fp8'")),
+            ("support DDP communication hooks", option(f"kwargs_handlers=[{hook}]")),
+            ("support use_stateful_dataloader", loader_option("use_stateful_dataloader=True")),
+            ("support DistributedSampler", {"shuffle=True": "sampler=torch.utils.data.DistributedSampler(rows, 1, 0)"}),
+        )
+        self.assert_fails("support DeepSpeed (ACCELERATE_USE_DEEPSPEED)", ACCELERATE_USE_DEEPSPEED="true")
+
+    def test_counters_that_a_restart_would_break_are_errors_in_the_first_launch(self):
+        self.assert_all_fail(
+            ("global_step would start over", {"accelerator.completed_steps": "0"}),
+            ("global_step is 6 after step 1", {"global_step += 1": "", "# After the batch.": "global_step += 1"}),
+            ("for epoch in accelerator.epochs", {"accelerator.epochs": "iter"}),
+            ("consecutive integers", {"range(3)": "[0, 2]"}),
+        )
+
+    def test_state_that_would_be_lost_or_depend_on_the_ranks_is_an_error(self):
+        draws = {"# Before training.": "own = torch.Generator()", "# Before the batch.": "torch.rand(1, generator=own)"}
+        self.assert_all_fail(
+            ("register_for_checkpointing(average)", {"accelerator.register_for_checkpointing(average)": ""}),
+            ("Average changes with every batch", {"# After the batch.": "average.step()"}),
+            ("draws random numbers from own", draws),
+            ("after the job's state was restored", {"# After the epoch.": "accelerator.load_state('step_3')"}),
+        )
+
+    def test_loops_that_assume_a_fixed_number_of_batches_are_errors(self):
+        modulo = {
+            "steps=2": "steps=1",
+            "ids, inputs, labels in loader": "index, (ids, inputs, labels) in enumerate(loader)",
+            "optimizer.zero_grad()": "",
+            "optimizer.step()": "if index % 2: optimizer.step(); optimizer.zero_grad()",
+        }
+        self.assert_all_fail(
+            ("Accumulating by `step % k`", modulo),
+            ("no effect without accumulate", {"with accelerator.accumulate(model)": "if True"}),
+            ("without calling accelerator.backward", {"# Before the batch.": "continue"}),
+            ("used before accelerator.backward", {"# Before the batch.": "accelerator.sync_gradients"}),
+            ("called twice for one batch", {"# After the batch.": "accelerator.backward(loss)"}),
+            ("left in the middle of a step", {"# After the batch.": "break"}),
+            ("continues after a `break`", {"# After the batch.": "if global_step == 2: break"}),
+            (
+                "second prepared loader",
+                {"ids, inputs, labels in loader": "(ids, inputs, labels), _ in zip(loader, validation)"},
+            ),
+        )
+
+    def test_gathering_training_values_warns(self):
+        self.assertIn(
+            "see only this rank's value", self.train({"# Before the batch.": "accelerator.gather(ids)"}).output
+        )

@@ -1,0 +1,94 @@
+"""Runs `muster.accelerate` under `muster run`, kills ranks, and compares the results with those of one process."""
+
+import unittest
+
+from accelerate_case import RANDOM_LAYERS, AccelerateTest, kill, step_limit
+from kills import MUSTER, plan, seeds
+
+LAST_STEPS = {"forward": 9, "update": 10, "evaluation": 8, "swapped": 8, "save": 9}
+
+EARLY_STOPPING = {
+    "# Before training.": """
+class Patience:
+    left = 2
+    def state_dict(self): return {"left": self.left}
+    def load_state_dict(self, state): self.left = state["left"]
+patience = Patience()
+accelerator.register_for_checkpointing(patience)
+""",
+    "# After the epoch.": "patience.left -= 1\nif not patience.left: break",
+}
+
+
+def checkpoints(result):
+    return {path.parent.name: path.read_bytes() for path in result.folder.glob("step_*/model.safetensors")}
+
+
+@unittest.skipUnless(MUSTER, "MUSTER is not set")
+class RanksTest(AccelerateTest):
+    def compare(self, *edits, shards=3, **settings):
+        expected = self.train(RANDOM_LAYERS, *edits, shards=shards)
+        actual = self.train(RANDOM_LAYERS, *edits, shards=shards, **settings)
+        self.assert_identical(actual, expected)
+        self.assertEqual(checkpoints(actual), checkpoints(expected), actual.output)
+        self.assertEqual(actual.warnings, [])
+        return actual
+
+    def test_seeded_kills_give_one_result_on_any_number_of_ranks(self):
+        for seed in seeds(1):
+            for ranks in (1, 2, 3):
+                with self.subTest(seed=seed, ranks=ranks):
+                    self.compare(ranks=ranks, kills=plan(seed * 3 + ranks, LAST_STEPS))
+
+    def test_main_process_is_killed_in_training_saving_and_evaluation(self):
+        self.compare(ranks=2, kills=[kill("forward", 1), kill("save", 3), kill("evaluation", 8)])
+
+    def test_main_process_is_killed_while_the_model_has_averaged_weights(self):
+        for ranks in (1, 2):
+            with self.subTest(ranks=ranks):
+                self.compare(ranks=ranks, kills=[kill("swapped", 8)])
+
+    def test_main_process_is_killed_at_the_end_of_training(self):
+        for edits, step in (({}, 12), (step_limit(6), 6), (EARLY_STOPPING, 8)):
+            for point in ("evaluation", "after"):
+                with self.subTest(step=step, point=point):
+                    actual = self.compare(edits, ranks=2, kills=[kill(point, step, whole_rank=True)])
+                    self.assertEqual(actual.final["step"], step)
+
+    def test_restart_repeats_no_finished_epoch_or_step(self):
+        actual = self.compare(ranks=1, kills=[kill("forward", 4), kill("forward", 9)])
+        self.assertEqual([epoch for epoch, _ in actual.epochs], [0, 1, 2])
+        self.assertEqual([step for step, values in actual.log if "lr" in values], list(range(1, 13)))
+
+    def test_more_ranks_than_shards(self):
+        self.compare(shards=2, ranks=3, kills=[kill("forward", 6, whole_rank=True)])
+
+    def test_only_the_main_process_writes_and_the_others_wait_for_it(self):
+        reads = (
+            "accelerator.wait_for_everyone()\nrecord('reads', Path('epochs.jsonl').read_text().count('\\n') > epoch)"
+        )
+        actual = self.compare({"# After the epoch.": reads}, ranks=2)
+        self.assertEqual((actual.reads, len(actual.epochs), len(actual.log)), ([True] * 6, 3, 15))
+
+    def test_job_keeps_the_shards_of_its_first_launch(self):
+        first = self.train({"range(3)": "range(1)"}, shards=None, ranks=2)
+        self.assertIn("in 2 shards", first.output)
+        self.assert_identical(self.train(folder=first.folder, shards=None, ranks=1), self.train(shards=2))
+
+    def test_finished_job_trains_on_only_with_a_higher_limit(self):
+        first = self.train(step_limit(6), ranks=2)
+        self.assertEqual(self.train(step_limit(6), folder=first.folder, ranks=1).final, first.final)
+        self.assertEqual(
+            self.train(step_limit(10), folder=first.folder, ranks=2).final, self.train(step_limit(10)).final
+        )
+
+    def test_wrong_counter_after_a_restart_is_an_error(self):
+        edits = {"accelerator.completed_steps": "accelerator.completed_steps // 2"}
+        self.assert_fails("global_step is 4 after step 7", edits, ranks=1, kills=[kill("forward", 6)])
+
+    def test_ranks_with_different_seeds_share_the_order_of_the_samples(self):
+        for seed in ("torch.seed()", "torch.manual_seed(accelerator.process_index)"):
+            with self.subTest(seed):
+                edits = {"torch.manual_seed(1)": seed, "rows[:39]": "rows[:36]"}
+                batches = self.train(edits, ranks=2, kills=[kill("forward", 4)]).batches
+                self.assertEqual({row for step, ids in batches if step in (3, 4, 5) for row in ids}, set(range(36)))
