@@ -14,9 +14,10 @@ from group_support import VARIABLES, Cluster, group_python
 from launcher import TIMEOUT_S
 from sharded_case import ShardedCase, script
 
-# 82 million parameters, whose values, gradients and AdamW state take 1,250 MiB.
-LARGE_MODEL = (512, 24)
-LIMIT_BYTES = 1200 << 20
+# 137 million parameters, whose values, gradients and AdamW state take 2,080 MiB. With a much smaller model, the
+# interpreter and the shadow copies would use up what sharding saves.
+LARGE_MODEL = (512, 40)
+LIMIT_BYTES = 2000 << 20
 
 
 def ip(command):
