@@ -93,7 +93,7 @@ struct OutputState {
     generation: u64,
     /// The first traceback of each rank in that generation.
     tracebacks: BTreeMap<u32, Traceback>,
-    /// Those of the generation before. A replica group's error may end the job in the next world,
+    /// Those of the generation before. A replica group's error ends the job only in the next world,
     /// where the ranks may have other numbers, and the other members report their lost peer.
     earlier_tracebacks: BTreeMap<u32, Traceback>,
 }

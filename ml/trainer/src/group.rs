@@ -44,8 +44,7 @@ pub trait GroupProgram {
     /// Kills the program. [`Self::poll`] reports its exit.
     fn kill(&mut self);
 
-    /// Returns the next event. The arrival of an event must wake the rank's waiting tasks. An exit
-    /// that another member may have caused can be held back until a later call.
+    /// Returns the next event. The arrival of an event must wake the rank's waiting tasks.
     fn poll(&mut self) -> Option<Result<Event, Error>>;
 
     /// Returns a function that aborts the [`Command::Reduce`] of this or an earlier generation.
@@ -112,11 +111,6 @@ pub struct Exit {
     pub message: String,
     /// The exit code, or 128 plus the signal number.
     pub code: u8,
-}
-
-impl Exit {
-    /// The code after SIGABRT. Backends abort when they lose a peer, so it may be a consequence.
-    pub const ABORTED: u8 = 134;
 }
 
 /// The cause of a program's exit.

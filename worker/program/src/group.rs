@@ -11,11 +11,11 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
 use muster_trainer::Error;
-use muster_trainer::group::{Buffer, Command, Contact, Event, Exit, GroupProgram};
+use muster_trainer::group::{Buffer, Command, Contact, Event, GroupProgram};
 use rustix::process::{Pid, Signal, test_kill_process};
 use serde::Serialize;
 
@@ -65,12 +65,6 @@ pub struct GroupMember {
     connection: Option<(Pid, UnixStream)>,
     freeze: FreezeDetector,
     log_start: u64,
-    /// The program's exit, and the time at which to report it.
-    pending_exit: Option<(Exit, Instant)>,
-    /// Whether the rank has killed the program. Its exit is then reported at once.
-    was_killed: bool,
-    /// Whether the program has been told to leave its training loop.
-    is_finishing: bool,
 }
 
 /// The settings that a program reads when it creates its run.
@@ -150,9 +144,6 @@ impl GroupMember {
             connection: None,
             freeze: FreezeDetector::new(options.detect_timeout),
             log_start: 0,
-            pending_exit: None,
-            was_killed: false,
-            is_finishing: false,
         })
     }
 
@@ -229,7 +220,6 @@ impl GroupProgram for GroupMember {
         variables.push((SETTINGS_ENV_VAR.to_owned(), settings));
         variables.push(("MUSTER_IS_FIRST".to_owned(), is_first));
         (self.connection, self.log_start) = (None, log_length());
-        (self.was_killed, self.is_finishing) = (false, false);
         self.freeze.reset();
         let launch = Launch {
             variables,
@@ -239,7 +229,6 @@ impl GroupProgram for GroupMember {
     }
 
     fn send(&mut self, command: &Command, in_first_group: bool) {
-        self.is_finishing = matches!(command, Command::Finish);
         let line = serde_json::to_vec(&CommandLine {
             command,
             in_first_group,
@@ -258,7 +247,6 @@ impl GroupProgram for GroupMember {
     }
 
     fn kill(&mut self) {
-        self.was_killed = true;
         // If the keeper has exited, `poll` reports that.
         let _ = self.program.signal(Signal::KILL);
     }
@@ -283,19 +271,10 @@ impl GroupProgram for GroupMember {
                 Message::Exited(reason) => {
                     self.connection = None;
                     let log = log_since(self.log_start).unwrap_or_default();
-                    let exit = match exit::classify(reason, &log, self.freeze.is_frozen()) {
-                        Ok(exit) => exit,
-                        Err(error) => return Some(Err(error)),
-                    };
-                    let due = Instant::now() + exit::report_delay(&exit, self.is_finishing);
-                    self.pending_exit = Some((exit, due));
+                    let exit = exit::classify(reason, &log, self.freeze.is_frozen());
+                    return Some(exit.map(Event::Exited));
                 }
             }
-        }
-        if let Some((_, due)) = &self.pending_exit {
-            let is_due = self.was_killed || *due <= Instant::now();
-            let (exit, _) = self.pending_exit.take_if(|_| is_due)?;
-            return Some(Ok(Event::Exited(exit)));
         }
         if let Some(pid) = self.connected_pid().or(self.program.pid())
             && self.freeze.check(pid)

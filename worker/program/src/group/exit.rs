@@ -1,7 +1,6 @@
 //! Tells a program's own error from one that the loss of another member has caused.
 
 use std::io;
-use std::time::Duration;
 
 use muster_cluster::device::GpuError;
 use muster_trainer::group::{Exit, ExitKind};
@@ -54,18 +53,6 @@ pub(super) fn classify(
         message,
         code,
     })
-}
-
-/// Returns the time for which an exit is held back, so that the ranks first learn of another
-/// member's exit that may have caused it. The delays differ by at least two of the ranks' rounds.
-pub(super) fn report_delay(exit: &Exit, is_finishing: bool) -> Duration {
-    match exit.kind {
-        ExitKind::LostPeer => Duration::from_secs(2),
-        ExitKind::Killed if exit.code == Exit::ABORTED => Duration::from_secs(1),
-        ExitKind::Killed => Duration::ZERO,
-        ExitKind::Succeeded if is_finishing => Duration::ZERO,
-        ExitKind::Failed | ExitKind::Succeeded => Duration::from_millis(500),
-    }
 }
 
 /// Whether an exception near the end of the log is about a connection.

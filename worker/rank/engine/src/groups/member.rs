@@ -28,9 +28,6 @@ pub(super) struct Member {
     pub(super) reduce_deadline: Option<Duration>,
     /// The reason why the last reduction failed.
     pub(super) reduce_error: Option<String>,
-    /// Whether the last exit closes the world. A program's own error fails the job in the same
-    /// world, unless other groups must first abort their reduction with it.
-    pub(super) exit_closes_world: bool,
     /// The copy that the program is writing.
     saving: Option<(CopySet, Box<dyn Buffer>)>,
     /// The checkpoint file that the program is reading.
@@ -50,7 +47,6 @@ impl Member {
             step: None,
             reduce_deadline: None,
             reduce_error: None,
-            exit_closes_world: false,
             saving: None,
             loading: None,
             in_first_group: false,
@@ -149,8 +145,6 @@ impl Member {
                 }
             }
             Event::Exited(exit) => {
-                self.exit_closes_world = self.reduce_deadline.is_some()
-                    || matches!(exit.kind, ExitKind::Killed | ExitKind::LostPeer);
                 (self.saving, self.loading, self.reduce_deadline) = (None, None, None);
                 match self.state {
                     ProgramState::Stopping => self.reset()?,

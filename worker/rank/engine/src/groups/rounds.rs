@@ -155,7 +155,7 @@ impl<P: Process> GroupRank<P> {
         Ok(())
     }
 
-    /// Closes the world if the program was lost or its reduction has failed. That aborts the
+    /// Closes the world if the program has died or its reduction has failed. That aborts the
     /// reductions of the other groups, and tells the coordinator why.
     fn check_program(&mut self, world: &World<P::Links>) -> Result<(), RankError> {
         let now = self.process.now();
@@ -168,10 +168,9 @@ impl<P: Process> GroupRank<P> {
             .reduce_error
             .take()
             .filter(|_| world.has_reduced);
-        let exit_closes_world = world.is_group_whole && self.member.exit_closes_world;
         let mut cause = Cause::default();
         cause.reason = match (&self.member.state, error) {
-            (ProgramState::Exited(exit), _) if exit_closes_world => {
+            (ProgramState::Exited(exit), _) if world.is_group_whole => {
                 if exit.kind != ExitKind::LostPeer {
                     cause.program_exit_code = exit.code;
                 }

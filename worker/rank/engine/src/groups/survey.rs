@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use muster_trainer::group::{Exit, ExitKind, ProgramStatus};
+use muster_trainer::group::{ExitKind, ProgramStatus};
 
 use super::action::{Failure, Source, Transfer};
 use super::status::{
     CopyInfo, CopyKind, CopySet, LaunchId, Membership, ProgramState, Status, Summary,
 };
+
+/// The exit code after SIGABRT. Backends abort when they lose a peer, so it may be a consequence.
+const ABORTED: u8 = 134;
 
 /// The state of a world.
 pub(super) struct Survey<'a> {
@@ -245,8 +248,8 @@ impl<'a> Group<'a> {
             ProgramState::Exited(exit) => Some((rank, exit)),
             _ => None,
         });
-        let was_killed = (exits.clone())
-            .any(|(_, exit)| exit.kind == ExitKind::Killed && exit.code != Exit::ABORTED);
+        let was_killed =
+            (exits.clone()).any(|(_, exit)| exit.kind == ExitKind::Killed && exit.code != ABORTED);
         let is_stopping = |member: &Status| member.program == ProgramState::Stopping;
         if was_killed || !self.is_intact() || self.members.iter().any(is_stopping) {
             return None;
