@@ -6,8 +6,9 @@ The loop is a muster.Run with one shard per rank. The trainer is muster.transfor
 or with one per rank if the state is on the device, beside transformers.Trainer at the same global batch. The two
 systems alternate, and ratios are taken within a round. Both systems get Muster's allocator settings.
 
-Sampling memory slows a run down. `both` therefore samples it only before and after the steps that it times. Its CPU
-time is that of one training process. One snapshot of the state of full fine-tuning has 0.98 GB.
+Sampling memory slows a run down. `both` therefore samples it only before and after the steps that it times. Its two
+jobs take turns after every step, and its CPU time is that of one training process. One snapshot of the state of full
+fine-tuning has 0.98 GB.
 """
 
 import argparse
@@ -20,6 +21,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Container, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -71,19 +73,25 @@ def descendants(root: int) -> list[int]:
     return found
 
 
+def read_size(path: str, field: str) -> int:
+    return 1024 * sum(map(int, re.findall(rf"{field}:\s+(\d+) kB", Path(path).read_text())))
+
+
 def memory_bytes(root: int) -> int:
     """Return the memory of a process tree. Shared pages count once, and memfd pages count even if unmapped."""
-    private, memfds = 0, {}
+    private, memfds, libraries = 0, {}, {}
     for pid in descendants(root):
         with suppress(OSError):
-            sizes = re.findall(r"Pss_(?:Anon|File): +(\d+) kB", Path(f"/proc/{pid}/smaps_rollup").read_text())
-            private += 1024 * sum(map(int, sizes))
+            private += read_size(f"/proc/{pid}/smaps_rollup", "Pss_Anon")
+            # A proportional share of the libraries would depend on the processes outside the tree.
+            program = os.readlink(f"/proc/{pid}/exe")
+            libraries[program] = max(libraries.get(program, 0), read_size(f"/proc/{pid}/status", "RssFile"))
             for descriptor in Path(f"/proc/{pid}/fd").iterdir():
                 with suppress(OSError):
                     if os.readlink(descriptor).startswith("/memfd:"):
                         stat = descriptor.stat()
                         memfds[stat.st_ino] = 512 * stat.st_blocks
-    return private + sum(memfds.values())
+    return private + sum(memfds.values()) + sum(libraries.values())
 
 
 def current_step(log: Path) -> int:
@@ -91,7 +99,13 @@ def current_step(log: Path) -> int:
 
 
 def run(
-    case: Case, system: str, *, sampled_steps: Container[int] = (), kills: bool = False, options: Sequence[str] = ()
+    case: Case,
+    system: str,
+    *,
+    sampled_steps: Container[int] = (),
+    kills: bool = False,
+    options: Sequence[str] = (),
+    turns: str = "",
 ) -> Result:
     """Run the script to completion under one of the two launchers, and sample its memory in ``sampled_steps``."""
     if system == "muster":
@@ -105,6 +119,7 @@ def run(
         command = [*launcher, str(SCRIPT), system, case.api, case.method, f"--folder={folder}"]
         command += [f"--batch-size={case.batch_size}", f"--steps={case.num_steps}"]
         command += [f"--kill-at={KILL_AT_STEP}"] if kills else []
+        command += [f"--turns={turns}"] if turns else []
         command += ["--one-shard-per-rank"] if case.state_location == "device" else []
         paths = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
         variables = {"MUSTER_STATE": f"{folder}/state", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
@@ -121,6 +136,8 @@ def run(
                 num_bytes, step = memory_bytes(process.pid), current_step(log)
                 peak_bytes[step] = max(peak_bytes.get(step, 0), num_bytes)
             time.sleep(SAMPLING_INTERVAL_S)
+        if turns:
+            Path(turns, "exit").touch()
         if process.wait() != 0 or kills != Path(folder, "killed").exists():
             sys.exit(f"{' '.join(command)} failed:\n{log.read_text()}")
         lines = CLOCK_LINE.findall(log.read_text())
@@ -148,10 +165,13 @@ def measure_speed(case: Case) -> dict[str, float]:
 def measure_both(case: Case) -> dict[str, float]:
     """Sample memory during the warm-up and the last two steps. Muster saves a checkpoint after each of those two."""
     last = case.num_steps
-    timed = range(WARM_UP_STEPS + 1, last - 1)
-    sampled = set(range(last + 2)) - set(timed)
-    ddp = run(case, "ddp", sampled_steps=sampled)
-    muster = run(case, "muster", sampled_steps=sampled, options=[f"--checkpoint-every={last - 1}"])
+    # One job is still sampled while the other runs the step after the warm-up.
+    timed = range(WARM_UP_STEPS + 2, last - 1)
+    sampled = {*range(WARM_UP_STEPS + 1), last - 1, last, last + 1}
+    with tempfile.TemporaryDirectory() as turns, ThreadPoolExecutor() as pool:
+        stock = pool.submit(run, case, "ddp", sampled_steps=sampled, turns=turns)
+        muster = run(case, "muster", sampled_steps=sampled, options=[f"--checkpoint-every={last - 1}"], turns=turns)
+        ddp = stock.result()
     print(f"DDP: {ddp}\nMuster: {muster}", file=sys.stderr)
 
     def typical(seconds: dict[int, float]) -> float:
@@ -197,7 +217,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=8)
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
-    min_steps = 1 + {"pause": KILL_AT_STEP, "both": WARM_UP_STEPS + 2}.get(options.measure, WARM_UP_STEPS)
+    min_steps = 1 + {"pause": KILL_AT_STEP, "both": WARM_UP_STEPS + 3}.get(options.measure, WARM_UP_STEPS)
     if options.steps < min_steps or options.rounds < 1:
         parser.error(f"{options.measure} needs at least {min_steps} steps and one round")
     for index, (api, method) in enumerate(itertools.product(options.api, options.method)):

@@ -18,7 +18,7 @@ class Clock:
     """Prints when each step ends, how long this process spent in forward and backward passes, and its CPU time."""
 
     def __init__(self, options: argparse.Namespace) -> None:
-        self._options, self._compute_s = options, 0.0
+        self._options, self._compute_s, self._waited_s = options, 0.0, 0.0
 
     def on_backward(self, start: float, step: int, is_first: bool) -> None:
         """Record a micro-batch of ``step``, or kill this process if that was requested."""
@@ -30,10 +30,22 @@ class Clock:
 
     def on_step(self, step: int) -> None:
         """Print a line for ``finetuning.py``."""
-        os.write(
-            1, f"\nclock {os.getpid()} {step} {time.monotonic()} {self._compute_s} {time.process_time()}\n".encode()
-        )
+        if self._options.turns:
+            self._wait_for_turn(self._options.turns, step)
+        now = time.monotonic() - self._waited_s
+        os.write(1, f"\nclock {os.getpid()} {step} {now} {self._compute_s} {time.process_time()}\n".encode())
         self._compute_s = 0.0
+
+    def _wait_for_turn(self, folder: Path, step: int) -> None:
+        """Stop the clock until the other system has run a step, or has exited. DDP goes first."""
+        start, system = time.monotonic(), self._options.system
+        with (folder / f"{system}-{step}").open("a") as finished:
+            finished.write(".")
+        awaited = folder / (f"muster-{step}" if system == "ddp" else f"ddp-{step + 1}")
+        awaited.touch()
+        while awaited.stat().st_size < NUM_RANKS and step < self._options.steps and not (folder / "exit").exists():
+            time.sleep(0.01)
+        self._waited_s += time.monotonic() - start
 
 
 def build_model(method: str) -> nn.Module:
@@ -134,6 +146,7 @@ def main() -> None:
     parser.add_argument("--batch-size", type=int, required=True)
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--kill-at", type=int)
+    parser.add_argument("--turns", type=Path)
     parser.add_argument("--one-shard-per-rank", action="store_true")
     options = parser.parse_args()
     torch.manual_seed(0)

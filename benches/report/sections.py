@@ -46,7 +46,7 @@ SECTIONS = (
     Section("device-memory", "python benches/device_memory.py", TORCH),
     Section("finetuning-pause", f"{FINETUNING} pause --api loop --method full --steps 6", TRAINER),
     Section(
-        "finetuning-device", f"{FINETUNING} both --method full --steps 8 --rounds 1 --state-location device", TRAINER
+        "finetuning-device", f"{FINETUNING} both --method full --steps 15 --rounds 1 --state-location device", TRAINER
     ),
     Section("batches", "python benches/batches.py --steps 30 --rounds 3", TORCH),
     Section("checkpoints", "python benches/checkpoints.py muster", TORCH),
