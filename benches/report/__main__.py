@@ -27,7 +27,7 @@ def main() -> None:
     parser.add_argument("names", nargs="*", metavar="SECTION", help=", ".join(sections))
     parser.add_argument("--binaries", type=Path, help="a folder with muster and muster-bench; default: build them")
     parser.add_argument("--results", type=Path, default=TARGET / "report", help="default: target/report")
-    parser.add_argument("--write", action="store_true", help="write the pages, after running only the named sections")
+    parser.add_argument("--write", action="store_true", help="write the pages that show the named sections, or all")
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in sections]:
         parser.error(f"unknown section {unknown[0]}; expected one of: {', '.join(sections)}")
@@ -39,6 +39,8 @@ def main() -> None:
         measure_all([sections[name] for name in options.names], binaries.resolve(), options.results)
     if options.write:
         for path in page.PAGES:
+            if options.names and set(options.names).isdisjoint(page.section_names(path)):
+                continue
             page.write(path, results.load(options.results))
             print(f"Wrote {path}. Check its text and README.md against the new figures.")
 

@@ -11,7 +11,14 @@ from . import ROOT
 
 # scripts/test-s3.sh installs its tools there.
 S3_TOOLS = Path(os.environ.get("S3_TOOLS", ROOT / "target/s3"), "bin")
-PACKAGES = {"PyTorch": "torch", "Transformers": "transformers", "Accelerate": "accelerate", "PEFT": "peft"}
+PACKAGES = {
+    "PyTorch": "torch",
+    "Transformers": "transformers",
+    "Accelerate": "accelerate",
+    "PEFT": "peft",
+    "TRL": "trl",
+    "Sentence Transformers": "sentence-transformers",
+}
 PROGRAMS = {
     "Open MPI": ["mpicc", "--showme:version"],
     "etcd": ["etcd", "--version"],

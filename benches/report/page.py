@@ -13,6 +13,7 @@ PAGES = {
     ROOT / "docs/reference/performance.md": CHARTS,
     ROOT / "docs/reference/large-jobs.md": (),
     ROOT / "docs/reference/replica-groups.md": (),
+    ROOT / "docs/reference/frameworks.md": (),
 }
 IMAGES = ROOT / "docs/images"
 BLOCK = re.compile(r"(<!-- report: ([\w-]+) -->).*?(<!-- end -->)", re.DOTALL)

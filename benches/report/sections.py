@@ -28,6 +28,7 @@ FINETUNING = "python benches/finetuning.py muster"
 
 SECTIONS = (
     Section("finetuning-speed", f"{FINETUNING} speed --steps 5", TRAINER),
+    Section("frameworks", "python benches/frameworks.py muster", (*TRAINER, "TRL", "Sentence Transformers")),
     Section("small-models", "python benches/programs.py muster 3", TORCH),
     Section("survivors", "python benches/survivors.py muster 3", TORCH),
     Section("restarts", "python benches/restarts.py muster 30 3", TORCH),
