@@ -1,5 +1,5 @@
 #!/bin/sh
-# Tests the adapters for Transformers and Lightning with their newest and oldest supported versions.
+# Tests the framework adapters with their newest and oldest supported versions.
 #
 #     sh scripts/test-adapters.sh [--seeds N] [--install-only | --quick] [newest] [oldest]
 #
@@ -20,6 +20,10 @@ quick_tests="
     test_transformers.StockTest.test_sft_trainer_matches
     test_transformers_ranks.RanksTest.test_script_is_relaunched_and_only_one_rank_writes
     test_transformers_ranks.RanksTest.test_run_that_resumed_from_a_checkpoint_survives_kills
+    test_accelerate_ranks.RanksTest.test_main_process_is_killed_in_training_saving_and_evaluation
+    test_trl.RanksTest.test_synchronized_reference_survives_kills
+    test_grpo.StockTest.test_defaults_match
+    test_sentence_transformers.StockTest.test_several_datasets_and_losses_match
     test_lightning.StockComparison.test_split_batches_of_unequal_lengths_match_without_warnings
     test_lightning_ranks.Ranks.test_new_first_rank_appends_to_log_files_after_a_launch_without_shards
 "

@@ -1,13 +1,15 @@
-"""The slow, one-time work of `transformers_script.py`, which the fork server does in advance."""
+"""The slow, one-time work of the scripts that use Transformers, which the fork server does in advance."""
 
 import importlib
 import tempfile
 
 import transformers
 
-for name in ("transformers.trainer_seq2seq", "peft", "trl.trainer.sft_trainer"):
+for name in ("transformers.trainer_seq2seq", "peft", "sentence_transformers"):
     importlib.import_module(name)
-for name in ("bert", "t5"):
+for name in ("sft", "dpo", "kto", "reward", "grpo"):
+    importlib.import_module(f"trl.trainer.{name}_trainer")
+for name in ("bert", "t5", "llama"):
     importlib.import_module(f"transformers.models.{name}.modeling_{name}")
 
 # The first save compiles a thousand regular expressions.
