@@ -56,6 +56,9 @@ nav:
       - PyTorch:
           - Training loops: guides/pytorch.md
           - Transformers: guides/transformers.md
+          - Accelerate: guides/accelerate.md
+          - TRL: guides/trl.md
+          - Sentence Transformers: guides/sentence-transformers.md
           - Lightning: guides/lightning.md
           - Check a program: guides/check.md
           - Profile a program: guides/bench.md
@@ -112,8 +115,10 @@ nav:
           - Python API: reference/python-api.md
           - Events: reference/events.md
       - PyTorch:
+          - Frameworks: reference/frameworks.md
           - muster.Run: reference/pytorch.md
           - run.steps: reference/pytorch-data.md
+          - Optimizers: reference/optimizers.md
           - Replica groups: reference/replica-groups.md
           - Transformers: reference/transformers.md
           - Lightning: reference/lightning.md

@@ -8,7 +8,15 @@ from itertools import zip_longest
 
 from sources import ROOT
 
-PACKAGES = ("muster", "muster.transformers", "muster.lightning", "muster.client")
+PACKAGES = (
+    "muster",
+    "muster.accelerate",
+    "muster.transformers",
+    "muster.trl",
+    "muster.sentence_transformers",
+    "muster.lightning",
+    "muster.client",
+)
 MAX_SIGNATURE_COLUMNS = 88
 
 
