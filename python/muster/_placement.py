@@ -4,7 +4,7 @@ The record names no device, so a value can be restored on another kind of device
 """
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -32,17 +32,18 @@ def device_bytes(value: Any) -> int:
 def place(value: Any, placement: list[bool], device: torch.device) -> Any:
     """Return ``value`` with the tensors that ``placement`` marks on ``device``. Containers are changed in place."""
     marks = iter(placement)
+    return map_tensors(value, lambda tensor: tensor.to(device) if next(marks) else tensor) if any(placement) else value
 
-    def move(item: Any) -> Any:
-        if isinstance(item, Tensor):
-            return item.to(device) if next(marks) else item
-        if type(item) is tuple:
-            return tuple(map(move, item))
-        for key, child in _children(item):
-            item[key] = move(child)
-        return item
 
-    return move(value) if any(placement) else value
+def map_tensors(value: Any, function: Callable[[Tensor], Tensor]) -> Any:
+    """Return ``value`` with ``function`` applied to each tensor. Containers are changed in place."""
+    if isinstance(value, Tensor):
+        return function(value)
+    if type(value) is tuple:
+        return tuple(map_tensors(item, function) for item in value)
+    for key, child in _children(value):
+        value[key] = map_tensors(child, function)
+    return value
 
 
 def _tensors(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], Tensor]]:

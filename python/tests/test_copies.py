@@ -10,7 +10,7 @@ import unittest
 import muster
 import torch
 from loops import DATA, classify, start, train, two_layers
-from muster._state.optimizer_slots import ELEMENTWISE, find_slots
+from muster._state.optimizer_slots import ELEMENTWISE, find_layout
 from muster._state.weights import Baseline
 from restart_simulation import flat_weights
 from torch import nn, optim
@@ -84,7 +84,10 @@ class CopiesTest(unittest.TestCase):
         for kind in ELEMENTWISE:
             options = {"momentum": 0.9} if kind in (optim.SGD, optim.RMSprop) else {}
             tiny, full = (
-                [(id(slot.parameter), *slot[1:]) for slot in find_slots(cls(parameters, 0.1, **options), trained)]
+                [
+                    (id(slot.parameter), *slot[1:])
+                    for slot in find_layout(cls(parameters, 0.1, **options), trained).slots
+                ]
                 for cls in (kind, type("Subclass", (kind,), {}))
             )
             self.assertTrue(tiny)

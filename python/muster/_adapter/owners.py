@@ -139,7 +139,8 @@ def _holds_settings(value: Any) -> bool:
     """Return whether restoring an object's attributes is safe. It is not for a library's files and connections."""
     if _is_code(value) or isinstance(value, (*CONTAINERS, Tensor, Optimizer, DataLoader, Sampler)):
         return False
-    if not hasattr(value, "__dict__"):
+    # A quantized layer moves its weights between attributes in its first forward pass, which must not be undone.
+    if not hasattr(value, "__dict__") or str(type(value).__module__).startswith("bitsandbytes."):
         return False
     if isinstance(value, Dataset | SimpleNamespace | argparse.Namespace) or callable(value) or is_dataclass(value):
         return True

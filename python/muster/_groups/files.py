@@ -21,6 +21,7 @@ from muster._groups.file_format import Entry, as_bytes, from_bytes
 from muster._groups.hashing import MODULUS, hash_term
 from muster._groups.layout import DUPLICATE, OWNER, REPLICA, Layout, Part, distribute_like
 from muster._serialize import dumps, loads, require_serializable
+from muster._subclasses import is_wrapper
 
 _OTHER_MODEL = "restore the model and optimizer that saved it, or start over with --fresh"
 
@@ -237,6 +238,11 @@ def _encode(name: str, value: Any, parameter: Tensor) -> tuple[str, Tensor]:
     if not isinstance(value, Tensor):
         require_serializable(name, value)
         return "pickled", from_bytes(dumps(value))
+    if is_wrapper(local(value)):
+        raise ValueError(
+            f"{name} is a {type(local(value)).__name__}, which a replica group cannot save; use an optimizer whose"
+            " state has plain tensors, such as torch.optim.AdamW"
+        )
     values = local(value).detach()
     if mesh_of(value) is None:
         if value.dim() != parameter.dim() or value.shape != local(parameter).shape:

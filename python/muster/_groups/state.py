@@ -98,7 +98,7 @@ class GroupState(State):
         state_dict = dict(self._named([[*module.state_dict(keep_vars=True).items()] for module in self.modules]))
         self.layout = Layout(self.live_tensors, self.buffer_names, state_dict)
         self.has_stages = len(self.layout.tensors) > len(self.layout.parts)
-        self._frozen_values = FrozenParameters(self.frozen)
+        self._frozen_values = FrozenParameters(self._constant)
         if self._journal:
             self._journal.attach(allocate_vector(1 + self._reserve_bytes // 4, torch.device("cpu")))
         self.save()

@@ -7,12 +7,15 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from muster._dtensor import mesh_of
 from muster._groups.elastic_support import elastic_problems
 from muster._groups.members import Members, positions_in
 from muster._groups.state import GroupState
 from muster._host.launcher import is_trial
 from muster._reduction.resident import resident_problem
+from muster._state.bitsandbytes import is_from_bitsandbytes
 from muster._state.optimizer_modes import find_modes
+from muster._state.optimizer_slots import parameters_of
 
 
 def check_support(state: GroupState, members: Members, data_mesh: Any, is_elastic: bool) -> None:
@@ -69,7 +72,7 @@ def _part_problems(state: GroupState) -> Iterator[str]:
             )
     for optimizer in state.optimizers:
         kind = type(optimizer).__name__
-        if kind == "ZeroRedundancyOptimizer" or find_modes(optimizer):
+        if kind == "ZeroRedundancyOptimizer" or find_modes(optimizer) or _is_unsupported_low_bit(optimizer):
             yield f"a replica group cannot save the state of {kind}; use an optimizer such as torch.optim.AdamW"
         for inner in _wrapped_optimizers(optimizer):
             if all(inner.state is not saved.state for saved in state.optimizers):
@@ -77,6 +80,14 @@ def _part_problems(state: GroupState) -> Iterator[str]:
                     f"{kind} wraps {type(inner).__name__}, whose state a restart would lose; pass the wrapped"
                     " optimizers to muster.Run"
                 )
+
+
+def _is_unsupported_low_bit(optimizer: Optimizer) -> bool:
+    """Recognize the common quantized optimizers before training. A group cannot run a trial step to find others."""
+    if is_from_bitsandbytes(optimizer):
+        return any(mesh_of(parameter) is not None for parameter in parameters_of(optimizer))
+    kind = type(optimizer)
+    return kind.__module__.startswith("torchao.") and kind.__name__.endswith(("bit", "Fp8"))
 
 
 def _wrapped_optimizers(optimizer: Optimizer) -> Iterator[Optimizer]:

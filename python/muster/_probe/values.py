@@ -11,6 +11,8 @@ import numpy
 import torch
 from torch import Tensor
 
+from muster._subclasses import largest_part
+
 _MAX_TEXT_LENGTH = 60
 _MAX_NAMED_ITEMS = 32
 _MAX_DEPTH = 6
@@ -61,7 +63,7 @@ def leaves(name: str, value: Any, depth: int = _MAX_DEPTH) -> Iterator[tuple[str
 
 def _describe_tensor(tensor: Tensor) -> str | None:
     try:
-        values = tensor.detach().to_dense().cpu().reshape(-1)
+        values = largest_part(tensor).detach().to_dense().cpu().reshape(-1)
         if len(values) <= 1:
             return repr(values.tolist()).strip("[]") or "empty"
         return _checksum(values.contiguous().view(torch.uint8).numpy())

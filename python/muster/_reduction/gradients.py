@@ -17,6 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from muster._dtensor import local
 from muster._host_reads import HostReads
+from muster._memory import is_on_device
 from muster._reduction.gradient_area import Area, GradientArea
 from muster._results import Results
 from muster._state.state import State
@@ -265,6 +266,8 @@ class Gradients:
                 raise self.not_finite.to_error(self._step)
         if not self._stepped_optimizers:
             rate = self._optimizers[number].param_groups[0].get("lr")
+            if isinstance(rate, Tensor) and rate.numel() == 1 and not is_on_device(rate.device):
+                rate = rate.item()
             self._learning_rate = rate if isinstance(rate, float) and math.isfinite(rate) else None
         self._stepped_optimizers.add(number)
         self.num_optimizer_steps += 1

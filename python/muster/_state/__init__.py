@@ -1,8 +1,9 @@
 """The training state, and its layout in the host's shared memory.
 
 - ``state``: the whole state. Start here.
-- ``weights``, ``buffers`` and ``optimizers``: its tensors. ``optimizer_slots`` finds those of an optimizer, and
-  ``sharding`` divides them among ranks.
+- ``weights``, ``buffers`` and ``optimizers``: its tensors. ``optimizer_slots`` finds those of an optimizer, by
+  stepping an ``optimizer_copy``, and ``sharding`` divides them among ranks.
+- ``bitsandbytes``: adjustments for that library's layers and paged optimizers.
 - ``object_area`` and ``journal``: its Python objects.
 - ``snapshot``: the copy of a rank's part for a checkpoint.
 - ``settings``: hyperparameters that have changed when a run resumes.

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from muster._state.buffers import fits_float32
+from muster._subclasses import flatten, is_wrapper
 
 # Safetensors names of PyTorch dtypes. The keys are strings, because older PyTorch versions do not
 # have all of these dtypes.
@@ -57,7 +58,7 @@ def describe_weights(stored: Sequence[tuple[str, Tensor]], state_dict: Mapping[s
 
 def _identity_key(value: Any) -> Any:
     """Return a key that is equal for tied tensors."""
-    is_dense = isinstance(value, Tensor) and value.layout == torch.strided
+    is_dense = isinstance(value, Tensor) and value.layout == torch.strided and not is_wrapper(value)
     return (value.data_ptr(), value.shape, value.stride()) if is_dense else id(value)
 
 
@@ -97,7 +98,9 @@ def write(path: str | os.PathLike[str], tensors: Mapping[str, Any]) -> None:
     """Write the tensors atomically: a concurrent reader sees the previous file until the new one is complete.
 
     Tied tensors are written once per name, so that ``load_state_dict`` accepts the file with ``strict=True``.
+    A quantized tensor subclass is written as its inner tensors.
     """
+    tensors = dict(flatten(tensors))
     header, names = encode_header(tensors, {})
     write_pieces(path, header, (tensors[name] for name in names))
 

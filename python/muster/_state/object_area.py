@@ -35,10 +35,14 @@ Metrics = tuple[dict[str, float], dict[str, float]]
 class ObjectArea:
     """The area for Python objects. Its size is fixed when it is created."""
 
-    def __init__(self, initial_size: int, weights: dict[str, Any], reserve_bytes: int) -> None:
+    def __init__(self, initial_size: int, weights: dict[str, Any], reserve_bytes: int, optimizer_bytes: int) -> None:
+        """``optimizer_bytes`` is the size of the values that the optimizers add in the first step."""
         # Rounding keeps the size equal in processes whose values differ slightly.
         self._capacity = _SPARE_BYTES * (1 + round(_GROWTH_FACTOR * initial_size / _SPARE_BYTES))
         self._capacity += 4 * math.ceil(reserve_bytes / 4)
+        # Stored checkpoints depend on the size, so it grows only for values that would not fit.
+        if optimizer_bytes > self._capacity:
+            self._capacity += _SPARE_BYTES * (1 + round(optimizer_bytes / _SPARE_BYTES))
         text = json.dumps(weights).encode()
         text += b" " * (-len(text) % 4)
         self._trailers = text + struct.pack("<I", len(text)) + b"weights\x01" + bytes(_ORDER_BYTES)

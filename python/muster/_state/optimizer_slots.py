@@ -1,17 +1,22 @@
 """Finds the tensors (slots) in an optimizer's state.
 
-Most optimizers create their state lazily, so this module runs one trial step on a copy of the optimizer.
+Most optimizers create their state lazily, so this module runs a trial step on a copy of the optimizer.
 """
 
-import copy
-from collections.abc import Collection, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn, optim
 
 from muster._memory import is_on_device
+from muster._serialize import dumps, require_serializable
+from muster._state.optimizer_copy import copy_optimizer, describe_attributes
 from muster._state.optimizer_modes import find_modes
+from muster._state.weights import set_gradient
+from muster._subclasses import Wrapper, flatten, wrapper_of
 
 # These optimizers are elementwise, so the trial step can use tiny stand-ins for the real parameters.
 ELEMENTWISE = (
@@ -37,40 +42,66 @@ class Slot(NamedTuple):
     device: torch.device
     shape: torch.Size
     dtype: torch.dtype
+    # A number that is equal for the slots that refer to one tensor, such as a quantization map. Otherwise it is 0.
+    shared: int
 
 
-def find_slots(optimizer: optim.Optimizer, trained: Collection[int], added: Sequence[Tensor] = ()) -> list[Slot]:
-    """Return the slots of the parameters whose ``id`` is in ``trained``. ``added`` is treated as an extra group."""
-    is_tiny = type(optimizer) in ELEMENTWISE
+class StateLayout(NamedTuple):
+    """The form that an optimizer's state has after a step."""
+
+    slots: list[Slot]
+    # The tensor subclasses, by the `id` of their parameter and by their key. Their inner tensors are the slots.
+    wrappers: dict[int, dict[str, Wrapper]]
+    # The serialized size of all other values, such as numbers and lists of tensors.
+    other_bytes: int
+
+
+def find_layout(optimizer: optim.Optimizer, trained: Collection[int], added: Sequence[Tensor] = ()) -> StateLayout:
+    """Return the layout for the parameters whose ``id`` is in ``trained``. ``added`` is treated as an extra group."""
+    is_tiny, name = type(optimizer) in ELEMENTWISE, type(optimizer).__name__
     parameters = [*parameters_of(optimizer), *added]
     proxies = _create_proxies(optimizer, parameters, trained, is_tiny)
-    trial = copy.deepcopy(optimizer, proxies)
-    try:
-        if added:
-            trial.add_param_group({"params": list(dict.fromkeys(proxies[id(parameter)] for parameter in added))})
-        training_flags = find_modes(optimizer).get("train", {})
-        for group in trial.param_groups:
-            group.update(training_flags)
-            if len(unique := list(dict.fromkeys(group["params"]))) < len(group["params"]):
-                group["params"] = unique
-        # Call the class's method: a scheduler may have patched the instance's `step` with a wrapper that steps the
-        # original optimizer.
-        type(trial).step(trial)
-    except Exception as error:
-        raise TypeError(
-            f"{type(optimizer).__name__} cannot step on averaged gradients ({error}); use an optimizer that"
-            " needs neither a closure nor sparse gradients, such as Adam"
-        ) from error
-    slots = []
-    for parameter in parameters:
-        # Adagrad creates state for frozen parameters too, which never changes.
-        if id(parameter) not in trained:
-            continue
-        for key, value in sorted(trial.state[proxies[id(parameter)]].items()):
-            if torch.is_tensor(value):
-                shape = parameter.shape if is_tiny and value.dim() else value.shape
-                slots.append(Slot(parameter, key, value.device, shape, value.dtype))
-    return slots
+    # Adagrad creates state for frozen parameters too, which never changes.
+    parameters = [parameter for parameter in parameters if id(parameter) in trained]
+    attributes: list[str] = []
+    num_states = len(optimizer.state)
+    with ExitStack() as stack:
+        # This breaks a reference cycle, so that the memory of the trial is freed at once.
+        stack.callback(proxies.clear)
+        if not is_tiny:
+            # The state may depend on a parameter's identity, as it does with the overrides of bitsandbytes.
+            for parameter in dict.fromkeys(parameters):
+                proxies[id(parameter)] = stack.enter_context(_using_values(parameter, proxies[id(parameter)]))
+        trial = copy_optimizer(optimizer, proxies, attributes)
+        try:
+            if added:
+                trial.add_param_group({"params": [proxies[id(parameter)] for parameter in added]})
+            training_flags = find_modes(optimizer).get("train", {})
+            for group in trial.param_groups:
+                group.update(training_flags)
+            # Call the class's method: a scheduler may have patched the instance's `step` with a wrapper that steps the
+            # original optimizer.
+            type(trial).step(trial)
+        except Exception as error:
+            raise TypeError(
+                f"{name} cannot step on averaged gradients ({error}); use an optimizer that needs neither a closure nor"
+                " sparse gradients, such as Adam"
+            ) from error
+        if len(optimizer.state) != num_states:
+            raise TypeError(f"{name} cannot be copied, because it stores a function that refers to it; use a method")
+        known = set(map(id, [*parameters_of(trial), *global_state(trial)]))
+        if any(id(key) not in known for key in list(trial.state)[num_states:]):
+            raise TypeError(f"{name}.state has keys that a restart could not restore; use parameters or strings")
+        layout = _read_layout(trial, parameters, proxies, is_tiny)
+        if attributes and not is_tiny:
+            _require_constant(trial, attributes)
+    return layout
+
+
+def global_state(optimizer: optim.Optimizer) -> dict[Any, Any]:
+    """Return the entries of an optimizer's state whose keys are strings instead of parameters."""
+    state: dict[Any, Any] = optimizer.state
+    return {key: state[key] for key in sorted(key for key in state if type(key) is str)}
 
 
 def parameters_of(optimizer: optim.Optimizer) -> list[Tensor]:
@@ -78,20 +109,72 @@ def parameters_of(optimizer: optim.Optimizer) -> list[Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
+def _read_layout(
+    trial: optim.Optimizer, parameters: Sequence[Tensor], proxies: dict[int, Any], is_tiny: bool
+) -> StateLayout:
+    states = {parameter: trial.state[proxies[id(parameter)]] for parameter in parameters}
+    num_uses = Counter(id(value) for state in states.values() for _, value in flatten(state))
+    slots, wrappers, others = [], {}, []
+    for parameter in parameters:
+        state = states[parameter]
+        if found := {key: wrapper for key, value in state.items() if (wrapper := wrapper_of(value))}:
+            wrappers[id(parameter)] = found
+        others.append({key: value for key, value in state.items() if not torch.is_tensor(value)})
+        for key, value in sorted(flatten(state)):
+            if torch.is_tensor(value):
+                shape = parameter.shape if is_tiny and value.dim() else value.shape
+                shared = id(value) if num_uses[id(value)] > 1 else 0
+                slots.append(Slot(parameter, key, value.device, shape, value.dtype, shared))
+    values = {**dict(enumerate(others)), **global_state(trial)}
+    require_serializable(f"{type(trial).__name__}.state", values)
+    return StateLayout(slots, wrappers, len(dumps(values)))
+
+
+def _require_constant(trial: optim.Optimizer, attributes: list[str]) -> None:
+    """Raise an error if a second step changes an attribute that steps read. The first one may fill caches."""
+    before = describe_attributes(trial, attributes)
+    for parameter in parameters_of(trial):
+        if parameter.grad is not None:
+            parameter.grad.fill_(0.5)
+    # A matrix decomposition may fail on these gradients.
+    with suppress(RuntimeError):
+        type(trial).step(trial)
+    for path, summary in describe_attributes(trial, attributes).items():
+        if before.get(path, summary) != summary:
+            raise TypeError(
+                f"{type(trial).__name__}.{path[0]} changes in a step, but a restart would reset it; keep its values in"
+                " the optimizer's state or param_groups"
+            )
+
+
+@contextmanager
+def _using_values(parameter: Tensor, proxy: Tensor) -> Iterator[Tensor]:
+    """Temporarily give a parameter the values and the gradient of its stand-in."""
+    data, gradient, requires_grad = parameter.data, parameter.grad, parameter.requires_grad
+    try:
+        parameter.data = proxy.data
+        parameter.requires_grad_().grad = proxy.grad
+        yield parameter
+    finally:
+        parameter.grad, parameter.data = None, data
+        parameter.requires_grad_(requires_grad)
+        if gradient is not None:
+            set_gradient(parameter, gradient)
+
+
 def _create_proxies(
     optimizer: optim.Optimizer, parameters: Sequence[Tensor], trained: Collection[int], is_tiny: bool
 ) -> dict[int, Any]:
     """Return the stand-ins for the parameters and their state in the copy, keyed by the ``id`` of the original."""
     proxies: dict[int, Any] = {}
-    # Device memory is scarce, so parameters there share a stand-in if they have the same group and shape and no state.
+    # Device memory is scarce, so parameters there share a stand-in if they have the same shape.
     shared: dict[tuple[Any, ...], Tensor] = {}
-    groups = {id(member): number for number, group in enumerate(optimizer.param_groups) for member in group["params"]}
     for parameter in parameters:
         is_trained = id(parameter) in trained
         state = optimizer.state.get(parameter, {})
         key: tuple[Any, ...] = (id(parameter),)
-        if is_on_device(parameter.device) and not state:
-            key = (groups.get(id(parameter)), is_trained, parameter.device, parameter.shape)
+        if is_on_device(parameter.device) and not is_tiny:
+            key = (is_trained, parameter.device, parameter.shape)
         if key not in shared:
             shared[key] = _create_proxy(parameter, is_trained, is_tiny)
         proxy = proxies[id(parameter)] = shared[key]

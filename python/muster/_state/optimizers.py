@@ -15,10 +15,14 @@ from torch import Tensor
 from torch.optim import Adam, AdamW, Optimizer
 
 from muster._memory import is_on_device, release_pages
+from muster._placement import map_tensors
+from muster._serialize import dumps
+from muster._state.bitsandbytes import disable_paging
 from muster._state.optimizer_modes import NUM_SWITCHES, find_modes, switching
-from muster._state.optimizer_slots import find_slots, parameters_of
+from muster._state.optimizer_slots import find_layout, global_state, parameters_of
 from muster._state.sharding import SHARDED, OptimizerShards
 from muster._state.weights import HalfWeight, Weight
+from muster._subclasses import flatten, is_wrapper, wrapper_of
 
 UNFREEZE_ADVICE = "declare it with muster.Run(..., unfreeze=[module or parameter]), so that memory is reserved for it"
 
@@ -40,23 +44,38 @@ class OptimizerState:
         self.num_initial_groups = len(self._initial_groups)
         self.scalars: ScalarState = {}
         self.shards: OptimizerShards | None = None
+        self._global_state: dict[Any, Any] = {}
+        # The program may keep a reference to such a tensor, for example to set the learning rate in place.
+        self._tensor_settings = {
+            (number, key): value
+            for number, group in enumerate(optimizer.param_groups)
+            for key, value in group.items()
+            if torch.is_tensor(value)
+        }
         self._prepare_storage(declared)
 
     def _prepare_storage(self, declared: Sequence[Tensor]) -> None:
         optimizer, weights = self.optimizer, self._weights
+        if wrapped := next((weight for weight in weights if is_wrapper(weight.parameter)), None):
+            raise TypeError(
+                f"{wrapped.name} is a {type(wrapped.parameter).__name__}; muster.Run trains only plain tensors: freeze"
+                " it, and train an adapter such as LoRA"
+            )
+        disable_paging(optimizer)
         for weight in self._half_weights():
             # Adagrad and `load_state_dict` create state in the dtype of the parameter.
             state = optimizer.state.get(weight.parameter, {})
             for key, value in state.items():
                 if torch.is_tensor(value) and value.dtype == weight.parameter.dtype:
                     state[key] = value.float()
-        self.slots = find_slots(optimizer, self._indices)
+        layout = find_layout(optimizer, self._indices)
         self._addable: set[int] = set()
         if declared:
             # The declared parameters may be meant for another optimizer, and be unsuitable for this one.
             with suppress(TypeError):
-                self.slots = find_slots(optimizer, self._indices, declared)
+                layout = find_layout(optimizer, self._indices, declared)
                 self._addable = {id(parameter) for parameter in declared}
+        self.slots, self._wrappers, self.other_bytes = layout
         # The index and the shared-memory view of each slot, by the `id` of its parameter and by its key.
         self._slots_by_parameter: dict[int, dict[str, tuple[int, Tensor]]] = {}
         self._is_attached = False
@@ -116,39 +135,75 @@ class OptimizerState:
         if self.shards:
             self.shards.save()
         is_present, scalars = bytearray(len(self.slots)), {}
-        for parameter, state in self.optimizer.state.items():
-            if (index := self._indices.get(id(parameter))) is None:
-                continue
-            parameter_slots, scalar_keys = self._slots_by_parameter.get(id(parameter), {}), []
-            for key, value in state.items():
-                position, view = parameter_slots.get(key, (-1, None))
-                if view is not None and (value is view or value is SHARDED):
-                    is_present[position] = True
-                elif not torch.is_tensor(value):
-                    scalar_keys.append(key)
-                elif view is None:
-                    raise RuntimeError(
-                        f"{type(self.optimizer).__name__} added {key!r} to its state after its first step, so a crash"
-                        " would lose it; make the optimizer create all of its state in the first step, and set"
-                        " options such as momentum in its constructor"
-                    )
-                else:
-                    is_present[position] = True
-                    if not is_on_device(value.device):
-                        state[key] = view.copy_(value)
-            if scalar_keys:
-                scalars[index] = {key: state[key] for key in sorted(scalar_keys)}
+        for parameter in self.optimizer.state:
+            index = self._indices.get(id(parameter))
+            if index is not None and (others := self._save_parameter(index, is_present)):
+                scalars[index] = others
+        self._global_state = global_state(self.optimizer)
         # The order of an optimizer's own dicts depends on when each parameter first had a gradient.
         self.scalars = dict(sorted(scalars.items()))
         self.is_present = bytes(is_present)
         self._is_attached = True
 
+    def _save_parameter(self, index: int, is_present: bytearray) -> dict[str, Any]:
+        """Save the slots of one parameter, mark them in ``is_present``, and return its other values."""
+        parameter = self._weights[index].parameter
+        state, slots = self.optimizer.state[parameter], self._slots_by_parameter.get(id(parameter), {})
+        for key, wrapper in self._wrappers.get(id(parameter), {}).items():
+            if key in state and wrapper_of(state[key]) != wrapper:
+                raise self._changed_form_error(index, key)
+        moved, others = {}, {}
+        for key, value in self._flat_state(parameter).items():
+            position, view = slots.get(key, (-1, None))
+            if view is not None and (value is view or value is SHARDED):
+                is_present[position] = True
+            elif not torch.is_tensor(value):
+                # Loaded tensors are contiguous, and the strides can affect the rounding.
+                others[key] = state[key] = map_tensors(value, Tensor.contiguous)
+            elif view is None:
+                raise RuntimeError(
+                    f"{type(self.optimizer).__name__} added {key!r} to its state after its first step, so a crash"
+                    " would lose it; make the optimizer create all of its state in the first step, and set"
+                    " options such as momentum in its constructor"
+                )
+            elif not _fits(value, view):
+                raise self._changed_form_error(index, key)
+            else:
+                is_present[position] = True
+                if not is_on_device(value.device):
+                    view.copy_(value)
+                    if not self.slots[position].shared:
+                        moved[key] = view
+        if moved:
+            self._set_slots(parameter, moved)
+        return dict(sorted(others.items())) if others else others
+
+    def extras(self) -> dict[str, Any]:
+        """Return the values for :meth:`load_extras`. Most optimizers have none."""
+        groups, settings = self.optimizer.param_groups, self._tensor_settings
+        in_place = sorted(
+            (number, key) for (number, key), value in settings.items() if groups[number].get(key) is value
+        )
+        return {"state": self._global_state, "in_place": in_place} if self._global_state or in_place else {}
+
+    def load_extras(self, extras: dict[str, Any]) -> None:
+        """Restore the state that belongs to no parameter, and the identity of settings. Call :meth:`load` first."""
+        if state := extras.get("state"):
+            self.optimizer.state.update(_to_device_of(parameters_of(self.optimizer)[0], state))
+        for number, key in self._tensor_settings.keys() & extras.get("in_place", ()):
+            group, original = self.optimizer.param_groups[number], self._tensor_settings[number, key]
+            original.detach().copy_(group[key])
+            group[key] = original
+
     def device_tensors(self) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield the view in the shared memory and the values of each tensor on a device. Call :meth:`save` first."""
-        for parameter, key, *_ in self.slots:
-            value = self.optimizer.state.get(parameter, {}).get(key)
-            if torch.is_tensor(value) and is_on_device(value.device):
-                yield self._view_of(parameter, key), value
+        for parameter in self.optimizer.state:
+            if slots := self._slots_by_parameter.get(id(parameter)):
+                state = self._flat_state(parameter)
+                for key, (_, view) in slots.items():
+                    value = state.get(key)
+                    if value is not view and isinstance(value, Tensor) and is_on_device(value.device):
+                        yield view, value
         if self.shards:
             yield from self.shards.device_tensors()
 
@@ -168,19 +223,33 @@ class OptimizerState:
         # The loaded state may be older and have fewer entries. Do not keep any from this process.
         optimizer.state.clear()
         optimizer.param_groups[0].pop(NUM_SWITCHES, None)
-        for (parameter, key, device, *_), has_value in zip(self.slots, is_present, strict=True):
-            if has_value and self.shards and key in self.shards.keys.get(parameter, ()):
-                optimizer.state[parameter][key] = SHARDED
-            elif has_value:
-                optimizer.state[parameter][key] = _place(self._view_of(parameter, key), parameter, device)
+        for parameter, tensors in self._read_slots(is_present).items():
+            self._set_slots(parameter, tensors)
         if self.shards:
             self.shards.load()
         for index, values in scalars.items():
-            optimizer.state[self._weights[index].parameter].update(values)
+            parameter = self._weights[index].parameter
+            optimizer.state[parameter].update(_to_device_of(parameter, values))
         optimizer.param_groups[self.num_initial_groups :] = [
             {"params": [self._weights[index].parameter for index in group]} for group in added
         ]
         self._load_groups(groups)
+
+    def _read_slots(self, is_present: Sequence[int]) -> dict[Tensor, dict[str, Any]]:
+        states: dict[Tensor, dict[str, Any]] = {}
+        copies: dict[tuple[int, bytes], Tensor] = {}
+        for (parameter, key, device, _, _, shared), has_value in zip(self.slots, is_present, strict=True):
+            if not has_value:
+                continue
+            state, view = states.setdefault(parameter, {}), self._view_of(parameter, key)
+            if self.shards and key in self.shards.keys.get(parameter, ()):
+                state[key] = SHARDED
+            elif shared:
+                # The optimizer may have given some of these parameters their own tensors since the first step.
+                state[key] = copies.setdefault((shared, dumps(view)), view.to(device, copy=True))
+            else:
+                state[key] = _place(view, parameter, device)
+        return states
 
     def _load_groups(self, groups: Sequence[dict[str, Any]]) -> None:
         for group, settings in zip(self.optimizer.param_groups, groups, strict=True):
@@ -193,9 +262,27 @@ class OptimizerState:
         """Use ``private``, which holds private copies of the slots, until the next :meth:`save` or :meth:`load`."""
         self._is_attached = False
         for (parameter, key, *_), copy in zip(self.slots, private, strict=True):
-            state = self.optimizer.state.get(parameter, {})
-            if state.get(key) is self._view_of(parameter, key):
-                state[key] = copy
+            if self._flat_state(parameter).get(key) is self._view_of(parameter, key):
+                self._set_slots(parameter, {key: copy})
+
+    def _flat_state(self, parameter: Tensor) -> dict[str, Any]:
+        """Return a parameter's state, with the keys of its slots."""
+        state = self.optimizer.state.get(parameter, {})
+        return dict(flatten(state)) if id(parameter) in self._wrappers else state
+
+    def _set_slots(self, parameter: Tensor, tensors: dict[str, Any]) -> None:
+        """Put tensors into a parameter's state, and rebuild the subclasses around them."""
+        values = {**self._flat_state(parameter), **tensors}
+        for key, wrapper in self._wrappers.get(id(parameter), {}).items():
+            if any(name.startswith(f"{key}.") for name in values):
+                values[key] = wrapper.build(key, values)
+        self.optimizer.state[parameter].update(values)
+
+    def _changed_form_error(self, index: int, key: str) -> RuntimeError:
+        return RuntimeError(
+            f"{type(self.optimizer).__name__} changed the shape or type of {key!r} for {self._weights[index].name}, so"
+            " it cannot be saved; configure the optimizer and load its state before muster.Run is created"
+        )
 
     def _view_of(self, parameter: Tensor, key: str) -> Tensor:
         return self._slots_by_parameter[id(parameter)][key][1]
@@ -256,6 +343,21 @@ def require_no_optimizer(weights: Sequence[Weight]) -> None:
                 f"the model's {type(value).__name__} was not passed to muster.Run, so a crash would lose its state;"
                 " add it: muster.Run(model, optimizer)"
             )
+
+
+def _fits(value: Tensor, view: Tensor) -> bool:
+    """Return whether a slot can store a value. ``load_state_dict`` may have converted its dtype."""
+    if is_wrapper(value):
+        return False
+    if value.shape != view.shape:
+        sizes = zip(reversed(value.shape), reversed(view.shape), strict=False)
+        if value.dim() > view.dim() or any(size not in (1, expected) for size, expected in sizes):
+            return False
+    return value.dtype == view.dtype or view.is_floating_point() or value.to(view.dtype).to(value.dtype).equal(value)
+
+
+def _to_device_of(parameter: Tensor, values: dict[Any, Any]) -> Any:
+    return map_tensors(values, lambda tensor: tensor.to(parameter.device))
 
 
 def _place(view: Tensor, parameter: Tensor, device: torch.device) -> Tensor:

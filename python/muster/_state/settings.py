@@ -74,7 +74,8 @@ def settings_of(part: Any) -> tuple[str, Settings]:
     values = groups_of(part) if isinstance(part, Optimizer) else part.state_dict()
     settings = {path: parent[path[-1]] for path, parent in _leaves(loads(dumps(values)))}
     if isinstance(part, Optimizer):
-        counts = [float(state.get("step", 1)) for state in part.state.values() if state]
+        states = (state for state in part.state.values() if isinstance(state, dict))
+        counts = [float(state.get("step", 1)) for state in states if state]
         settings[_STEP_COUNT_PATH] = max(counts, default=0.0)
     return type(part).__name__, settings
 

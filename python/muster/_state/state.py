@@ -25,6 +25,7 @@ from muster._memory import is_on_device, map_file, num_values, release_freed_mem
 from muster._placement import device_bytes, place_like
 from muster._serialize import dumps, dumps_loadable, loads, require_serializable
 from muster._state.appendix import Appendix
+from muster._state.bitsandbytes import prepare_layers
 from muster._state.buffers import Buffers
 from muster._state.export import describe_weights
 from muster._state.journal import Journal
@@ -125,6 +126,8 @@ class State:
         buffers = [pair for key, pair in unique.items() if key not in named]
         self.buffers = Buffers(buffers, [module for _, module in self.submodules])
         self._members = ModuleMembers(self.submodules)
+        converted = prepare_layers(self.submodules)
+        self._constant = [pair for pair in self.frozen if id(pair[1]) not in converted]
         optimized = {id(parameter): parameter for part in self.optimizers for parameter in parameters_of(part)}
         self._undeclared = [parameter for key, parameter in optimized.items() if key not in stored]
         addable = [parameter for key, (_, parameter) in named.items() if key in declared and key not in optimized]
@@ -147,7 +150,8 @@ class State:
         reserve_bytes = 0 if self._journal else self._reserve_bytes
         if self._appendix:
             reserve_bytes += self._appendix.reserve_bytes
-        self._object_area = ObjectArea(len(self._serialize()), description, reserve_bytes)
+        optimizer_bytes = sum(state.other_bytes for state in self.optimizer_states)
+        self._object_area = ObjectArea(len(self._serialize()), description, reserve_bytes, optimizer_bytes)
         model = [(name, tensor.shape, torch.float32) for name, tensor in [*self.parameters, *self.buffers.named]]
         slots = [
             (f"optimizer.{number}.{self._name_of(id(slot.parameter))}.{slot.key}", slot.shape, slot.dtype)
@@ -223,7 +227,7 @@ class State:
         self._buffer_views = list(islice(views, len(self.buffers.named)))
         for state in self.optimizer_states:
             state.attach(list(islice(views, len(state.slots))))
-        self._frozen_values = FrozenParameters(self.frozen)
+        self._frozen_values = FrozenParameters(self._constant)
         if has_state:
             self.load()
         else:
@@ -423,6 +427,8 @@ class State:
         is_present = iter(saved["has_state"])
         for state, *fields in zip(self.optimizer_states, saved["optimizer_state"], saved["groups"], added, strict=True):
             state.load(list(islice(is_present, len(state.slots))), *fields)
+        for state, extras in zip(self.optimizer_states, saved.get("optimizer_extras", ()), strict=False):
+            state.load_extras(extras)
         for other, state_dict in zip(self.others, saved["others"], strict=True):
             other.load_state_dict(state_dict)
         self._settings.reschedule()
@@ -456,6 +462,8 @@ class State:
             "deleted_keys": [key for key in self._initial_keys if key not in self.values],
             "settings": self._settings.serialized,
         }
+        if any(extras := [state.extras() for state in self.optimizer_states]):
+            fields["optimizer_extras"] = extras
         if self.experiment:
             fields["experiment"] = self.experiment
         if self.position:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from muster._dtensor import local
 from muster._memory import as_integers
+from muster._subclasses import largest_part
 
 
 class ModuleMembers:
@@ -81,10 +82,11 @@ class FrozenParameters:
         self._addresses = self._read_addresses()
         self._batches: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
         for _, parameter in self._named:
-            self._batches.setdefault((parameter.device, parameter.dtype), []).append(probe(parameter))
+            view = probe(parameter)
+            self._batches.setdefault((view.device, view.dtype), []).append(view)
 
     def _read_addresses(self) -> list[int]:
-        return [local(parameter).data_ptr() for _, parameter in self._named]
+        return [largest_part(local(parameter)).data_ptr() for _, parameter in self._named]
 
     def _read_batches(self) -> list[Tensor]:
         return [as_integers(torch.cat(views)) for views in self._batches.values()]
@@ -92,7 +94,7 @@ class FrozenParameters:
 
 def probe(tensor: Tensor) -> Tensor:
     """Return a one-dimensional view of a tensor's last few elements, as a cheap way to detect changes."""
-    values = local(tensor).detach()
+    values = largest_part(local(tensor)).detach()
     if not values.dim() or not values.numel():
         return values.reshape(-1)
     last_row = values[(-1,) * (values.dim() - 1)]

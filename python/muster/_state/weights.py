@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from muster._memory import as_integers, is_on_device, release_pages
+from muster._subclasses import largest_part
 
 HALF_DTYPES = (torch.bfloat16, torch.float16)
 _DEVICE_TYPES = ["cpu", "cuda"]
@@ -292,7 +293,7 @@ def _metadata(tensor: Tensor) -> tuple[torch.device, torch.dtype, torch.Size]:
 def tensor_fingerprints(tensors: Sequence[Tensor]) -> list[tuple[int, int]]:
     """Return each tensor's version counter, and a checksum of its bytes, which detects changes through ``.data``."""
     sums: dict[torch.device, dict[int, Tensor]] = {}
-    for index, data in enumerate(tensor.data for tensor in tensors):
+    for index, data in enumerate(largest_part(tensor).data for tensor in tensors):
         if type(data) is type(torch.empty(0, device=data.device)) and data.layout == torch.strided:
             integers = as_integers(data.int_repr() if data.is_quantized else data)
             sums.setdefault(data.device, {})[index] = integers.sum(dtype=integers.dtype).long()

@@ -25,18 +25,8 @@ _UNSUPPORTED_ARGUMENTS = (
 
 _UNSUPPORTED_VARIABLES = ("ACCELERATE_USE_DEEPSPEED", "ACCELERATE_USE_MEGATRON_LM")
 
-# Other optimizers update during the backward pass, or keep non-tensor state.
-_OPTIMIZERS = (
-    "adamw_torch",
-    "adamw_torch_fused",
-    "adafactor",
-    "adagrad",
-    "rmsprop",
-    "sgd",
-    "schedule_free_adamw",
-    "schedule_free_radam",
-    "schedule_free_sgd",
-)
+# These optimizers update during the backward pass, or keep projector objects in their state. The run checks all others.
+_UNSUPPORTED_OPTIMIZERS = ("lomo", "adalomo", "galore_", "apollo_")
 
 # Adafactor's statistics span the parts of a parameter, and schedule-free optimizers keep two sets of weights.
 _GROUP_OPTIMIZERS = ("adamw_torch", "adamw_torch_fused", "rmsprop", "sgd")
@@ -151,8 +141,8 @@ def _group_training_problems(trainer: Any) -> Iterator[str]:
 def _argument_problems(args: Any) -> Iterator[str]:
     yield from (name for name in _UNSUPPORTED_ARGUMENTS if getattr(args, name, None))
     yield from (name for name in _UNSUPPORTED_VARIABLES if os.environ.get(name, "").lower() in ("1", "true"))
-    if (optimizer := getattr(args.optim, "value", args.optim)) not in _OPTIMIZERS:
-        yield f"optim={optimizer!r} (only {', '.join(_OPTIMIZERS)})"
+    if (optimizer := getattr(args.optim, "value", args.optim)).startswith(_UNSUPPORTED_OPTIMIZERS):
+        yield f"optim={optimizer!r}"
     if getattr(args, "past_index", -1) >= 0:
         yield "past_index"
     if getattr(args, "train_sampling_strategy", None) == "batch_rebalance":

@@ -4,12 +4,13 @@ import os
 import unittest
 from unittest import mock
 
+import custom_optimizer
 import muster
 import torch
 from loops import captured_warnings
 from muster._checks.devices import warn_if_unassigned
 from muster._memory import pin
-from muster._state.optimizer_slots import _create_proxy, find_slots
+from muster._state.optimizer_slots import _create_proxy, find_layout
 from restart_simulation import run_program
 from simulated_device import DEVICE
 from torch import nn
@@ -104,10 +105,14 @@ class HostCopyTest(unittest.TestCase):
 
         self.assertEqual(run_program(program, crashes=[1])[0], ([(12, 1, 6, 3)] * 2, DEVICE))
 
+    def test_quantized_optimizer_state_returns_to_the_device(self):
+        _, optimizer = run_program(lambda: custom_optimizer.train(DEVICE), crashes=[1, 4])[0]
+        self.assertEqual(custom_optimizer.digest(optimizer), custom_optimizer.digest(custom_optimizer.train()[1]))
+
     def test_trial_step_copies_one_parameter_of_each_shape(self):
         parameters = [nn.Parameter(torch.ones(shape, device=DEVICE)) for shape in [(4, 3), (3,)] * 5]
         with mock.patch("muster._state.optimizer_slots._create_proxy", wraps=_create_proxy) as create:
-            slots = find_slots(torch.optim.Adafactor(parameters), set(map(id, parameters)))
+            slots = find_layout(torch.optim.Adafactor(parameters), set(map(id, parameters))).slots
         self.assertEqual(create.call_count, 2)
         self.assertEqual([slot.key for slot in slots], ["col_var", "row_var", "step", "step", "variance"] * 5)
 
