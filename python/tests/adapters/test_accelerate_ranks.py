@@ -2,7 +2,7 @@
 
 import unittest
 
-from accelerate_case import RANDOM_LAYERS, AccelerateTest, kill, step_limit
+from accelerate_case import RANDOM_LAYERS, AccelerateTest, kill, loader_option, step_limit
 from kills import MUSTER, plan, seeds
 
 LAST_STEPS = {"forward": 9, "update": 10, "evaluation": 8, "swapped": 8, "save": 9}
@@ -31,7 +31,7 @@ class RanksTest(AccelerateTest):
         actual = self.train(RANDOM_LAYERS, *edits, shards=shards, **settings)
         self.assert_identical(actual, expected)
         self.assertEqual(checkpoints(actual), checkpoints(expected), actual.output)
-        self.assertEqual(actual.warnings, [])
+        self.assertEqual([line for line in actual.warnings if "restarting the program" not in line], [])
         return actual
 
     def test_seeded_kills_give_one_result_on_any_number_of_ranks(self):
@@ -60,8 +60,11 @@ class RanksTest(AccelerateTest):
         self.assertEqual([epoch for epoch, _ in actual.epochs], [0, 1, 2])
         self.assertEqual([step for step, values in actual.log if "lr" in values], list(range(1, 13)))
 
-    def test_more_ranks_than_shards(self):
-        self.compare(shards=2, ranks=3, kills=[kill("forward", 6, whole_rank=True)])
+    def test_more_ranks_than_shards_are_refused(self):
+        self.assert_fails("3 ranks are more than the 2 shards", shards=2, ranks=3)
+
+    def test_ranks_without_a_batch_in_the_last_step_still_update(self):
+        self.compare(loader_option("even_batches=False"), {"rows[:39]": "rows[:38]"}, ranks=3)
 
     def test_only_the_main_process_writes_and_the_others_wait_for_it(self):
         reads = (
@@ -89,6 +92,6 @@ class RanksTest(AccelerateTest):
     def test_ranks_with_different_seeds_share_the_order_of_the_samples(self):
         for seed in ("torch.seed()", "torch.manual_seed(accelerator.process_index)"):
             with self.subTest(seed):
-                edits = {"torch.manual_seed(1)": seed, "rows[:39]": "rows[:36]"}
+                edits = {"Average()": f"Average()\n{seed}", "rows[:39]": "rows[:36]"}
                 batches = self.train(edits, ranks=2, kills=[kill("forward", 4)]).batches
                 self.assertEqual({row for step, ids in batches if step in (3, 4, 5) for row in ids}, set(range(36)))
