@@ -7,8 +7,7 @@ from functools import partial
 from typing import Any
 
 from torch import Tensor
-from trl.trainer import grpo_trainer
-from trl.trainer.utils import nanstd
+from trl.trainer.utils import nanstd, strip_images_from_messages
 
 from muster.transformers._evaluation import TrainerEvaluator
 
@@ -54,7 +53,7 @@ def get_table(trainer: Any) -> list[dict[str, Any]]:
         return []
     logs = trainer._logs
     rows = [
-        {"prompt": grpo_trainer.strip_images_from_messages(prompt), "completion": completion, "advantages": advantage}
+        {"prompt": strip_images_from_messages(prompt), "completion": completion, "advantages": advantage}
         for prompt, completion, advantage in zip(logs["prompt"], logs["completion"], logs["advantages"], strict=True)
     ]
     for number, row in enumerate(rows):

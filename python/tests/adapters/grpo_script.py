@@ -120,7 +120,8 @@ model = create_model(transformers.MixtralForCausalLM if "experts" in variations 
 rewards = [high_tokens, short]
 arguments = {"train_dataset": create_dataset(7), "processing_class": tokenizer, **options.trainer}
 if config.eval_strategy != "no":
-    arguments["eval_dataset"] = create_dataset(3)
+    # The stock trainer gives the last batch less weight unless the number of prompts is a multiple of the batch size.
+    arguments["eval_dataset"] = create_dataset(4)
 if "reward model" in variations:
     rewards.append(create_model(transformers.LlamaForSequenceClassification).eval())
     arguments["reward_processing_classes"] = [None, None, tokenizer]
