@@ -50,12 +50,12 @@ class StockTest(GrpoTest):
 
     def test_bnpo_matches_with_the_same_batches(self):
         # The stock trainer then forms its batches within each group, and also computes its statistics there.
-        args = {"loss_type": "bnpo", "entropy_coef": 0.1, "max_steps": 1}
-        self.compare(args, {"steps_per_generation": 2}, ignored=("reward", "completions", "epoch"))
+        args = {"loss_type": "bnpo", "beta": 0.1, "entropy_coef": 0.1, "max_steps": 1}
+        self.compare(args, {"steps_per_generation": 2}, ["trained adapter"], ignored=("reward", "completions", "epoch"))
 
     def test_steps_and_shards_whose_completions_are_all_masked_match(self):
         args = {"mask_truncated_completions": True, "max_completion_length": 1, "max_steps": 4}
-        actual = self.compare(args)
+        actual = self.compare({**args, "num_generations": 2, "gradient_accumulation_steps": 2})
         self.assertIn(1.0, [entry.get("completions/clipped_ratio") for entry in actual.history])
 
     def test_global_batch_of_a_stream_matches_with_an_adapter(self):
@@ -65,6 +65,10 @@ class StockTest(GrpoTest):
     def test_options_that_need_the_whole_step_match_and_warn(self):
         args = {"scale_rewards": "batch", "top_entropy_quantile": 0.5, "entropy_coef": 0.1, "max_steps": 1}
         self.compare(args, ignored=(), warning="scale_rewards")
+
+    def test_router_loss_matches_and_warns(self):
+        args = {"router_aux_loss_coef": 0.1, "max_steps": 1}
+        self.compare(args, variations=["experts"], ignored=(), warning="router_aux_loss_coef")
 
     def test_unsupported_options_are_refused_by_name(self):
         options = {
