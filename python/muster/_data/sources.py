@@ -407,7 +407,8 @@ class IterableSource(_SequentialSource):
         size = self._loader.batch_size
         if size and self._keep_whole and self.num_shards <= self._accumulate:
             batches = [self._samples[start : start + size] for start in range(0, len(self._samples), size)]
-            parts = batches[even_slice(len(batches), shard, self.num_shards)]
+            in_turns = slice(shard, None, self.num_shards)
+            parts = batches[in_turns if self.is_per_shard else even_slice(len(batches), shard, self.num_shards)]
             samples = [sample for part in parts for sample in part]
         else:
             full_length = self.batch_size if size else None

@@ -11,11 +11,13 @@ from typing import Any
 import accelerate
 import torch
 from accelerate.data_loader import prepare_data_loader
+from accelerate.utils import InitProcessGroupKwargs
 from torch import Tensor
+from torch.utils.data import DataLoader
 
 from muster._adapter.main_process import is_first
 from muster.accelerate._batches import Stage
-from muster.accelerate._data import PreparedLoader, TrainingData, seed_sampler
+from muster.accelerate._data import PreparedLoader, TrainingData
 from muster.accelerate._optimizers import PreparedOptimizer, PreparedScheduler, require_backward
 from muster.accelerate._options import check_options
 from muster.accelerate._process import choose_shards
@@ -43,11 +45,15 @@ class Accelerator(accelerate.Accelerator):
         deterministic: bool = True,
         **kwargs: Any,
     ) -> None:
-        check_options(inspect.signature(accelerate.Accelerator).bind(*args, **kwargs).arguments)
+        arguments = dict(inspect.signature(accelerate.Accelerator).bind(*args, **kwargs).arguments)
+        check_options(arguments)
+        # There is no process group to configure.
+        handlers = arguments.get("kwargs_handlers") or ()
+        arguments["kwargs_handlers"] = [each for each in handlers if not isinstance(each, InitProcessGroupKwargs)]
         self._training = Training(
             self, choose_shards(shards), not_finite=not_finite, reserve_bytes=reserve_bytes, deterministic=deterministic
         )
-        super().__init__(*args, **kwargs)
+        super().__init__(**arguments)
         self.state.num_shards = self._training.num_shards
 
     def epochs(self, epochs: Iterable[int] | None = None) -> Iterator[int]:
@@ -86,8 +92,23 @@ class Accelerator(accelerate.Accelerator):
         return self.gradient_state.sync_gradients
 
     @property
+    def num_processes(self) -> int:
+        """The number of shards, whatever the number of ranks."""
+        if self._training.collectives.has_whole_sum:
+            self._training.warn_script(
+                "every rank evaluates all batches, so a sum from accelerator.reduce must not be divided by"
+                ' num_processes; pass reduction="mean" instead'
+            )
+        return self._training.num_shards
+
+    @property
     def process_index(self) -> int:
         """0 on the main process, and 1 on all others."""
+        if self._training.num_shards > 1:
+            self._training.warn_script(
+                "accelerator.process_index is 0 on the main process and 1 on all others, so do not select data or seeds"
+                " with it; prepare divides the batches, and each batch has its own seed"
+            )
         return 0 if is_first() else 1
 
     local_process_index = process_index
@@ -106,6 +127,16 @@ class Accelerator(accelerate.Accelerator):
 
     def init_trackers(self, project_name: str, config: Any = None, init_kwargs: Any = None) -> None:
         self._training.trackers.configure(project_name, config, init_kwargs or {})
+
+    def prepare(self, *args: Any, device_placement: Any = None) -> Any:
+        """Prepare objects. The training loader is the first one that comes with an optimizer, or else the first one."""
+        has_optimizer = any(isinstance(each, torch.optim.Optimizer) for each in args)
+        has_loader = any(isinstance(each, DataLoader) and not isinstance(each, PreparedLoader) for each in args)
+        if has_optimizer and has_loader and not self._optimizers:
+            self._training.data = None
+            for loader in self._dataloaders:
+                loader.training = None
+        return super().prepare(*args, device_placement=device_placement)
 
     def prepare_model(self, model: Any, device_placement: bool | None = None, evaluation_mode: bool = False) -> Any:
         if not evaluation_mode and model not in self._models:
@@ -136,10 +167,8 @@ class Accelerator(accelerate.Accelerator):
         whole = prepare_data_loader(
             data_loader, self.device, put_on_device=is_placed, dispatch_batches=False, **options
         )
-        prepared = PreparedLoader(whole, training.iterate_loader)
+        prepared = PreparedLoader(whole, training)
         if training.data is None:
-            if training.num_shards > 1 and not config.use_seedable_sampler:
-                seed_sampler(data_loader)
             device = self.device if is_placed else None
             training.data = prepared.training = TrainingData(data_loader, training.num_shards, config, device)
         self._dataloaders.append(prepared)
@@ -149,7 +178,7 @@ class Accelerator(accelerate.Accelerator):
         """Return the training loader as it is, because it already continues after the last completed step."""
         if getattr(dataloader, "training", None) is None:
             whole = super().skip_first_batches(getattr(dataloader, "whole", dataloader), num_batches)
-            return PreparedLoader(whole, self._training.iterate_loader)
+            return PreparedLoader(whole, self._training)
         if num_batches and not self._training.loaded and not self._training.start().step:
             raise RuntimeError("skip_first_batches can skip only the batches of a checkpoint; call load_state first")
         return dataloader
@@ -212,7 +241,8 @@ class Accelerator(accelerate.Accelerator):
 
     def save_state(self, output_dir: Any = None, safe_serialization: bool = True, **kwargs: Any) -> Path:
         """Save a checkpoint in Accelerate's format. Only the main process writes it, and runs the hooks."""
-        return self._training.checkpoints.save(output_dir, {"safe_serialization": safe_serialization, **kwargs})
+        epochs, options = self._training.epochs, {"safe_serialization": safe_serialization, **kwargs}
+        return self._training.checkpoints.save(output_dir, options, is_replay=bool(epochs and epochs.is_replaying))
 
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         """Load a checkpoint. A new job starts at its step, whereas a job with a state of its own keeps that."""
@@ -220,8 +250,7 @@ class Accelerator(accelerate.Accelerator):
         training.require_unstarted("load_state")
         if training.has_ended:
             self.wait_for_everyone()
-        training.loaded = training.checkpoints.locate(input_dir)
-        super().load_state(str(training.loaded), *args, **kwargs)
+        training.loaded = training.checkpoints.load(input_dir, *args, **kwargs)
 
     def end_training(self) -> None:
         if epochs := self._training.epochs:

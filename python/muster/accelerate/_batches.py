@@ -40,6 +40,8 @@ class Batches:
         self.stage = Stage.OUTSIDE
         # Whether the script has handed over a part of the current step's gradient, but not all of it.
         self.is_in_step = False
+        # Whether this process has computed other batches than those of one shard in whole epochs.
+        self.differs_from_stock = bool(run.current and run.current.index)
         self._on_backward: Callable[..., None] = self._contribute
         self._micro_batches: Iterator[Any] = iter(())
         self._batch, self._seed = _NO_BATCH, 0
@@ -105,8 +107,11 @@ class Batches:
     def _contribute(self, loss: Tensor, **options: Any) -> None:
         self._monitor.before_backward()
         self.is_in_step = True
-        self._compute(self._run.current, loss, **options)
+        step = self._run._current_step
+        shard = step.shard
+        self._compute(step, loss, **options)
         self._advance()
+        self.differs_from_stock |= self._batch is not _NO_BATCH and step.shard != shard
         self._end_backward()
 
     def _use_placeholder(self) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import accelerate
 
-from muster._adapter.main_process import is_first
+from muster._adapter.main_process import is_first, warn
 from muster._host.launcher import scratch_path
 from muster.accelerate._run import Position
 
@@ -19,19 +19,22 @@ _PREFIX = "checkpoint_"
 
 
 class Checkpoints:
-    """Writes and locates the folders of ``save_state``. ``progress`` returns the current position."""
+    """Writes and reads the folders of ``save_state``. ``progress`` returns the current position."""
 
     def __init__(self, accelerator: Any, progress: Callable[[], Position]) -> None:
         self._accelerator, self._progress = accelerator, progress
         # The last checkpoint that this process has left to the main one.
         self._delegated: tuple[Path, Position, dict[str, Any]] | None = None
 
-    def save(self, output_dir: Any, options: dict[str, Any]) -> Path:
+    def save(self, output_dir: Any, options: dict[str, Any], is_replay: bool) -> Path:
         """Save a checkpoint on the main process."""
         project = self._accelerator.project_configuration
         if project.automatic_checkpoint_naming:
+            numbered = self._numbered()
+            if is_replay and numbered and _read_position(numbered[max(numbered)]) == self._progress():
+                return numbered[max(numbered)]
             # Only the process that wrote the earlier checkpoints has counted them.
-            project.iteration = max([project.iteration, *(number + 1 for number in self._numbered())])
+            project.iteration = max([project.iteration, *(number + 1 for number in numbered)])
             output_dir = Path(project.project_dir, "checkpoints", f"{_PREFIX}{project.iteration}")
         folder = Path(scratch_path(Path(output_dir).name) or output_dir)
         if is_first():
@@ -48,8 +51,21 @@ class Checkpoints:
             if position == self._progress() and _read_position(folder) != position:
                 self._write(folder, options)
 
-    def locate(self, input_dir: Any) -> Path:
-        """Return the folder that ``load_state`` reads."""
+    def load(self, input_dir: Any, *args: Any, **kwargs: Any) -> Path:
+        """Load a checkpoint, and return its folder."""
+        accelerator, folder = self._accelerator, self._locate(input_dir)
+        registered = accelerator._custom_objects
+        if registered and accelerator._load_model_state_pre_hook and not any(folder.glob("custom_checkpoint_*")):
+            # The scripts of diffusers save their moving average only through hooks.
+            warn(f"{folder} has no registered objects, so only the script's own hooks can restore them")
+            accelerator._custom_objects = []
+        try:
+            accelerate.Accelerator.load_state(accelerator, str(folder), *args, **kwargs)
+        finally:
+            accelerator._custom_objects = registered
+        return folder
+
+    def _locate(self, input_dir: Any) -> Path:
         if input_dir is not None:
             return Path(input_dir).expanduser()
         if not (numbered := self._numbered()):

@@ -19,6 +19,7 @@ class Collectives:
         self._num_shards = num_shards
         # Whether the script's values cover all samples, because this process has evaluated them all.
         self.is_whole = False
+        self.has_whole_sum = False
         self._run: ScriptRun | None = None
         self._loss: Tensor | None = None
         self._is_triggered = False
@@ -55,6 +56,7 @@ class Collectives:
             total = parts.sum(0, dtype=parts.dtype)
             return total / len(parts) if reduction == "mean" else total
 
+        self.has_whole_sum = self.is_whole and reduction == "sum" and self._num_shards > 1
         return data if reduction == "none" else _apply(combine, data)
 
     def set_trigger(self, run: ScriptRun | None, stage: Stage) -> None:

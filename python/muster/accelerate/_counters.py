@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Collection, Sequence
 
+from muster._adapter.main_process import is_first
 from muster._checks.clocks import clock_of
 from muster.accelerate._variables import LITERAL, script_variables
 
@@ -43,6 +44,7 @@ class Counters:
         elif self._offsets and not is_guarded:
             problem = "counts batches, whose number in a step depends on the number of ranks"
         else:
+            self._offsets = {name: offset for name, offset in self._offsets.items() if name not in wrong}
             return
         name = next(iter(self._offsets))
         raise RuntimeError(
@@ -51,28 +53,29 @@ class Counters:
         )
 
     def warn_about_resets(self) -> None:
-        """Warn about each number that the loop has changed, if this process has missed the earlier changes."""
-        if not self._is_resumed:
+        """Warn about each number that the loop has changed. Ranks restart separately, so all resumed ones warn."""
+        if not (self._is_resumed or is_first()):
             return
+        event = f"started over at step {self._first_step}" if self._is_resumed else "would start over after a restart"
         for name, value in self._read().items():
             initial = self._initial.get(name, value)
             if repr(value) != repr(initial) and name not in self._offsets and name not in self._reported:
                 self._reported.add(name)
                 logging.getLogger("muster").warning(
-                    f"warning: this process resumed at step {self._first_step}, but its variable {name} started over"
-                    f" from {initial}; if training or a saved model depends on it, keep it in an object that you pass"
-                    " to accelerator.register_for_checkpointing"
+                    f"warning: the variable {name} {event}, from {initial}; if training, early stopping or a saved"
+                    " model depends on it, keep it in an object that you pass to accelerator.register_for_checkpointing"
                 )
 
     def limits(self, step: int) -> list[str]:
         """Return the names of the settings that may have made the script leave its loop after ``step``."""
-        return [name for name, value in self._initial.items() if value == step]
+        names = [name for name, value in self._initial.items() if value == step]
+        return [name for name in names if not name.startswith(LITERAL)] or names
 
     def is_raised(self, limits: Sequence[str]) -> bool:
         """Return whether one of the :meth:`limits` of an earlier launch now allows more steps."""
-        if named := [name for name in limits if not name.startswith(LITERAL)]:
-            return any(self._initial.get(name, 0) > self._first_step for name in named)
-        return any(name not in self._initial for name in limits)
+        if limits[0].startswith(LITERAL):
+            return limits[0] not in self._initial
+        return any(self._initial.get(name, 0) > self._first_step for name in limits)
 
     def _find_counters(self, numbers: dict[str, float], num_batches: int) -> None:
         for name, initial in self._initial.items():

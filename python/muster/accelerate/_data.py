@@ -1,8 +1,8 @@
 """The training data, in the batches and the order of several stock processes."""
 
 import math
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
 
 import torch
 from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
@@ -15,21 +15,29 @@ from muster._loop.step import Step
 from muster._random import seed_for
 from muster.accelerate._options import unsupported
 
+if TYPE_CHECKING:
+    from muster.accelerate._training import Training
+
 
 class PreparedLoader(DataLoader):  # type: ignore[type-arg]
     """A prepared loader. ``whole`` is that of a single stock process, and provides the other attributes."""
 
-    def __init__(self, whole: Any, iterate: Callable[["PreparedLoader"], Iterator[Any]]) -> None:
-        self.whole, self._iterate = whole, iterate
+    def __init__(self, whole: Any, owner: "Training") -> None:
+        self.whole, self._owner = whole, owner
         self.training: TrainingData | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("whole"), name)
 
     def __iter__(self) -> Any:
-        return self._iterate(self)
+        return self._owner.iterate_loader(self)
 
     def __len__(self) -> int:
+        if self.training and self._owner.epochs and self._owner.epochs.batches.differs_from_stock:
+            self._owner.warn_script(
+                "len(loader) is the number of batches of one shard, but this rank computes another number, so do not"
+                " combine it with enumerate's index or a sum of losses; use accelerator.completed_steps and step_loss"
+            )
         return self.training.length() if self.training else len(self.whole)
 
     @property
@@ -53,6 +61,24 @@ class TrainingData:
             raise unsupported("a map-style DataLoader with batch_size=None", "pass a batch_size or a batch_sampler")
         if any(isinstance(part, DistributedSampler) for part in unwrap_all(loader)):
             raise unsupported("DistributedSampler", "pass shuffle=True, because prepare divides the batches")
+        # The draw is the same as in each of several stock processes. It is saved, because a restarted script may have
+        # drawn fewer numbers by now.
+        self._shuffle_seed: int | None = None
+        sampler: Any = getattr(loader.batch_sampler, "sampler", None)
+        if num_shards > 1 and not config.use_seedable_sampler and getattr(sampler, "generator", False) is None:
+            self._shuffle_seed = int(torch.empty((), dtype=torch.int64).random_())
+            sampler.generator = torch.Generator().manual_seed(self._shuffle_seed)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"shuffle_seed": self._shuffle_seed}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        saved = state_dict["shuffle_seed"]
+        if self._shuffle_seed is not None and saved not in (None, self._shuffle_seed):
+            self._shuffle_seed, batches = saved, self._source._loader_plan.batches
+            self._reseed()
+            batches.loader.batch_sampler.restart()
+            batches._epochs.clear()
 
     def length(self) -> int:
         """Return the number of batches of the first shard in an epoch."""
@@ -69,27 +95,30 @@ class TrainingData:
     def create_source(self, accumulate: int) -> Source:
         """Return the source whose steps have ``accumulate`` batches in each shard."""
         loader = self.loader
+        self._reseed()
         if not self._is_iterable:
             names = ("collate_fn", "num_workers", "pin_memory", "worker_init_fn")
             options = {name: getattr(loader, name) for name in names}
             loader = DataLoader(loader.dataset, batch_sampler=_StepSampler(self, accumulate), **options)
-        source = create_source(loader, self.seed, accumulate=self.num_shards * accumulate, keep_whole=True)
+        source: Any = create_source(loader, self.seed, accumulate=self.num_shards * accumulate, keep_whole=True)
         source.is_per_shard = True
+        self._source: Any = source
+        if self._shuffle_seed is not None:
+            # The samples that pad an epoch depend on the seed, so they must not identify the experiment.
+            indices = getattr(self.loader.batch_sampler.sampler, "indices", range(len(loader.dataset)))
+            self._source.indexed_data = lambda: (loader.dataset, indices)
         return source
 
-    def num_accumulated(self, source: Any, step: Step) -> int:
+    def num_accumulated(self, step: Step) -> int:
         """Return the number of batches in each shard of a step. The last step of an epoch may have fewer."""
         if self._is_iterable:
-            return math.ceil(len(source._samples) / (self.loader.batch_size or 1) / self.num_shards)
-        plan = source._loader_plan
+            return math.ceil(len(self._source._samples) / (self.loader.batch_size or 1) / self.num_shards)
+        plan = self._source._loader_plan
         return math.ceil(len(plan.offsets(step.epoch * plan.steps_per_epoch + step.index)) / self.num_shards)
 
-
-def seed_sampler(loader: Any) -> None:
-    """Give a shuffling sampler a generator of its own, with the same draw as in each of several stock processes."""
-    sampler: Any = getattr(loader.batch_sampler, "sampler", None)
-    if getattr(sampler, "generator", False) is None:
-        sampler.generator = torch.Generator().manual_seed(int(torch.empty((), dtype=torch.int64).random_()))
+    def _reseed(self) -> None:
+        if self._shuffle_seed is not None:
+            self.loader.batch_sampler.sampler.generator.manual_seed(self._shuffle_seed)
 
 
 class _Batches:
@@ -112,6 +141,10 @@ class _StepSampler:
         samplers = [part for part in unwrap_all(data.loader.batch_sampler) if type(part) is not SeedableRandomSampler]
         generators = (getattr(sampler, "generator", None) for sampler in samplers)
         self._generators = [generator for generator in generators if isinstance(generator, torch.Generator)]
+        self.restart()
+
+    def restart(self) -> None:
+        """Begin the first epoch with the generators as they are now."""
         # The generators' states at the start of the first epoch, and of the one after the last that was sampled.
         self._states = {0: self._read_states()}
 

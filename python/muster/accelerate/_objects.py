@@ -1,6 +1,7 @@
 """Detects objects whose state a restart would lose, or that would depend on the batches that a rank computes."""
 
 import random
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -17,6 +18,8 @@ from muster.accelerate._variables import script_variables
 
 # The number of an object's tensors that are compared.
 _NUM_SAMPLED = 16
+# A longer list of tensors is taken for a dataset.
+_MAX_COPIES = 4096
 
 _GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 
@@ -32,6 +35,9 @@ class Objects:
         self._registered = {type(each).__name__ + "'" * number: each for number, each in enumerate(registered)}
         variables = script_variables(self.saved_ids)
         self._unsaved = {name: self._unsaved_part(each) for name, each in variables.items() if _is_stateful(each)}
+        modules = [part for part in saved if isinstance(part, nn.Module)]
+        stored = {tensor.data_ptr() for part in modules for tensor in (*part.parameters(), *part.buffers())}
+        self._unsaved.update({name: [each] for name, each in variables.items() if _has_copies(each, stored)})
         self._generators = {
             name: OwnedGenerators(each)
             for name, each in variables.items()
@@ -44,7 +50,8 @@ class Objects:
         if name := _changed(self._initial, _sample(self._unsaved)):
             raise RuntimeError(
                 f"{name} changes during training, but is not saved, so a restart would lose its state; pass it to"
-                f" accelerator.prepare, or call accelerator.register_for_checkpointing({name}) before the loop"
+                f" accelerator.prepare, or call accelerator.register_for_checkpointing({name}) before the loop, which"
+                " needs the methods state_dict and load_state_dict"
             )
 
     def sample_registered(self) -> Sample:
@@ -85,6 +92,15 @@ def _is_stateful(value: Any) -> bool:
     return not any(issubclass(type(member), Accelerator) for member in getattr(value, "__dict__", {}).values())
 
 
+def _has_copies(value: Any, stored: set[int]) -> bool:
+    """Return whether a value is a collection of tensors outside the models, such as a hand-written moving average."""
+    items = value.values() if type(value) in (dict, OrderedDict) else value
+    if type(value) not in (list, dict, OrderedDict) or not 0 < len(items) <= _MAX_COPIES:
+        return False
+    are_copies = all(type(item) is Tensor and not item.is_sparse and item.data_ptr() not in stored for item in items)
+    return are_copies and any(item.dim() for item in items)
+
+
 def _with_members(objects: Sequence[Any]) -> set[int]:
     """Return the ``id`` of each object, and of those that its state includes, such as a wrapped scheduler."""
     found, pending = set(), list(objects)
@@ -104,7 +120,7 @@ def _with_members(objects: Sequence[Any]) -> set[int]:
 def _sample(objects: Mapping[str, Any]) -> Sample:
     sample: Sample = {}
     for name, value in objects.items():
-        state = list(value.parameters()) if isinstance(value, nn.Module) else value
+        state: Any = list(value.parameters()) if isinstance(value, nn.Module) else value
         leaves = list(_leaves(state if type(state) is list else state.state_dict()))
         sample[name, None] = repr([len(leaves), *(leaf for leaf in leaves if isinstance(leaf, int | float))])
         tensors = [leaf for leaf in leaves if type(leaf) in (Tensor, nn.Parameter)]

@@ -129,8 +129,8 @@ class ScriptRun(AdapterRun):
         """Return any training batch."""
         if self.current is None:
             self._schedule.seek(self.step)
-        # In a step with fewer batches than shards, the first shards are empty.
-        return self.source.example(self._shards - 1)[0]
+        # In a step with fewer batches than shards, some shards are empty.
+        return next(batch for shard in range(self._shards) for batch, _ in self.source.read(shard).micro_batches)
 
     def finish(self, metrics: dict[str, float]) -> None:
         """Record that all remaining ranks have finished an epoch."""
@@ -148,7 +148,8 @@ class ScriptRun(AdapterRun):
         if step.num_shards != self._shards:
             raise SystemExit(
                 f"the job has {step.num_shards} shards, but the script was prepared for {self._shards}; install the"
-                f" same version of the muster command and its Python package, or set {SHARDS_VARIABLE}={step.num_shards}"
+                f" same version of the muster command and its Python package, or set"
+                f" {SHARDS_VARIABLE}={step.num_shards}"
             )
         # Each shard sees the same batches as a stock process.
         step._monitor._analyzes_loss = False

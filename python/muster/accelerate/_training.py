@@ -1,6 +1,7 @@
 """Connects the objects that a script has prepared to a run."""
 
 import math
+import sys
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -11,8 +12,9 @@ import torch
 from accelerate.utils import send_to_device
 from torch import Tensor, nn
 
-from muster._adapter.main_process import set_run
+from muster._adapter.main_process import set_run, warn
 from muster._host.console import print_line
+from muster._host.libraries import is_installed
 from muster._loop.step import Step
 from muster.accelerate._batches import Batches, Stage
 from muster.accelerate._checkpoints import Checkpoints, position_of
@@ -42,6 +44,7 @@ class Training:
         # The number of unfinished loops over other loaders that began in the epoch loop, before any backward pass.
         self._num_side_loops = 0
         self._has_trained = False
+        self._warnings: set[str] = set()
 
     @property
     def has_ended(self) -> bool:
@@ -60,6 +63,12 @@ class Training:
                 " accelerator.completed_steps, and before accelerator.epochs"
             )
 
+    def warn_script(self, message: str) -> None:
+        """Warn once about the use of the calling method, unless a library has called it."""
+        if message not in self._warnings and not is_installed(sys._getframe(2).f_globals.get("__name__", "")):
+            self._warnings.add(message)
+            warn(message)
+
     def start(self) -> ScriptRun:
         """Return the run. The first call restores the job's state."""
         accelerator = self._accelerator
@@ -74,6 +83,7 @@ class Training:
         parts = {id(part): part for part in map(_unwrap, [*self._prepared(), *accelerator._custom_objects])}
         run = self.run = ScriptRun(
             *parts.values(),
+            self.data,
             source=self.data.create_source(self._accumulate),
             settings={"mixed_precision": accelerator.mixed_precision},
             seed=self.data.seed,
@@ -99,6 +109,9 @@ class Training:
         counters = Counters(objects.saved_ids, run.progress().step, is_resumed=run.step > 0)
         monitor = Monitor(self.calls, counters, objects, self._accumulate, self.num_shards)
         self.epochs = Epochs(run, Batches(run, monitor, self._compute), monitor)
+        if self.loaded and isinstance(numbers, range) and numbers.step == 1:
+            # The script starts at its checkpoint's epoch, which may be later than that of the job's own state.
+            numbers = range(min(numbers.start, run.progress().first_epoch), numbers.stop)
         return self.epochs.iterate(numbers)
 
     def iterate_loader(self, loader: PreparedLoader) -> Iterator[Any]:
@@ -106,7 +119,7 @@ class Training:
         data = loader.training
         if data and self.epochs and torch.is_grad_enabled() and (batches := self.epochs.claim_batches()):
             for batch in batches:
-                self.collectives.is_whole = False
+                self.collectives.is_whole = self.collectives.has_whole_sum = False
                 yield send_to_device(batch, data.device, data.config.non_blocking) if data.device else batch
             return
         count = 1 if self.epochs and not self._has_trained else 0
@@ -143,7 +156,7 @@ class Training:
         # As in DDP, all batches count equally. The run takes their mean, whereas Accelerate divides their sum by the
         # full number, even in a short last step.
         step.weigh(step._unit_weight())
-        if (count := self.data.num_accumulated(self.run.source, step)) != self._accumulate:
+        if (count := self.data.num_accumulated(step)) != self._accumulate:
             loss = loss * (count / self._accumulate)
         scaled: Any = loss if accelerator.scaler is None else accelerator.scaler.scale(loss)
         scaled.backward(**options)

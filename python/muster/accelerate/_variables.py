@@ -30,6 +30,9 @@ def script_variables(saved: Collection[int]) -> dict[str, Any]:
         if is_caller or not is_installed(module):
             literals = {f"{LITERAL}{value}": value for value in frame.f_code.co_consts if type(value) is int}
             level = {**literals, **frame.f_globals, **frame.f_locals, **level}
+        if module == "__main__" and frame.f_code.co_name == "<module>":
+            # Any outer frames belong to a tool that runs the script.
+            break
     found: dict[str, Any] = {}
     for depth in range(_MAX_DEPTH + 1):
         level = {name: value for name, value in level.items() if id(value) not in saved and not name.startswith("__")}
