@@ -86,7 +86,7 @@ def measure(workload: str, options: argparse.Namespace) -> tuple[list[float], li
     """Return the time of each step, for the stock job and for Muster's."""
     torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={NUM_RANKS}"]
     # A suspended rank sends no heartbeats.
-    muster_run = [options.muster, "run", f"--nproc={NUM_RANKS}", f"--shards={NUM_RANKS}", "--detect-ms=60000"]
+    muster_run = [options.muster, "run", f"--nproc={NUM_RANKS}", f"--shards={NUM_RANKS}", "--detect-ms=20000"]
     launchers = {"stock": [*torchrun, "--master-addr=127.0.0.1"], "muster": [*muster_run, "--", sys.executable]}
     steps = range(1, WARM_UP_STEPS + options.steps + 1)
     # The jobs are killed before the end of their data.

@@ -29,6 +29,9 @@ def report_steps(model: Any, system: str) -> None:
 
     def report(*_: Any) -> None:
         nonlocal step, num_tokens
+        # Before training, Muster steps a copy of the optimizer to find its state.
+        if num_tokens == 0:
+            return
         step += 1
         if system == "stock" and step == 1:
             reserve_heap_as_muster_does(model)
