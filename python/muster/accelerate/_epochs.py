@@ -9,7 +9,7 @@ from typing import Any
 
 from muster._adapter.main_process import warn
 from muster._host.console import print_line
-from muster._host.launcher import is_on_rank
+from muster._host.launcher import is_on_rank, starts_as_first_rank
 from muster.accelerate._batches import Batches
 from muster.accelerate._monitor import Monitor
 from muster.accelerate._run import ScriptRun
@@ -17,6 +17,10 @@ from muster.accelerate._run import ScriptRun
 _LEFT_IN_STEP = (
     "the loop was left in the middle of a step; `break` only under `if accelerator.sync_gradients`, or when"
     " accelerator.completed_steps has reached a limit"
+)
+_HAS_TAKEN_OVER = (
+    "this process has replaced the main one, so it lacks the variables that were defined under `if"
+    " accelerator.is_main_process`; run the same command to resume, and define them on every rank or on first use"
 )
 _TRAINS_AFTER_BREAK = (
     "training continues after a `break` in the middle of an epoch; leave the epoch loop too, or to shorten each epoch,"
@@ -172,9 +176,12 @@ class Epochs:
         return not is_extended
 
     def _on_exit(self, process: int) -> None:
-        """Keep the job from counting as completed after an improper end."""
+        """Keep the job from counting as completed after an improper end, and explain a missing variable."""
         if os.getpid() == process:
             self.end()
-            if self._error and not hasattr(sys, "last_value"):
+            uncaught = getattr(sys, "last_value", None)
+            if isinstance(uncaught, NameError | AttributeError) and not starts_as_first_rank():
+                warn(_HAS_TAKEN_OVER)
+            if self._error and uncaught is None:
                 print_line(f"{type(self._error).__name__}: {self._error}")
                 os._exit(1)
