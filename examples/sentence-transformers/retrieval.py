@@ -1,9 +1,10 @@
-"""Fine-tunes a sentence encoder with in-batch negatives, to find the second half of a verse from its first half.
+"""Fine-tunes a sentence encoder with in-batch negatives, to find the second half of a sentence from its first half.
 
 Model: sentence-transformers/all-MiniLM-L6-v2 (Apache-2.0). Data: the text in examples/gpt2 (public domain).
 """
 
 import argparse
+import re
 from pathlib import Path
 
 from datasets import Dataset
@@ -16,13 +17,13 @@ parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.R
 parser.add_argument("--model", default="sentence-transformers/all-MiniLM-L6-v2")
 parser.add_argument("--text", type=Path, default=Path(__file__).parents[1] / "gpt2" / "genesis.txt")
 parser.add_argument("--steps", type=int, default=20)
-parser.add_argument("--output", default="minilm-verses")
+parser.add_argument("--output", default="minilm-genesis")
 options = parser.parse_args()
 
-verses = [line.split() for line in dict.fromkeys(options.text.read_text(encoding="utf-8").splitlines())]
+sentences = re.split(r"(?<=[.?!])\s+", options.text.read_text(encoding="utf-8").strip())
 pairs = [
     {"anchor": " ".join(words[: len(words) // 2]), "positive": " ".join(words[len(words) // 2 :])}
-    for words in verses
+    for words in map(str.split, dict.fromkeys(sentences))
     if len(words) >= 12
 ]
 data = Dataset.from_list(pairs).train_test_split(test_size=0.1, seed=0)
