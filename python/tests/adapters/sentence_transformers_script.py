@@ -52,6 +52,13 @@ class Kills(transformers.TrainerCallback):
         kill_point("on_evaluate", state.global_step, state.is_world_process_zero)
 
 
+class ClearGradients(transformers.TrainerCallback):
+    """Does for the stock trainer of version 5 what that of version 6 does itself."""
+
+    def on_step_end(self, args, state, control, optimizer, **_):
+        optimizer.zero_grad()
+
+
 def killing_evaluator(model, output_path, epoch, steps):
     kill_point("evaluator", steps)
     return 0.0
@@ -81,7 +88,8 @@ def create(model, args, **arguments):
     model.model_card_data.generate_widget_examples = False
     trainer_class = getattr(st if SETTINGS.get("stock") else muster.sentence_transformers, f"{name}Trainer")
     args = getattr(st, f"{name}TrainingArguments")(**{**ARGUMENTS, **args, **SETTINGS.get("args", {})})
-    return trainer_class(model=model, args=args, callbacks=[Kills()], **arguments)
+    callback = ClearGradients() if SETTINGS.get("stock") else Kills()
+    return trainer_class(model=model, args=args, callbacks=[callback], **arguments)
 
 
 def several():
@@ -119,7 +127,7 @@ def routed():
     model = st.SentenceTransformer(modules=[modules.Router.for_query_document(list(load()), list(load()))])
     return create(
         model,
-        {"router_mapping": {"anchor": "query", "positive": "document"}, "max_steps": 4},
+        {"router_mapping": {"anchor": "query", "positive": "document"}, "max_steps": 4, "accelerator_config": {"dispatch_batches": False}},
         train_dataset=data(14).to_iterable_dataset(),
         eval_dataset=data(8).to_iterable_dataset(),
         loss=losses.MultipleNegativesRankingLoss(model),

@@ -13,6 +13,8 @@ from transformers_case import TransformersTest, server, without_timings
 
 SCRIPT = Path(__file__).with_name("sentence_transformers_script.py")
 IS_VERSION_5 = version("sentence-transformers").startswith("5.")
+# The stock trainer rounds some logged values to four places, and its epoch starts as an integer.
+TOLERANCE = {"rtol": 1e-4, "atol": 1e-4, "check_dtype": False}
 
 
 def kill(point, step, whole_rank=False):
@@ -39,9 +41,8 @@ class StockTest(RecipeTest):
         expected, actual = self.run_recipe(recipe, stock=True, **settings), self.run_recipe(recipe, **settings)
         # The updates are about a thousandth of the weights, so rounding the weights alone causes up to 1e-4.
         self.assertLess((actual.update - expected.update).norm() / expected.update.norm(), 2e-4)
-        # The stock trainer rounds some logged values to four places.
-        torch.testing.assert_close(by_step(actual.history), by_step(expected.history), rtol=1e-4, atol=1e-4)
-        torch.testing.assert_close(actual.card, expected.card, rtol=1e-4, atol=1e-4)
+        torch.testing.assert_close(by_step(actual.history), by_step(expected.history), **TOLERANCE)
+        torch.testing.assert_close(actual.card, expected.card, **TOLERANCE)
         lengths = [{name: len(rows) for name, rows in each.files.items()} for each in (actual, expected)]
         self.assertEqual(*lengths)
         self.assertEqual(len(actual.warnings), num_warnings, actual.warnings)
