@@ -128,7 +128,9 @@ class GroupLoop(OuterLoop):
         self._host = cast(Host, self._connection)
         self._current = GroupStep(self._step_context(self._host), state, members, self._accumulator)
         self._stage_seeds.install(self._patches)
-        refuse_clipping(state, lambda: self._current._results is not None, self._patches)
+        # An elastic group refuses every use of a gradient in the inner loop.
+        if not settings.is_elastic:
+            refuse_clipping(state, lambda: self._current._results is not None, self._patches)
         has_dropout = any(isinstance(module, nn.Dropout) and module.p for _, module in state.submodules)
         self._needs_stage_seeds = has_dropout and state.has_stages and members.data_size < members.size
 
