@@ -63,13 +63,13 @@ class Result:
 
 def descendants(root: int) -> list[int]:
     """Return a process and all processes below it."""
-    parents = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):
-            parents[int(stat.parent.name)] = int(stat.read_text().rpartition(")")[2].split()[1])
     found = [root]
     for pid in found:
-        found += [child for child, parent in parents.items() if parent == pid]
+        # The process, or one of its threads, may have exited.
+        with suppress(OSError):
+            for thread in os.listdir(f"/proc/{pid}/task"):
+                with suppress(OSError):
+                    found += map(int, Path(f"/proc/{pid}/task/{thread}/children").read_text().split())
     return found
 
 

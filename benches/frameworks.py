@@ -97,11 +97,12 @@ def measure(workload: str, options: argparse.Namespace) -> tuple[list[float], li
         for system, launcher in launchers.items():
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             jobs.append(stack.enter_context(closing(Job([*launcher, str(SCRIPT), system, *arguments], folder))))
+        stock, muster = jobs
         for step in steps:
             while waiting := [job for job in jobs if not job.has_finished(step)]:
                 for job in waiting:
                     job.take_turn(step)
-    stock, muster = jobs
+            print(f"step {step}: stock {stock.step_s[step]:.3f} s, Muster {muster.step_s[step]:.3f} s", file=sys.stderr)
     timed = steps[WARM_UP_STEPS:]
     if any(sum(stock.tokens[step]) != sum(muster.tokens[step]) for step in timed):
         sys.exit(f"the jobs computed different numbers of tokens: {dict(stock.tokens)} and {dict(muster.tokens)}")
@@ -123,7 +124,6 @@ def main() -> None:
     print(format_header("workload", "Muster, s/step", "stock, s/step", "speedup per step", "speedup over all steps"))
     for workload in options.workload:
         stock, muster = measure(workload, options)
-        print(f"{workload}: stock {stock}, Muster {muster}", file=sys.stderr)
         medians = (f"{statistics.median(seconds):.2f}" for seconds in (muster, stock))
         speedups = Spread.of(stock_s / muster_s for stock_s, muster_s in zip(stock, muster, strict=True))
         print(format_row(workload, *medians, speedups, f"{sum(stock) / sum(muster):.2f}"), flush=True)
