@@ -40,7 +40,8 @@ def _guarded(original: Any, module: Any, is_reduction: bool) -> Any:
         hook = module._current_fx_name or ""
         if hook.startswith("on_") and hook not in _LOCAL_HOOKS and group.size() > 1:
             operation = next((each.reduceOp for each in args if hasattr(each, "reduceOp")), ReduceOp.SUM)
-            if operation in (ReduceOp.SUM, ReduceOp.PRODUCT) and _is_called_by_hook():
+            # A `ReduceOp` equals its type only on the left of the comparison, so `in` would not find it.
+            if any(operation == kind for kind in (ReduceOp.SUM, ReduceOp.PRODUCT)) and _is_called_by_hook():
                 raise RuntimeError(
                     f"{hook} {'sums' if is_reduction else 'gathers'} with torch.distributed, but every member already"
                     f" has the results of all members, which would count {group.size()} times; remove the call (for a"

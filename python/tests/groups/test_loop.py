@@ -116,6 +116,7 @@ class LoopTest(GroupTest):
     def assert_one_error(self, output, message):
         self.assertRegex(output, f"(?m)^job failed.*{message}")
         self.assertEqual(output.count("job failed"), 1, output)
+        self.assertNotIn(" ERROR ", output)
 
     def test_features_match_an_unsharded_model_and_survive_kills(self):
         reference, folder = self.folder(), self.folder()
