@@ -11,7 +11,7 @@ In this package, "stock" refers to the unmodified ``accelerate.Accelerator``.
 """
 
 # `_accelerator` has the public class. It forwards the script's loop to `_epochs` and `_batches`, which drive `_run`.
-# `_counters` and `_objects` check the script's variables.
+# `_counters`, `_objects` and `_source` check the script's variables.
 
 import accelerate
 

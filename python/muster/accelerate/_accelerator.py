@@ -3,6 +3,7 @@
 import inspect
 import itertools
 import math
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -64,7 +65,7 @@ class Accelerator(accelerate.Accelerator):
         """
         if not isinstance(epochs, Iterable | None):
             raise TypeError(f"accelerator.epochs takes the numbers of the epochs; pass range({epochs!r})")
-        return self._training.iterate_epochs(itertools.count() if epochs is None else epochs)
+        return self._training.iterate_epochs(itertools.count() if epochs is None else epochs, sys._getframe(1))
 
     @property
     def completed_steps(self) -> int:

@@ -11,7 +11,9 @@ from muster.accelerate._variables import LITERAL, script_variables
 class Counters:
     """The numbers that exist before the epoch loop. Step counters are those that grow with the first step."""
 
-    def __init__(self, saved: Collection[int], first_step: int, is_resumed: bool) -> None:
+    def __init__(self, saved: Collection[int], stopping: set[str], first_step: int, is_resumed: bool) -> None:
+        """``saved`` has the ``id`` of each object to leave out. ``stopping`` are the variables that decide a break."""
+        self._stopping = stopping
         self._saved, self._first_step, self._is_resumed = saved, first_step, is_resumed
         self._initial = self._at_backward = self._read()
         # The difference between each step counter and the number of completed steps.
@@ -45,6 +47,7 @@ class Counters:
             problem = "counts batches, whose number in a step depends on the number of ranks"
         else:
             self._offsets = {name: offset for name, offset in self._offsets.items() if name not in wrong}
+            self._check_stopping(numbers, step)
             return
         name = next(iter(self._offsets))
         raise RuntimeError(
@@ -76,6 +79,14 @@ class Counters:
         if limits[0].startswith(LITERAL):
             return limits[0] not in self._initial
         return any(self._initial.get(name, 0) > self._first_step for name in limits)
+
+    def _check_stopping(self, numbers: dict[str, float], step: int) -> None:
+        for name in sorted(self._stopping & (self._initial.keys() - self._offsets.keys())):
+            if numbers.get(name) != step:
+                raise RuntimeError(
+                    f"the variable {name} decides when training ends, but would start over after a restart; keep it in"
+                    " an object that you pass to accelerator.register_for_checkpointing"
+                )
 
     def _find_counters(self, numbers: dict[str, float], num_batches: int) -> None:
         for name, initial in self._initial.items():

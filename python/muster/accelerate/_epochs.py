@@ -5,6 +5,7 @@ import os
 import sys
 import weakref
 from collections.abc import Generator, Iterable, Iterator, Sized
+from functools import partial
 from typing import Any
 
 from muster._adapter.main_process import warn
@@ -42,6 +43,8 @@ class Epochs:
         self._error: Exception | None = None
         if is_on_rank():
             atexit.register(self._on_exit, os.getpid())
+            # A preloaded interpreter calls this hook, but does not set `sys.last_value`.
+            sys.excepthook = partial(self._on_uncaught, sys.excepthook)
 
     def iterate(self, numbers: Iterable[int]) -> Iterator[int]:
         """Yield the epochs that the script must run."""
@@ -175,13 +178,18 @@ class Epochs:
             )
         return not is_extended
 
+    def _on_uncaught(self, original: Any, kind: type[BaseException], *details: Any) -> None:
+        """Report the script's own exception instead of the improper end that it has caused."""
+        self.end()
+        self._error = None
+        if issubclass(kind, NameError | AttributeError) and not starts_as_first_rank():
+            warn(_HAS_TAKEN_OVER)
+        original(kind, *details)
+
     def _on_exit(self, process: int) -> None:
-        """Keep the job from counting as completed after an improper end, and explain a missing variable."""
+        """Keep the job from counting as completed after an improper end."""
         if os.getpid() == process:
             self.end()
-            uncaught = getattr(sys, "last_value", None)
-            if isinstance(uncaught, NameError | AttributeError) and not starts_as_first_rank():
-                warn(_HAS_TAKEN_OVER)
-            if self._error and uncaught is None:
+            if self._error and not hasattr(sys, "last_value"):
                 print_line(f"{type(self._error).__name__}: {self._error}")
                 os._exit(1)

@@ -91,6 +91,14 @@ class ScriptState(State):
         self.buffers.load(self._buffer_views, saved["buffers"])
         self._load_fields(saved)
 
+    def _check(self) -> None:
+        if thawed := [parameter for parameter in self._undeclared if parameter.requires_grad]:
+            raise RuntimeError(
+                f"{self._name_of(id(thawed[0]))} was frozen when training began, but is now trainable; pass the model"
+                " to accelerator.register_for_checkpointing too, so that all of its parameters are saved"
+            )
+        super()._check()
+
     def _update_averages(self) -> None:
         for average in self._averages:
             average.from_storage()

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import accelerate
@@ -25,6 +26,7 @@ from muster.accelerate._epochs import Epochs
 from muster.accelerate._monitor import Calls, Monitor
 from muster.accelerate._objects import Objects
 from muster.accelerate._run import Position, ScriptRun
+from muster.accelerate._source import LoopSource
 from muster.accelerate._trackers import Trackers
 
 
@@ -98,7 +100,7 @@ class Training:
             print_line(self._describe(run))
         return run
 
-    def iterate_epochs(self, numbers: Iterable[int]) -> Iterator[int]:
+    def iterate_epochs(self, numbers: Iterable[int], caller: FrameType) -> Iterator[int]:
         """Return the epochs that the script must run."""
         if self.epochs:
             raise RuntimeError("accelerator.epochs was already called; use one loop for all epochs")
@@ -106,7 +108,14 @@ class Training:
         prepared = {id(_unwrap(part)) for part in self._prepared()}
         unprepared = [part for part in registered if id(_unwrap(part)) not in prepared]
         objects = Objects([*self._prepared(), *registered], unprepared)
-        counters = Counters(objects.saved_ids, run.progress().step, is_resumed=run.step > 0)
+        source = LoopSource(caller)
+        if index := source.batch_index():
+            warn(
+                f"the loop variable {index} counts the batches that this process has computed, which depends on the"
+                " ranks and on restarts; if training depends on it, use accelerator.completed_steps instead"
+            )
+        saved = {*objects.saved_ids, id(self._accelerator.project_configuration)}
+        counters = Counters(saved, source.stopping_variables(), run.progress().step, is_resumed=run.step > 0)
         monitor = Monitor(self.calls, counters, objects, self._accumulate, self.num_shards)
         self.epochs = Epochs(run, Batches(run, monitor, self._compute), monitor)
         if self.loaded and isinstance(numbers, range) and numbers.step == 1:
