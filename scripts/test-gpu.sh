@@ -48,9 +48,10 @@ cargo test --locked --workspace --test conformance --test nccl
 rm -rf "$GPU_TEST_DIR/kernels" "$GPU_TEST_DIR"/ptx/*
 python3 -B -m unittest discover --verbose --start-directory tests/gpu/jobs
 python3 -B tests/gpu/jobs/assemble.py mlp
-sh scripts/test-torch-device.sh
 
-# Programs get their GPUs in the default build too.
-cargo build --locked -p muster -p muster-standin-nvml
-(cd python/tests && MUSTER="$target/debug/muster" MUSTER_TEST_ALL_GPUS=1 OMP_NUM_THREADS=1 PYTHONPATH=.. \
+# Programs get their GPUs in the default build too. `cargo build` would compile the libraries again, with other features.
+cargo test --locked --workspace --test e2e --no-run
+export MUSTER="$target/debug/muster"
+sh scripts/test-torch-device.sh
+(cd python/tests && MUSTER_TEST_ALL_GPUS=1 OMP_NUM_THREADS=1 PYTHONPATH=.. \
     "$target/adapters/newest/bin/python" -m unittest test_gpu_faults)
