@@ -10,8 +10,10 @@ set -eu
 cd "$(dirname "$0")/.."
 
 newest="transformers==5.27.1 accelerate==1.16.0 peft==0.22.0 trl==1.20.0 datasets==5.2.0 lightning==2.6.6"
+newest="$newest sentence-transformers==6.3.0 bitsandbytes==0.51.0 torchao==0.18.0"
 oldest="transformers==4.57.6 accelerate==1.10.1 peft==0.17.1 trl==0.24.0 datasets==4.1.1 lightning==2.2.5"
-shared="tensorboard jsonargparse[signatures] schedulefree torch_ema hydra-core sentence-transformers"
+oldest="$oldest sentence-transformers==5.7.0"
+shared="tensorboard jsonargparse[signatures] schedulefree torch_ema hydra-core"
 quick_tests="
     test_tied_weights
     test_splitting
@@ -24,6 +26,7 @@ quick_tests="
     test_trl.RanksTest.test_synchronized_reference_survives_kills
     test_grpo.StockTest.test_defaults_match
     test_sentence_transformers.StockTest.test_several_datasets_and_losses_match
+    test_quantization.QuantizationTest.test_transformers_resumes_from_kills_and_from_its_checkpoints
     test_lightning.StockComparison.test_split_batches_of_unequal_lengths_match_without_warnings
     test_lightning_ranks.Ranks.test_new_first_rank_appends_to_log_files_after_a_launch_without_shards
 "
