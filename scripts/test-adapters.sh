@@ -23,12 +23,14 @@ quick_tests="
     test_transformers_ranks.RanksTest.test_script_is_relaunched_and_only_one_rank_writes
     test_transformers_ranks.RanksTest.test_run_that_resumed_from_a_checkpoint_survives_kills
     test_accelerate_ranks.RanksTest.test_main_process_is_killed_in_training_saving_and_evaluation
-    test_trl.RanksTest.test_synchronized_reference_survives_kills
-    test_grpo.StockTest.test_defaults_match
     test_sentence_transformers.StockTest.test_several_datasets_and_losses_match
-    test_quantization.QuantizationTest.test_transformers_resumes_from_kills_and_from_its_checkpoints
     test_lightning.StockComparison.test_split_batches_of_unequal_lengths_match_without_warnings
     test_lightning_ranks.Ranks.test_new_first_rank_appends_to_log_files_after_a_launch_without_shards
+"
+quick_tests_of_newest="
+    test_trl.RanksTest.test_synchronized_reference_survives_kills
+    test_grpo.StockTest.test_defaults_match
+    test_quantization.QuantizationTest.test_transformers_resumes_from_kills_and_from_its_checkpoints
 "
 
 # Without this, every process would compile the frameworks again.
@@ -89,6 +91,7 @@ for versions in ${sets:-newest oldest}; do
         export MUSTER="$target/debug/muster"
     fi
     if [ "$mode" = --quick ]; then tests=$quick_tests; else tests=discover; fi
+    [ "$mode $versions" != "--quick newest" ] || tests="$tests $quick_tests_of_newest"
     echo "== $versions: $packages"
     # shellcheck disable=SC2086 # several tests
     (export PYTHONPATH="$PWD/python" && cd python/tests/adapters && OMP_NUM_THREADS=1 "$folder/bin/python" -m unittest $tests)
