@@ -58,6 +58,7 @@ class LoopMonitor:
         self._attributes = [
             _Attribute(f"{name}.{key}".lstrip("."), module, key, value, getattr(value, "_version", 0))
             for name, module in self._modules
+            if not type(module).__module__.startswith("bitsandbytes.")
             for key, value in vars(module).items()
             if key != "training" and (type(value) in (bool, int, float) or _is_plain_tensor(value))
         ]

@@ -51,6 +51,10 @@ def four_bit():
     return layer
 
 
+def default_four_bit():
+    return bnb.nn.Linear4bit(64, 64).to("cpu")
+
+
 def eight_bit():
     return bnb.nn.Linear8bitLt(64, 64, has_fp16_weights=False, threshold=1.0).to("cpu")
 
@@ -130,8 +134,8 @@ class QuantizationTest(unittest.TestCase):
                 assert_equal(through_a_kill(partial(loop, create), step=2), loop(create, is_plain=True))
 
     def test_frozen_quantized_weights_equal_a_plain_loop_and_are_exported(self):
-        for quantize in four_bit, eight_bit, subclass:
-            with self.subTest(quantize.__name__):
+        for quantize in four_bit, default_four_bit, eight_bit, subclass:
+            with self.subTest(quantize.__name__), self.assertNoLogs("muster"):
                 program, path = partial(loop, bnb.optim.AdamW8bit, quantize), self.folder() / "weights.safetensors"
                 expected = program(is_plain=True)
                 assert_equal(through_a_kill(partial(program, export=path), step=3), expected)
