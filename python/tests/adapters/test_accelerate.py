@@ -61,6 +61,12 @@ class StockTest(AccelerateTest):
         edits = {"scheduler.step()": "", "# After the epoch.": "scheduler.step()"}
         self.compare(edits, option("step_scheduler_with_optimizer=False"))
 
+    def test_options_of_the_process_group_and_the_project_are_accepted(self):
+        project = {"accelerator = ": "project = accelerate.utils.ProjectConfiguration('.')\naccelerator = "}
+        self.compare(
+            project, option("project_config=project, kwargs_handlers=[accelerate.InitProcessGroupKwargs('gloo')]")
+        )
+
     def test_autocast_matches(self):
         # In later steps, rounding to bfloat16 would amplify the differences.
         edits = {"loss = F.": "record('dtypes', str((inputs @ inputs.T).dtype))\nloss = F."}

@@ -25,6 +25,10 @@ class ErrorsTest(AccelerateTest):
             ("global_step would start over", {"accelerator.completed_steps": "0"}),
             ("global_step is 6 after step 1", {"global_step += 1": "", "# After the batch.": "global_step += 1"}),
             ("for epoch in accelerator.epochs", {"accelerator.epochs": "iter"}),
+            (
+                "decides when training ends",
+                {"# Before training.": "stale = 0", "# After the epoch.": "stale += 1\nif stale == 2: break"},
+            ),
             ("consecutive integers", {"range(3)": "[0, 2]"}),
         )
 
@@ -33,6 +37,10 @@ class ErrorsTest(AccelerateTest):
         self.assert_all_fail(
             ("register_for_checkpointing(average)", {"accelerator.register_for_checkpointing(average)": ""}),
             ("Average changes with every batch", {"# After the batch.": "average.step()"}),
+            (
+                "copies changes during training",
+                {"# Before training.": "copies = [torch.zeros(2)]", "average.step()": "copies[0] += 1"},
+            ),
             ("draws random numbers from own", draws),
             ("after the job's state was restored", {"# After the epoch.": "accelerator.load_state('step_3')"}),
         )
@@ -58,7 +66,20 @@ class ErrorsTest(AccelerateTest):
             ),
         )
 
-    def test_gathering_training_values_warns(self):
-        self.assertIn(
-            "see only this rank's value", self.train({"# Before the batch.": "accelerator.gather(ids)"}).output
-        )
+    def test_values_that_differ_from_those_of_stock_processes_warn(self):
+        edits = {
+            "# Before training.": "best = 9.0\nprint(accelerator.process_index)",
+            "ids, inputs, labels in loader": "index, (ids, inputs, labels) in enumerate(loader)",
+            "# Before the batch.": "print(accelerator.gather(ids), index / len(loader))",
+            "# After the epoch.": "best = accelerator.reduce(loss).item() / accelerator.num_processes",
+        }
+        warnings = "\n".join(self.train(edits).warnings)
+        for text in (
+            "best would start over",
+            "process_index is 0",
+            "index counts the batches",
+            "len(loader)",
+            "only this rank's value",
+            "divided by num_processes",
+        ):
+            self.assertIn(text, warnings)

@@ -89,9 +89,19 @@ class RanksTest(AccelerateTest):
         edits = {"accelerator.completed_steps": "accelerator.completed_steps // 2"}
         self.assert_fails("global_step is 4 after step 7", edits, ranks=1, kills=[kill("forward", 6)])
 
-    def test_ranks_with_different_seeds_share_the_order_of_the_samples(self):
-        for seed in ("torch.seed()", "torch.manual_seed(accelerator.process_index)"):
-            with self.subTest(seed):
-                edits = {"Average()": f"Average()\n{seed}", "rows[:39]": "rows[:36]"}
-                batches = self.train(edits, ranks=2, kills=[kill("forward", 4)]).batches
-                self.assertEqual({row for step, ids in batches if step in (3, 4, 5) for row in ids}, set(range(36)))
+    def test_ranks_with_different_seeds_are_refused(self):
+        edits = {"Average()": "Average()\ntorch.manual_seed(accelerator.process_index)"}
+        self.assert_fails("torch.manual_seed", edits, ranks=2)
+
+    def test_restart_that_draws_fewer_random_numbers_keeps_the_order_of_the_samples(self):
+        edits = {"Average()": "Average()\nif not Path('log.jsonl').exists(): torch.rand(1)"}
+        self.compare(edits, ranks=1, kills=[kill("forward", 5)])
+
+    def test_script_that_loads_its_latest_checkpoint_survives_kills(self):
+        edits = {"# Before training.": "if found := list(Path().glob('step_?')): accelerator.load_state(max(found))"}
+        self.compare(edits, ranks=1, kills=[kill("forward", 4), kill("update", 8, whole_rank=True)])
+
+    def test_trigger_of_one_batch_stops_all_ranks(self):
+        check = "if 7 in ids: accelerator.set_trigger()\nif stop := accelerator.check_trigger(): break"
+        actual = self.compare({"# After the batch.": check, "# After the epoch.": "if stop: break"}, ranks=3)
+        self.assertEqual(actual.final["step"], min(step for step, ids in actual.batches if 7 in ids) + 2)
