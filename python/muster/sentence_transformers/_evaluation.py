@@ -1,11 +1,10 @@
 """Evaluation during training: one rank runs the trainer's ``evaluator``, and all share the validation batches."""
 
 import uuid
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from muster._adapter.overrides import overriding
 from muster._data.loader import Batches
 from muster.sentence_transformers._losses import take_components
 from muster.transformers._evaluation import TrainerEvaluator
@@ -26,7 +25,7 @@ class EncoderEvaluator(TrainerEvaluator):
         if chunk:
             return super().compute(chunk - 1)
         if not self._chunks:
-            with overriding(trainer, "_evaluates_alone", True):
+            with overriding(trainer, _evaluates_alone=True):
                 metrics = self._evaluate_locally()
         elif trainer.evaluator is not None:
             self._use_evaluation_weights()
@@ -80,14 +79,3 @@ def _remove_repeated_row(path: Path) -> None:
         staging = path.with_name(f".{uuid.uuid4().hex}")
         staging.write_bytes(b"".join([header, *kept, rows[-1]]))
         staging.replace(path)
-
-
-@contextmanager
-def overriding(owner: Any, name: str, value: Any) -> Iterator[None]:
-    """Set an attribute for the duration of the context."""
-    original = getattr(owner, name)
-    setattr(owner, name, value)
-    try:
-        yield
-    finally:
-        setattr(owner, name, original)

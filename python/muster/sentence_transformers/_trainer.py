@@ -7,7 +7,8 @@ import torch
 from transformers.trainer_utils import EvalLoopOutput, TrainOutput
 
 from muster import transformers
-from muster.sentence_transformers._evaluation import overriding, run_evaluator
+from muster._adapter.overrides import overriding
+from muster.sentence_transformers._evaluation import run_evaluator
 from muster.sentence_transformers._loop import EncoderLoop
 from muster.sentence_transformers._losses import Losses, take_components
 from muster.transformers._checkpoints import PROGRESS_FILE
@@ -26,7 +27,7 @@ class TrainerMixin(transformers.TrainerMixin):
         """Evaluate, as the stock trainer does. Only one rank writes the evaluator's files."""
         folder = self.args.output_dir if self._evaluates_alone or self.is_world_process_zero() else None
         evaluator = None if self.evaluator is None else partial(run_evaluator, self.evaluator, folder)
-        with overriding(self, "evaluator", evaluator):
+        with overriding(self, evaluator=evaluator):
             output = super().evaluation_loop(*args, **kwargs)
         if self._evaluates_alone:
             prefix = kwargs.get("metric_key_prefix", "eval")
@@ -40,7 +41,7 @@ class TrainerMixin(transformers.TrainerMixin):
         config = self.accelerator.dataloader_config
         seed = torch.initial_seed() if config.data_seed is None else config.data_seed
         try:
-            with overriding(config, "data_seed", seed):
+            with overriding(config, data_seed=seed):
                 return super()._inner_training_loop(*args, **kwargs)
         finally:
             self._losses.freeze_guides(False)

@@ -8,9 +8,10 @@ from typing import Any
 
 import trl
 
+from muster._adapter.overrides import overriding
 from muster.transformers._batches import Batching
 from muster.transformers._options import reject
-from muster.trl._grpo_data import EpochSampler, GroupBatching, overriding, sampling_by_prompt
+from muster.trl._grpo_data import EpochSampler, GroupBatching, sampling_by_prompt
 from muster.trl._grpo_loop import BATCH_LOSSES, TOKEN_LOSSES, GrpoLoop, Rollout
 from muster.trl._trainers import TrlMixin
 

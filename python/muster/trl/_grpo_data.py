@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from muster._adapter.overrides import overriding
 from muster._data.samples import even_slice
 from muster._data.sources import ShardData, Source
 from muster.transformers._batches import Batching
@@ -91,14 +92,3 @@ def sampling_by_prompt(generators: Sequence[torch.Generator], num_generations: i
 
     with overriding(torch, multinomial=multinomial):
         yield
-
-
-@contextmanager
-def overriding(owner: Any, **values: Any) -> Iterator[None]:
-    """Set attributes, and restore them afterwards."""
-    previous = {name: getattr(owner, name) for name in values}
-    vars(owner).update(values)
-    try:
-        yield
-    finally:
-        vars(owner).update(previous)

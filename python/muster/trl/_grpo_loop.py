@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from muster._adapter.overrides import overriding
 from muster._adapter.splitting import Splitting
 from muster._data.phases import create_source
 from muster._data.sources import Source
@@ -21,7 +22,7 @@ from muster.transformers._batches import plain_loader
 from muster.transformers._history import is_timing
 from muster.transformers._process import warn
 from muster.transformers._setup import Setup
-from muster.trl._grpo_data import GenerationBatch, overriding, prompt_seed, yield_generation_batches
+from muster.trl._grpo_data import GenerationBatch, prompt_seed, yield_generation_batches
 from muster.trl._grpo_logs import GrpoEvaluator, get_table, set_table, step_metrics
 from muster.trl._loop import TrlLoop
 

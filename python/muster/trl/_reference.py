@@ -20,7 +20,15 @@ from muster.transformers._process import warn
 _REFERENCE_FILE = "ref_model.safetensors"
 
 # The arguments that affect the log-probabilities, but are not part of TRL's cache key.
-_CACHE_ARGUMENTS = ("bf16", "disable_dropout", "fp16", "ld_alpha", "max_length", "pad_to_multiple_of", "truncation_mode")
+_CACHE_ARGUMENTS = (
+    "bf16",
+    "disable_dropout",
+    "fp16",
+    "ld_alpha",
+    "max_length",
+    "pad_to_multiple_of",
+    "truncation_mode",
+)
 
 
 def has_changing_reference(trainer: Any) -> bool:

@@ -127,7 +127,11 @@ def routed():
     model = st.SentenceTransformer(modules=[modules.Router.for_query_document(list(load()), list(load()))])
     return create(
         model,
-        {"router_mapping": {"anchor": "query", "positive": "document"}, "max_steps": 4, "accelerator_config": {"dispatch_batches": False}},
+        {
+            "router_mapping": {"anchor": "query", "positive": "document"},
+            "max_steps": 4,
+            "accelerator_config": {"dispatch_batches": False},
+        },
         train_dataset=data(14).to_iterable_dataset(),
         eval_dataset=data(8).to_iterable_dataset(),
         loss=losses.MultipleNegativesRankingLoss(model),
