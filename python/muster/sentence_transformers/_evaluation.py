@@ -1,6 +1,7 @@
 """Evaluation during training: one rank runs the trainer's ``evaluator``, and all share the validation batches."""
 
 import uuid
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +16,8 @@ class EncoderEvaluator(TrainerEvaluator):
 
     _known_packages = ("transformers.", "sentence_transformers.", "muster.")
 
-    def __init__(self, trainer: Any, *args: Any) -> None:
-        super().__init__(trainer, *args)
+    def __init__(self, trainer: Any, ignore_keys: list[str] | None, finish: Callable[[dict[str, float]], None]) -> None:
+        super().__init__(trainer, ignore_keys, finish)
         self.num_chunks = 1 + len(self._chunks)
 
     def compute(self, chunk: int) -> Any:
