@@ -167,14 +167,15 @@ def _create_proxies(
 ) -> dict[int, Any]:
     """Return the stand-ins for the parameters and their state in the copy, keyed by the ``id`` of the original."""
     proxies: dict[int, Any] = {}
-    # Device memory is scarce, so parameters there share a stand-in if they have the same shape.
+    # Device memory is scarce, so parameters there share a stand-in if they have the same group and shape and no state.
     shared: dict[tuple[Any, ...], Tensor] = {}
+    groups = {id(member): number for number, group in enumerate(optimizer.param_groups) for member in group["params"]}
     for parameter in parameters:
         is_trained = id(parameter) in trained
         state = optimizer.state.get(parameter, {})
         key: tuple[Any, ...] = (id(parameter),)
-        if is_on_device(parameter.device) and not is_tiny:
-            key = (is_trained, parameter.device, parameter.shape)
+        if is_on_device(parameter.device) and not is_tiny and not state:
+            key = (groups.get(id(parameter)), is_trained, parameter.device, parameter.shape)
         if key not in shared:
             shared[key] = _create_proxy(parameter, is_trained, is_tiny)
         proxy = proxies[id(parameter)] = shared[key]

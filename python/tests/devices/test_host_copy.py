@@ -109,6 +109,18 @@ class HostCopyTest(unittest.TestCase):
         _, optimizer = run_program(lambda: custom_optimizer.train(DEVICE), crashes=[1, 4])[0]
         self.assertEqual(custom_optimizer.digest(optimizer), custom_optimizer.digest(custom_optimizer.train()[1]))
 
+    def test_trial_step_sees_the_values_of_each_group(self):
+        class Anchored(torch.optim.SGD):
+            """Like Prodigy, keeps the initial values only if they are not all zero."""
+
+            def step(self):
+                for (parameter,) in (group["params"] for group in self.param_groups):
+                    self.state[parameter]["p0"] = parameter.data.clone() if parameter.any() else torch.zeros(())
+
+        parameters = [nn.Parameter(create(3, device=DEVICE)) for create in (torch.zeros, torch.ones)]
+        optimizer = Anchored([{"params": [parameter]} for parameter in parameters])
+        self.assertEqual([slot.shape for slot in find_layout(optimizer, set(map(id, parameters))).slots], [(), (3,)])
+
     def test_trial_step_copies_one_parameter_of_each_shape(self):
         parameters = [nn.Parameter(torch.ones(shape, device=DEVICE)) for shape in [(4, 3), (3,)] * 5]
         with mock.patch("muster._state.optimizer_slots._create_proxy", wraps=_create_proxy) as create:
