@@ -238,12 +238,16 @@ def _encode(name: str, value: Any, parameter: Tensor) -> tuple[str, Tensor]:
     if not isinstance(value, Tensor):
         require_serializable(name, value)
         return "pickled", from_bytes(dumps(value))
-    if is_wrapper(local(value)):
+    values = local(value)
+    # Older versions of PyTorch lack this class.
+    if type(values).__name__ == "AsyncCollectiveTensor":
+        values = values.wait()
+    if is_wrapper(values):
         raise ValueError(
-            f"{name} is a {type(local(value)).__name__}, which a replica group cannot save; use an optimizer whose"
+            f"{name} is a {type(values).__name__}, which a replica group cannot save; use an optimizer whose"
             " state has plain tensors, such as torch.optim.AdamW"
         )
-    values = local(value).detach()
+    values = values.detach()
     if mesh_of(value) is None:
         if value.dim() != parameter.dim() or value.shape != local(parameter).shape:
             return "whole", values

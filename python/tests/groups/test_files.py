@@ -14,13 +14,14 @@ import torch
 import torch.distributed as dist
 from muster._dtensor import local
 from muster._groups import export, file_format, hashing
-from muster._groups.files import GradientReader, StateReader, hash_terms, write_gradients, write_state
+from muster._groups.files import GradientReader, StateReader, _encode, hash_terms, write_gradients, write_state
 from muster._groups.layout import Layout, distribute_like
 from muster._state.export import write
 from torch import nn
 
 try:
     from safetensors.torch import load_file
+    from torch.distributed._functional_collectives import AsyncCollectiveTensor
     from torch.distributed.checkpoint import HuggingFaceStorageReader, load
     from torch.distributed.checkpoint.state_dict import get_state_dict
     from torch.distributed.device_mesh import init_device_mesh
@@ -301,6 +302,10 @@ class FilesTest(unittest.TestCase):
             with patch.object(export, "_ARRIVAL_TIMEOUT_S", 0), self.assertRaisesRegex(RuntimeError, "only 1 of the 2"):
                 export.export(self.folder / "model", weights)
         self.assertEqual(list(self.folder.iterdir()), [])
+
+    def test_result_of_a_functional_collective_is_stored_as_a_plain_tensor(self):
+        form, values = _encode("norms", AsyncCollectiveTensor(torch.ones(2)), torch.ones(2, 2))
+        self.assertEqual((form, type(values), values.tolist()), ("whole", torch.Tensor, [1, 1]))
 
 
 class HashTest(unittest.TestCase):
