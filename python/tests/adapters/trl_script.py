@@ -1,4 +1,4 @@
-"""Trains a tiny Llama with one of TRL's trainers, and writes `result.json`. The argument is a JSON object of options."""
+"""Trains a tiny Llama with one of TRL's trainers, and writes `result.json`. The argument has the options as JSON."""
 
 import hashlib
 import json
