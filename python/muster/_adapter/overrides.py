@@ -8,9 +8,11 @@ from typing import Any
 @contextmanager
 def overriding(owner: Any, **values: Any) -> Iterator[None]:
     """Set attributes, and restore them afterwards."""
-    previous = {name: getattr(owner, name) for name in values}
+    previous = {name: vars(owner)[name] for name in values if name in vars(owner)}
     vars(owner).update(values)
     try:
         yield
     finally:
+        for name in values.keys() - previous.keys():
+            delattr(owner, name)
         vars(owner).update(previous)

@@ -1,9 +1,11 @@
-"""Handles the metrics that TRL's trainers collect in attributes, where they cover only one rank's micro-batches."""
+"""Support for TRL's trainers. They collect metrics in attributes, which cover only one rank's micro-batches."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from statistics import fmean
 from typing import Any
+
+from muster._adapter.overrides import overriding
 
 # The name of the running total of training tokens.
 NUM_TOKENS = "num_tokens"
@@ -33,3 +35,20 @@ def counting_tokens(trainer: Any, add: Callable[..., None]) -> Iterator[None]:
     if has_metrics(trainer):
         add(**{NUM_TOKENS: trainer._total_train_tokens - before})
         trainer._total_train_tokens = before
+
+
+@contextmanager
+def hiding_router_divisor(trainer: Any) -> Iterator[None]:
+    """Hide that ``SFTTrainer`` divides a router's loss by the number of batches, or the whole loss would be divided."""
+    is_sft = any(base.__module__ == "trl.trainer.sft_trainer" for base in type(trainer).__mro__)
+    if not (is_sft and getattr(trainer, "aux_loss_enabled", False)):
+        yield
+        return
+    original = trainer.compute_loss
+
+    def compute_loss(*args: Any, **kwargs: Any) -> Any:
+        with overriding(trainer, current_gradient_accumulation_steps=1):
+            return original(*args, **kwargs)
+
+    with overriding(trainer, compute_loss=compute_loss):
+        yield

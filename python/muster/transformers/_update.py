@@ -89,7 +89,8 @@ def training_step(trainer: Any, model: Any, batch: Any, count: Any) -> tuple[tor
     num_batches = torch.ones((), dtype=torch.long, device=trainer.args.device).as_subclass(_Divisor)
     trainer.current_gradient_accumulation_steps = num_batches
     try:
-        loss = trainer.training_step(model, batch, num_items)
+        with _trl.hiding_router_divisor(trainer):
+            loss = trainer.training_step(model, batch, num_items)
     finally:
         trainer.current_gradient_accumulation_steps = 1
     return loss, num_items is None or not num_items.is_used, num_batches.is_used

@@ -41,19 +41,6 @@ class SFTTrainer(TrlMixin, trl.SFTTrainer):
     _keeps_batches_whole = False
     _supports_groups = True
 
-    def compute_loss(
-        self, model: Any, inputs: Any, return_outputs: bool = False, num_items_in_batch: Any = None
-    ) -> Any:
-        """Return the stock trainer's loss."""
-        num_batches = getattr(self, "current_gradient_accumulation_steps", 1)
-        if self.aux_loss_enabled:
-            # TRL divides only the router's loss by this. The loop would see that, and divide the whole loss.
-            self.current_gradient_accumulation_steps = 1
-        try:
-            return super().compute_loss(model, inputs, return_outputs, num_items_in_batch)
-        finally:
-            self.current_gradient_accumulation_steps = num_batches
-
 
 class DPOTrainer(_PrecomputingMixin, trl.DPOTrainer):
     """A fault-tolerant ``trl.DPOTrainer``, with the arguments of :class:`muster.transformers.TrainerMixin`."""
