@@ -24,6 +24,12 @@ def collect_kernels(job, architecture):
         machine.train(job, 1, "train.steps=1", "train.not_finite=skip").finish()
 
 
+def architectures_of(kernel):
+    """Returns those that can run a kernel. A target with a suffix, such as `sm_90a`, runs on no other."""
+    number, suffix = re.search(r"\.target sm_(\d+)(\w?)", kernel).groups()
+    return [number + suffix] if suffix else [str(each) for each in ARCHITECTURES if each >= int(number)]
+
+
 def assemble(path, architecture):
     """Returns the assembler's messages if it rejects the kernel."""
     with tempfile.NamedTemporaryFile() as output:
@@ -37,8 +43,7 @@ def main(jobs):
         for architecture in ARCHITECTURES[1:]:
             collect_kernels(job, architecture)
     texts = {path: path.read_text() for path in WORK.glob("ptx/*.ptx")}
-    targets = {path: int(re.search(r"\.target sm_(\d+)", text)[1]) for path, text in texts.items()}
-    tasks = [(path, number) for path, target in targets.items() for number in ARCHITECTURES if number >= target]
+    tasks = [(path, number) for path, text in texts.items() for number in architectures_of(text)]
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         errors = [error for error in pool.map(lambda task: assemble(*task), tasks) if error]
     for architecture, count in sorted(Counter(number for _, number in tasks).items()):
