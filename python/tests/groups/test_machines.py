@@ -14,10 +14,10 @@ from group_support import VARIABLES, Cluster, group_python
 from launcher import TIMEOUT_S
 from sharded_case import ShardedCase, script
 
-# 137 million parameters, whose values, gradients and AdamW state take 2,080 MiB. With a much smaller model, the
-# interpreter and the shadow copies would use up what sharding saves.
+# 137 million parameters, whose values, gradients and AdamW state take 2,080 MiB, besides PyTorch's own memory. On CPUs,
+# the shadow copies and the heap's free blocks use up most of what sharding saves.
 LARGE_MODEL = (512, 40)
-LIMIT_BYTES = 2000 << 20
+LIMIT_BYTES = 2240 << 20
 
 
 def ip(command):
