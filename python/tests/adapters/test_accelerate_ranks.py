@@ -31,7 +31,9 @@ class RanksTest(AccelerateTest):
         actual = self.train(RANDOM_LAYERS, *edits, shards=shards, **settings)
         self.assert_identical(actual, expected)
         self.assertEqual(checkpoints(actual), checkpoints(expected), actual.output)
-        self.assertEqual([line for line in actual.warnings if "restarting the program" not in line], [])
+        # The ranks report the kills themselves, and name the shards if several hit one step.
+        reports = ("restarting the program", "ranks crashed while this shard")
+        self.assertEqual([line for line in actual.warnings if not any(text in line for text in reports)], [])
         return actual
 
     def test_seeded_kills_give_one_result_on_any_number_of_ranks(self):
