@@ -20,7 +20,7 @@ const SHARDED_TUNABLES: &str = "glibc.malloc.tcache_count=0:glibc.malloc.mxfast=
 /// for the model's larger gradients.
 const DEFAULTS_VARIABLE: &str = "MUSTER_PROGRAM_TUNABLES";
 
-/// What a program keeps on its heap.
+/// The main use of a program's heap.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum HeapUse {
     /// A whole model, or only what a GPU does not hold.
