@@ -51,7 +51,8 @@ python3 -B tests/gpu/jobs/assemble.py mlp
 
 # Programs get their GPUs in the default build too. `cargo build` would compile the libraries again, with other features.
 cargo test --locked --workspace --test e2e --no-run
-export MUSTER="$target/debug/muster"
+export MUSTER="$GPU_TEST_DIR/default/muster"
+install -D "$target/debug/muster" "$MUSTER"
 sh scripts/test-torch-device.sh
 (cd python/tests && MUSTER_TEST_ALL_GPUS=1 OMP_NUM_THREADS=1 PYTHONPATH=.. \
     "$target/adapters/newest/bin/python" -m unittest test_gpu_faults)
