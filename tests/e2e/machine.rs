@@ -305,6 +305,23 @@ fn workers_detect_their_addresses_and_reach_each_other() {
 }
 
 #[test]
+fn failed_allocation_is_reported_once_as_lack_of_memory() {
+    for backtrace in ["0", "1"] {
+        let sandbox = Sandbox::new(BINARY);
+        let mut train = sandbox.muster();
+        train.args(["train", "mlp.toml", "--workers", "1"]);
+        train.args(["--set", "model.hidden=[26000,26000]"]);
+        let limit = format!("export RUST_BACKTRACE={backtrace} && ulimit -v 2500000");
+        let output = with_shell_prelude(&train, &limit).output().unwrap();
+        let message = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(!output.status.success(), "{message}");
+        let reports = message.matches("out of memory: an allocation of ");
+        assert_eq!(reports.count(), 1, "{message}");
+        assert!(!message.contains("signal 6"), "{message}");
+    }
+}
+
+#[test]
 fn job_over_memory_limit_fails_quickly_with_the_cause() {
     let Some(group) = ControlGroup::new(400 << 20) else {
         return;

@@ -20,7 +20,7 @@ use crate::isolation::Refusal;
 use crate::leftovers::Leftovers;
 use crate::log_forwarder::LogForwarder;
 use crate::masking::MASK_ENV_VAR;
-use crate::memory::OomDetector;
+use crate::memory::{OomDetector, failed_allocation};
 use crate::process_handle::{ProcessHandle, ProcessIdentity};
 use crate::registry::Exit;
 use crate::secrets::JobInputs;
@@ -284,7 +284,6 @@ impl Supervisor {
         if let Some(mask) = &mut mask {
             let _ = tokio::time::timeout(MASK_EXIT_TIMEOUT, mask.wait()).await;
         }
-        let log_tail = self.finish_log(log);
         let (reason, status, may_be_sigkill) = match wait_result {
             Some(Ok(status)) => (
                 describe_status(status),
@@ -294,17 +293,22 @@ impl Supervisor {
             Some(Err(error)) => (error.to_string(), None, false),
             None => (EXIT_CODE_UNKNOWN.to_owned(), None, true),
         };
-        let is_killed_externally = !is_kill_sent && may_be_sigkill;
-        let oom_kill = is_killed_externally.then(|| detector.oom_kill()).flatten();
-        let (reason, permanent_failure_reason) = oom_kill
-            .map_or((reason, String::new()), |oom_kill| {
-                (oom_kill.reason, oom_kill.permanent_failure_reason)
-            });
+        let signal = status.and_then(|status| status.signal());
+        let out_of_memory = if signal == Some(Signal::ABORT.as_raw()) {
+            failed_allocation(&log.last_output())
+        } else if may_be_sigkill && !is_kill_sent {
+            detector.oom_kill()
+        } else {
+            None
+        };
+        let log_tail = self.finish_log(log);
+        let (reason, permanent_failure_reason) = match out_of_memory {
+            Some(exit) => (exit.reason, exit.permanent_failure_reason),
+            None => (reason, String::new()),
+        };
         Exit {
             reason,
-            signal: status
-                .and_then(|status| status.signal())
-                .map(i32::unsigned_abs),
+            signal: signal.map(i32::unsigned_abs),
             exit_code: status
                 .and_then(|status| status.code())
                 .map(i32::unsigned_abs),

@@ -69,6 +69,11 @@ impl LogForwarder {
         }
     }
 
+    /// Returns the end of the log, or nothing if it cannot be read.
+    pub(crate) fn last_output(&self) -> String {
+        self.tail.last_output().unwrap_or_default()
+    }
+
     /// Reads the rest of the log of an exited process. Returns its last lines for the exit report.
     pub(crate) fn read_final_lines(&mut self) -> String {
         self.template = empty_line(&self.key.borrow());

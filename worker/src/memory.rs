@@ -1,6 +1,6 @@
 //! The memory available to this machine's processes: physical memory, capped by the limits of this
-//! process's control groups. `cgroups` reads those limits, and `oom` detects whether a process was
-//! killed by the OOM killer.
+//! process's control groups. `cgroups` reads those limits, and `oom` detects whether a process ran
+//! out of memory.
 
 mod cgroups;
 mod oom;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use crate::kernel_file;
 use cgroups::{Cgroup, parse_field};
 
-pub(crate) use oom::OomDetector;
+pub(crate) use oom::{OomDetector, failed_allocation};
 
 /// The total and available memory for this machine's processes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

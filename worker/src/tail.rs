@@ -195,6 +195,15 @@ impl LogTail {
         Ok(())
     }
 
+    /// Returns the end of the log, which is long enough to include the message before a backtrace.
+    pub(crate) fn last_output(&self) -> io::Result<String> {
+        let mut bytes = vec![0; 64 << 10];
+        let len = self.log.metadata()?.len();
+        let start = len.saturating_sub(bytes.len() as u64);
+        let read = self.log.read_at(&mut bytes, start)?;
+        Ok(String::from_utf8_lossy(&bytes[..read]).into_owned())
+    }
+
     /// Returns the most recent lines.
     pub(crate) fn last_lines(&self) -> String {
         let lines: Vec<&str> = self.recent_lines.iter().map(String::as_str).collect();

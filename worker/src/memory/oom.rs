@@ -1,5 +1,5 @@
-//! Detects whether the OOM killer caused a process's unexpected exit. The kernel counts OOM kills
-//! but does not report which processes were killed.
+//! Detects whether a lack of memory caused a process's unexpected exit: an allocation failed, or the
+//! OOM killer ended it. The kernel counts OOM kills but does not report which processes were killed.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -9,6 +9,7 @@ use super::cgroups::{Cgroup, parse_field};
 use crate::kernel_file;
 
 const PROC_DIR: &str = "/proc";
+const HINT: &str = "run fewer ranks per machine, or reduce the model or batch size";
 
 /// Reads the number of OOM kills in this process's control group, or on the whole machine if the
 /// group is unknown.
@@ -84,9 +85,9 @@ pub(crate) struct OomDetector {
     resident_bytes: u64,
 }
 
-/// A description of an OOM kill.
+/// A description of an exit for lack of memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct OomKill {
+pub(crate) struct OutOfMemory {
     /// The exit reason, as a sentence fragment.
     pub(crate) reason: String,
     /// An explanation of why a replacement process would fail in the same way, with a suggested
@@ -127,7 +128,7 @@ impl OomDetector {
     /// Returns the OOM kill, if there was one. Call this for a process killed by a signal that this
     /// daemon did not send. An OOM kill of another process within the same few seconds is
     /// attributed to this one.
-    pub(crate) fn oom_kill(&self) -> Option<OomKill> {
+    pub(crate) fn oom_kill(&self) -> Option<OutOfMemory> {
         let (before, now) = (self.recent_counts[0], self.counter.count());
         (now.kills > before.kills).then(|| {
             let memory = now.exhausted_memory(before, Path::new(PROC_DIR));
@@ -136,9 +137,25 @@ impl OomDetector {
     }
 }
 
+/// Describes the failed allocation that the Rust runtime reports in the output of an aborted
+/// process, if any. Linux refuses memory only beyond a fixed limit, so a retry would fail too.
+pub(crate) fn failed_allocation(output: &str) -> Option<OutOfMemory> {
+    let (_, rest) = output.rsplit_once("memory allocation of ")?;
+    // The messages of several threads may be interleaved.
+    let size = rest.split_once(" bytes failed");
+    let size = match size.and_then(|(bytes, _)| bytes.parse::<u64>().ok()) {
+        Some(bytes) => format!(" of {} MiB", bytes.div_ceil(1 << 20)),
+        None => String::new(),
+    };
+    let reason = format!("out of memory: an allocation{size} failed");
+    Some(OutOfMemory {
+        permanent_failure_reason: format!("{reason}; check the limits of `ulimit -a`, {HINT}"),
+        reason,
+    })
+}
+
 /// Describes the OOM kill of a process with a resident set size of `resident_bytes`.
-pub(super) fn describe(memory: &Memory, resident_bytes: u64) -> OomKill {
-    const HINT: &str = "run fewer ranks per machine, or reduce the model or batch size";
+pub(super) fn describe(memory: &Memory, resident_bytes: u64) -> OutOfMemory {
     let mib = |bytes: u64| format!("{} MiB", bytes >> 20);
     let resident = mib(resident_bytes);
     match memory {
@@ -151,7 +168,7 @@ pub(super) fn describe(memory: &Memory, resident_bytes: u64) -> OomKill {
                  limited to {bytes} in total"
             );
             let permanent_failure_reason = format!("{reason} ({group}); raise that limit, {HINT}");
-            OomKill {
+            OutOfMemory {
                 reason,
                 permanent_failure_reason,
             }
@@ -166,7 +183,7 @@ pub(super) fn describe(memory: &Memory, resident_bytes: u64) -> OomKill {
             // free memory.
             let used_most_memory = resident_bytes > total / 2;
             let permanent_failure_reason = format!("{reason}; {HINT}");
-            OomKill {
+            OutOfMemory {
                 reason,
                 permanent_failure_reason: if used_most_memory {
                     permanent_failure_reason
