@@ -1,0 +1,1 @@
+//! Tables in binary formats: Parquet files and Excel workbooks.
