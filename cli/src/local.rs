@@ -18,6 +18,7 @@ mod previous_run;
 mod restart_backoff;
 mod run;
 pub(crate) mod signals;
+pub(crate) mod sources;
 mod supervisor;
 pub(crate) mod tasks;
 

@@ -11,6 +11,7 @@ mod connect;
 mod failure;
 mod heap;
 mod held_checkpoints;
+mod job_record;
 mod jobfile;
 mod local;
 mod logging;

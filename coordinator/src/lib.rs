@@ -4,6 +4,7 @@
 //! 1. [`Options`]: the startup options, including the function that parses jobs.
 //! 2. [`serve()`]: runs a coordinator from startup to shutdown.
 //! 3. [`store`]: the replicated log on disk.
+//! 4. [`read_stored_job`]: reads a job from the log of a coordinator that is not running.
 //!
 //! Internal modules:
 //!
@@ -42,6 +43,7 @@ mod lazy_metrics_store;
 mod leader_change;
 mod logs;
 mod machines;
+mod offline;
 mod operators;
 mod options;
 mod other_members;
@@ -65,6 +67,7 @@ pub use event_files::EventFilesError;
 pub use hooks::{Hook, Trigger};
 pub use http2_guard::{AllowedUsers, check_user};
 pub use identity::IdentityError;
+pub use offline::{StoredJob, read_stored_job};
 pub use options::{Group, Options};
 pub use permissions::allow_traversal;
 pub use serve::{serve, serve_users, serve_with};

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use muster_cluster::plan::Timeouts;
 use muster_data::{DataSpec, Objective};
+use muster_program::jobs::ProgramSpec;
 use muster_program::node::Node;
 
 use super::gpu_pool::GpusByTask;
@@ -14,6 +15,7 @@ use super::last_command;
 use super::output::{Output, RankFilter};
 use super::previous_run::PreviousRun;
 use super::run::Run;
+use super::sources::Sources;
 use crate::arguments::state_folder;
 use crate::failure::{Failure, Outcome, numeric_exit_code};
 use crate::jobfile::JobRequest;
@@ -174,6 +176,9 @@ impl LocalJob<'_> {
             node: prefix.cloned().flatten(),
             ..self.filter.clone()
         };
+        let program = ProgramSpec::from_table(request.job.spec.table()).ok();
+        let program = program.flatten().filter(|_| has_managed_state);
+        let excluded = vec![state_folder(self.options.state())?, checkpoints.clone()];
         let mut run = Run {
             request,
             folder: &folder,
@@ -194,6 +199,7 @@ impl LocalJob<'_> {
             failure: None,
             previous,
             cleanup_task: None,
+            sources: program.map(|it| Sources::read(it.folder, it.command, excluded)),
             has_completed_step: false,
             is_force_stopped: false,
         };

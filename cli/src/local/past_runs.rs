@@ -17,6 +17,10 @@ use crate::failure::Failure;
 /// The number of bytes read from the end of an event file.
 const TAIL_BYTES: u64 = 64 << 10;
 
+/// The explanation for a run that has no outcome.
+pub(crate) const KILLED_REASON: &str =
+    "not running; rerun its command to resume from its last checkpoint";
+
 /// Returns a summary of every past run.
 pub(crate) fn find(state: Option<&Path>) -> Vec<v1::JobView> {
     let folder = state_folder(state).map(|state| state.join("train"));
@@ -105,15 +109,12 @@ fn newest_events(folder: &Path, job: &str) -> Option<(SystemTime, PathBuf)> {
 }
 
 /// Summarizes the run in one job directory.
-fn summarize(folder: &Path) -> Option<v1::JobView> {
+pub(crate) fn summarize(folder: &Path) -> Option<v1::JobView> {
     let name = folder.file_name()?.to_str()?;
     let (modified, path) = newest_events(folder, name)?;
     let modified = modified.duration_since(SystemTime::UNIX_EPOCH);
     let modified_ms = modified.unwrap_or_default().as_millis();
-    let interrupted = || {
-        let reason = "not running; rerun its command to resume from its last checkpoint";
-        (JobState::Interrupted.to_string(), reason.to_owned())
-    };
+    let interrupted = || (JobState::Interrupted.to_string(), KILLED_REASON.to_owned());
     let (state, reason) = interrupted();
     let mut view = v1::JobView {
         job: name.to_owned(),

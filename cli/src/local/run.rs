@@ -21,6 +21,7 @@ use super::gpu_pool::GpusByTask;
 use super::last_command;
 use super::output::{JobFailure, Output, WORKER_NAME_PREFIX};
 use super::previous_run::PreviousRun;
+use super::sources::Sources;
 use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
 use crate::jobfile::{JobRequest, inputs};
 use crate::local::signals::{Signals, StopRequest};
@@ -73,6 +74,8 @@ pub(super) struct Run<'a> {
     pub(super) previous: Option<PreviousRun>,
     /// The task that deletes the previous run after the current run's first checkpoint.
     pub(super) cleanup_task: Option<JoinHandle<()>>,
+    /// The program's source files, which are saved at the first step.
+    pub(super) sources: Option<Sources>,
     pub(super) has_completed_step: bool,
     /// Whether this run received a second stop request.
     pub(super) is_force_stopped: bool,
@@ -259,7 +262,7 @@ impl Run<'_> {
                     let event: Event = serde_json::from_str(&record.json)
                         .map_err(|error| Failure::failed(format!("invalid event: {error}")))?;
                     if matches!(event.what, EventKind::Step { .. }) && !self.has_completed_step {
-                        self.on_first_step();
+                        self.on_first_step(event.history);
                     }
                     let is_last = self.output.is_some() && matches!(event.what, EventKind::Finished { .. });
                     if is_last {
@@ -310,8 +313,11 @@ impl Run<'_> {
         }
     }
 
-    fn on_first_step(&mut self) {
+    fn on_first_step(&mut self, history: u64) {
         self.has_completed_step = true;
+        if let Some(Err(error)) = self.sources.take().map(|it| it.save(self.folder, history)) {
+            tracing::warn!("cannot save the program's code for `muster replay`: {error}");
+        }
         if let Some(node) = self.node {
             last_command::record(self.folder, &node.command);
         }

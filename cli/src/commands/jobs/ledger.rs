@@ -11,11 +11,12 @@ use muster_proto::v1;
 use muster_rank::Verified;
 use serde_json::{Value, json};
 
-use crate::connect::ReadArguments;
 use crate::failure::{Failure, Outcome};
 use crate::held_checkpoints;
+use crate::job_record::Place;
 use crate::render::output::print_lines;
 use crate::render::show;
+use crate::run_locator::RunLocator;
 
 /// Audit which ranks ran which steps, and verify the data and checkpoints
 #[derive(Debug, Args)]
@@ -39,7 +40,7 @@ pub(crate) struct Ledger {
     #[arg(long)]
     verify: bool,
     #[command(flatten)]
-    cluster: ReadArguments,
+    locator: RunLocator,
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
@@ -51,8 +52,8 @@ const MAX_ATTEMPTS: u32 = 5;
 
 impl Ledger {
     pub(crate) async fn run(self) -> Outcome {
-        let client = self.cluster.client_for_job(&self.job)?;
-        let mut ledger = client.ledger(&self.job).await?;
+        let place = Place::find(&self.job, &self.locator).await?;
+        let mut ledger = place.ledger(&self.job).await?;
         self.print(&ledger);
         if !self.verify {
             return Ok(ExitCode::SUCCESS);
@@ -61,7 +62,7 @@ impl Ledger {
         let problems = loop {
             let mut problems = faults(&ledger);
             let mut local = ledger.clone();
-            let result = held_checkpoints::localize(&self.cluster, &self.job, &mut local)
+            let result = held_checkpoints::localize(&self.locator.cluster, &self.job, &mut local)
                 .map_err(|failure| vec![failure.text])
                 .and_then(|_copies| muster_rank::verify(&local, muster_models::build));
             match result {
@@ -76,7 +77,7 @@ impl Ledger {
                 Ok(_) => {}
                 Err(others) => problems.extend(others),
             }
-            let newer = client.ledger(&self.job).await?;
+            let newer = place.ledger(&self.job).await?;
             if newer.manifests == ledger.manifests || attempts == MAX_ATTEMPTS {
                 break problems;
             }

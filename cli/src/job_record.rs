@@ -1,0 +1,236 @@
+//! Opens a job by name without changing it, on a cluster or as a local run that has ended.
+//!
+//! `steps` collects the job's step records, `code` unpacks its program, and `text` rebuilds its job
+//! file.
+
+mod code;
+mod steps;
+mod text;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
+use std::path::{Path, PathBuf};
+
+use muster_client::{Client, Error, json};
+use muster_cluster::error_chain;
+use muster_cluster::ids::JobName;
+use muster_cluster::job::JobSpec;
+use muster_coordinator::{StoredJob, read_stored_job};
+use muster_proto::event::Event;
+use muster_proto::{JobState, convert, v1};
+
+use crate::failure::Failure;
+use crate::local::{is_in_use, past_runs};
+use crate::render::output::eprint_line;
+use crate::run_locator::RunLocator;
+pub(crate) use code::Code;
+pub(crate) use steps::StepRecord;
+
+/// The stored facts about one job.
+pub(crate) struct JobRecord {
+    pub(crate) name: String,
+    pub(crate) place: Place,
+    /// The job as last submitted. A cluster masks the variables that look like secrets.
+    pub(crate) spec: JobSpec,
+    pub(crate) ledger: v1::LedgerReply,
+    pub(crate) view: v1::JobView,
+    /// The job's directory, if it is a local run, whether or not it is running.
+    folder: Option<PathBuf>,
+}
+
+/// The source of a job's record.
+pub(crate) enum Place {
+    /// A running coordinator, which may be that of a local run.
+    Cluster(Client),
+    /// The directory of a local run that has ended or was killed.
+    Local(PathBuf),
+}
+
+impl Place {
+    /// Finds a job. A cluster's job takes precedence over a local run with the same name.
+    pub(crate) async fn find(name: &str, locator: &RunLocator) -> Result<Self, Failure> {
+        let (cluster, local) = (&locator.cluster, local_folder(name, locator));
+        if cluster.has_no_cluster() {
+            return (local.map(Self::Local)).ok_or_else(|| past_runs::unknown_job_error(name));
+        }
+        let client = cluster.client_for_job(name)?;
+        let Some(folder) = local else {
+            return Ok(Self::Cluster(client));
+        };
+        match client.job(name).await {
+            Ok(_) => return Ok(Self::Cluster(client)),
+            Err(Error::Refused {
+                code: muster_client::Code::NotFound,
+                ..
+            }) => {}
+            Err(error) if cluster.has_explicit_coordinator() => return Err(error.into()),
+            Err(error) => eprint_line(&format!("warning: the cluster's job is not shown: {error}")),
+        }
+        eprint_line(&format!(
+            "{name}: using the local run in {}",
+            folder.display()
+        ));
+        Ok(Self::Local(folder))
+    }
+
+    pub(crate) async fn view(&self, name: &str) -> Result<v1::JobView, Failure> {
+        match self {
+            Self::Cluster(client) => Ok(client.job(name).await?),
+            Self::Local(folder) => match read_local(name, folder) {
+                Ok(job) => Ok(job.view),
+                Err(failure) => {
+                    eprint_line(&format!("warning: {}", failure.text));
+                    past_runs::summarize(folder).ok_or(failure)
+                }
+            },
+        }
+    }
+
+    pub(crate) async fn ledger(&self, name: &str) -> Result<v1::LedgerReply, Failure> {
+        match self {
+            Self::Cluster(client) => Ok(client.ledger(name).await?),
+            Self::Local(folder) => Ok(read_local(name, folder)?.ledger),
+        }
+    }
+}
+
+impl JobRecord {
+    pub(crate) async fn open(name: &str, locator: &RunLocator) -> Result<Self, Failure> {
+        let place = Place::find(name, locator).await?;
+        let (job, folder) = match &place {
+            Place::Local(folder) => (read_local(name, folder)?, Some(folder.clone())),
+            Place::Cluster(client) => {
+                let running = local_folder(name, locator).filter(|folder| is_in_use(folder));
+                (fetch(name, client).await?, running)
+            }
+        };
+        Ok(Self {
+            name: name.to_owned(),
+            place,
+            spec: job.spec,
+            ledger: job.ledger,
+            view: job.view,
+            folder,
+        })
+    }
+
+    /// Passes each of the job's events to `visit`, oldest first.
+    pub(crate) async fn events(&self, mut visit: impl FnMut(Event)) -> Result<(), Failure> {
+        match &self.place {
+            Place::Cluster(client) => {
+                let mut events = client.events(&self.name, 0, false);
+                while let Some(record) = events.next().await? {
+                    json::event(&record).into_iter().for_each(&mut visit);
+                }
+            }
+            Place::Local(folder) => {
+                let file = format!("events/{}.jsonl", self.name);
+                let files = members(folder).into_iter().map(|data| data.join(&file));
+                let longest = files.max_by_key(|path| path.metadata().map_or(0, |it| it.len()));
+                let path = longest.unwrap_or_default();
+                let unreadable =
+                    |error| Failure::failed(format!("cannot read {}: {error}", path.display()));
+                for line in BufReader::new(File::open(&path).map_err(unreadable)?).split(b'\n') {
+                    // Skip lines that a crash left truncated.
+                    if let Ok(event) = serde_json::from_slice(&line.map_err(unreadable)?) {
+                        visit(event);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the records of the steps that were not rolled back, by step.
+    pub(crate) async fn steps(&self) -> Result<BTreeMap<u64, StepRecord>, Failure> {
+        let mut effective = steps::EffectiveSteps::default();
+        self.events(|event| effective.add(&event)).await?;
+        Ok(effective.records)
+    }
+
+    /// Returns the numerics class of the world that last computed a step.
+    pub(crate) fn class_at(&self, step: u64) -> Option<&v1::NumericsClass> {
+        let worlds = &self.ledger.worlds;
+        let world = worlds.iter().rfind(|world| world.first_step < step);
+        world.or(worlds.first())?.class.as_ref()
+    }
+
+    /// Returns the text of a job file with the job's settings and absolute paths.
+    pub(crate) fn job_text(&self) -> Result<String, Failure> {
+        text::rebuild(&self.spec).map_err(|reason| {
+            Failure::bad_input(format!(
+                "this build cannot reproduce the settings of job {}; use the build that ran it: \
+                 {reason}",
+                self.name
+            ))
+        })
+    }
+
+    /// Returns the code that the job's program ran in a history, if it was stored. A cluster has
+    /// only the code of the last submission.
+    pub(crate) async fn code(&self, history: u64) -> Result<Option<Code>, Failure> {
+        let code = match (&self.folder, &self.place) {
+            (Some(folder), _) => Code::read(&self.spec, folder, history),
+            (None, Place::Cluster(client)) => Box::pin(Code::download(&self.spec, client)).await,
+            (None, Place::Local(_)) => Ok(None),
+        };
+        code.map_err(|error| {
+            Failure::bad_input(format!("cannot get the code of job {}: {error}", self.name))
+        })
+    }
+}
+
+async fn fetch(name: &str, client: &Client) -> Result<StoredJob, Failure> {
+    let (view, ledger) = (client.job(name).await?, client.ledger(name).await?);
+    let spec = convert::job_from_proto(ledger.job_spec.clone().unwrap_or_default());
+    let spec = spec.map_err(|error| {
+        Failure::bad_input(format!("job {name}: {error}; use the coordinator's build"))
+    })?;
+    Ok(StoredJob { spec, view, ledger })
+}
+
+/// Returns the directory of the local run with this name, or else of the torchrun script.
+fn local_folder(name: &str, locator: &RunLocator) -> Option<PathBuf> {
+    JobName::new(name).ok()?;
+    let runs = std::path::absolute(locator.runs_dir().ok()?).ok()?;
+    let folders = [runs.join(name), runs.with_file_name("run").join(name)];
+    (folders.into_iter()).find(|folder| !members(folder).is_empty())
+}
+
+/// Returns the data directories of a local run's coordinators.
+fn members(folder: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let paths = entries.map(|entry| entry.path());
+    paths.filter(|path| path.join("events").is_dir()).collect()
+}
+
+fn read_local(name: &str, folder: &Path) -> Result<StoredJob, Failure> {
+    let unreadable = |error: &dyn std::error::Error| {
+        let (folder, error) = (folder.display(), error_chain(error));
+        Failure::bad_input(format!("cannot read the run in {folder}: {error}"))
+    };
+    let scratch = code::private_folder()?;
+    let job = read_stored_job(
+        &JobName::new(name).map_err(|error| unreadable(&error))?,
+        &members(folder),
+        &folder.join("checkpoints"),
+        scratch.path(),
+        muster_job::resolver(),
+    );
+    let job = job.map_err(|error| unreadable(&error))?;
+    let mut job = job.ok_or_else(|| past_runs::unknown_job_error(name))?;
+    job.view.queue = None;
+    if job.view.outcome.is_none() && !is_in_use(folder) {
+        job.view = v1::JobView {
+            state: JobState::Interrupted.to_string(),
+            reason: past_runs::KILLED_REASON.to_owned(),
+            world_size: 0,
+            ranks: Vec::new(),
+            standbys: Vec::new(),
+            rank_time: None,
+            ..job.view
+        };
+    }
+    Ok(job)
+}

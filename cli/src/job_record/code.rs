@@ -1,0 +1,76 @@
+//! Unpacks the code that a job's program ran, which may have been edited since.
+
+use std::fs::{File, Permissions};
+use std::io::{self, BufReader, Seek as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use muster_client::Client;
+use muster_cluster::job::JobSpec;
+use muster_program::snapshot::{
+    self, ARCHIVE_INPUT, FILES_DIR, INDEX_INPUT, Index, SharedSnapshot,
+};
+use muster_storage::archive;
+use tempfile::TempDir;
+
+use crate::local::sources;
+
+/// A program's code, in a directory that exists for as long as this value.
+pub(crate) struct Code {
+    pub(crate) snapshot: SharedSnapshot,
+    _root: TempDir,
+}
+
+impl Code {
+    /// Reads the code of a history from the directory of a local run.
+    pub(super) fn read(spec: &JobSpec, folder: &Path, history: u64) -> io::Result<Option<Self>> {
+        let archive = sources::find(folder, history).filter(|_| spec.is_program());
+        (archive.map(|path| Self::unpack(spec, File::open(path)?))).transpose()
+    }
+
+    /// Downloads the snapshot that was submitted with a job.
+    pub(super) async fn download(spec: &JobSpec, client: &Client) -> io::Result<Option<Self>> {
+        let Some(digest) = spec.input(ARCHIVE_INPUT).or(spec.input(INDEX_INPUT)) else {
+            return Ok(None);
+        };
+        let mut file = tempfile::tempfile()?;
+        let download = client.download_checkpoint_file(spec.name.as_str(), digest, &mut file);
+        Box::pin(download).await.map_err(io::Error::other)?;
+        file.rewind()?;
+        if spec.input(ARCHIVE_INPUT).is_some() {
+            return Self::unpack(spec, file).map(Some);
+        }
+        let index = serde_json::from_reader(BufReader::new(file))?;
+        Self::install(spec, private_folder()?, index).map(Some)
+    }
+
+    fn unpack(spec: &JobSpec, file: File) -> io::Result<Self> {
+        let root = private_folder()?;
+        let files = root.path().join(FILES_DIR);
+        archive::unpack(BufReader::new(file), &files)?;
+        let entries = archive::list(&files, |_| false)?;
+        let names = entries.iter().filter(|(_, metadata)| metadata.is_file());
+        let index = Index::of(&files, names.map(|(name, _)| name.as_path()))?;
+        Self::install(spec, root, index)
+    }
+
+    fn install(spec: &JobSpec, root: TempDir, index: Index) -> io::Result<Self> {
+        snapshot::install(root.path(), &index)?;
+        let folder = spec.table().get("program.folder").unwrap_or_default();
+        let snapshot = SharedSnapshot {
+            root: root.path().to_owned(),
+            folder: folder.into(),
+            index,
+        };
+        Ok(Self {
+            snapshot,
+            _root: root,
+        })
+    }
+}
+
+/// Creates a temporary directory that other users cannot read.
+pub(super) fn private_folder() -> io::Result<TempDir> {
+    let permissions = Permissions::from_mode(0o700);
+    tempfile::Builder::new().permissions(permissions).tempdir()
+}

@@ -1,0 +1,70 @@
+//! The records of the steps that led to a job's current state.
+
+use std::collections::BTreeMap;
+
+use muster_proto::event::{Event, EventKind};
+
+/// The results of one step.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StepRecord {
+    pub(crate) history: u64,
+    pub(crate) loss: f64,
+    pub(crate) grad_norm: f64,
+    pub(crate) learning_rate: f64,
+    pub(crate) is_skipped: bool,
+    /// The digest of the reduced gradient. Earlier releases recorded no digests.
+    pub(crate) gradient: Option<String>,
+    /// The digest of the step's samples.
+    pub(crate) samples: Option<String>,
+}
+
+impl StepRecord {
+    /// Returns the number and the record of a `step` event.
+    pub(crate) fn from_event(event: &Event) -> Option<(u64, Self)> {
+        let EventKind::Step {
+            step,
+            loss,
+            grad_norm,
+            learning_rate,
+            skipped,
+            grad_digest,
+            sample_digest,
+            ..
+        } = &event.what
+        else {
+            return None;
+        };
+        let record = Self {
+            history: event.history,
+            loss: *loss,
+            grad_norm: *grad_norm,
+            learning_rate: *learning_rate,
+            is_skipped: skipped.is_some(),
+            gradient: grad_digest.clone(),
+            samples: sample_digest.clone(),
+        };
+        Some((*step, record))
+    }
+}
+
+/// Collects step records, and drops those that a later history replaces.
+#[derive(Default)]
+pub(super) struct EffectiveSteps {
+    pub(super) records: BTreeMap<u64, StepRecord>,
+    history: u64,
+}
+
+impl EffectiveSteps {
+    pub(super) fn add(&mut self, event: &Event) {
+        match &event.what {
+            EventKind::Submitted { from_step, .. } | EventKind::Generation { from_step, .. }
+                if event.history > self.history =>
+            {
+                self.history = event.history;
+                self.records.retain(|step, _| step <= from_step);
+            }
+            _ if event.history < self.history => {}
+            _ => self.records.extend(StepRecord::from_event(event)),
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Rebuilds a job file from a job's spec, because coordinators do not store the submitted text.
+
+use muster_cluster::command::Submission;
+use muster_cluster::job::key::Default as KeyDefault;
+use muster_cluster::job::spec::{CheckpointInterval, Partition};
+use muster_cluster::job::{Affects, JobSpec, Key, Kind};
+use muster_program::jobs::{self, quoted};
+
+/// Returns a job file that resolves to the settings of `spec`. Dependencies, holds and arrays are
+/// omitted, because they apply to one submission.
+pub(super) fn rebuild(spec: &JobSpec) -> Result<String, String> {
+    let schema = match spec.is_program() {
+        true => jobs::schema(),
+        false => muster_models::schema(),
+    };
+    let table = spec.table();
+    let stored = table.iter().map(|(path, entry)| (path, entry.text.clone()));
+    let mut draft = String::new();
+    for (path, text) in stored.chain(control_keys(spec)) {
+        // A language model derives the shape from its context.
+        let is_derived = path == "data.shape" && table.get("model.context").is_some();
+        let value = (schema.find(path).into_iter()).find_map(|key| to_toml(path, key, &text));
+        if let Some(value) = value.filter(|_| !is_derived) {
+            draft.push_str(&format!("{path} = {value}\n"));
+        }
+    }
+    let submission = Submission {
+        draft,
+        base_dir: "/".into(),
+        data_digest: table.get("data.digest").unwrap_or_default().to_owned(),
+        ..Submission::default()
+    };
+    let rebuilt = muster_job::resolver()(&submission, None).map_err(|error| error.to_string())?;
+    match table.changed(rebuilt.table()).first() {
+        Some(change) => Err(change.to_string()),
+        None => Ok(submission.draft),
+    }
+}
+
+/// Returns the keys that a spec stores outside of its table.
+fn control_keys<'a>(spec: &JobSpec) -> impl Iterator<Item = (&'a str, String)> {
+    let (workers, checkpoint, queue) = (&spec.workers, &spec.checkpoint, &spec.queue);
+    let stages = match workers.partition {
+        Partition::Stages(stages) => stages,
+        _ => None,
+    };
+    let every = checkpoint.every.map(|every| match every {
+        CheckpointInterval::Steps(steps) => steps.to_string(),
+        CheckpointInterval::Milliseconds(ms) => format!("{ms}ms"),
+    });
+    let folder = checkpoint.folder.as_ref();
+    let labels = (queue.labels.iter()).map(|(key, value)| format!("{key}={value}"));
+    let labels: Vec<String> = labels.collect();
+    let priority = Some(queue.priority).filter(|priority| *priority != 0);
+    // Without this, the state of a program on several GPUs would move to the device.
+    let is_on_host = spec.is_program() && spec.groups().is_none() && !spec.has_resident_state();
+    let keys = [
+        ("name", Some(spec.name.to_string())),
+        ("program.state_location", is_on_host.then(|| "host".into())),
+        ("workers.min", Some(workers.min.to_string())),
+        ("workers.max", Some(workers.max.to_string())),
+        ("workers.spares", Some(workers.spares.to_string())),
+        ("workers.redundancy", Some(workers.redundancy.name().into())),
+        ("workers.partition", Some(workers.partition.name().into())),
+        ("workers.stages", stages.map(|stages| stages.to_string())),
+        ("workers.device", Some(workers.device.to_string())),
+        (
+            "checkpoint.folder",
+            folder.map(|it| it.display().to_string()),
+        ),
+        ("checkpoint.every", every),
+        ("checkpoint.keep", Some(checkpoint.keep.to_string())),
+        ("queue.priority", priority.map(|it| it.to_string())),
+        ("queue.team", queue.team.clone()),
+        (
+            "queue.time_limit",
+            queue.time_limit_ms.map(|ms| format!("{ms}ms")),
+        ),
+        (
+            "queue.labels",
+            labels.first().map(|_| format!("{labels:?}")),
+        ),
+        ("queue.gpu_model", queue.gpu_model.clone()),
+    ];
+    (keys.into_iter()).filter_map(|(path, text)| Some((path, text?)))
+}
+
+/// Returns a stored value in TOML syntax, or `None` if a job file leaves it implied.
+fn to_toml(path: &str, key: &Key, text: &str) -> Option<String> {
+    let is_number = |text: &str| text.parse().is_ok_and(f64::is_finite);
+    let is_default =
+        matches!(key.default, KeyDefault::Value(value) if value.trim_matches('"') == text);
+    let is_hint = key.affects == Affects::Nothing || key.is_added_later;
+    match key.kind {
+        _ if path.starts_with("data.") && is_hint && is_default => None,
+        Kind::Integer { .. } if !is_number(text) => None,
+        // A column whose name is a number is stored with quotes.
+        Kind::Text if text.starts_with('"') && is_number(text.trim_matches('"')) => {
+            Some(text.to_owned())
+        }
+        Kind::TextOrNumber if !is_number(text.trim_matches('"')) => Some(quoted(text)),
+        Kind::Text | Kind::Path | Kind::Choice { .. } | Kind::Device => Some(quoted(text)),
+        _ => Some(text.to_owned()),
+    }
+}
