@@ -159,8 +159,9 @@ pub(crate) fn prepare_program(
     name: &str,
     folder: PathBuf,
     is_fresh: bool,
+    set: &[String],
 ) -> Result<JobRequest, Failure> {
-    let file = JobFile::parse(text, "the command line", &folder, name, &[])?;
+    let file = JobFile::parse(text, "the command line", &folder, name, &overrides(set)?)?;
     let job = file.check(model_at_path)?.prepare()?;
     job.notices.iter().for_each(|notice| eprint_line(notice));
     Ok(JobRequest {

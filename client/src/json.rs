@@ -205,6 +205,7 @@ pub fn job(job: &v1::JobView) -> Value {
     // A distrusted worker produced incorrect results, and is excluded from the job.
     let distrusted =
         |view: &v1::DistrustedView| json!({ "worker": view.worker, "reason": view.reason });
+    let spike = |view: &v1::SpikeView| json!({ "step": view.step, "reason": view.reason, "skipped": view.skipped });
     let details = json!({
         "history": job.history,
         "generation": job.generation,
@@ -213,6 +214,7 @@ pub fn job(job: &v1::JobView) -> Value {
         "rank_time": rank_time,
         "peak_memory_bytes": peaks,
         "distrusted": job.distrusted.iter().map(distrusted).collect::<Vec<_>>(),
+        "spikes": job.spikes.iter().map(spike).collect::<Vec<_>>(),
         "ranks": job.ranks.iter().map(rank).collect::<Vec<_>>(),
         "partition": job.arrangement.as_ref().map(arrangement),
         "standbys": job.standbys.iter().map(standby).collect::<Vec<_>>(),

@@ -96,7 +96,7 @@ pub(crate) struct Components {
 pub(crate) struct Driver {
     components: Components,
     /// Passes job-finished events to the hooks while this coordinator is the leader.
-    finished_events: mpsc::UnboundedSender<Event>,
+    hook_events: mpsc::UnboundedSender<Event>,
     calls: mpsc::Receiver<Call>,
     peer_calls: mpsc::Receiver<PeerCall>,
     leadership: watch::Sender<Leadership>,
@@ -133,12 +133,12 @@ impl Driver {
     /// Creates a driver and the handle that services use to call it.
     pub(crate) fn new(
         components: Components,
-        finished_events: mpsc::UnboundedSender<Event>,
+        hook_events: mpsc::UnboundedSender<Event>,
     ) -> (Self, Handle) {
         let (handle, calls, peer_calls, leadership, access) = Handle::new(MAX_ACK_LAG);
         let driver = Self {
             components,
-            finished_events,
+            hook_events,
             calls,
             peer_calls,
             leadership,

@@ -96,15 +96,15 @@ impl DeliveredUntil {
     }
 }
 
-/// Notifies hooks whenever this coordinator is the leader; runs until dropped. `finished_events`
-/// receives job-finished events.
+/// Notifies hooks whenever this coordinator is the leader; runs until dropped. `hook_events`
+/// receives the `finished` and `spike` events of jobs.
 pub(crate) async fn watch(
     hooks: Vec<Hook>,
     driver: Handle,
     event_files: EventFiles,
     data_folder: PathBuf,
     delivered: DeliveredUntil,
-    mut finished_events: mpsc::UnboundedReceiver<Event>,
+    mut hook_events: mpsc::UnboundedReceiver<Event>,
 ) {
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -113,7 +113,7 @@ pub(crate) async fn watch(
     let mut queues = Vec::new();
     loop {
         let message = tokio::select! {
-            Some(event) = finished_events.recv() => Message::from_event(&event),
+            Some(event) = hook_events.recv() => Message::from_event(&event),
             _ = ticks.tick() => None,
         };
         if !driver.leadership().borrow().is_leader {
@@ -128,12 +128,15 @@ pub(crate) async fn watch(
             let (folder, until) = (event_files.folder().to_owned(), delivered.get());
             let undelivered =
                 tokio::task::spawn_blocking(move || undelivered_messages(&folder, until)).await;
-            for message in undelivered.unwrap_or_default() {
+            let undelivered = undelivered.unwrap_or_default().into_iter();
+            for message in undelivered.filter(|message| conditions.admit(message)) {
                 queues.iter().for_each(|queue| queue.push(&message));
             }
         }
         if let Some(message) = message {
-            queues.iter().for_each(|queue| queue.push(&message));
+            if conditions.admit(&message) {
+                queues.iter().for_each(|queue| queue.push(&message));
+            }
             continue;
         }
         let snapshot = driver.read_local(|coordinator, now| {
@@ -164,7 +167,7 @@ pub(crate) async fn watch(
     }
 }
 
-/// Returns the job-finished messages that may not have been delivered, oldest first.
+/// Returns the messages about job events that may not have been delivered, oldest first.
 fn undelivered_messages(folder: &Path, until_ms: u64) -> Vec<Message> {
     let files = fs::read_dir(folder).into_iter().flatten().flatten();
     // Allow for clock skew between this leader and the previous one.
@@ -176,14 +179,14 @@ fn undelivered_messages(folder: &Path, until_ms: u64) -> Vec<Message> {
     };
     let files = files.filter(is_new);
     let mut undelivered: Vec<Message> = files
-        .flat_map(|entry| finished_after(&entry.path(), until_ms))
+        .flat_map(|entry| messages_after(&entry.path(), until_ms))
         .collect();
     undelivered.sort_by_key(|message| message.time_ms);
     undelivered
 }
 
-/// Reads an event file and returns a message for each job-finished event after `until_ms`.
-fn finished_after(path: &Path, until_ms: u64) -> Vec<Message> {
+/// Reads an event file and returns the messages for its events after `until_ms`.
+fn messages_after(path: &Path, until_ms: u64) -> Vec<Message> {
     let read = |num_bytes: u64| {
         let mut file = fs::File::open(path)?;
         let offset = file.metadata()?.len().saturating_sub(num_bytes);
@@ -269,9 +272,9 @@ mod tests {
         let step = r#"{"time":3.0,"job":"a","history":1,"event":"evaluated","step":1,"metrics":{"loss":1}}"#;
         let steps = vec![step; 5000].join("\n");
         fs::write(&path, [end(1.0), end(2.0), steps].join("\n")).unwrap();
-        let found = finished_after(&path, 1500);
+        let found = messages_after(&path, 1500);
         let times: Vec<u64> = found.iter().map(|message| message.time_ms).collect();
         assert_eq!(times, [2000]);
-        assert_eq!(finished_after(&path, 2500), []);
+        assert_eq!(messages_after(&path, 2500), []);
     }
 }

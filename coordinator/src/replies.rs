@@ -48,6 +48,7 @@ pub(crate) fn event_summary(event: &EventKind) -> Option<String> {
              write its files: {reason}"
         ),
         EventKind::Suspended { step, reason } => format!("queued again at step {step}: {reason}"),
+        EventKind::Spike { step, reason, .. } => format!("spike at step {step}: {reason}"),
         EventKind::Stalled { reason, .. } => reason.clone(),
         EventKind::Lost {
             rank,

@@ -81,6 +81,12 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
         EventKind::Partition { name, .. } => {
             vec![instant_span(format!("partition: {name}"), current_parent)]
         }
+        EventKind::Spike { step, .. } => {
+            vec![instant_span(
+                format!("spike at step {step}"),
+                current_parent,
+            )]
+        }
         EventKind::Suspended { reason, .. } => vec![instant_span(reason.clone(), current_parent)],
         EventKind::Damaged { reason, .. }
         | EventKind::Unwritten { reason, .. }

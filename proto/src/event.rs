@@ -128,6 +128,19 @@ pub enum EventKind {
         #[serde(skip_serializing_if = "Option::is_none", default)]
         skipped: Option<String>,
     },
+    /// A shard's loss or gradient norm was far above those of recent steps.
+    Spike {
+        /// The step, whose own event precedes this one.
+        step: u64,
+        /// One sentence with the most extreme value, its shard and that shard's first samples.
+        reason: String,
+        /// Whether the step's update was skipped.
+        skipped: bool,
+        /// The number of outlying shards.
+        num_shards: u32,
+        /// The most extreme of those shards, in descending order.
+        shards: Vec<SpikeShard>,
+    },
     /// The model was evaluated on the validation set.
     Evaluated {
         /// The number of steps applied before the evaluation.
@@ -243,6 +256,21 @@ pub enum EventKind {
         #[serde(skip_serializing_if = "Option::is_none", default)]
         exit_code: Option<u8>,
     },
+}
+
+/// An outlying shard of a step.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct SpikeShard {
+    /// The shard's number.
+    pub shard: u32,
+    /// The mean loss over its samples, if that is known.
+    pub loss: Option<f64>,
+    /// The norm of its gradient, if that is known.
+    pub grad_norm: Option<f64>,
+    /// The number of its samples that have an index.
+    pub num_samples: u64,
+    /// The first of those indices.
+    pub samples: Vec<u64>,
 }
 
 /// A breakdown of a job's rank time, in rank-seconds: one rank for two seconds equals two ranks

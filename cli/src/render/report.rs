@@ -296,6 +296,9 @@ fn describe(kind: &EventKind) -> Option<String> {
             "step {step}: checkpoint failed because rank {rank} on {worker} cannot write \
              its files: {reason}"
         )),
+        EventKind::Spike { step, reason, .. } => {
+            Some(format!("warning: spike at step {step}: {reason}"))
+        }
         EventKind::Stalled {
             stalled_s, reason, ..
         } => Some(format!("no step for {stalled_s} s; {reason}")),
@@ -403,8 +406,8 @@ impl EventFormatter {
         }
         match steps_skipped {
             0 => {}
-            1 => lines.push("skipped     1 step with a non-finite gradient".to_owned()),
-            num => lines.push(format!("skipped     {num} steps with non-finite gradients")),
+            1 => lines.push("skipped     1 update".to_owned()),
+            num => lines.push(format!("skipped     {num} updates")),
         }
         if !peak_memory_bytes.is_empty() {
             let mut line = format!("memory      {}", peak_memory(peak_memory_bytes));

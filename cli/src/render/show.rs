@@ -193,6 +193,15 @@ pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
         let v1::DistrustedView { worker, reason } = distrusted;
         text += &format!("\nworker {worker} is excluded from the job: {reason}");
     }
+    for spike in &job.spikes {
+        let label = if spike.skipped {
+            "skipped spike"
+        } else {
+            "spike"
+        };
+        let reason = escape_control_chars(&spike.reason);
+        text += &format!("\n{label} at step {}: {reason}", spike.step);
+    }
     if !job.ranks.is_empty() {
         text += &format!("\n\n{}", rank_table(&job.ranks));
         text.extend(job.ranks.iter().filter_map(straggler_line));

@@ -103,19 +103,25 @@ class Chart {
     }
   }
 
-  // Where ranks were lost.
+  // Where ranks were lost, and dashed where the loss spiked.
   drawMarks(plot) {
     const { ctx, bbox } = plot;
     ctx.save();
-    ctx.strokeStyle = css("--bad");
-    ctx.globalAlpha = 0.5;
-    for (const at of this.marks()) {
+    for (const { kind, step: at } of this.marks()) {
+      const isSpike = kind === "spike";
+      ctx.strokeStyle = ctx.fillStyle = css(isSpike ? "--wait" : "--bad");
+      ctx.globalAlpha = isSpike ? 1 : 0.5;
+      ctx.setLineDash(isSpike ? [4, 4] : []);
       const x = Math.round(plot.valToPos(at, "x", true));
       if (x < bbox.left || x > bbox.left + bbox.width) continue;
       ctx.beginPath();
       ctx.moveTo(x, bbox.top);
       ctx.lineTo(x, bbox.top + bbox.height);
       ctx.stroke();
+      if (!isSpike) continue;
+      // The curve's own peak covers the line, so a triangle above the plot points at it.
+      const size = 5 * devicePixelRatio;
+      ctx.fill(new Path2D(`M${x} ${bbox.top} l${size} ${-2 * size} h${-2 * size} z`));
     }
     ctx.restore();
   }

@@ -32,7 +32,7 @@ class Job {
     this.others = new Map();
     this.top = el("div");
     this.charts = new Charts(["loss", "accuracy", "rmse", "mae", "r2", "samples/s", "ranks"], () => ({
-      marks: () => this.marks.filter((mark) => mark.kind === "lost").map((mark) => mark.step),
+      marks: () => this.marks.filter((mark) => mark.kind === "lost" || mark.kind === "spike"),
       detail: (from, to) => this.detail(from, to),
     }));
     this.events = el("div");

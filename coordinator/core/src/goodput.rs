@@ -171,6 +171,7 @@ impl Goodput {
             EventKind::Rank { .. }
             | EventKind::Damaged { .. }
             | EventKind::Unwritten { .. }
+            | EventKind::Spike { .. }
             | EventKind::Stalled { .. }
             | EventKind::Partition { .. }
             | EventKind::Distrusted { .. } => {}

@@ -8,6 +8,7 @@ use muster_proto::v1;
 
 use crate::checkpoint_health::CheckpointHealth;
 use crate::goodput::Goodput;
+use crate::spikes::RecentSpikes;
 
 /// The progress of a job since it was last submitted.
 #[derive(Clone, Debug, Default)]
@@ -18,6 +19,7 @@ pub(crate) struct JobProgress {
     pub(crate) goodput: Goodput,
     /// The steps that skipped the parameter update, excluding those discarded by a rollback.
     skipped: BTreeSet<u64>,
+    pub(crate) spikes: RecentSpikes,
     /// The history and step of the latest step event. Step events up to this point are duplicates.
     history: u64,
     step: u64,
@@ -124,6 +126,7 @@ impl JobProgress {
             // previous world, whose step records may still arrive.
             EventKind::Generation { from_step, .. } if event.history != self.history => {
                 self.skipped.split_off(&(from_step + 1));
+                self.spikes.discard_after(*from_step);
                 self.ranks.clear();
                 self.history = event.history;
                 self.step = *from_step;
@@ -144,6 +147,16 @@ impl JobProgress {
                 (self.history, self.step, self.loss, self.total_steps) =
                     (event.history, *step, *loss, *total_steps);
             }
+            EventKind::Spike {
+                step,
+                reason,
+                skipped,
+                ..
+            } => self.spikes.push(v1::SpikeView {
+                step: *step,
+                reason: reason.clone(),
+                skipped: *skipped,
+            }),
             EventKind::Evaluated { step, .. } => self.evaluated = (event.history, *step),
             EventKind::Rank { rank, pid, .. } => {
                 self.ranks.insert((*rank, *pid));
@@ -164,11 +177,12 @@ impl JobProgress {
         }
     }
 
-    /// Whether the job's stream already contains this event.
+    /// Whether the job's stream already contains this event, or enough of its kind.
     pub(crate) fn has_published(&self, event: &Event) -> bool {
         match &event.what {
             EventKind::Step { step, .. } => (event.history, *step) <= (self.history, self.step),
             EventKind::Evaluated { step, .. } => (event.history, *step) <= self.evaluated,
+            EventKind::Spike { step, .. } => !self.spikes.admits(*step),
             EventKind::Rank { rank, pid, .. } => self.ranks.contains(&(*rank, *pid)),
             // Until the next world is created, workers report a lost rank again to each new leader.
             EventKind::Lost { rank, .. } => self.has_published_loss(*rank),
@@ -185,6 +199,7 @@ impl JobProgress {
             submitted_s: self.submitted_s,
             steps_run: self.steps_run,
             skipped: self.skipped.iter().copied().collect(),
+            spikes: self.spikes.0.clone(),
             history: self.history,
             step: self.step,
             loss: self.loss,
@@ -228,6 +243,7 @@ impl JobProgress {
             steps_run: progress.steps_run,
             goodput: Goodput::from_proto(progress.goodput.unwrap_or_default()),
             skipped: progress.skipped.into_iter().collect(),
+            spikes: RecentSpikes(progress.spikes),
             history: progress.history,
             step: progress.step,
             loss: progress.loss,

@@ -44,6 +44,7 @@ mod queue_view;
 pub mod ranks;
 pub mod retention;
 pub mod snapshot;
+mod spikes;
 mod stall;
 mod steady_clock;
 mod stranded;

@@ -347,6 +347,7 @@ impl Coordinator {
             owner: job.spec.owner.clone(),
             queue: Some(self.queue_view(name, job)),
             last_checkpoint: progress.checkpoints.last_checkpoint(job),
+            spikes: progress.spikes.0.clone(),
             checkpoint_failure: progress.checkpoints.failure_view(job, self.now.wall_ms),
             step_us: self
                 .current_tracker(name, job)

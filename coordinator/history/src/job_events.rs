@@ -142,6 +142,15 @@ fn add_event(curve_set: &mut CurveSet<'_>, event: &Event) -> Result<(), Error> {
             };
             curve_set.mark(mark("end", *step, text));
         }
+        EventKind::Spike {
+            step,
+            reason,
+            skipped,
+            ..
+        } => {
+            let label = if *skipped { "skipped spike" } else { "spike" };
+            curve_set.mark(mark("spike", *step, format!("{label}: {reason}")));
+        }
         EventKind::Suspended { step, reason } => {
             curve_set.mark(mark("world", *step, reason.clone()));
         }

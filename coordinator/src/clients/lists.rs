@@ -111,6 +111,7 @@ fn without_details(job: v1::JobView) -> v1::JobView {
         standbys: Vec::new(),
         manifests: Vec::new(),
         ledger: Vec::new(),
+        spikes: Vec::new(),
         outcome: None,
         ..job
     }

@@ -158,9 +158,9 @@ impl Driver {
             return;
         }
         traces::export(&self.components.coordinator, event);
-        if event.what.is_last() {
+        if event.what.is_last() || matches!(event.what, EventKind::Spike { .. }) {
             // There is no receiver if no hooks are configured.
-            let _ = self.finished_events.send(event.clone());
+            let _ = self.hook_events.send(event.clone());
         }
         let job = &event.job;
         match (&event.what, replies::event_summary(&event.what)) {

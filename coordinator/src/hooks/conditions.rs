@@ -22,6 +22,9 @@ const MIN_FREE_FRACTION: f64 = 0.05;
 const CHECKS_TO_REPORT: u32 = 5;
 const CHECKS_TO_CLEAR: u32 = 150;
 
+/// The minimum time between two messages about the loss spikes of one job.
+const SPIKE_INTERVAL_MS: u64 = 300_000;
+
 /// A condition's kind and subject.
 type Key = (u8, String);
 
@@ -42,6 +45,8 @@ pub(super) struct Conditions {
     /// The jobs whose failing checkpoints were reported, each with the number of checks since it
     /// last had a failure.
     failing_jobs: BTreeMap<String, u32>,
+    /// The time of each job's recently reported spike.
+    spike_times_ms: BTreeMap<String, u64>,
 }
 
 impl Conditions {
@@ -97,6 +102,18 @@ impl Conditions {
             .filter(|(job, _)| self.failing_jobs.insert(job.clone(), 0).is_none())
             .map(|(job, view)| Message::from_checkpoint_failure(job, view))
             .collect()
+    }
+
+    /// Returns whether to send the message for a job event.
+    pub(super) fn admit(&mut self, message: &Message) -> bool {
+        if message.trigger != Trigger::Spike {
+            return true;
+        }
+        let (job, times) = (message.json["about"].to_string(), &mut self.spike_times_ms);
+        times.retain(|_, time_ms| time_ms.abs_diff(message.time_ms) < SPIKE_INTERVAL_MS);
+        let is_first = !times.contains_key(&job);
+        times.entry(job).or_insert(message.time_ms);
+        is_first
     }
 
     fn active_conditions(
@@ -161,6 +178,15 @@ impl Conditions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn spikes_are_reported_once_per_job_and_interval() {
+        let mut conditions = Conditions::default();
+        let spikes = [("a", 0), ("a", 9), ("b", 9), ("a", SPIKE_INTERVAL_MS)];
+        let admitted =
+            spikes.map(|(job, ms)| conditions.admit(&Message::new(Trigger::Spike, ms, job, "")));
+        assert_eq!(admitted, [true, false, true, true]);
+    }
 
     #[test]
     fn failing_checkpoints_are_reported_at_once_and_again_only_after_a_quiet_period() {

@@ -7,13 +7,14 @@ use muster_proto::{JobState, v1};
 use serde_json::{Value, json};
 
 /// The conditions that a hook can subscribe to, by name.
-const CONDITION_NAMES: [(&str, Trigger); 6] = [
+const CONDITION_NAMES: [(&str, Trigger); 7] = [
     ("job-ended", Trigger::JobEnded),
     ("job-failed", Trigger::JobFailed),
     ("checkpoint-failed", Trigger::CheckpointFailed),
     ("worker-gone", Trigger::WorkerGone),
     ("no-spare", Trigger::NoSpare),
     ("disk", Trigger::Disk),
+    ("spike", Trigger::Spike),
 ];
 
 /// A condition that triggers a hook.
@@ -31,6 +32,8 @@ pub enum Trigger {
     NoSpare,
     /// The leader's or a worker's disk is nearly full.
     Disk,
+    /// A job had a loss spike.
+    Spike,
 }
 
 /// A command or webhook URL, and the conditions that trigger it.
@@ -114,8 +117,24 @@ impl Message {
         }
     }
 
-    /// Returns the message for a job-finished event, or `None` for other events.
+    /// Returns the message for a `finished` or `spike` event, or `None` for other events.
     pub(super) fn from_event(event: &Event) -> Option<Self> {
+        let time_ms = (event.time * 1000.0).round().max(0.0) as u64;
+        if let EventKind::Spike {
+            step,
+            reason,
+            skipped,
+            shards,
+            ..
+        } = &event.what
+        {
+            let text = format!("job {} had a spike at step {step}: {reason}", event.job);
+            let mut message = Self::new(Trigger::Spike, time_ms, &event.job, &text);
+            message.json["step"] = json!(step);
+            message.json["skipped"] = json!(skipped);
+            message.json["shards"] = json!(shards);
+            return Some(message);
+        }
         let EventKind::Finished { state, reason, .. } = &event.what else {
             return None;
         };
@@ -124,7 +143,6 @@ impl Message {
         } else {
             Trigger::JobEnded
         };
-        let time_ms = (event.time * 1000.0).round().max(0.0) as u64;
         let suffix = if reason.is_empty() {
             String::new()
         } else {

@@ -128,7 +128,7 @@ struct Coordinator {
     #[arg(long, value_name = "HOST:PORT")]
     dashboard: Option<String>,
     /// Run a command or call a webhook on job-ended, job-failed, checkpoint-failed, worker-gone,
-    /// no-spare or disk; may be repeated. Test with `muster coordinator test-hooks`
+    /// no-spare, disk or spike; may be repeated. Test with `muster coordinator test-hooks`
     #[arg(long, value_name = "WHEN,...=COMMAND")]
     hook: Vec<Hook>,
     /// Print one JSON line with the address and process id when ready

@@ -80,6 +80,10 @@ pub(crate) struct Run {
     /// (10m) [default: 5m, or the interval that a resumed job had]
     #[arg(long, value_name = "INTERVAL", value_parser = parse_checkpoint_interval)]
     checkpoint_every: Option<String>,
+    /// For a program that trains with muster.Run: set a key of the train or checkpoint section,
+    /// such as train.on_spike=skip; may be repeated. See `muster job-reference --program`
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_setting)]
+    set: Vec<String>,
     /// OMP_NUM_THREADS for each rank [default: its current value, or else 1; unset for a torchrun
     /// script with one rank per node]
     #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
@@ -150,6 +154,7 @@ impl Run {
             groups: self.groups.resolve()?,
             is_fresh: self.fresh,
             checkpoint_every: self.checkpoint_every,
+            set: self.set,
             threads: self.threads,
             requirements: self.requirements,
             preload: self.preload,
@@ -183,5 +188,15 @@ impl Run {
                 Box::pin(launch.run_on_nodes(nodes)).await
             }
         }
+    }
+}
+
+/// Accepts a `--set` value, unless its key affects how ranks are started and so needs its own flag.
+fn parse_setting(text: &str) -> Result<String, &'static str> {
+    let key = text.split_once('=').map_or("", |(key, _)| key.trim());
+    match key.split_once('.') {
+        Some(("train", "logical_shards")) => Err("use --shards instead"),
+        Some(("train" | "checkpoint", _)) => Ok(text.to_owned()),
+        _ => Err("expected train.KEY=VALUE or checkpoint.KEY=VALUE, such as train.on_spike=skip"),
     }
 }

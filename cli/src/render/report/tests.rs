@@ -140,8 +140,8 @@ fn skipped_steps_are_counted() {
         EventFormatter::default().lines(&serde_json::from_str(&json).unwrap())
     };
     assert_eq!(lines(0).len(), 2);
-    assert_eq!(lines(1)[2], "skipped     1 step with a non-finite gradient");
-    assert_eq!(lines(2)[2], "skipped     2 steps with non-finite gradients");
+    assert_eq!(lines(1)[2], "skipped     1 update");
+    assert_eq!(lines(2)[2], "skipped     2 updates");
 }
 
 #[test]

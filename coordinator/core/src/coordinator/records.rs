@@ -19,6 +19,7 @@ use v1::observation::Kind as Observed;
 
 use super::reconciler::rank_key;
 use super::{Coordinator, Output, wall_seconds};
+use crate::spikes;
 
 impl Coordinator {
     /// Proposes the next batch of observations, unless a batch is still in flight.
@@ -227,6 +228,9 @@ impl Coordinator {
     fn apply_record(&mut self, record: &v1::StepRecord, outputs: &mut Vec<Output>) {
         if let Some((_, event)) = self.record_to_event(record) {
             self.publish(event, outputs);
+            if let (Some(key), Some(spike)) = (&record.key, spikes::event(record)) {
+                self.publish(rank_event(key, record.time, spike), outputs);
+            }
         }
         // Acknowledgements go over the worker streams, which only the leader has.
         if self.is_leader {

@@ -39,6 +39,7 @@ pub(super) struct JobOptions {
     pub(super) groups: Option<GroupSpec>,
     pub(super) is_fresh: bool,
     pub(super) checkpoint_every: Option<String>,
+    pub(super) set: Vec<String>,
     pub(super) threads: Option<NonZero<u32>>,
     pub(super) requirements: Option<String>,
     pub(super) preload: Option<Vec<String>>,
@@ -370,8 +371,12 @@ impl<'a> Launch<'a> {
         }
         let text = draft(&self.node.command, &keys);
         let is_fresh = options.is_fresh && shards.is_some();
+        let set = shards.map_or(&[][..], |_| &options.set[..]);
+        if set.len() < options.set.len() {
+            eprint_line("note: --set takes effect only if the program trains with muster.Run");
+        }
         Ok(LocalJob {
-            request: prepare_program(&text, name, self.node.folder.clone(), is_fresh)?,
+            request: prepare_program(&text, name, self.node.folder.clone(), is_fresh, set)?,
             options: options.local.clone(),
             name_option: "--name",
             workers: match gpus.len() {
