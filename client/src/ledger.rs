@@ -2,6 +2,8 @@
 //! took effect, were rolled back (void) or were repeated, and checks the worlds and checkpoints for
 //! consistency.
 
+mod branches;
+
 use std::collections::BTreeMap;
 
 use muster_cluster::state::{LedgerEntry, Manifest};
@@ -82,6 +84,12 @@ pub fn faults(ledger: &v1::LedgerReply) -> Vec<String> {
     let partitioned = (ledger.worlds.iter()).filter(|world| !has_replica_groups(world, ledger));
     errors.extend(partitioned.filter_map(shard_error));
     errors.extend(hash_errors(&ledger.worlds));
+    errors.extend(
+        ledger
+            .branches
+            .iter()
+            .filter_map(|it| branches::error(it, ledger)),
+    );
     let hashes: BTreeMap<(u64, u64), &str> = ledger
         .committed
         .iter()

@@ -338,6 +338,8 @@ impl ClusterState {
             Some(notice) => joined(&reason, &notice),
             None => reason,
         };
+        let branches = job.unrecorded_branches();
+        let reason = branches.fold(reason, |text, it| joined(&text, &it.ledger_text()));
         let mut entry = LedgerEntry {
             history: world.history,
             generation: world.generation,

@@ -17,7 +17,7 @@ use crate::state::{
 
 pub use crate::device::NumericsClass;
 pub use crate::ids::RequestId;
-pub use crate::state::{FoundCheckpoints, Node, Outcome, OutcomeKind, StopReason};
+pub use crate::state::{Branch, FoundCheckpoints, Node, Outcome, OutcomeKind, StopReason};
 
 /// A command with its timestamp and request id.
 #[derive(Clone, Debug, PartialEq)]
@@ -293,14 +293,16 @@ impl Command {
     }
 
     /// Returns every job that must be in the state when the command is applied, even if it has
-    /// ended: the command's own job, and the dependencies of a submission.
+    /// ended: the command's own job, and the parent and dependencies of a submission.
     #[must_use]
     pub fn required_jobs(&self) -> Vec<JobName> {
         let mut jobs = Vec::from_iter(self.job());
         if let Command::Submit {
-            spec: Some(spec), ..
+            spec: Some(spec),
+            submission,
         } = self
         {
+            jobs.extend(submission.branch.as_ref().and_then(|it| it.parent.clone()));
             jobs.extend(spec.queue.after.keys().cloned());
         }
         jobs
@@ -340,6 +342,8 @@ pub struct Submission {
     /// A random id for a job that is new or starts over, which the coordinator adds. `None` in the
     /// entries of earlier builds.
     pub new_id: Option<JobId>,
+    /// Set for a rewind or a fork. `found` then has a fork's copy of its parent's checkpoint.
+    pub branch: Option<Box<Branch>>,
 }
 
 /// A function that parses a submission into a spec. It is injected because the control plane knows

@@ -2,6 +2,7 @@
 //!
 //! Heartbeats, rank progress and metrics are not replicated; the leader observes them.
 
+mod branch;
 mod hash;
 mod ledger;
 mod manifest;
@@ -25,6 +26,7 @@ use crate::policy::Policy;
 use crate::response_cache::ResponseCache;
 use crate::segments::NUM_SEGMENTS;
 
+pub use branch::{Branch, BranchRecord};
 pub use ledger::LedgerEntry;
 pub use manifest::{FileRef, FoundCheckpoints, Manifest, Provenance};
 pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
@@ -153,8 +155,11 @@ pub struct Job {
     pub suspect_shards: Option<SuspectShards>,
     /// The world whose unreachable ranks an operator has abandoned, together with their state.
     pub abandoned: Option<Generation>,
-    /// Committed checkpoints, oldest first, at most `checkpoint.keep`.
+    /// Committed checkpoints, oldest first: the last `checkpoint.keep`, the periodic ones of
+    /// `checkpoint.keep_every`, and those from which `branches` started.
     pub manifests: Vec<Manifest>,
+    /// The job's fork and rewinds, oldest first.
+    pub branches: Vec<BranchRecord>,
     /// The checkpoints from before a fresh start, kept until the job commits a new checkpoint.
     pub previous_checkpoints: Option<FoundCheckpoints>,
     /// The job's own checkpoints from before a fresh start, once a commit has retired them.

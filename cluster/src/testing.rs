@@ -34,6 +34,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             folder: None,
             every: Some(CheckpointInterval::Steps(100)),
             keep: 2,
+            keep_every: None,
         },
         restarts: None,
         queue: QueueSpec::default(),

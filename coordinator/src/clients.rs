@@ -110,6 +110,7 @@ impl Clients for ClientsService {
         let mut submission = Submission {
             rules_version: SUBMISSION_RULES_VERSION,
             new_id: Some(JobId(new_id)),
+            branch: convert::branch_of(&submit).map_err(invalid_argument)?,
             ..Submission::from(submit)
         };
         if let Some(actor) = caller.identity() {
@@ -119,7 +120,7 @@ impl Clients for ClientsService {
         let spec = (self.resolve_job)(&submission, None).map_err(|error| {
             Status::failed_precondition(Refusal::BadJob(error.to_string()).to_string())
         })?;
-        if !submission.fresh {
+        if !submission.fresh && submission.branch.is_none() {
             self.records.add_to(&mut submission, &spec).await?;
         }
         if let Some(found) = &mut submission.found {

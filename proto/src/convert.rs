@@ -4,6 +4,7 @@
 //! `arena_hash` is the hash of all parameters.
 
 mod access;
+mod branch;
 mod clock;
 mod error;
 mod layout;
@@ -29,6 +30,7 @@ use prost::Message;
 use crate::v1;
 
 pub use access::{actor, revoke_target};
+pub use branch::branch_of;
 pub use clock::{clock_steps_from_proto, clock_steps_to_proto};
 pub use error::BadMessage;
 pub use layout::{decode_layout, encode_layout};
@@ -97,7 +99,11 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
             job_spec = spec.as_deref().map(job_to_proto);
             secrets = access::secrets_to_proto(&submission.secrets);
             new_job_id = recovery::job_id_to_proto(submission.new_id);
+            let keep_every = spec.as_ref().and_then(|spec| spec.checkpoint.keep_every);
             match &job_spec {
+                Some(_) if submission.branch.is_some() || keep_every.is_some() => {
+                    Wire::SubmitWithBranch(without_text(submission))
+                }
                 Some(job) if job.queue.is_some() => Wire::SubmitWithQueue(without_text(submission)),
                 Some(_) => Wire::Submit(without_text(submission)),
                 None => Wire::Submit(submission.into()),
@@ -239,10 +245,11 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
     let request = request_id(&message.request_id)?;
     let digests_variables = matches!(message.command, Some(Wire::StartWorldWithDigests(_)));
     let command = match message.command.ok_or(BadMessage::Missing("command"))? {
-        Wire::Submit(submit) | Wire::SubmitWithQueue(submit) => {
+        Wire::Submit(submit) | Wire::SubmitWithQueue(submit) | Wire::SubmitWithBranch(submit) => {
             let submission = Submission {
                 secrets: access::secrets_from_proto(message.secrets),
                 new_id: job_id(&message.new_job_id),
+                branch: branch_of(&submit)?,
                 ..Submission::from(submit)
             };
             // Entries from older builds have no `job_spec`, only the text of the job file.
@@ -365,6 +372,7 @@ fn without_text(submission: &Submission) -> v1::Submit {
         alone: submission.has_no_processes,
         found: submission.found.as_deref().map(Into::into),
         rules: submission.rules_version,
+        branch: submission.branch.as_deref().map(Into::into),
         ..v1::Submit::default()
     }
 }
@@ -383,6 +391,8 @@ impl From<v1::Submit> for Submission {
             rules_version: message.rules,
             secrets: JobSecrets::default(),
             new_id: None,
+            // It may be invalid, so callers read it with `branch_of`.
+            branch: None,
         }
     }
 }

@@ -130,6 +130,7 @@ impl ControlPlane {
                 folder: None,
                 every: Some(CheckpointInterval::Steps(MAX_STEPS)),
                 keep: 1,
+                keep_every: None,
             },
             restarts: None,
             queue,

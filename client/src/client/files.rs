@@ -61,26 +61,47 @@ impl Client {
         let (digest, bytes) = hashed.await.map_err(unreadable)?;
         let was_sent = !self.has_input(&digest).await?;
         if was_sent {
-            let header = v1::FileChunk {
-                file: Some(request("", &digest)),
-                bytes,
-                ..v1::FileChunk::default()
-            };
-            let send = |mut rpc: FilesClient<Channel>| {
-                let header = header.clone();
-                async move {
-                    let file = tokio::fs::File::open(path).await;
-                    let file = file.map_err(|error| chunks::to_status(&error))?;
-                    rpc.put(chunks::send(Some(header), file)).await.map(drop)
-                }
-            };
-            self.transfer_file(send).await?;
+            self.put(request("", &digest), path, bytes).await?;
         }
         Ok(Upload {
             digest,
             bytes,
             was_sent,
         })
+    }
+
+    /// Stores a file in `folder` on the coordinators, for the first checkpoint of a fork that is
+    /// about to be submitted. `folder_id` ends the folder name in the fork's manifest.
+    pub async fn upload_for_fork(
+        &self,
+        job: &str,
+        folder_id: u32,
+        folder: &Path,
+        file: &v1::FileRef,
+    ) -> Result<(), Error> {
+        let request = v1::FileRequest {
+            fork_folder: Some(folder_id),
+            ..request(job, &file.name)
+        };
+        self.put(request, &folder.join(&file.name), file.bytes)
+            .await
+    }
+
+    async fn put(&self, file: v1::FileRequest, path: &Path, bytes: u64) -> Result<(), Error> {
+        let header = v1::FileChunk {
+            file: Some(file),
+            bytes,
+            ..v1::FileChunk::default()
+        };
+        let send = |mut rpc: FilesClient<Channel>| {
+            let header = header.clone();
+            async move {
+                let file = tokio::fs::File::open(path).await;
+                let file = file.map_err(|error| chunks::to_status(&error))?;
+                rpc.put(chunks::send(Some(header), file)).await.map(drop)
+            }
+        };
+        self.transfer_file(send).await
     }
 
     /// Replaces the content of `into` with a file of a checkpoint whose folder is not shared. The

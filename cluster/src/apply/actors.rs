@@ -58,7 +58,16 @@ fn describe(command: &Command) -> (String, String) {
     let job = command.job().map(|job| job.to_string()).unwrap_or_default();
     let (action, target) = match command {
         Command::Submit { submission, .. } if submission.fresh => ("submit-fresh", job),
-        Command::Submit { .. } => ("submit", job),
+        Command::Submit { submission, .. } => match &submission.branch {
+            None => ("submit", job),
+            Some(branch) => match &branch.parent {
+                None => ("rewind", format!("{job} to step {}", branch.step.0)),
+                Some(parent) => (
+                    "fork",
+                    format!("{job} from {parent} at step {}", branch.step.0),
+                ),
+            },
+        },
         Command::Stop {
             reason: StopReason::Cancelled,
             ..

@@ -126,8 +126,9 @@ impl Job {
                 && newest.step > self.committed_step()
                 && latest.is_none_or(|latest| newest.history >= latest.history);
         }
-        // The job has started over, and this log has lost that submission.
+        // The job has started over or was rewound, and this log has lost that submission.
         job_id == Some(ids.job)
+            && !self.has_left(&newest.folder)
             && self.previous_checkpoints.is_none()
             && found.provenance.stamp_ms > self.checkpoint_stamp_ms()
     }
@@ -188,9 +189,11 @@ impl Job {
         self.import_checkpoints(found);
     }
 
-    /// Makes one of the job's earlier folders its current one.
+    /// Makes one of the job's earlier folders its current one, unless a rewind has left it.
     pub(super) fn return_to_folder(&mut self, folder: &str) {
-        if let Some((ids, id)) = self.ids.as_mut().zip(FolderId::of_folder(folder)) {
+        if !self.has_left(folder)
+            && let Some((ids, id)) = self.ids.as_mut().zip(FolderId::of_folder(folder))
+        {
             ids.folder = id;
         }
     }

@@ -3,6 +3,7 @@
 //!
 //! Jobs are compared by their tables of resolved settings, without interpreting the keys.
 
+mod branch;
 mod checkpoints;
 mod legacy_rules;
 
@@ -29,6 +30,9 @@ impl ClusterState {
             let message = "no coordinator has parsed the submitted job; submit it again";
             return Err(Refusal::BadJob(message.to_owned()));
         };
+        if let Some(branch) = &submission.branch {
+            self.check_branch(branch, &submission, &spec)?;
+        }
         let stays_open = !submission.fresh && !submission.has_no_processes;
         let open = self
             .jobs
@@ -42,7 +46,11 @@ impl ClusterState {
             },
         };
         let secrets = std::mem::take(&mut submission.secrets);
-        let effect = self.submit_spec(submission, spec)?;
+        let effect = match submission.branch.take() {
+            Some(branch) if branch.parent.is_some() => self.fork(*branch, submission, spec),
+            Some(branch) => self.rewind(*branch, submission.new_id, spec)?,
+            None => self.submit_spec(submission, spec)?,
+        };
         match &effect {
             Effect::Queued { job, .. } => {
                 if !queue.pending.is_empty() {
@@ -74,7 +82,7 @@ impl ClusterState {
         let job = self
             .jobs
             .get(&spec.name)
-            .filter(|job| job.has_completed())?;
+            .filter(|job| job.has_completed() && submission.branch.is_none())?;
         let mut copy = ClusterState::default();
         copy.jobs.insert(spec.name.clone(), Arc::clone(job));
         let effect = copy.submit_spec(submission, spec).ok();
@@ -108,6 +116,11 @@ impl ClusterState {
         };
         if !is_fresh {
             spec.checkpoint.every = spec.checkpoint.every.or(job.spec.checkpoint.every);
+            // Omitting the key must not delete the checkpoints that it has kept.
+            spec.checkpoint.keep_every = spec
+                .checkpoint
+                .keep_every
+                .or(job.spec.checkpoint.keep_every);
         }
         let changes = job.spec.table().changed(spec.table());
         let checkpoints = match !is_fresh && (job.has_ended() || has_no_processes) {
@@ -212,6 +225,7 @@ fn new_job(spec: JobSpec, submitted_ms: u64) -> Job {
         suspect_shards: None,
         abandoned: None,
         manifests: Vec::new(),
+        branches: Vec::new(),
         previous_checkpoints: None,
         replaced_checkpoints: Vec::new(),
         imported_stamp_ms: 0,

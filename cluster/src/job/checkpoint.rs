@@ -1,5 +1,6 @@
 //! The `[checkpoint]` section of a job file: where and how often the job saves its state.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -8,7 +9,11 @@ use super::queue::parse;
 use super::resolve::Resolved;
 use super::spec::MAX_STEPS;
 use super::table::TableError;
+use crate::ids::Step;
 use crate::quantity::parse_duration_ms;
+
+/// The limit on the checkpoints of `keep_every`. All manifests of a job must fit into a log entry.
+const MAX_PERIODIC: usize = 100;
 
 /// The checkpoint policy of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +25,8 @@ pub struct CheckpointSpec {
     pub every: Option<CheckpointInterval>,
     /// The number of most recent checkpoints to keep.
     pub keep: u32,
+    /// The number of steps between the checkpoints that are kept in addition; 0 keeps none.
+    pub keep_every: Option<u64>,
 }
 
 /// The interval between periodic checkpoints.
@@ -31,7 +38,7 @@ pub enum CheckpointInterval {
     Milliseconds(u64),
 }
 
-pub(super) const KEYS: [Key; 4] = [
+pub(super) const KEYS: [Key; 5] = [
     Key::of("folder", Kind::Path, "\"checkpoints\"")
         .optional()
         .about(
@@ -48,6 +55,10 @@ pub(super) const KEYS: [Key; 4] = [
     Key::integer("keep", 1, 1000, "3")
         .default_to_example()
         .about("Number of most recent checkpoints to keep."),
+    Key::integer("keep_every", 0, MAX_STEPS, "1000").optional().about(
+        "Also save and keep a checkpoint every this many steps (the latest 100), for replay, \
+         rewind and fork; default: 0 (none), or the value that a resumed job had.",
+    ),
 ];
 
 impl CheckpointSpec {
@@ -55,6 +66,26 @@ impl CheckpointSpec {
     #[must_use]
     pub fn interval(&self) -> CheckpointInterval {
         self.every.unwrap_or(CheckpointInterval::DEFAULT)
+    }
+
+    /// Returns the interval of `keep_every`, or `u64::MAX` if there is none.
+    #[must_use]
+    pub fn keep_interval(&self) -> u64 {
+        self.keep_every
+            .filter(|steps| *steps > 0)
+            .unwrap_or(u64::MAX)
+    }
+
+    /// Selects the checkpoints to keep among these ascending steps. A checkpoint may be postponed,
+    /// so the periodic one is the first at or after each multiple of the interval.
+    pub(crate) fn kept_steps(&self, steps: &[Step]) -> BTreeSet<Step> {
+        let interval = self.keep_interval();
+        let periods = steps.chunk_by(|a, b| a.0 / interval == b.0 / interval);
+        let periodic = periods
+            .map(|period| period[0])
+            .filter(|it| it.0 >= interval);
+        let recent = steps.iter().copied().rev().take(self.keep as usize);
+        recent.chain(periodic.rev().take(MAX_PERIODIC)).collect()
     }
 
     /// Reads the section, and records an error for an invalid interval.
@@ -69,6 +100,7 @@ impl CheckpointSpec {
             folder: resolved.table.get("checkpoint.folder").map(PathBuf::from),
             every: every.or(steps.map(CheckpointInterval::Steps)),
             keep: resolved.table.value("checkpoint.keep")?,
+            keep_every: resolved.table.optional("checkpoint.keep_every")?,
         })
     }
 }

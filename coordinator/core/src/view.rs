@@ -129,6 +129,8 @@ impl Coordinator {
             step: applied_steps(&job, &progress),
             outcome,
             committed: committed.collect(),
+            branches: job.branches.iter().map(Into::into).collect(),
+            accepts_branches: true,
         })
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use muster_cluster::access::Role;
 use muster_cluster::copies::{self, COORDINATORS};
-use muster_cluster::ids::JobName;
+use muster_cluster::ids::{FolderId, JobName};
 use muster_cluster::state::Job;
 use muster_filestore::names;
 use muster_proto::v1;
@@ -43,11 +43,15 @@ struct AllowedJob {
     /// The folder of its new checkpoint files.
     folder: String,
     online: BTreeSet<String>,
+    /// Whether the caller may mean a checkpoint that a rewind has abandoned. A worker never does.
+    includes_abandoned: bool,
 }
 
 impl AllowedJob {
     fn folder_of(&self, file: &str) -> String {
-        let mut manifests = copies::checkpoints(&self.job);
+        let branches = self.job.branches.iter().filter(|_| self.includes_abandoned);
+        let abandoned = branches.rev().flat_map(|record| &record.abandoned);
+        let mut manifests = copies::checkpoints(&self.job).chain(abandoned);
         let manifest = manifests.find(|it| it.files.iter().any(|other| other.name == file));
         // A submitter chooses the folders of imported checkpoints.
         let folder = manifest.map(|manifest| names::manifest_folder(&manifest.folder));
@@ -77,6 +81,7 @@ impl FilesService {
                 folder: names::job_folder(&name, coordinator.storage_ids(&job).folder),
                 job,
                 online: coordinator.online_workers(),
+                includes_abandoned: worker.is_empty(),
             };
             Some((allowed, coordinator.was_placed_on(&name, &worker)))
         });
@@ -138,6 +143,31 @@ impl FilesService {
             None => "",
         };
         Ok(names::key(&names::inputs_folder(user), name))
+    }
+
+    /// Returns the key of a checkpoint file for a fork that is about to be submitted.
+    async fn fork_key(
+        &self,
+        caller: &Principal,
+        file: &v1::FileRequest,
+        id: FolderId,
+    ) -> Result<v1::FileKey, Status> {
+        if caller.identity().is_some_and(|it| it.role == Role::Worker) {
+            return Err(Status::permission_denied("a worker cannot fork a job"));
+        }
+        let name = JobName::new(&file.job);
+        let name = name.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let exists = self
+            .driver
+            .read_linearizable(move |it, _| it.job(&name).is_some());
+        if exists.await? {
+            let message = format!(
+                "job {} already exists; give the fork another name",
+                file.job
+            );
+            return Err(Status::failed_precondition(message));
+        }
+        Ok(names::key(&names::job_folder(&file.job, id), &file.name))
     }
 
     /// Streams a file from the coordinators, or else from a worker.
@@ -217,6 +247,8 @@ impl Files for FilesService {
             return Err(Status::invalid_argument("the first chunk names no file"));
         } else if file.job.is_empty() {
             Self::input_key(&caller, &file.name)?
+        } else if let Some(id) = file.fork_folder {
+            self.fork_key(&caller, &file, FolderId(id)).await?
         } else {
             names::key(&self.allowed_job(&caller, &file).await?.folder, &file.name)
         };

@@ -412,6 +412,7 @@ fn resolve_job(
             folder: None,
             every: Some(CheckpointInterval::Steps(100)),
             keep: 3,
+            keep_every: None,
         },
         restarts: None,
         queue: Default::default(),

@@ -32,6 +32,14 @@ pub struct CheckedJob {
 }
 
 impl JobFile {
+    /// Validates the complete settings of a stored job, without reading its data or `model.from`.
+    ///
+    /// # Errors
+    /// Returns an error if a key is missing or invalid.
+    pub fn prepare_stored(self, data_digest: &str) -> Result<PreparedJob, Error> {
+        PreparedJob::new(self, data_digest.to_owned(), Vec::new())
+    }
+
     /// Validates the job's keys. If the job sets `model.from`, calls `locate` to find that model.
     /// `locate` receives the key's value both as written and resolved as a path; see
     /// [`crate::model_at_path`]. Downloads the data and the model if they are URLs.

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use muster_cluster::command::ResolveJob;
-use muster_cluster::job::{self, JobDraft, JobSpec, Schema};
+use muster_cluster::command::{ResolveJob, Submission};
+use muster_cluster::job::{self, JobDraft, JobSpec, Override, Schema};
 use muster_program::jobs as programs;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,10 +49,56 @@ impl Kind {
 #[must_use]
 pub fn resolver() -> ResolveJob {
     Arc::new(|submission, existing| {
-        let spec = match programs::is_program(&submission.draft) {
-            true => programs::resolve_job(submission),
-            false => muster_models::resolve_job(submission, existing),
-        };
-        spec?.with_inputs(&submission.inputs)
+        let spec = resolve(submission, existing)?;
+        match with_earlier_skips(submission, &spec, existing)? {
+            Some(submission) => resolve(&submission, existing),
+            None => Ok(spec),
+        }
     })
+}
+
+fn resolve(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpec, job::Error> {
+    let spec = match programs::is_program(&submission.draft) {
+        true => programs::resolve_job(submission),
+        false => muster_models::resolve_job(submission, existing),
+    };
+    spec?.with_inputs(&submission.inputs)
+}
+
+/// Adds the skipped steps that a resumed job had, if any. Its original command does not name those
+/// of a rewind.
+fn with_earlier_skips(
+    submission: &Submission,
+    spec: &JobSpec,
+    existing: Option<&JobSpec>,
+) -> Result<Option<Submission>, job::Error> {
+    const KEY: &str = "train.skip_steps";
+    let found = submission.found.as_ref();
+    let found = found.filter(|it| it.provenance.is_available_to(spec, &spec.owner));
+    let earlier = existing
+        .map(JobSpec::table)
+        .or(found.map(|it| &it.settings));
+    let is_resumed = !submission.fresh && submission.branch.is_none() && spec.restarts.is_none();
+    let Some(Ok(mut ranges)) = earlier.filter(|_| is_resumed).map(|it| it.strings(KEY)) else {
+        return Ok(None);
+    };
+    let mut added = spec.table().strings(KEY).unwrap_or_default();
+    added.retain(|range| !ranges.contains(range));
+    ranges.extend(added);
+    let schema = match spec.is_program() {
+        true => Kind::Program.schema(),
+        false => Kind::Model.schema(),
+    };
+    let overrides = [Override::parse(&format!("{KEY}={ranges:?}"))?];
+    let draft = JobDraft::parse(
+        schema,
+        &submission.draft,
+        "the submitted job",
+        "",
+        &overrides,
+    )?;
+    Ok(Some(Submission {
+        draft: draft.to_toml(schema),
+        ..submission.clone()
+    }))
 }

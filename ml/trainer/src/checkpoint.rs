@@ -19,6 +19,7 @@
 //! A checkpoint includes a model card (`card`), which describes the model's architecture and
 //! inputs. The model can therefore be loaded or exported without its job (`saved`).
 
+mod branch;
 mod card;
 mod checksums;
 mod content;
@@ -36,6 +37,7 @@ mod sliced;
 mod streamed;
 mod tensors;
 
+pub use branch::{copy_files, mark_abandoned};
 pub use bytes::Bytes;
 pub use card::ModelCard;
 pub use checksums::{num_checksums, sum_and_copy};

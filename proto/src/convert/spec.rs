@@ -185,6 +185,7 @@ fn checkpoint_to_proto(checkpoint: &CheckpointSpec) -> v1::CheckpointSpec {
         every_steps,
         every_ms,
         keep: checkpoint.keep,
+        keep_every: checkpoint.keep_every,
     }
 }
 
@@ -200,6 +201,7 @@ pub(super) fn checkpoint_from_proto(
             Some(ms) => Some(CheckpointInterval::Milliseconds(ms)),
         },
         keep: checkpoint.keep,
+        keep_every: checkpoint.keep_every,
     })
 }
 

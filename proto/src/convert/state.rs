@@ -159,6 +159,7 @@ pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
         replaced_checkpoints: job.replaced_checkpoints.iter().map(Into::into).collect(),
         imported_stamp_ms: job.imported_stamp_ms,
         is_restored: job.is_restored,
+        branches: job.branches.iter().map(Into::into).collect(),
     }
 }
 
@@ -214,12 +215,14 @@ pub fn job_from_snapshot(
     }
     let folder = FolderId(message.folder_id);
     let replaced_checkpoints = message.replaced_checkpoints.into_iter();
+    let branches = message.branches.into_iter().map(TryInto::try_into);
     let job = Job {
         spec,
         ids: job_id(&message.id).map(|job| StorageIds { job, folder }),
         replaced_checkpoints: replaced_checkpoints.map(Into::into).collect(),
         imported_stamp_ms: message.imported_stamp_ms,
         is_restored: message.is_restored,
+        branches: branches.collect::<Result<_, _>>()?,
         phase,
         history: History(message.history),
         generation: Generation(message.generation),

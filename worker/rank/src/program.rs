@@ -38,6 +38,7 @@ const SETTINGS: JobSettings = JobSettings {
     total_steps: 1,
     checkpoint_every: 1,
     checkpoint_keep: 1,
+    checkpoint_keep_every: u64::MAX,
     evaluate_every: None,
     num_files: 0,
     is_optimizer_sharded: false,

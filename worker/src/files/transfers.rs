@@ -55,6 +55,7 @@ impl Transfers {
             job: job.to_owned(),
             name: name.to_owned(),
             outputs_of: String::new(),
+            fork_folder: None,
             worker: self.worker.clone(),
         }
     }

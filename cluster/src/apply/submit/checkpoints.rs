@@ -29,6 +29,8 @@ impl Job {
         if let Some(lost) = found.take_if(is_lost) {
             return Some(Import::Lost(lost));
         }
+        // A job that was rewound or forked to its start has no checkpoint on purpose.
+        let found = found.filter(|_| self.branches.is_empty());
         let matches =
             |found: &FoundCheckpoints| self.manifests.is_empty() && found.matches_identity(spec);
         let set_aside = self.previous_checkpoints.clone().filter(matches);
@@ -81,9 +83,18 @@ impl Job {
                 .retain(|manifest| !manifest.is_imported());
             self.replaced_checkpoints = previous.manifests;
         }
-        let keep = self.spec.checkpoint.keep as usize;
-        let excess = self.manifests.len().saturating_sub(keep);
-        self.manifests.drain(..excess);
+        self.drop_excess_checkpoints();
+    }
+
+    fn drop_excess_checkpoints(&mut self) {
+        let steps: Vec<_> = self.manifests.iter().map(|it| it.step).collect();
+        let kept = self.spec.checkpoint.kept_steps(&steps);
+        let is_start = |manifest: &Manifest| {
+            let mut records = self.branches.iter();
+            records.any(|it| it.branch.from_step == manifest.step && it.history > manifest.history)
+        };
+        self.manifests
+            .retain(|it| kept.contains(&it.step) || is_start(it));
     }
 
     /// Sets the job's checkpoints aside until a new one is committed.
@@ -110,14 +121,11 @@ impl Job {
         self.imported_stamp_ms = self.imported_stamp_ms.max(provenance.stamp_ms);
         manifests.sort_by_key(|manifest| manifest.step);
         manifests.dedup_by_key(|manifest| manifest.step);
-        let excess = manifests
-            .len()
-            .saturating_sub(self.spec.checkpoint.keep as usize);
-        manifests.drain(..excess);
         for manifest in &mut manifests {
             (manifest.history, manifest.generation) = (Manifest::IMPORTED, Generation(0));
         }
         self.manifests = manifests;
+        self.drop_excess_checkpoints();
         if !settings.changed(self.spec.table()).is_empty() {
             self.previous_settings = Some(settings);
         }

@@ -30,7 +30,7 @@ impl Coordinator {
         let manifests = job.manifests.iter();
         manifests
             .map(|manifest| v1::Manifest {
-                folder_now: folder.clone(),
+                folder_now: folder_now(job, manifest, &folder),
                 ..manifest.into()
             })
             .collect()
@@ -83,6 +83,18 @@ pub(super) fn checkpoint_folder(job: &Job, ids: StorageIds, default: &str) -> St
         false => folder,
     };
     format!("{folder}/{}-{}", job.spec.name, ids.folder)
+}
+
+/// Returns the folder that has a checkpoint if the job's files were moved to `current`. The
+/// checkpoints from before a rewind or a fork are in a folder beside that one.
+pub(super) fn folder_now(job: &Job, manifest: &Manifest, current: &str) -> String {
+    match current
+        .rsplit_once('/')
+        .zip(manifest.folder.rsplit_once('/'))
+    {
+        Some(((parent, _), (_, name))) if !job.branches.is_empty() => format!("{parent}/{name}"),
+        _ => current.to_owned(),
+    }
 }
 
 /// Builds the directive that notifies a rank of a committed checkpoint and lists the files to keep.

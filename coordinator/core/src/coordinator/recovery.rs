@@ -118,6 +118,8 @@ pub(super) fn recovery_command(job: &Job, tracker: &WorldTracker) -> Option<Comm
     let name = job.spec.name.clone();
     let is_missing = |found: &&FoundCheckpoints| {
         (found.manifests.last()).is_some_and(|newest| newest.step > job.committed_step())
+            // After a rewind, the newer checkpoints may be of earlier steps.
+            || job.is_behind(found)
     };
     let command = match tracker.lost_checkpoints.as_deref().filter(is_missing) {
         Some(found) => RecoveryCommand::AdoptCheckpoints {

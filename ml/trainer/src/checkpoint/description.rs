@@ -22,6 +22,7 @@ use muster_storage::{Object, Store};
 use serde::{Deserialize, Serialize};
 
 use super::CheckpointError;
+use super::branch::without_abandoned;
 use super::files::{self, named_file_ref, publish_as};
 
 const VERSION: u32 = 2;
@@ -212,13 +213,15 @@ pub(super) fn parse_step(name: &str) -> Option<u64> {
     (logical == LOGICAL_NAME).then_some(step)
 }
 
-/// Returns the intact descriptions in one job's folder or URL, ordered by history and step.
+/// Returns the intact descriptions in one job's folder or URL, ordered by history and step. Omits
+/// the checkpoints that a rewind has abandoned.
 ///
 /// # Errors
 /// Returns an error if the folder cannot be listed, or a description cannot be read.
 pub fn descriptions(location: &str) -> Result<Vec<Description>, CheckpointError> {
     let store = muster_storage::open(location)?;
-    let all = read_all(&*store, Path::new(location), &store.children()?.objects)?;
+    let objects = without_abandoned(store.children()?.objects);
+    let all = read_all(&*store, Path::new(location), &objects)?;
     let mut all: Vec<Description> = all
         .into_iter()
         .map(|(_, description)| description)

@@ -8,6 +8,7 @@ use muster_cluster::command::FoundCheckpoints;
 use muster_cluster::ids::JobName;
 use muster_cluster::state::Manifest;
 
+use super::branch::{has_marks, without_abandoned};
 use super::description::{Description, is_absent, parse_step, read_all};
 use super::{CheckpointError, files};
 
@@ -22,7 +23,7 @@ struct Contents {
 impl Contents {
     fn read(folder: &Path) -> Result<Self, CheckpointError> {
         let store = files::open(folder)?;
-        let objects = store.children()?.objects;
+        let objects = without_abandoned(store.children()?.objects);
         let intact = read_all(&*store, folder, &objects)?;
         let steps = objects.iter().filter_map(|object| parse_step(&object.name));
         let has_corrupt_description = steps.count() > intact.len();
@@ -87,12 +88,18 @@ pub fn newest(
 }
 
 /// Returns the complete checkpoints in one job's folder, if the newest is of a later step than
-/// `step`. Otherwise this costs only one listing.
+/// `step`. Otherwise this costs only one listing. If a rewind has left the folder, returns the
+/// checkpoints that the job has written elsewhere since.
 ///
 /// # Errors
 /// Returns an error if the store fails.
 pub fn newer_than(folder: &Path, step: Step) -> Result<Option<FoundCheckpoints>, CheckpointError> {
     let objects = files::open(folder)?.children()?.objects;
+    if has_marks(&objects)
+        && let Some(found) = written_after_rewind(folder)?
+    {
+        return Ok(Some(found));
+    }
     if (objects.iter()).all(|object| parse_step(&object.name) <= Some(step.0)) {
         return Ok(None);
     }
@@ -101,6 +108,19 @@ pub fn newer_than(folder: &Path, step: Step) -> Result<Option<FoundCheckpoints>,
     complete.sort_by_key(|it| (it.manifest.history, it.manifest.step));
     let newest = complete.last().filter(|it| it.manifest.step > step);
     Ok(newest.map(|newest| with_predecessors(newest, &complete)))
+}
+
+fn written_after_rewind(folder: &Path) -> Result<Option<FoundCheckpoints>, CheckpointError> {
+    let store = files::open(folder)?;
+    let left = read_all(&*store, folder, &store.children()?.objects)?;
+    let last = left.iter().max_by_key(|(_, it)| it.provenance.stamp_ms);
+    let Some(((_, last), parent)) = last.zip(folder.parent()) else {
+        return Ok(None);
+    };
+    newest(parent, Some(&last.job), |it| {
+        it.provenance.job_id == last.provenance.job_id
+            && it.provenance.stamp_ms > last.provenance.stamp_ms
+    })
 }
 
 fn newest_run(candidates: &[Description]) -> Option<FoundCheckpoints> {

@@ -29,6 +29,7 @@ pub(in crate::convert) fn spec() -> JobSpec {
             folder: Some(PathBuf::from("/kept")),
             every: Some(CheckpointInterval::Steps(9)),
             keep: 2,
+            keep_every: None,
         },
         restarts: None,
         queue: Default::default(),

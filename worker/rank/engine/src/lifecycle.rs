@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use muster_cluster::ids::{History, ProcessId};
+use muster_cluster::ids::{FolderId, History, ProcessId};
 use muster_cluster::job::JobSpec;
 use muster_cluster::job::spec::CheckpointInterval;
 use muster_cluster::segments;
@@ -104,6 +104,7 @@ async fn prepare<P: Process>(
             CheckpointInterval::Milliseconds(_) => u64::MAX,
         },
         checkpoint_keep: spec.checkpoint.keep,
+        checkpoint_keep_every: spec.checkpoint.keep_interval(),
         evaluate_every: train.evaluate_every_steps,
         num_files: u32::try_from(files.len()).unwrap_or(u32::MAX),
         is_optimizer_sharded,
@@ -164,8 +165,15 @@ async fn prepare<P: Process>(
 /// Brings the first checkpoint forward if a prepared process continues an earlier run.
 pub(crate) fn schedule_first_checkpoint(machine: &mut RankMachine, assignment: &v1::Assignment) {
     let source = assignment.source.as_ref();
-    // A checkpoint that another cluster committed has history 0.
-    if source.is_some_and(|source| source.history == 0) {
+    // A checkpoint that another cluster committed has history 0. After a rewind, the job's new
+    // folder must soon have a newer checkpoint than the abandoned ones.
+    let own = FolderId::of_folder(&assignment.checkpoint_folder);
+    let is_left = |folder: &str| {
+        FolderId::of_folder(folder)
+            .zip(own)
+            .is_some_and(|(a, b)| a != b)
+    };
+    if source.is_some_and(|source| source.history == 0 || is_left(&source.folder)) {
         machine.mark_foreign_checkpoint();
     }
     if machine.state().is_some() && (assignment.history > 1 || source.is_some()) {

@@ -126,6 +126,7 @@ impl RankMachine {
                 total_steps: 0,
                 checkpoint_every: 1,
                 checkpoint_keep: 1,
+                checkpoint_keep_every: u64::MAX,
                 evaluate_every: None,
                 num_files: 0,
                 is_optimizer_sharded: false,

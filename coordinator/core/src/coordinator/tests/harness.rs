@@ -444,6 +444,7 @@ pub(super) fn resolve_job(
             take("checkpoint.every_steps").parse().unwrap_or(100),
         )),
         keep: take("checkpoint.keep").parse().unwrap_or(3),
+        keep_every: None,
     };
     Ok(JobSpec {
         name,

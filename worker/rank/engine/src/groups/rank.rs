@@ -74,6 +74,7 @@ impl<P: Process> GroupRank<P> {
             total_steps: u64::MAX,
             checkpoint_every,
             checkpoint_keep: spec.checkpoint.keep,
+            checkpoint_keep_every: spec.checkpoint.keep_interval(),
             evaluate_every: None,
             num_files: groups.size,
             is_optimizer_sharded: false,

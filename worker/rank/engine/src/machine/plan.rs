@@ -9,6 +9,8 @@ pub struct JobSettings {
     /// The number of checkpoints to keep. Periodic checkpoints are skipped while more than this
     /// many are waiting to be committed.
     pub checkpoint_keep: u32,
+    /// The number of steps between the checkpoints of `checkpoint.keep_every`, or `u64::MAX`.
+    pub checkpoint_keep_every: u64,
     /// The number of steps between evaluations. The last step is always evaluated, even with
     /// `None`.
     pub evaluate_every: Option<u64>,

@@ -80,8 +80,7 @@ impl Snapshots {
             let step = plan.first_step;
             self.interrupted = self.interrupted.max(self.last);
             self.last = committed.filter(|committed| *committed == step);
-            let every = settings.checkpoint_every.max(1);
-            self.is_overdue = step / every * every > plan.committed;
+            self.is_overdue = Self::last_scheduled(step, settings) > plan.committed;
         }
     }
 
@@ -92,7 +91,13 @@ impl Snapshots {
     }
 
     fn is_scheduled(step: u64, settings: &JobSettings) -> bool {
-        step > 0 && step.is_multiple_of(settings.checkpoint_every.max(1))
+        step > 0 && Self::last_scheduled(step, settings) == step
+    }
+
+    /// Returns the latest step up to `step` for which a checkpoint is scheduled, or 0.
+    fn last_scheduled(step: u64, settings: &JobSettings) -> u64 {
+        let multiple = |every: u64| step - step % every.max(1);
+        multiple(settings.checkpoint_every).max(multiple(settings.checkpoint_keep_every))
     }
 
     /// Records whether a rank may be uploading. `step` is the number of applied steps.
@@ -201,6 +206,7 @@ mod tests {
             total_steps: 10,
             checkpoint_every: u64::MAX,
             checkpoint_keep: 1,
+            checkpoint_keep_every: u64::MAX,
             evaluate_every: None,
             num_files: 2,
             is_optimizer_sharded: false,

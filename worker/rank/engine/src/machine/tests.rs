@@ -12,6 +12,7 @@ const SETTINGS: JobSettings = JobSettings {
     total_steps: 5,
     checkpoint_every: 2,
     checkpoint_keep: 1,
+    checkpoint_keep_every: u64::MAX,
     evaluate_every: Some(3),
     num_files: 2,
     is_optimizer_sharded: false,

@@ -161,6 +161,7 @@ fn no_segment_is_released_in_a_closed_world() {
         total_steps: 5,
         checkpoint_every: 2,
         checkpoint_keep: 1,
+        checkpoint_keep_every: u64::MAX,
         evaluate_every: None,
         num_files: 2,
         is_optimizer_sharded: true,
