@@ -158,6 +158,15 @@ impl JobRecord {
 
     /// Returns the text of a job file with the job's settings and absolute paths.
     pub(crate) fn job_text(&self) -> Result<String, Failure> {
+        let masked = self.spec.table().secret_variable_names();
+        if matches!(self.place, Place::Cluster(_)) && !masked.is_empty() {
+            return Err(Failure::bad_input(format!(
+                "the cluster does not reveal {} in program.variables of job {}; submit the job \
+                 again with --secret instead",
+                masked.join(", "),
+                self.name
+            )));
+        }
         text::rebuild(&self.spec).map_err(|reason| {
             Failure::bad_input(format!(
                 "this build cannot reproduce the settings of job {}; use the build that ran it: \

@@ -20,6 +20,7 @@ mod reaper;
 mod render;
 mod run_locator;
 mod startup;
+mod step_values;
 mod steps;
 mod version;
 

@@ -70,6 +70,10 @@ fn control_keys<'a>(spec: &JobSpec) -> impl Iterator<Item = (&'a str, String)> {
         ),
         ("checkpoint.every", every),
         ("checkpoint.keep", Some(checkpoint.keep.to_string())),
+        (
+            "checkpoint.keep_every",
+            checkpoint.keep_every.map(|it| it.to_string()),
+        ),
         ("queue.priority", priority.map(|it| it.to_string())),
         ("queue.team", queue.team.clone()),
         (

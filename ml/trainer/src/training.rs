@@ -70,6 +70,9 @@ pub trait Training: Evaluation + std::fmt::Debug {
     fn parameter_hash(&self) -> Result<String, DeviceError>;
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError>;
 
+    fn as_built_in(&mut self) -> Option<&mut crate::Trainer> {
+        None
+    }
     fn as_sharded(&self) -> Option<&dyn ShardedState> {
         None
     }

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from typing import Any
 
 import torch
@@ -70,7 +70,9 @@ class GroupStep(Step):
         self._results = results = Results(self.weight, checksum=self._state.checksum, num_samples=num_samples)
         batch_size = self._batch_position.batch_size or num_samples * self.num_shards
         self._monitor.begin_micro_batch(context.step(), num_samples, batch_size)
-        yield batch
+        probe = None if is_filler else context.probe
+        with probe.micro_batch(slice_number, number, batch, num_samples) if probe else nullcontext():
+            yield batch
         self._results = None
         self._require_unchanged(versions)
         # A pipeline schedule divides the gradients by its number of chunks.

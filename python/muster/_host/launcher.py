@@ -45,6 +45,11 @@ def check_plan() -> str | None:
     return os.environ.get("MUSTER_CHECK")
 
 
+def diff_plan() -> str | None:
+    """Return the steps to record if ``muster diff`` is replaying this program."""
+    return os.environ.get("MUSTER_DIFF_PLAN")
+
+
 def bench_plan() -> dict[str, Any]:
     """Return the plan for this run if ``muster bench`` has started it, and otherwise an empty one."""
     return json.loads(os.environ.get("MUSTER_BENCH_PLAN") or "{}")

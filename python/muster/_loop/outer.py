@@ -18,7 +18,7 @@ from muster._data.phases import PhaseSchedule
 from muster._data.sources import DatasetSource
 from muster._dtensor import local
 from muster._host.console import claim_progress_display, has_progress_bar
-from muster._host.launcher import bench_plan, check_plan, is_on_rank
+from muster._host.launcher import bench_plan, check_plan, diff_plan, is_on_rank
 from muster._host.numerics import numerics
 from muster._host.rank import (
     COMBINE,
@@ -50,7 +50,7 @@ from muster._state.state import State
 from muster._state.weights import Baseline
 
 if TYPE_CHECKING:
-    from muster._probe.probe import Probe
+    from muster._probe.recorder import Recorder
 
 # Values in place of a shard number, which seed the code outside the inner loop.
 _BEFORE_INNER_LOOP, _BETWEEN_PHASES, _AFTER_EVALUATION = -1, -2, -3
@@ -65,7 +65,7 @@ class OuterLoop:
         self._run_seed, self._shards, self._not_finite = seed, shards, not_finite
         self._host: Host | None = None
         self._resident: Resident | None = None
-        self._probe: Probe | None = None
+        self._probe: Recorder | None = None
         self._identity: Identity | None = None
         # A trainer's settings that affect the results.
         self._trainer_settings: dict[str, Any] = {}
@@ -163,6 +163,10 @@ class OuterLoop:
         state.plan_layout()
 
     def _step_context(self, host: Host) -> StepContext:
+        if plan := diff_plan():
+            from muster._probe import recorder
+
+            self._probe = recorder.Recorder(plan, self._state)
         return StepContext(
             self._state,
             host,
@@ -345,6 +349,8 @@ class OuterLoop:
             step._monitor.end_step()
             self.step += 1
             self._is_counted = True
+            if self._probe:
+                self._probe.end_step()
         self._status_fields = step._gradients.status()
 
     def _status(self, **fields: Any) -> Status:

@@ -26,7 +26,7 @@ from muster._results import Results, add, concatenate, means, sums, to_transfera
 from muster._state.state import State
 
 if TYPE_CHECKING:
-    from muster._probe.probe import Probe
+    from muster._probe.recorder import Recorder
 
 # The maximum serialized size of the values of `add` and `gather` for all shards of a step.
 MAX_EXCHANGED_BYTES = 32 << 20
@@ -51,8 +51,8 @@ class StepContext:
     stop: Callable[[], None]
     # None in a single process, which never resumes.
     identity: Identity | None
-    # Set only under `muster check`.
-    probe: "Probe | None"
+    # Set only under `muster check` and `muster diff`.
+    probe: "Recorder | None"
 
 
 class Step:

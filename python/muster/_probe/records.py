@@ -1,4 +1,4 @@
-"""The file through which a process reports to ``muster check`` or ``muster bench``."""
+"""The file through which a process reports to ``muster check``, ``muster bench`` or ``muster diff``."""
 
 import json
 import logging

@@ -81,6 +81,20 @@ impl Trainer {
         })
     }
 
+    /// Returns the names and positions of the tensors in the parameters and in a contribution.
+    #[must_use]
+    pub fn layout(&self) -> &crate::Layout {
+        &self.layout
+    }
+
+    /// Returns a shard's batch in the next step, after data augmentation.
+    ///
+    /// # Errors
+    /// Returns an error if the shard does not exist.
+    pub fn batch(&mut self, shard: ShardId) -> Result<Batch, Error> {
+        self.read_shard(shard).map(|(_, batch, _)| batch)
+    }
+
     /// Reads a shard of the next step. Returns its sample ids, its batch after data augmentation,
     /// and its random number generator.
     pub(super) fn read_shard(

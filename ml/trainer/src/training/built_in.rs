@@ -67,6 +67,10 @@ impl Training for Trainer {
         self.contribute_with_hook(shard, out, on_gradient)
     }
 
+    fn as_built_in(&mut self) -> Option<&mut Trainer> {
+        Some(self)
+    }
+
     fn as_sharded(&self) -> Option<&dyn ShardedState> {
         Some(self)
     }

@@ -1,9 +1,10 @@
 //! Finds the first value in which a run differs from the undisturbed one, and the likely cause.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
-use super::recording::{Recording, Stage};
-use super::report::{Problem, Scenario, Value};
+use super::recording::Recording;
+use super::report::{Problem, Scenario};
+use crate::step_values::{Stage, Value, differences, values_at};
 
 /// The maximum number of variables that are listed as possible causes.
 const MAX_VARIABLES: usize = 5;
@@ -67,7 +68,7 @@ impl Reference {
 
     /// Returns the variables that a restart has set back to their initial values.
     pub(super) fn reset_variables(&self, run: &Recording) -> Vec<Value> {
-        let initial = self.values_at(0, Stage::Variables);
+        let initial = values_at(&self.recording.values, 0, Stage::Variables);
         self.variables(run, |value| {
             run.starts.contains(&value.step)
                 && initial.get(value.name.as_str()) == Some(&value.actual.as_str())
@@ -86,28 +87,8 @@ impl Reference {
 
     /// Iterates over the values that differ, in the order in which they were computed.
     fn differences(&self, run: &Recording) -> impl Iterator<Item = Value> {
-        let all = run.values.iter().flat_map(move |(&(step, kind), values)| {
-            let expected = self.values_at(step, kind);
-            values.iter().filter_map(move |(name, actual)| {
-                let expected = *expected.get(name.as_str())?;
-                (expected != actual).then(|| Value {
-                    step,
-                    kind,
-                    name: name.clone(),
-                    expected: expected.to_owned(),
-                    actual: actual.clone(),
-                })
-            })
-        });
+        let all = differences(&self.recording.values, &run.values);
         all.filter(move |value| !self.unstable.contains(&(value.kind, value.name.clone())))
-    }
-
-    fn values_at(&self, step: u64, stage: Stage) -> HashMap<&str, &str> {
-        let values = self.recording.values.get(&(step, stage)).into_iter();
-        values
-            .flatten()
-            .map(|(name, text)| (name.as_str(), text.as_str()))
-            .collect()
     }
 }
 

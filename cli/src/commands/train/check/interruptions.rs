@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::recording::{Program, Recording, Stage};
+use super::recording::{Program, Recording};
+use crate::step_values::Stage;
 
 /// The step of the first kill. Two updates come before it, because a warmup may make the first one
 /// change nothing.

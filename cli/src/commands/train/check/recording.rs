@@ -3,17 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::commands::train::trial::Trial;
+use crate::step_values::{Stage, StepValues};
 
 /// The records of all processes of a run.
 #[derive(Debug, Default)]
 pub(super) struct Recording {
     pub(super) program: Option<Program>,
     pub(super) steps: BTreeMap<u64, Step>,
-    /// Names and descriptions of values. A name appears once for each process that recorded it.
-    pub(super) values: BTreeMap<(u64, Stage), Vec<(String, String)>>,
+    /// A name appears once for each process that recorded it.
+    pub(super) values: StepValues,
     pub(super) gradients: Vec<Gradient>,
     /// The number of steps that were complete when each process began to train.
     pub(super) starts: Vec<u64>,
@@ -23,21 +24,6 @@ pub(super) struct Recording {
     pub(super) is_stopped: bool,
     /// The reason, if the run failed.
     pub(super) error: Option<String>,
-}
-
-/// The kinds of values, in the order in which a step produces them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Stage {
-    Data,
-    Gradient,
-    Metrics,
-    Weights,
-    Evaluation,
-    /// `run.state`, and the state of optimizers and schedulers.
-    Settings,
-    /// The script's own variables, which may differ without affecting training.
-    Variables,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize)]

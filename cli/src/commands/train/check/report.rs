@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use muster_cluster::text::format_count;
 use serde::Serialize;
 
-use super::recording::Stage;
 use crate::render::output::print_lines;
+use crate::step_values::Value;
 
 /// The results so far. Unless JSON is requested, each scenario is printed when it is added.
 #[derive(Debug, Default, Serialize)]
@@ -64,41 +64,11 @@ pub(super) struct Problem {
     pub(super) variables: Vec<Value>,
 }
 
-/// A value that differs between two runs.
-#[derive(Debug, Serialize)]
-pub(super) struct Value {
-    pub(super) step: u64,
-    pub(super) kind: Stage,
-    pub(super) name: String,
-    pub(super) expected: String,
-    pub(super) actual: String,
-}
-
 impl Verdict {
     pub(super) fn skipped(reason: impl Into<String>) -> Self {
         Self::Skipped {
             reason: reason.into(),
         }
-    }
-}
-
-impl Value {
-    pub(super) fn describe(&self) -> String {
-        let Self {
-            name,
-            expected,
-            actual,
-            ..
-        } = self;
-        let kind = match self.kind {
-            Stage::Data | Stage::Settings => "",
-            Stage::Gradient => "the gradient of ",
-            Stage::Metrics => "the metric ",
-            Stage::Weights => "the tensor ",
-            Stage::Evaluation => "the validation metric ",
-            Stage::Variables => "the variable ",
-        };
-        format!("{kind}{name} differs: {actual} instead of {expected}")
     }
 }
 

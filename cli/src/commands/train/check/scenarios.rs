@@ -4,11 +4,12 @@ use muster_cluster::text::format_count;
 
 use super::difference::Reference;
 use super::interruptions::Interruptions;
-use super::recording::{Program, Recording, Stage};
+use super::recording::{Program, Recording};
 use super::report::{Report, Scenario, Verdict};
 use super::runner::{Plan, Runner};
 use super::split::{self, Comparison};
 use crate::commands::train::trial::{Abort, NO_TRAINING};
+use crate::step_values::Stage;
 
 /// The number of steps that are compared between numbers of shards. One is not enough, because
 /// samples of equal lengths can hide a wrong weighting.

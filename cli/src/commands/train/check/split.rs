@@ -1,7 +1,8 @@
 //! Compares the gradients of whole and split batches, which should differ only by rounding.
 
-use super::recording::{Gradient, Stage};
-use super::report::{Problem, Value};
+use super::recording::Gradient;
+use super::report::Problem;
+use crate::step_values::{Stage, Value};
 
 /// The relative difference that counts as rounding. float32 has 24 significant bits, but the terms
 /// of a gradient cancel, and a rounded input can switch a ReLU.

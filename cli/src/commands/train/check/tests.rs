@@ -2,9 +2,10 @@
 
 use super::difference::Reference;
 use super::interruptions::Interruptions;
-use super::recording::{Gradient, Program, Recording, Stage, Step};
+use super::recording::{Gradient, Program, Recording, Step};
 use super::report::Scenario;
 use super::split::{Comparison, compare};
+use crate::step_values::Stage;
 
 const PROGRAM: Program = Program {
     num_shards: 4,
