@@ -300,6 +300,14 @@ fn describe(kind: &EventKind) -> Option<String> {
             Some(format!("warning: spike at step {step}: {reason}"))
         }
         EventKind::Stalled {
+            step: 0,
+            stalled_s,
+            reason,
+        } => Some(format!(
+            "warning: no progress for {stalled_s} s: {}",
+            escape_control_chars(reason)
+        )),
+        EventKind::Stalled {
             stalled_s, reason, ..
         } => Some(format!("no step for {stalled_s} s; {reason}")),
         // A torchrun script has no steps.

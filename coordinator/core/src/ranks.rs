@@ -54,6 +54,8 @@ pub struct WorldTracker {
     pub busy_reports: BusyReports,
     /// The duration of the stall in this world's latest `stalled` event; 0 if there is none.
     pub published_stall_ms: u64,
+    /// The latest report of a script's hang, and its arrival time on the monotonic clock.
+    pub script_hang: Option<(v1::ScriptHang, u64)>,
     /// The parallel layout, if the model is partitioned. Each of its `fields` is one rank's work.
     pub arrangement: Option<v1::Arrangement>,
     /// Hosts with a failure that may be transient, because the world had already run steps. The

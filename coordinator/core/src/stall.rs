@@ -13,6 +13,9 @@ const STALL_STEPS: u64 = 10;
 /// The time after which a rank's report expires.
 const REPORT_TTL_MS: u64 = 25_000;
 
+/// The time after which the report of a script's hang expires.
+const HANG_TTL_MS: u64 = 5000;
+
 /// The latest report of each process, and its arrival time on the leader's monotonic clock in
 /// milliseconds.
 pub(crate) type BusyReports = BTreeMap<ProcessId, (v1::Busy, u64)>;
@@ -40,6 +43,12 @@ pub(crate) fn describe_activity(
             busy.is_waiting,
         )
     })
+}
+
+/// Describes the hang of a torchrun script. Returns `None` if the report has expired.
+pub(crate) fn explain_hang(hang: &v1::ScriptHang, age_ms: u64) -> Option<String> {
+    let seconds = hang.duration_ms / 1000;
+    (age_ms <= HANG_TTL_MS).then(|| format!("no progress for {seconds} s: {}", hang.reason))
 }
 
 /// Explains in one sentence why the job is stalled. Returns `None` if the job is not stalled.

@@ -376,6 +376,9 @@ impl Coordinator {
         progress: &JobProgress,
     ) -> Option<String> {
         let tracker = self.current_tracker(name, job)?;
+        if let Some((hang, received_ms)) = &tracker.script_hang {
+            return stall::explain_hang(hang, self.now.monotonic_ms.saturating_sub(*received_ms));
+        }
         let step = applied_steps(job, progress);
         let now = (step, tracker.observed.speed.step_us, self.now.monotonic_ms);
         stall::explain(job.world.as_ref()?, &tracker.busy_reports, now)

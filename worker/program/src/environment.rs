@@ -4,6 +4,7 @@
 //! program uses that framework, because some libraries would otherwise assume a different launcher.
 
 use std::net::SocketAddr;
+use std::path::Path;
 
 /// The position of one rank in a world, as passed to its program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,6 +111,17 @@ pub fn variables(position: &RankPosition, settings: &LaunchSettings<'_>) -> Vec<
     pairs
         .map(|(name, value)| (name.to_owned(), value))
         .collect()
+}
+
+/// Puts a directory first in the `PYTHONPATH` that a program gets from `variables` or inherits.
+pub(crate) fn prepend_python_path(variables: &mut Vec<(String, String)>, folder: &Path) {
+    let own = variables.iter().rfind(|(name, _)| name == "PYTHONPATH");
+    let inherited = || std::env::var("PYTHONPATH").ok();
+    let path = match own.map(|(_, value)| value.clone()).or_else(inherited) {
+        Some(rest) if !rest.is_empty() => format!("{}:{rest}", folder.display()),
+        _ => folder.display().to_string(),
+    };
+    variables.push(("PYTHONPATH".to_owned(), path));
 }
 
 /// A framework that needs additional variables.

@@ -19,6 +19,7 @@ use muster_cluster::job::{
 };
 
 use crate::environment::Framework;
+use crate::hang::HangPolicy;
 pub use groups::{default_group_shards, group_conflict};
 
 /// The program that a job's ranks run.
@@ -43,12 +44,14 @@ pub struct ProgramSpec {
     pub num_shards: Option<u32>,
     /// The time that a program which manages its own state may take to exit after a signal.
     pub shutdown_timeout: Duration,
+    /// The response to a hang of such a program.
+    pub hang_policy: HangPolicy,
 }
 
 /// The default of `program.shutdown_timeout_s`, the same as in torchrun.
 const DEFAULT_SHUTDOWN_TIMEOUT_S: u64 = 30;
 
-const PROGRAM_KEYS: [Key; 11] = [
+const PROGRAM_KEYS: [Key; 12] = [
     Key::of("command", Kind::TextList, "[\"python\", \"train.py\"]")
         .affects(Affects::Steps)
         .about(
@@ -97,6 +100,13 @@ const PROGRAM_KEYS: [Key; 11] = [
             "Seconds that a torchrun script may take to exit after a signal, before it is \
              killed; default: 30.",
         ),
+    Key::of("hang_timeout", Kind::Text, "\"5m\"")
+        .optional()
+        .affects(Affects::Nothing)
+        .about(
+            "Restart a torchrun script whose ranks have waited this long for a stuck rank; \
+             \"off\" disables the watchdog; default: only warn, after one minute.",
+        ),
     Key::of("preload", Kind::TextList, "[\"torch\"]")
         .optional()
         .affects(Affects::Nothing)
@@ -131,6 +141,8 @@ const PROGRAM_KEYS: [Key; 11] = [
              \"device\" on several GPUs.",
     ),
 ];
+
+const HANG_TIMEOUT_PATH: &str = "program.hang_timeout";
 
 const SHARDS_PATH: &str = "train.logical_shards";
 
@@ -262,6 +274,17 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
             let message = "each rank of a program holds the whole model: remove partition";
             resolved.refuse("workers.partition", message);
         }
+        match table.get(HANG_TIMEOUT_PATH).map(str::parse::<HangPolicy>) {
+            Some(Err(expected)) => {
+                resolved.refuse(HANG_TIMEOUT_PATH, format!("hang_timeout: {expected}"));
+            }
+            Some(Ok(_)) if num_shards.is_some() => {
+                let message = "hang_timeout applies only to torchrun scripts, because Muster \
+                     watches the steps of muster.Run itself; remove it";
+                resolved.refuse(HANG_TIMEOUT_PATH, message);
+            }
+            _ => {}
+        }
         let command = table.strings("program.command").unwrap_or_default();
         if command.first().is_none_or(String::is_empty) || has_nul(&command) {
             let message = "command is empty or contains a NUL byte; specify the program and its \
@@ -374,6 +397,7 @@ impl ProgramSpec {
             threads: table.value("program.threads")?,
             preload: optional_strings(table, "program.preload")?,
             num_shards: table.optional(SHARDS_PATH)?,
+            hang_policy: table.optional(HANG_TIMEOUT_PATH)?.unwrap_or_default(),
             shutdown_timeout: Duration::from_secs(
                 shutdown_timeout_s.unwrap_or(DEFAULT_SHUTDOWN_TIMEOUT_S),
             ),

@@ -17,6 +17,7 @@
 //! 12. [`idle`]: delays a standby's program briefly while all CPUs are busy.
 //! 13. [`requirements`]: the files that define a program's Python environment.
 //! 14. [`snapshot`]: makes a program in a shared folder run the code that was submitted.
+//! 15. [`hang`]: finds the rank that blocks a torchrun script.
 //!
 //! This crate does not manage worlds or talk to coordinators.
 //!
@@ -30,6 +31,7 @@ pub mod attached;
 pub mod environment;
 pub mod failure;
 pub mod group;
+pub mod hang;
 pub mod idle;
 pub mod jobs;
 pub mod keeper;

@@ -106,15 +106,8 @@ impl SharedSnapshot {
 
     /// Adds the variables that make the keeper and Python use this snapshot.
     pub fn add_variables(&self, variables: &mut Vec<(String, String)>) {
-        let own = variables.iter().rfind(|(name, _)| name == "PYTHONPATH");
-        let inherited = || std::env::var("PYTHONPATH").ok();
-        let mut path = self.root.join(HOOK_DIR).display().to_string();
-        match own.map(|(_, value)| value.clone()).or_else(inherited) {
-            Some(rest) if !rest.is_empty() => path = format!("{path}:{rest}"),
-            _ => {}
-        }
+        crate::environment::prepend_python_path(variables, &self.root.join(HOOK_DIR));
         variables.extend([
-            ("PYTHONPATH".to_owned(), path),
             (SNAPSHOT_ENV_VAR.to_owned(), self.root.display().to_string()),
             (FOLDER_ENV_VAR.to_owned(), self.folder.display().to_string()),
         ]);

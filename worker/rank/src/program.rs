@@ -7,6 +7,7 @@
 mod completed;
 mod peers;
 mod shutdown;
+mod watchdog;
 mod world;
 
 use std::io;
@@ -63,7 +64,7 @@ struct ProgramRunner<'a> {
     node: Option<Node>,
     /// The log files of the running program.
     logs: Option<RankLogs>,
-    /// The folder for the running program's error file, if it has no log files.
+    /// The folder for the running program's hang probe, and its error file if it has no log files.
     error_folder: Option<tempfile::TempDir>,
     /// The number of worlds that ended in a failure; `None` until this rank joins a world.
     num_failures: Option<u64>,

@@ -22,6 +22,7 @@ impl EventLoop {
             Some(Report::CheckpointWriteFailed(failed)) => Some(&mut failed.reason),
             Some(Report::CheckpointDamaged(damaged)) => Some(&mut damaged.reason),
             Some(Report::Busy(busy)) => Some(&mut busy.activity),
+            Some(Report::ScriptHang(hang)) => Some(&mut hang.reason),
             Some(Report::Done(done)) => Some(&mut done.early_end),
             _ => None,
         };

@@ -1,6 +1,8 @@
 //! `muster stacks`: prints the current stack traces of a job's processes.
 
-use std::collections::BTreeMap;
+mod grouping;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -18,9 +20,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Print the current stack traces of a job's processes
 #[derive(Debug, Args)]
 #[command(
-    after_help = "For Python programs this includes the frames of all threads. A program that is \
-     neither preloaded nor uses muster.Run needs py-spy on its machine (pip install py-spy). The output is also written to the job's \
-     log.\n\nExample: muster stacks digits"
+    after_help = "Ranks with identical stacks are printed once, and the outlier comes first. For Python \
+     programs this includes the frames of all threads. A program that is not preloaded and does \
+     not import torch needs py-spy on its machine (pip install py-spy). The stacks of every rank \
+     are also written to the job's log.\n\nExample: muster stacks digits"
 )]
 pub(crate) struct Stacks {
     /// The job's name
@@ -46,9 +49,9 @@ impl Stacks {
         for rank in &reply.silent {
             eprint_line(&format!("rank {rank}: its worker is not responding"));
         }
-        // The lines received so far from each rank whose stack dump is incomplete.
-        let ranks = reply.ranks.into_iter().map(|rank| (rank, Vec::new()));
-        let mut pending: BTreeMap<u32, Vec<String>> = ranks.collect();
+        // The ranks whose stack dump is incomplete.
+        let mut pending: BTreeSet<u32> = reply.ranks.into_iter().collect();
+        let mut dumps: BTreeMap<u32, Vec<String>> = BTreeMap::new();
         let mut lines = client.logs(v1::LogsRequest {
             from,
             follow: true,
@@ -62,22 +65,23 @@ impl Stacks {
                 let rank = line.rank;
                 match line.text.strip_prefix("stack: ") {
                     Some("end") => {
-                        print_lines(pending.remove(&rank).into_iter().flatten());
+                        pending.remove(&rank);
                     }
                     Some(text) => {
-                        let lines = pending.entry(rank).or_default();
-                        lines.push(format!("[rank {rank}] {text}"));
+                        pending.insert(rank);
+                        dumps.entry(rank).or_default().push(text.to_owned());
                     }
                     None => {}
                 }
             }
             Ok::<(), muster_client::Error>(())
         });
-        match result.await {
+        let result = result.await;
+        print_lines(grouping::group(&dumps));
+        match result {
             Ok(result) => result?,
             Err(_) => {
-                let ranks: Vec<String> = pending.keys().map(ToString::to_string).collect();
-                print_lines(pending.into_values().flatten());
+                let ranks: Vec<String> = pending.iter().map(ToString::to_string).collect();
                 return Err(Failure::failed(format!(
                     "did not receive the complete stacks of rank {} within {} s",
                     ranks.join(", "),

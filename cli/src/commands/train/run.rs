@@ -18,6 +18,7 @@ use std::num::NonZero;
 
 use clap::Args;
 use muster_program::environment::Framework;
+use muster_program::hang::HangPolicy;
 
 use crate::arguments::{parse_checkpoint_interval, parse_nonzero};
 use crate::failure::{Failure, Outcome};
@@ -84,6 +85,10 @@ pub(crate) struct Run {
     /// such as train.on_spike=skip; may be repeated. See `muster job-reference --program`
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_setting)]
     set: Vec<String>,
+    /// Restart a torchrun script whose ranks have waited this long (5m) for a stuck rank; "off"
+    /// disables the watchdog [default: only warn, after 1m]
+    #[arg(long, value_name = "DURATION", value_parser = parse_hang_timeout)]
+    hang_timeout: Option<String>,
     /// OMP_NUM_THREADS for each rank [default: its current value, or else 1; unset for a torchrun
     /// script with one rank per node]
     #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
@@ -132,6 +137,10 @@ pub(crate) struct Run {
     flags: Flags,
 }
 
+fn parse_hang_timeout(text: &str) -> Result<String, &'static str> {
+    text.parse::<HangPolicy>().map(|_| text.to_owned())
+}
+
 impl Run {
     pub(crate) async fn run(mut self) -> Outcome {
         raise_open_file_limit();
@@ -155,6 +164,7 @@ impl Run {
             is_fresh: self.fresh,
             checkpoint_every: self.checkpoint_every,
             set: self.set,
+            hang_timeout: self.hang_timeout,
             threads: self.threads,
             requirements: self.requirements,
             preload: self.preload,

@@ -101,6 +101,7 @@ impl Coordinator {
                 tracker.observed.active_groups = active.groups.into_iter().collect();
             }
             Report::NewerCheckpoints(found) => self.on_newer_checkpoints(&job, found.into()),
+            Report::ScriptHang(hang) => self.on_script_hang(&job, key, hang),
             Report::Busy(busy) => self.on_busy(session, &job, key, busy, outputs),
             // The process sent this before it learned that it had become a rank.
             Report::Following(_) | Report::CheckpointWriteFailed(_) | Report::HostUnusable(_) => {

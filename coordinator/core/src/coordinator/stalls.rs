@@ -20,6 +20,25 @@ const REPEAT_FACTOR: u64 = 3;
 const MIN_WAITING_MS: u64 = 20_000;
 
 impl Coordinator {
+    /// Handles the watchdog's diagnosis of a torchrun script. The ranks restart it themselves.
+    pub(super) fn on_script_hang(
+        &mut self,
+        name: &JobName,
+        key: v1::RankKey,
+        hang: v1::ScriptHang,
+    ) {
+        if hang.should_publish {
+            self.observations.push(Observed::Stalled(v1::StepStalled {
+                key: Some(key),
+                time: wall_seconds(self.now),
+                step: 0,
+                duration_ms: hang.duration_ms,
+                reason: hang.reason.clone(),
+            }));
+        }
+        self.tracker_mut(name).script_hang = Some((hang, self.now.monotonic_ms));
+    }
+
     /// Handles a report from a rank of the job's current world.
     pub(super) fn on_busy(
         &mut self,

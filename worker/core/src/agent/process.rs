@@ -107,11 +107,12 @@ impl Process {
             Report::SuspectSamples(_)
                 | Report::CheckpointWriteFailed(_)
                 | Report::Busy(_)
+                | Report::ScriptHang(_)
                 | Report::Exiting(_)
         ) {
             // These reports need not be stored. Rank 0 of the next world repeats the report of
             // samples that are suspected of causing crashes. The exit itself is stored, and the
-            // other two reports are informational.
+            // other reports are informational.
         } else if key.generation == self.key.generation
             || key.history == self.key.history && matches!(report, Report::Failed(_))
         {

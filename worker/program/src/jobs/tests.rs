@@ -42,6 +42,7 @@ fn command_reaches_the_ranks_unchanged() {
         preload: None,
         num_shards: None,
         shutdown_timeout: Duration::from_secs(30),
+        hang_policy: HangPolicy::Warn,
     };
     assert_eq!(program, expected);
 }

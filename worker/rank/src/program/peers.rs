@@ -102,14 +102,14 @@ impl ProgramRunner<'_> {
             self.logs = Some(logs);
         }
         let logs = self.logs.as_ref();
+        self.error_folder = create_error_folder();
+        let folder = self.error_folder.as_ref();
+        if let Some(folder) = folder {
+            self.program.remove_at_exit(folder.path());
+        }
         let error_file = match logs {
             Some(logs) => logs.error_file(),
             None => {
-                self.error_folder = create_error_folder();
-                let folder = self.error_folder.as_ref();
-                if let Some(folder) = folder {
-                    self.program.remove_at_exit(folder.path());
-                }
                 let file = folder.map(|folder| folder.path().join("error.json"));
                 // PyTorch writes no file if the path is empty.
                 file.unwrap_or_default()

@@ -12,7 +12,8 @@ use muster_collective::tcp;
 use muster_collective::{DirectPeers, Error as CollectiveError, Group, Revoker, TopologyOptions};
 use muster_program::environment::Framework;
 use muster_program::failure::{describe, gpu_error, log_length, log_since};
-use muster_program::keeper::ExitReason;
+use muster_program::hang::{HangPolicy, Observer};
+use muster_program::keeper::{ExitReason, Launch};
 use muster_program::log_files::RankLogs;
 use muster_program::pmi::Pmi;
 use muster_program::store::Store;
@@ -25,6 +26,7 @@ use v1::rank_report::Report;
 
 use super::peers::PeerInfo;
 use super::shutdown::Shutdown;
+use super::watchdog::{self, Watchdog};
 use super::{ProgramRunner, keeper_lost};
 use crate::connect::{membership, parse, token};
 use crate::environment;
@@ -97,7 +99,7 @@ impl ProgramRunner<'_> {
         let peer_infos = group
             .all_gather(local_info.encode(), timeout)
             .map_err(|error| self.on_collective_error(generation, &error))?;
-        let launch = self.launch_in_world(assignment, &hosts, &peer_infos)?;
+        let mut launch = self.launch_in_world(assignment, &hosts, &peer_infos)?;
         let rendezvous_started = Arc::new(AtomicBool::new(false));
         let monitor = PeerMonitor {
             shared: Arc::clone(self.shared),
@@ -105,6 +107,7 @@ impl ProgramRunner<'_> {
             rendezvous_started: Arc::clone(&rendezvous_started),
             store,
             pmi,
+            watchdog: self.install_watchdog(assignment, &mut launch),
         };
         thread::Builder::new()
             .name("watch".to_owned())
@@ -123,6 +126,25 @@ impl ProgramRunner<'_> {
         self.error_folder = None;
         self.set_running(false);
         result
+    }
+
+    fn install_watchdog(
+        &self,
+        assignment: &v1::Assignment,
+        launch: &mut Launch,
+    ) -> Option<Watchdog> {
+        let policy = self.program_spec.hang_policy;
+        if policy == HangPolicy::Off {
+            return None;
+        }
+        let folder = self.error_folder.as_ref();
+        let observer = folder.and_then(|folder| {
+            Observer::install(folder.path(), launch, assignment.num_ranks()).ok()
+        });
+        if observer.is_none() {
+            tracing::warn!("cannot watch for hangs: the temporary directory is not writable");
+        }
+        Some(Watchdog::new(self.shared, assignment, policy, observer))
     }
 
     fn connect(
@@ -282,13 +304,14 @@ struct PeerMonitor {
     store: Option<Store>,
     /// The PMI server, which MPI programs use instead of the store.
     pmi: Option<Pmi>,
+    watchdog: Option<Watchdog>,
 }
 
 impl PeerMonitor {
-    fn monitor(self, mut group: Group) {
+    fn monitor(mut self, mut group: Group) {
         loop {
             let timeout = match &self.store {
-                _ if self.rendezvous_started.load(Ordering::SeqCst) => Duration::MAX,
+                _ if self.rendezvous_started.load(Ordering::SeqCst) => watchdog::INTERVAL,
                 Some(_) => POLL_INTERVAL,
                 // `poll_store` waits instead, so that it can notify this rank's children
                 // immediately.
@@ -308,6 +331,9 @@ impl PeerMonitor {
             }
             if !self.rendezvous_started.load(Ordering::SeqCst) && self.poll_store(&mut group) {
                 self.rendezvous_started.store(true, Ordering::SeqCst);
+            }
+            if let Some(watchdog) = &mut self.watchdog {
+                watchdog.poll(&mut group, self.rendezvous_started.load(Ordering::SeqCst));
             }
         }
         group.close_in_background();

@@ -40,6 +40,7 @@ pub(super) struct JobOptions {
     pub(super) is_fresh: bool,
     pub(super) checkpoint_every: Option<String>,
     pub(super) set: Vec<String>,
+    pub(super) hang_timeout: Option<String>,
     pub(super) threads: Option<NonZero<u32>>,
     pub(super) requirements: Option<String>,
     pub(super) preload: Option<Vec<String>>,
@@ -343,6 +344,11 @@ impl<'a> Launch<'a> {
                      gloo, TCPStore) stay unencrypted despite --encrypt",
                 );
             }
+        }
+        match (&options.hang_timeout, shards) {
+            (Some(timeout), None) => keys.push(("program.hang_timeout", quoted(timeout))),
+            (Some(_), Some(_)) => eprint_line("note: --hang-timeout has no effect with muster.Run"),
+            (None, _) => {}
         }
         if let Some(seconds) = self.torchrun.shutdown_timeout_s {
             keys.push(("program.shutdown_timeout_s", seconds.to_string()));
