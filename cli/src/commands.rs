@@ -2,6 +2,7 @@
 
 mod access;
 mod cluster;
+mod debug;
 mod help;
 mod jobs;
 mod model;
@@ -69,6 +70,12 @@ pub(crate) enum Command {
         /// The id that ends the names of the job's folders, in hex
         cluster: String,
     },
+    /// Compute the steps of a replay (started by replay, diff and fork)
+    #[command(hide = true)]
+    Recompute {
+        task: std::path::PathBuf,
+    },
+    Replay(debug::replay::Replay),
     Token(token::TokenCommand),
     Login(login::LoginCommand),
     Logout(login::Logout),
@@ -135,6 +142,7 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Outputs { job, cluster } => {
             muster_rank::write_outputs(&job, &cluster, std::io::stdout().lock())?;
         }
+        Command::Recompute { task } => return crate::replay::child::run(&task),
         Command::Init(init) => return init.run(),
         Command::Predict(predict) => return predict.run(),
         Command::Evaluate(evaluate) => return evaluate.run(),
@@ -162,6 +170,7 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Dashboard(dashboard) => return block_on(dashboard.run()),
         Command::Coordinator(coordinator) => return block_on(coordinator.run()),
         Command::Worker(worker) => return block_on(worker.run()),
+        Command::Replay(replay) => return block_on(replay.run()),
         Command::Token(token) => return block_on(token.run()),
         Command::Login(login) => return block_on(login.run()),
         Command::Logout(logout) => return logout.run(),

@@ -18,6 +18,7 @@ mod logging;
 mod outputs;
 mod reaper;
 mod render;
+mod replay;
 mod run_locator;
 mod startup;
 mod step_values;

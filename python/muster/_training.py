@@ -8,12 +8,15 @@ from muster._host.local_rank import hide_local_rank_from_accelerate
 from muster._host.signals import install_handlers
 from muster._loop.step import Step
 from muster._random import seed_if_unseeded
+from muster._replay.session import REPLAY
 from muster._run import Run
 
 __all__ = ["Run", "Step", "Stream"]
 
 # cuBLAS reads this once, at initialization. Without it, some reductions are nondeterministic.
 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+if REPLAY:
+    REPLAY.prepare_process()
 seed_if_unseeded()
 install_handlers()
 separate_log_from_progress_bars()

@@ -27,14 +27,14 @@ mod visible;
 pub use claim::Reservation;
 pub use inventory::Inventory;
 pub use libraries::{Libdevice, Library, libdevice, libraries};
-pub use offer::{GpuChoice, offered_gpus};
+pub use offer::{GpuChoice, gpus_to_proto, offered_gpus};
 pub use source::{Driver, Gpu, GpuList, GpuSource, SourceError};
 pub use visible::Environment;
 
 pub(crate) use claim::Claims;
 pub(crate) use health::watch_health;
 pub(crate) use nvml::GpuSampler;
-pub(crate) use offer::{accessible_set, gpus_to_proto, uuids_by_index};
+pub(crate) use offer::{accessible_set, uuids_by_index};
 
 #[cfg(test)]
 mod tests;

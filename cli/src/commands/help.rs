@@ -4,7 +4,7 @@
 use clap::Command;
 
 /// The headings of the list, each with its commands in display order.
-const GROUPS: [(&str, &[&str]); 7] = [
+const GROUPS: [(&str, &[&str]); 8] = [
     (
         "Train",
         &[
@@ -40,6 +40,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "stacks",
         ],
     ),
+    ("Debug", &["replay"]),
     (
         "Cluster",
         &[

@@ -154,11 +154,16 @@ fn replace_value(variable: &str, is_selected: fn(&str, &str) -> bool) -> String 
     }
 }
 
-fn digest_value(value: &str) -> String {
-    let is_digest = value.strip_prefix(DIGEST_PREFIX).is_some_and(|digits| {
+/// Returns whether a variable's value has been replaced with its digest.
+#[must_use]
+pub fn is_digest(value: &str) -> bool {
+    value.strip_prefix(DIGEST_PREFIX).is_some_and(|digits| {
         digits.len() == NUM_DIGEST_DIGITS && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
-    });
-    if is_digest {
+    })
+}
+
+fn digest_value(value: &str) -> String {
+    if is_digest(value) {
         return value.to_owned();
     }
     let hash = blake3::Hash::from(blake3::derive_key("muster variable 1", value.as_bytes()));

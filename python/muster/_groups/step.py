@@ -18,6 +18,7 @@ from muster._groups.state import GroupState
 from muster._host.rank import COMPUTE, UPDATE, ShardResult
 from muster._loop.step import MAX_EXCHANGED_BYTES, Step, StepContext
 from muster._reduction.gradients import NotFinite
+from muster._replay.session import REPLAY
 from muster._results import Results
 
 
@@ -72,6 +73,9 @@ class GroupStep(Step):
         self._monitor.begin_micro_batch(context.step(), num_samples, batch_size)
         probe = None if is_filler else context.probe
         with probe.micro_batch(slice_number, number, batch, num_samples) if probe else nullcontext():
+            if REPLAY and not is_filler:
+                peers = self._members.data_positions
+                REPLAY.begin_micro_batch(context.step(), slice_number, self.num_shards, self.source.rows, peers)
             yield batch
         self._results = None
         self._require_unchanged(versions)

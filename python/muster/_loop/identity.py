@@ -13,6 +13,7 @@ from typing import Any
 
 from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
+from muster._replay.session import REPLAY
 from muster._serialize import dumps, loads
 from muster._state.experiment import (
     CONTENTS,
@@ -70,6 +71,8 @@ class Identity:
             conflict = conflict or saved.seed_conflict(own)
             self._changes = saved.changes(own)
         if conflict and not self._is_forced:
+            if REPLAY:
+                REPLAY.refuse(f"the job and its program now have {conflict}; restore the files that the job read")
             raise SystemExit(
                 f"this job is at step {step} of another experiment: the saved run and this program have {conflict};"
                 f" {_NEW_JOB_ADVICE}. To continue it anyway, set {FORCE_VARIABLE}=1"

@@ -22,6 +22,7 @@ from muster._probe.profiler import COMPUTING, DATA, MUSTER, PROFILER, UPDATING
 from muster._reduction.exchange import Exchange
 from muster._reduction.gradients import Gradients
 from muster._reduction.tied_weights import find_tied_layers, summing_in_place
+from muster._replay.session import REPLAY
 from muster._results import Results, add, concatenate, means, sums, to_transferable
 from muster._state.state import State
 
@@ -216,6 +217,8 @@ class Step:
             moving_gradients = area.moving_gradients(is_first=number == 0)
             probing = context.probe.micro_batch(shard, number, batch, num_samples) if context.probe else nullcontext()
             with probing, moving_gradients as target, summing_in_place(self._tied_layers, target):
+                if REPLAY:
+                    REPLAY.begin_micro_batch(context.step(), shard, self.num_shards, self._phase.source.rows)
                 PROFILER.enter(COMPUTING)
                 yield batch
                 PROFILER.enter(MUSTER)

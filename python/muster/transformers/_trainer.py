@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -10,6 +11,7 @@ from transformers.trainer_utils import TrainOutput
 
 from muster._host.launcher import bench_plan, is_in_group, is_trial, scratch_path
 from muster._host.rank import Rank
+from muster._replay.session import REPLAY
 from muster._run import require_at_least
 from muster._state.state import Unfreezable
 from muster.transformers._batches import Batching
@@ -78,6 +80,8 @@ class TrainerMixin(transformers.Trainer):
         # The stock method would load the checkpoint immediately, even on a restarted rank that already has the job's
         # state.
         self._resume_from_checkpoint = None if is_trial() else resume_from_checkpoint
+        if REPLAY and _is_own_checkpoint(resume_from_checkpoint, self.args.output_dir):
+            self._resume_from_checkpoint = None
         if bench_plan():
             _redirect_outputs(self.args)
             self.callback_handler.remove_integrations()
@@ -144,6 +148,11 @@ def _group_loop_type() -> type[Loop]:
     from muster.transformers._group_loop import FsdpLoop
 
     return FsdpLoop
+
+
+def _is_own_checkpoint(resume: Any, output_dir: Any) -> bool:
+    """Return whether ``resume_from_checkpoint`` names an output of the job, which its first step cannot have loaded."""
+    return resume is True or (bool(resume) and Path(resume).resolve().parent == Path(output_dir).resolve())
 
 
 def _redirect_outputs(args: Any) -> None:

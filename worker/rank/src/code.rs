@@ -211,7 +211,7 @@ fn check_edits(snapshot: &SharedSnapshot, command: &[String]) -> Result<(), Stri
 }
 
 /// Makes `work` the program's folder, also in the absolute paths among its arguments and variables.
-fn move_to(program: &mut ProgramSpec, work: PathBuf) {
+pub(crate) fn move_to(program: &mut ProgramSpec, work: PathBuf) {
     let folder: PathBuf = program.folder.components().collect();
     let move_path = |part: &str| {
         let text = part.trim_end_matches(['=', ':']);

@@ -11,6 +11,7 @@
 //! 5. [`CheckpointServer`]: stores the checkpoints of ranks on machines without a shared file
 //!    system.
 //! 6. [`write_outputs`]: packs the files that a program wrote on this machine.
+//! 7. [`replay`]: recomputes steps of a job without a cluster.
 //!
 //! Guarantees:
 //!
@@ -47,6 +48,7 @@ mod program;
 mod program_fingerprint;
 mod rank_process;
 mod records;
+pub mod replay;
 mod resources;
 mod shared;
 mod telemetry;

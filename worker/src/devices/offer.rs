@@ -74,11 +74,8 @@ pub fn offered_gpus(inventory: &Inventory, choice: &GpuChoice) -> Result<Vec<(u3
 /// - the build, which contains or generates the kernels;
 /// - the GPU model and its instruction set;
 /// - the driver, which compiles the kernels.
-pub(crate) fn gpus_to_proto(
-    gpus: &[(u32, Gpu)],
-    driver: Option<&Driver>,
-    build: &str,
-) -> Vec<v1::Gpu> {
+#[must_use]
+pub fn gpus_to_proto(gpus: &[(u32, Gpu)], driver: Option<&Driver>, build: &str) -> Vec<v1::Gpu> {
     let version = driver.map_or("", |driver| driver.version.as_str());
     let version = if version.is_empty() {
         "unknown"

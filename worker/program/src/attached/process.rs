@@ -4,6 +4,7 @@ use std::io;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
@@ -66,7 +67,10 @@ pub(super) struct Process {
 
 /// Listens for programs on an abstract Unix socket, which has no file system path.
 pub(crate) fn listen() -> io::Result<(UnixListener, String)> {
-    let name = format!("muster-program-{}", std::process::id());
+    // A replay runs all members of a replica group from one process.
+    static NUM_LISTENERS: AtomicU32 = AtomicU32::new(0);
+    let number = NUM_LISTENERS.fetch_add(1, Ordering::Relaxed);
+    let name = format!("muster-program-{}-{number}", std::process::id());
     let address = SocketAddr::from_abstract_name(&name)?;
     Ok((UnixListener::bind_addr(&address)?, name))
 }

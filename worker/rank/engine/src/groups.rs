@@ -25,12 +25,25 @@ mod survey;
 
 use muster_cluster::job::JobSpec;
 use muster_proto::v1;
-use muster_trainer::group::GroupProgram;
+use muster_trainer::group::{GroupProgram, ProgramStatus};
 use v1::rank_report::Report;
 
 use crate::error::RankError;
 use crate::process::{LifecyclePoint, Process, wait_for};
 use rank::GroupRank;
+
+/// Describes the checkpoint of one group, given its members' answers to the `Hash` command.
+#[must_use]
+pub fn checkpoint_part(programs: &[ProgramStatus], folder: String) -> v1::CheckpointPart {
+    let terms = programs.iter().filter_map(|program| program.hashes);
+    let summary = status::Summary {
+        step: programs[0].step.unwrap_or_default(),
+        trace: programs[0].trace.clone(),
+        hashes: terms.reduce(|sums, terms| [0, 1].map(|it| sums[it].wrapping_add(terms[it]))),
+        end: None,
+    };
+    summary.checkpoint_part(folder, programs.len() as u32)
+}
 
 /// Runs a rank from its first assignment until the coordinator orders it to exit. `ready` holds the
 /// address that other ranks need.

@@ -1,0 +1,3 @@
+//! The commands that investigate and correct a run.
+
+pub(super) mod replay;

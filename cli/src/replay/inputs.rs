@@ -1,0 +1,163 @@
+//! Checks that a job can be replayed, and finds its checkpoint and its devices on this machine.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::Path;
+
+use muster_cluster::device::NumericsClass;
+use muster_program::snapshot::{FileKind, name_some};
+use muster_proto::{JobState, v1};
+use muster_worker::devices::{Inventory, gpus_to_proto};
+
+use super::Request;
+use crate::failure::Failure;
+use crate::held_checkpoints::needs_download;
+use crate::job_record::{Code, JobRecord, Place, StepRecord};
+
+/// Rejects a torchrun script, and another user's job.
+pub(super) async fn check_job(job: &JobRecord) -> Result<(), Failure> {
+    let (name, owner) = (&job.name, &job.spec.owner);
+    if job.spec.restarts.is_some() {
+        return Err(Failure::bad_input(format!(
+            "job {name} is a torchrun script, whose steps Muster does not record; to replay steps, \
+             train with muster.Run or a framework adapter"
+        )));
+    }
+    let Place::Cluster(client) = &job.place else {
+        return Ok(());
+    };
+    let login = client.who_am_i().await.ok().and_then(|reply| reply.actor);
+    let is_admin = login.as_ref().is_some_and(|actor| actor.role == "admin");
+    let user = login.map_or_else(muster_client::user_name, |actor| actor.name);
+    // Another user's program would run with access to the admin's key.
+    if owner.is_empty() || *owner == user || is_admin && !job.spec.is_program() {
+        return Ok(());
+    }
+    Err(Failure::bad_input(format!(
+        "job {name} belongs to user {owner:?}, and you are {user:?}; ask its owner to replay it"
+    )))
+}
+
+/// Returns the newest checkpoint before the requested step, or `None` for the initial state.
+pub(super) fn choose_checkpoint(
+    job: &JobRecord,
+    records: &BTreeMap<u64, StepRecord>,
+    request: &Request,
+) -> Result<Option<v1::Manifest>, Failure> {
+    let (name, step, manifests) = (&job.name, request.step, &job.ledger.manifests);
+    let saved = || manifests.iter().map(|manifest| manifest.step);
+    let completed = records.keys().copied().chain(saved()).max().unwrap_or(0);
+    // The step in which a job has failed has no record.
+    let last = completed + u64::from(job.view.state == JobState::Failed.to_string());
+    let has_start = records.contains_key(&1) || manifests.is_empty();
+    let first = 1 + saved().min().filter(|_| !has_start).unwrap_or(0);
+    let latest_start = request.latest_start.unwrap_or(step.saturating_sub(1));
+    let problem = if step > last {
+        format!("job {name} has not computed step {step}")
+    } else if step == 0 {
+        "steps are numbered from 1".to_owned()
+    } else if latest_start + 1 < first {
+        format!(
+            "job {name} has no checkpoint before step {}",
+            latest_start + 1
+        )
+    } else {
+        let earlier = manifests.iter().filter(|it| it.step <= latest_start);
+        return Ok(earlier.max_by_key(|it| it.step).cloned());
+    };
+    Err(Failure::bad_input(match first <= last {
+        true => format!("{problem}; choose a step from {first} to {last}"),
+        false => format!("{problem}, and has no step that can be replayed yet"),
+    }))
+}
+
+/// Rejects code that has been edited since the job ran it.
+pub(super) fn check_code(job: &JobRecord, code: &Code) -> Result<(), Failure> {
+    let (edited, folder) = (code.snapshot.edited(&FileKind::CODE), &code.snapshot.folder);
+    if edited.is_empty() || !folder.is_dir() {
+        return Ok(());
+    }
+    Err(Failure::bad_input(format!(
+        "{} in {} changed after job {} ran; undo the change, or pass --saved-code to run the job's \
+         own version",
+        name_some(&edited),
+        folder.display(),
+        job.name
+    )))
+}
+
+/// Copies a checkpoint that only the cluster has into `folder`, and points its manifest there.
+pub(super) async fn download(
+    job: &JobRecord,
+    source: &mut v1::Manifest,
+    folder: &Path,
+) -> Result<(), Failure> {
+    let (Place::Cluster(client), true) = (&job.place, needs_download(source)) else {
+        return Ok(());
+    };
+    for file in &source.files {
+        let path = folder.join(Path::new(&file.name).file_name().unwrap_or_default());
+        if file.holders.is_empty() {
+            fs::copy(Path::new(&source.folder).join(&file.name), path)?;
+        } else {
+            let mut copy = File::create(path)?;
+            Box::pin(client.download_checkpoint_file(&job.name, &file.name, &mut copy)).await?;
+        }
+    }
+    source.folder = folder.display().to_string();
+    Ok(())
+}
+
+/// The devices of a replay.
+pub(super) struct Devices {
+    pub(super) class: v1::NumericsClass,
+    /// The environment variables that select them.
+    pub(super) variables: Vec<(String, String)>,
+}
+
+impl Devices {
+    /// Selects GPUs if the job computed the step on GPUs and this machine has enough of them.
+    pub(super) fn choose(job: &JobRecord, step: u64) -> Result<Self, Failure> {
+        let cpu = muster_rank::class(muster_models::canary_hex)?;
+        let mut class = v1::NumericsClass::from(&cpu);
+        let hides_gpus = job.spec.table().get("workers.device") == Some("cpu");
+        let mut visible = hides_gpus.then(Vec::<String>::new);
+        if job.class_at(step).is_some_and(|it| !it.gpu.is_empty()) {
+            let inventory = match job.spec.is_program() {
+                true => Inventory::of_this_machine(),
+                false => Inventory::of_this_machine().for_built_in_models(),
+            };
+            let count = job.spec.groups().map_or(1, |groups| groups.size as usize);
+            let gpus = inventory.usable().get(..count).unwrap_or_default();
+            let gpus: Vec<_> = (0..).zip(gpus.iter().cloned()).collect();
+            let gpus = gpus_to_proto(&gpus, inventory.driver.as_ref(), &cpu.build);
+            class = gpus
+                .first()
+                .and_then(|gpu| gpu.class.clone())
+                .unwrap_or(class);
+            visible = Some(gpus.into_iter().map(|gpu| gpu.uuid).collect());
+        }
+        let mut variables = Vec::new();
+        if let Some(uuids) = visible {
+            variables.push(("CUDA_VISIBLE_DEVICES".to_owned(), uuids.join(",")));
+            variables.extend(
+                uuids
+                    .first()
+                    .map(|_| ("MUSTER_RANK_CUDA".to_owned(), "0".to_owned())),
+            );
+        }
+        Ok(Self { class, variables })
+    }
+
+    /// Returns the reason why the replay may round differently from the job, if there is one.
+    pub(super) fn inexact_reason(&self, job: &JobRecord, step: u64) -> Option<String> {
+        if job.spec.table().get("train.reduction") == Some("fast") {
+            return Some("the job has train.reduction = \"fast\"".to_owned());
+        }
+        let recorded = NumericsClass::from(job.class_at(step)?.clone());
+        let difference = recorded.difference(&self.class.clone().into())?;
+        Some(format!(
+            "the job ran in another numerics class ({difference})"
+        ))
+    }
+}

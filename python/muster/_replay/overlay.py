@@ -1,0 +1,142 @@
+"""A copy-on-write view of the file system, so that a replayed program does not change its job's files."""
+
+import builtins
+import importlib
+import io
+import os
+import shutil
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import wraps
+from os import lstat, stat
+from stat import S_ISDIR, S_ISREG
+from typing import Any
+
+_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+
+
+class Overlay:
+    """Keeps each changed file under ``root``, at its absolute path. Paths in the ``writable`` folders are left alone."""
+
+    def __init__(self, root: str, writable: Iterable[str]) -> None:
+        self._root = root
+        self._exempt = tuple(os.path.join(os.path.abspath(path), "") for path in (root, "/proc", *writable))
+        # The original paths that the program has removed, each with a trailing slash.
+        self._removed: tuple[str, ...] = ()
+        self._open, self._rename = io.open, os.replace
+
+    def install(self) -> None:
+        """Patch Python's file functions, and the native ones that commonly write a run's outputs."""
+        for name in ("stat", "lstat", "access", "listdir", "scandir", "readlink", "chdir", "listxattr"):
+            _redirect(os, name, self._for_reading)
+        for name in ("chmod", "chown", "utime", "truncate", "setxattr"):
+            _redirect(os, name, self._for_writing)
+        for name in ("remove", "unlink", "rmdir"):
+            _redirect(os, name, self._for_removing)
+        _redirect(os, "mkdir", self._for_creating)
+        _redirect(os, "symlink", self._for_creating, position=1, keyword="dst")
+        _redirect(os, "open", self._for_flags)
+        _redirect(io, "open", self._for_mode, keyword="file")
+        builtins.open = io.open
+        vars(os).update(rename=self._move, replace=self._move)
+        for module, name, choose, position, keyword in (
+            ("torch.serialization", "_open_zipfile_writer", self._for_replacing, 0, "name_or_buffer"),
+            ("safetensors.torch", "serialize_file", self._for_replacing, 1, "filename"),
+            ("safetensors.torch", "safe_open", self._for_reading, 0, "filename"),
+            ("sqlite3", "connect", self._for_database, 0, "database"),
+            ("sqlite3.dbapi2", "connect", self._for_database, 0, "database"),
+        ):
+            with suppress(ImportError, AttributeError):
+                _redirect(importlib.import_module(module), name, choose, position, keyword)
+
+    def _is_exempt(self, path: str) -> bool:
+        return f"{path}/".startswith(self._exempt) or os.path.dirname(path) in ("/dev", "/dev/fd", "/dev/shm")
+
+    def _for_reading(self, path: str, *_: Any, **__: Any) -> str:
+        if self._is_exempt(path):
+            return path
+        copy = self._root + path
+        is_changed = (mode := _mode(copy, lstat)) and not (S_ISDIR(mode) and _mode(path))
+        return copy if is_changed or f"{path}/".startswith(self._removed) else path
+
+    def _for_replacing(self, path: str, *_: Any, **__: Any) -> str:
+        if self._is_exempt(path):
+            return path
+        os.makedirs(self._root + os.path.dirname(path), exist_ok=True)
+        return self._root + path
+
+    def _for_writing(self, path: str, *_: Any, **__: Any) -> str:
+        source, copy = self._for_reading(path), self._for_replacing(path)
+        if source != copy and S_ISDIR(_mode(source)):
+            os.makedirs(copy, exist_ok=True)
+        elif source != copy and S_ISREG(_mode(source)):
+            with self._open(source, "rb") as original, self._open(copy, "wb") as file:
+                shutil.copyfileobj(original, file)
+        return copy
+
+    def _for_creating(self, path: str, *_: Any, **__: Any) -> str:
+        # Creating an existing path fails, as it should.
+        existing = self._for_reading(path)
+        return existing if _mode(existing, lstat) else self._for_replacing(path)
+
+    def _for_removing(self, path: str, *_: Any, **__: Any) -> str:
+        """Hide the original, and return an empty substitute that the caller can remove."""
+        source, copy = self._for_reading(path), self._for_replacing(path)
+        if source != copy and S_ISDIR(lstat(source).st_mode):
+            shutil.rmtree(copy, ignore_errors=True)
+            os.mkdir(copy)
+        elif source != copy:
+            self._open(copy, "wb").close()
+        self._hide(path)
+        return copy
+
+    def _for_flags(self, path: str, flags: int, *_: Any, **__: Any) -> str:
+        return self._for_writing(path) if flags & _WRITE_FLAGS else self._for_reading(path)
+
+    def _for_mode(self, path: str, mode: str = "r", *_: Any, **__: Any) -> str:
+        if "w" in mode:
+            return self._for_replacing(path)
+        return self._for_writing(path) if set(mode) & set("ax+") else self._for_reading(path)
+
+    def _for_database(self, path: str, *_: Any, uri: bool = False, **__: Any) -> str:
+        return path if uri or path.endswith("/:memory:") else self._for_writing(path)
+
+    def _move(self, src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None) -> None:
+        source, target = _absolute(src, src_dir_fd), _absolute(dst, dst_dir_fd)
+        self._rename(self._for_writing(source), self._for_replacing(target))
+        self._hide(source)
+        self._hide(target)
+
+    def _hide(self, path: str) -> None:
+        if not self._is_exempt(path) and _mode(path, lstat):
+            self._removed += (f"{path}/",)
+
+
+def _redirect(module: Any, name: str, choose: Callable[..., str], position: int = 0, keyword: str = "path") -> None:
+    """Make a function use the path that ``choose`` returns for its path argument and the arguments after it."""
+    original = getattr(module, name)
+
+    @wraps(original, updated=())
+    def redirected(*args: Any, **kwargs: Any) -> Any:
+        if len(args) == position and keyword in kwargs:
+            args = (*args, kwargs.pop(keyword))
+        if len(args) > position and isinstance(args[position], str | bytes | os.PathLike) and args[position]:
+            path, rest = _absolute(args[position], kwargs.get("dir_fd")), args[position + 1 :]
+            if (chosen := choose(path, *rest, **kwargs)) != path:
+                args = (*args[:position], chosen, *rest)
+        return original(*args, **kwargs)
+
+    setattr(module, name, redirected)
+
+
+def _absolute(path: Any, dir_fd: int | None) -> str:
+    folder = "" if dir_fd is None else os.readlink(f"/proc/self/fd/{dir_fd}")
+    return os.path.abspath(os.path.join(folder, os.fsdecode(path)))
+
+
+def _mode(path: str, read: Callable[[str], os.stat_result] = stat) -> int:
+    """Return the type and permissions of a real file, or 0 if there is none."""
+    try:
+        return read(path).st_mode
+    except OSError:
+        return 0
