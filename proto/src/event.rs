@@ -98,6 +98,12 @@ pub enum EventKind {
         /// The gradient norm before clipping.
         #[serde(deserialize_with = "number::nullable")]
         grad_norm: f64,
+        /// A short digest of the reduced gradient.
+        #[serde(skip_serializing_if = "Option::is_none", default)]
+        grad_digest: Option<String>,
+        /// A short digest of the step's samples.
+        #[serde(skip_serializing_if = "Option::is_none", default)]
+        sample_digest: Option<String>,
         /// The generation of the world that applied the step.
         generation: u64,
         /// The total number of steps in the job.

@@ -142,6 +142,28 @@ fn read_words(words: BurnTensor<1, Int>) -> Result<Vec<u32>, DeviceError> {
     Ok(words.into_iter().map(i32::cast_unsigned).collect())
 }
 
+/// The checksum of [`Method::Blake3`](crate::digest::Method::Blake3), whose kernels are queued. They
+/// complete during the next wait for the device.
+pub(crate) struct PendingChecksum(BurnTensor<1, Int>);
+
+impl PendingChecksum {
+    pub(crate) fn start(values: &Tensor<1>) -> Self {
+        let mut nodes = Dispatch::flat_chunks(to_burn_tensor(values).into_dispatch());
+        let num_chunks = (values.num_elements().min(BLOCK) * 4).div_ceil(blake3::CHUNK_BYTES);
+        for _ in 0..num_chunks.next_power_of_two().ilog2() {
+            nodes = Dispatch::flat_parents(nodes);
+        }
+        Self(BurnTensor::from_dispatch(nodes))
+    }
+
+    pub(crate) fn read(self) -> Result<u64, DeviceError> {
+        let words = read_words(self.0)?;
+        let blocks = words.chunks_exact(blake3::CV_WORDS);
+        let terms = blocks.map(|words| u64::from(words[0]) | u64::from(words[1]) << 32);
+        Ok(terms.fold(0, u64::wrapping_add))
+    }
+}
+
 /// Hash tree levels with at most this many nodes are computed on the host.
 const MAX_HOST_NODES: usize = 64;
 

@@ -128,9 +128,9 @@ pub enum ExitKind {
 
 /// An instruction to a program.
 ///
-/// `Compute`, `Update`, `Evaluate`, `Evaluated` and `Finish` run the user's code, which may use the
-/// group's collectives. If one member gets such a command, all members get it or are killed. Any
-/// other command may reach only some members, and may be repeated.
+/// `Compute`, `Recompute`, `Update`, `Evaluate`, `Evaluated` and `Finish` run the user's code, which
+/// may use the group's collectives. If one member gets such a command, all members get it or are
+/// killed. Any other command may reach only some members, and may be repeated.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "name", rename_all = "snake_case")]
 pub enum Command {
@@ -164,6 +164,11 @@ pub enum Command {
     Hash,
     /// Add these shards to the partial sums, and forget any mean gradient.
     Compute {
+        /// The shards, in ascending order.
+        shards: Vec<u32>,
+    },
+    /// Compute these shards only for [`ProgramStatus::checksums`].
+    Recompute {
         /// The shards, in ascending order.
         shards: Vec<u32>,
     },
@@ -212,6 +217,9 @@ pub struct ProgramStatus {
     pub trace: String,
     /// The shards of the next step that are in the partial sums.
     pub shards: Vec<u32>,
+    /// In an audited step, each shard that was computed, with this member's term in the checksum of
+    /// its gradient. All members list the same shards.
+    pub checksums: Vec<(u32, u64)>,
     /// Data about those shards, or about the last `Evaluate`, that all members need.
     pub results: String,
     /// Whether the program can carry out `Update`.
@@ -251,6 +259,10 @@ pub struct UpdateReport {
     pub learning_rate: Option<f64>,
     /// This member's term in the squared norm of the gradient, if it is finite.
     pub gradient_squares: Option<f64>,
+    /// This member's term in the checksum of the gradient, if that is finite.
+    pub gradient_checksum: Option<u64>,
+    /// The digest of the step's samples.
+    pub sample_digest: String,
     /// The reason why the update was skipped, if it was.
     pub skipped: Option<String>,
 }

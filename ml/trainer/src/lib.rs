@@ -17,7 +17,7 @@
 //! 7. [`segments`]: the split of the training state into 32 fixed slices, which can be distributed
 //!    across ranks.
 //! 8. [`metadata`]: the values sent with each shard's gradient. [`trace`]: a hash of the samples
-//!    read. [`finite`]: NaN and infinity detection.
+//!    read. [`finite`]: NaN and infinity detection. [`digest`]: the digests in a step's record.
 //! 9. `device` (feature `cube`): the same operations on device memory.
 //! 10. [`checkpoint`]: checkpoint files and saved models. [`best`]: best-model selection and early
 //!     stopping. [`inputs`]: local copies of data and models that are stored elsewhere.
@@ -39,6 +39,7 @@ pub mod clip;
 pub mod data;
 #[cfg(feature = "cube")]
 pub mod device;
+pub mod digest;
 mod early_end;
 pub mod finite;
 pub mod flat_params;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::clip::{BLOCK, block_squares};
+use crate::digest::Method;
 use crate::finite::{NonFiniteKind, NotFinite, VectorStats};
 use crate::flat_params::Layout;
 use crate::segments::SegmentLayout;
@@ -19,9 +20,10 @@ pub struct IncomingSums {
     layout: Layout,
     segment_layout: SegmentLayout,
     divisor: f32,
+    method: Method,
     segments: BTreeMap<u32, Vec<f32>>,
-    /// The sum of squares of each norm block, by block index.
-    squares: BTreeMap<usize, f64>,
+    /// The sum of squares and the checksum term of each block, by block index.
+    blocks: BTreeMap<usize, (f64, u64)>,
     /// Partially received blocks: their values and the number received.
     partial: BTreeMap<usize, (Vec<f32>, usize)>,
     not_finite: Option<NotFinite>,
@@ -34,13 +36,19 @@ pub struct SegmentSums {
     pub(crate) segments: BTreeMap<u32, Vec<f32>>,
     /// The norm and first non-finite value of the entire sum.
     pub(crate) stats: VectorStats,
+    pub(crate) checksum: u64,
 }
 
 impl IncomingSums {
     /// Creates a collector that stores the given `segments` and computes the norm of
     /// `sum / num_shards`.
     #[must_use]
-    pub fn new(layout: &Layout, segments: impl IntoIterator<Item = u32>, num_shards: u32) -> Self {
+    pub fn new(
+        layout: &Layout,
+        segments: impl IntoIterator<Item = u32>,
+        num_shards: u32,
+        method: Method,
+    ) -> Self {
         let segment_layout = SegmentLayout::new(layout.len());
         let zeros = |segment| (segment, vec![0.0; segment_layout.range(segment).len()]);
         Self {
@@ -48,7 +56,8 @@ impl IncomingSums {
             segment_layout,
             divisor: num_shards as f32,
             segments: segments.into_iter().map(zeros).collect(),
-            squares: BTreeMap::new(),
+            method,
+            blocks: BTreeMap::new(),
             partial: BTreeMap::new(),
             not_finite: None,
         }
@@ -94,9 +103,12 @@ impl IncomingSums {
         overlap: &Range<usize>,
         values: &[f32],
     ) {
-        if overlap == block_range {
+        let summarize = |values: &[f32]| {
             let squares = block_squares(&self.layout, block_range.start, values, self.divisor);
-            self.squares.insert(block, squares);
+            (squares, self.method.block_term(block_range.start, values))
+        };
+        if overlap == block_range {
+            self.blocks.insert(block, summarize(values));
             return;
         }
         let partial = self.partial.entry(block);
@@ -105,30 +117,29 @@ impl IncomingSums {
             .copy_from_slice(values);
         *count += values.len();
         if *count == block_range.len() {
-            let squares = block_squares(&self.layout, block_range.start, buffer, self.divisor);
-            self.squares.insert(block, squares);
+            self.blocks.insert(block, summarize(buffer));
             self.partial.remove(&block);
         }
     }
 
-    /// Encodes this rank's partial results as pairs of words for other ranks. The first pair is the
-    /// index and kind of the first non-finite value; kind 0 means none. Each further pair is a
-    /// block's index and the f64 bits of its sum of squares.
+    /// Encodes this rank's partial results as words for other ranks. The first two are the
+    /// index and kind of the first non-finite value; kind 0 means none. Each further triple is a
+    /// block's index, the f64 bits of its sum of squares, and its checksum term.
     #[must_use]
     pub fn partial_norm(&self) -> Vec<u64> {
         let found = self
             .not_finite
             .map_or([0, 0], |found| [found.index, found.value as u64 + 1]);
         let blocks = self
-            .squares
+            .blocks
             .iter()
-            .flat_map(|(block, squares)| [*block as u64, squares.to_bits()]);
+            .flat_map(|(block, (squares, term))| [*block as u64, squares.to_bits(), *term]);
         found.into_iter().chain(blocks).collect()
     }
 
     /// Merges another rank's partial results from [`Self::partial_norm`].
     pub fn merge_partial_norm(&mut self, words: &[u64]) {
-        let Some(([index, kind], blocks)) = words.as_chunks().0.split_first() else {
+        let Some(([index, kind], blocks)) = words.split_first_chunk::<2>() else {
             return;
         };
         let mut kinds = [
@@ -145,10 +156,11 @@ impl IncomingSums {
                 value,
             }),
         ]);
-        self.squares.extend(
+        let (blocks, _) = blocks.as_chunks::<3>();
+        self.blocks.extend(
             blocks
                 .iter()
-                .map(|[block, squares]| (*block as usize, f64::from_bits(*squares))),
+                .map(|[block, squares, term]| (*block as usize, (f64::from_bits(*squares), *term))),
         );
     }
 
@@ -156,17 +168,20 @@ impl IncomingSums {
     #[must_use]
     pub fn finish(self) -> Option<SegmentSums> {
         let is_complete = self
-            .squares
+            .blocks
             .keys()
             .copied()
             .eq(0..self.layout.len().div_ceil(BLOCK));
+        let terms = self.blocks.values().map(|(_, term)| *term);
+        let checksum = terms.fold(0, u64::wrapping_add);
         is_complete.then(|| SegmentSums {
             segments: self.segments,
+            checksum,
             stats: VectorStats {
                 norm: self
-                    .squares
+                    .blocks
                     .values()
-                    .fold(0.0, |sum, squares| sum + squares)
+                    .fold(0.0, |sum, (squares, _)| sum + squares)
                     .sqrt(),
                 not_finite: self.not_finite,
             },
@@ -205,8 +220,8 @@ mod tests {
         let bounds = [0, 100, 70_000, 120_007, 2 * BLOCK, 150_000, layout.len()];
         for last in [1.0, f32::NAN] {
             sum[149_999] = last;
-            let mut sums = IncomingSums::new(&layout, [3, 20], 8);
-            let mut other = IncomingSums::new(&layout, [], 8);
+            let mut sums = IncomingSums::new(&layout, [3, 20], 8, Method::WeightedSums);
+            let mut other = IncomingSums::new(&layout, [], 8, Method::WeightedSums);
             for part in bounds.windows(2).rev() {
                 sums.store(part[0], &sum[part[0]..part[1]]);
                 let counter = if part[0] < 2 * BLOCK {
@@ -222,6 +237,7 @@ mod tests {
             let norm = global_norm(&layout, &sum, 8.0);
             assert_eq!(sums.stats.norm.to_bits(), norm.to_bits());
             assert_eq!(sums.stats.not_finite, NotFinite::find(&sum));
+            assert_eq!(sums.checksum, crate::digest::checksum(0, &sum));
             for segment in [3, 20] {
                 assert_eq!(sums.segments[&segment], sum[segment_layout.range(segment)]);
             }

@@ -35,6 +35,7 @@ use self::evaluations::Evaluations;
 use self::parameters::{Storage, init_state};
 use crate::checkpoint::ModelCard;
 use crate::data::Dataset;
+use crate::digest;
 use crate::finite::{NonFiniteCause, NotFinite, VectorStats};
 use crate::flat_params::Layout;
 use crate::learner::{Batch, Learner, Metrics};
@@ -94,6 +95,10 @@ pub struct StepReport {
     pub means: BTreeMap<String, f64>,
     /// The global gradient norm before clipping; NaN for a skipped step.
     pub grad_norm: f64,
+    /// The digest of the reduced gradient; empty if a program's package is too old to compute it.
+    pub grad_digest: String,
+    /// The digest of the step's samples.
+    pub sample_digest: String,
     /// The learning rate that was used.
     pub learning_rate: f64,
 }
@@ -307,8 +312,8 @@ impl Trainer {
         self.check_len(reduced.len())?;
         // Divide by the shard count instead of multiplying by its reciprocal, so that each mean is
         // rounded once.
-        let stats = self.vector_stats(reduced, self.num_shards as f32)?;
-        self.run_step(stats, metadata, |trainer, norm, learning_rate| {
+        let (stats, checksum) = self.inspect_sum(reduced, self.num_shards as f32)?;
+        self.run_step(stats, checksum, metadata, |trainer, norm, learning_rate| {
             trainer.update(reduced, norm, learning_rate)
         })
     }
@@ -318,6 +323,7 @@ impl Trainer {
     fn run_step(
         &mut self,
         stats: VectorStats,
+        checksum: u64,
         metadata: &[ShardMetadata],
         update: impl FnOnce(&mut Self, f64, f64) -> Result<(), Error>,
     ) -> Result<StepReport, Error> {
@@ -348,6 +354,8 @@ impl Trainer {
             skipped,
             means: ShardMetadata::total(metadata).summary(),
             grad_norm,
+            grad_digest: digest::of_gradient(stats.not_finite.is_none().then_some(checksum)),
+            sample_digest: digest::of_samples(metadata),
             learning_rate,
         })
     }

@@ -2,17 +2,21 @@
 
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
+from muster._checksum import to_integer
 from muster._data.sources import MicroBatch
 from muster._dtensor import local, mesh_of
+from muster._groups.checksum import PartChecksum
 from muster._groups.loss_scaling import LossScaler
 from muster._groups.members import Members
 from muster._groups.state import GroupState
 from muster._groups.sums import PartialSums
+from muster._host.tree import Node
 from muster._results import Results
 
 if TYPE_CHECKING:
@@ -29,6 +33,9 @@ class Accumulator:
         self.scaler = LossScaler()
         # Whether the members' weights can differ. If not, the gradients are scaled after the backward pass.
         self.scales_losses = members.data_size > 1
+        # Whether the step is audited, and whether the current shards are computed only for their checksums.
+        self.is_audited = self.is_recomputing = False
+        self.checksums: list[tuple[int, int]] = []
 
     def compute(self, shards: Sequence[int], step: "GroupStep") -> Iterator[Any]:
         """Yield this member's micro-batches of ``shards``."""
@@ -59,7 +66,18 @@ class Accumulator:
             totals[index] = torch.zeros(self._state.local_shapes[index], dtype=torch.float32, device=self._state.device)
         tensors = [totals[index] for index in range(len(totals))]
         step.record(own, data, all_results, tensors, unused)
-        self.sums.add((shard, shard + 1), tensors)
+        self._add((shard, shard + 1), tensors)
+
+    def _add(self, node: Node, tensors: list[Tensor]) -> None:
+        """Take the gradient of a node, which is a single shard in an audited step."""
+        if self.is_audited:
+            self.checksums.append((node[0], to_integer(self._checksum(tensors).tolist())))
+        if not self.is_recomputing:
+            self.sums.add(node, tensors)
+
+    @cached_property
+    def _checksum(self) -> PartChecksum:
+        return PartChecksum(self._state, has_replicas=True)
 
     def _gather_sizes(self, own: list[int]) -> list[list[int]]:
         """Return the sizes of each coordinate's micro-batches."""

@@ -22,6 +22,7 @@ class Settings:
 
     num_shards: int
     not_finite: str | None
+    audit_every: int | None
     is_elastic: bool
     in_first_group: bool
     # This machine's address.
@@ -33,7 +34,7 @@ class Settings:
     @staticmethod
     def from_environment() -> "Settings":
         values = json.loads(os.environ["MUSTER_GROUP"])
-        return Settings(**{field.name: values[field.name] for field in fields(Settings)})
+        return Settings(**{field.name: values.get(field.name) for field in fields(Settings)})
 
 
 class Connection:

@@ -87,7 +87,7 @@ class ElasticAccumulator(Accumulator):
         counts = self._members.gather("the inner loop", len(own))
         longest = shards[counts.index(max(counts))]
         # A shard's micro-batches must be added up before the shard is added to another.
-        nodes = _leaves(shards) if max(counts) > 1 else _largest_subtrees(self.sums.root, shards)
+        nodes = _leaves(shards) if max(counts) > 1 or self.is_audited else _largest_subtrees(self.sums.root, shards)
         totals = _Totals(self._state, shards, nodes)
         all_results, own_sums, unused = [], [], set(range(len(self._state.parameters)))
         for number in range(max(counts)):
@@ -101,7 +101,7 @@ class ElasticAccumulator(Accumulator):
         if data:
             step.record(shards[position], data, all_results, own_sums, sorted(unused))
         for node, tensors in totals.by_node.items():
-            self.sums.add(node, tensors)
+            self._add(node, tensors)
 
     def _run_pass(
         self, backward: "_BackwardPass", key: tuple[int, int], batch: MicroBatch, is_filler: bool = False

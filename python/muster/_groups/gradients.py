@@ -51,7 +51,10 @@ class GroupGradients(Gradients):
         self._scale = unit_weight * len(mean.slices) / total_weight if total_weight else 1.0
         if tensors and self._scale != 1:
             torch._foreach_mul_(tensors, self._scale)
-        norms = torch.stack(torch._foreach_norm(tensors)).tolist() if tensors else []
+        norms: list[float] = []
+        if tensors:
+            self._reads.add(torch.stack(torch._foreach_norm(tensors)), norms.extend)
+        self._reads.flush()
         owned = (norm for (name, _), norm in zip(self._named, norms, strict=True) if state.layout.parts[name].is_owned)
         self._norm = math.hypot(*owned) / self._scale
         problems = members.gather("the update", self._find_not_finite(tensors, norms))

@@ -38,7 +38,14 @@ from muster._memory import create_file, release_freed_memory
 from muster._reduction.group import GroupError
 
 # The commands that run the program's code. All members get them, so only these may use collectives.
-_ACTIONS = {"compute": COMPUTE, "update": UPDATE, "evaluate": EVALUATE, "evaluated": EVALUATED, "finish": FINISH}
+_ACTIONS = {
+    "compute": COMPUTE,
+    "recompute": COMPUTE,
+    "update": UPDATE,
+    "evaluate": EVALUATE,
+    "evaluated": EVALUATED,
+    "finish": FINISH,
+}
 
 
 @cache
@@ -165,6 +172,9 @@ class GroupLoop(OuterLoop):
                 is_first = command["in_first_group"] and self._members.position == 0
                 reply = Reply(action, is_first=is_first, details=command.get("shards"))
                 self._first_rank.on_reply(reply)
+                if interval := self._settings.audit_every:
+                    self._accumulator.is_audited = (self.step + 1) % interval == 0
+                    self._accumulator.is_recomputing = command["name"] == "recompute"
                 if action in (COMPUTE, UPDATE, FINISH):
                     return reply
             fields = getattr(self, f"_on_{command['name']}")(command) or {}
@@ -179,6 +189,7 @@ class GroupLoop(OuterLoop):
             "step": self.step,
             "trace": state.progress.trace.hex(),
             "shards": self._accumulator.sums.shards,
+            "checksums": self._accumulator.checksums,
             "results": pack(self._chunks or [tuple(report) for report in step.reports]),
             "has_mean": step.mean is not None,
             "wants_evaluation": not is_evaluated and self._is_evaluation_due(is_last=end is not None),
@@ -219,6 +230,7 @@ class GroupLoop(OuterLoop):
             "num_samples": step.batch_size,
             "total_steps": total_steps if total_steps < UNKNOWN_STEPS else 0,
             "learning_rate": fields["learning_rate"],
+            **self._current.digests,
             "gradient_squares": squares if math.isfinite(squares) else None,
             "skipped": not_finite.cause() if not_finite and fields["skipped"] else None,
         }

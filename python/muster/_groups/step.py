@@ -8,9 +8,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from muster._checksum import to_integer
 from muster._data.sources import MicroBatch, ShardData, Source
 from muster._dtensor import whole
 from muster._groups.accumulator import Accumulator
+from muster._groups.checksum import PartChecksum
 from muster._groups.gradients import GroupGradients
 from muster._groups.members import Members
 from muster._groups.results import Mean, SliceReport
@@ -38,6 +40,9 @@ class GroupStep(Step):
         self.reports: list[SliceReport] = []
         self.mean: Mean | None = None
         self.update_context = ExitStack()
+        self._checksum = PartChecksum(state, has_replicas=False)
+        # The fields of the update's report that identify its gradient and its samples.
+        self.digests: dict[str, Any] = {}
 
     @property
     def shard(self) -> int:
@@ -89,6 +94,8 @@ class GroupStep(Step):
         self, number: int, data: ShardData, results: list[Results], gradients: Sequence[Tensor], unused: list[int]
     ) -> None:
         """Complete the results of a slice. ``unused`` has the indices of the parameters without a gradient."""
+        if self._accumulator.is_recomputing:
+            return
         context = self._context
         results = results or [Results(weight=0, checksum=self._state.checksum)]
         last = results[-1]
@@ -115,7 +122,7 @@ class GroupStep(Step):
         while self._reply.action == COMPUTE:
             self.mean = None
             self._gradients.watch_stale_gradients()
-            done = set(self._accumulator.sums.shards)
+            done = set() if self._accumulator.is_recomputing else set(self._accumulator.sums.shards)
             yield from self._accumulator.compute([shard for shard in self._reply.details if shard not in done], self)
             self._state.require_buffers(buffers)
             self._report()
@@ -124,6 +131,7 @@ class GroupStep(Step):
         self._state.fsdp.reshard()
         self._accumulator.sums.by_node.clear()
         self.reports = []
+        self._accumulator.checksums.clear()
         self._receive(self.mean.slices)
         self._state.extend_trace(self.mean.digest)
         self.mean, self._is_inner_loop_pending = None, False
@@ -143,7 +151,11 @@ class GroupStep(Step):
     def _receive_gradients(self, shards: list[list[Results]], results: list[Results]) -> None:
         assert self.mean is not None
         step = self._context.step()
+        halves: list[float] = []
+        self._context.reads.add(self._checksum(self.mean.tensors), halves.extend)
         self._gradients.receive_mean(self.mean, self._state, self._members, self._unit_weight(), step, self._locate)
+        checksum = None if self._gradients.not_finite else to_integer(halves)
+        self.digests = {"gradient_checksum": checksum, "sample_digest": self.mean.digest[:8].hex()}
 
     def _locate(self, problem: str) -> NotFinite:
         """Find the shards with a non-finite gradient. FSDP has mixed those of a shard's slices."""

@@ -37,7 +37,7 @@ class ShardResult:
     num_samples: int = 0
     digest: bytes = bytes(32)
     payload: bytes = b""
-    # The metrics of an evaluation, in response to `COMBINE`, or the device's timings after a reduction.
+    # The metrics of an evaluation (`COMBINE`), the device's timings after a reduction, or an audited shard's checksum.
     metrics: dict[str, float] = field(default_factory=dict)
 
 
@@ -61,7 +61,7 @@ class Reply:
     payloads: list[bytes] = field(default_factory=list)
     # The metrics of an evaluation (`EVALUATED`).
     metrics: dict[str, float] = field(default_factory=dict)
-    # The parsed JSON of an action for a program that keeps its state on its device.
+    # The parsed JSON of an action for a program that keeps its state on its device, or in an audited step.
     details: Any = None
 
 

@@ -238,12 +238,18 @@ class Step:
             self._gradients.write_contribution(area, results, self._unit_weight(), is_first=True, is_last=True)
             state.buffers.write_contribution(before, area.buffer_views, results, context.reads)
             all_results.append(results)
+        checksum: dict[str, float] = {}
+        if purpose := (self._reply.details or {}).get("audit"):
+            checksum["checksum_high"], checksum["checksum_low"] = divmod(self._exchange.shard_checksum(), 1 << 32)
+        if purpose == "recompute":
+            self._exchange.discard_shard()
+            return ShardResult(shard, metrics=checksum)
         all_results[-1].report = data.report
         if context.identity:
             all_results[-1].experiment = context.identity.announcement(context.step(), shard)
         limit = MAX_EXCHANGED_BYTES // self.num_shards // len(all_results)
         payload = self._exchange.end_shard(lambda: b"".join(results.encode(limit) for results in all_results))
-        return ShardResult(shard, sum(results.num_samples for results in all_results), data.digest, payload)
+        return ShardResult(shard, sum(results.num_samples for results in all_results), data.digest, payload, checksum)
 
     def _log(self, values: dict[str, float | Tensor]) -> None:
         """Add to the metrics of the current micro-batch. Values on a device are read later, all at once."""
@@ -299,6 +305,7 @@ class Step:
     def _receive_gradients(self, shards: list[list[Results]], results: list[Results]) -> None:
         context, state = self._context, self._context.state
         area, norm = self._exchange.mean()
+        self._gradients.digest = self._exchange.digest
         self._gradients.receive(area, norm, shards, self._unit_weight(), context.step(), self._phase.source.rows)
         if self._gradients.skipped_name:
             context.warnings.warn(

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from muster._checks.warnings import Warnings
+from muster._checksum import NOT_FINITE, VectorChecksum, to_integer
 from muster._host.tree import Node, parent_and_sibling
 from muster._host_reads import HostReads
 from muster._memory import is_on_device, pin
@@ -34,8 +35,17 @@ Encode = Callable[[], bytes]
 class Exchange(Protocol):
     """Takes the gradients of this process's shards, and provides the mean over all shards."""
 
+    # The digest of the last mean, or an empty string if the host computes it.
+    digest: str
+
     def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> Area:
         """Return the area for a shard. ``current_factor`` is given if the shard has only one micro-batch."""
+
+    def shard_checksum(self) -> int:
+        """Return the checksum of the gradient in the area, in an audited step. This waits for the device."""
+
+    def discard_shard(self) -> None:
+        """End a shard that was computed only for its checksum."""
 
     def end_shard(self, encode: Encode) -> bytes:
         """Take the gradient from the area. Returns the shard's results for the host, unless they are sent later."""
@@ -46,6 +56,8 @@ class Exchange(Protocol):
 
 class HostExchange:
     """Passes each shard's gradient to the host, through the start of its ``memory``."""
+
+    digest = ""
 
     def __init__(self, state: State, memory: Tensor, reads: HostReads) -> None:
         self._shared, self._reads = memory[: state.num_elements], reads
@@ -58,6 +70,13 @@ class HostExchange:
 
     def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> Area:
         return self._area
+
+    def shard_checksum(self) -> int:
+        gradients = self._area.gradients
+        return to_integer(VectorChecksum(len(gradients), gradients.device)(gradients).tolist())
+
+    def discard_shard(self) -> None:
+        """Do nothing: the host does not read the area."""
 
     def end_shard(self, encode: Encode) -> bytes:
         if self._is_separate:
@@ -97,6 +116,8 @@ class GroupExchange:
         self._result: GradientArea | None = None
         # The norm of the result, if that is valid.
         self._norm: float | None = None
+        self._checksum = VectorChecksum(sum(parameter.numel() for _, parameter in state.parameters), state.device)
+        self.digest = ""
 
     def begin_shard(self, shard: int, plan: Any, current_factor: Callable[[], float] | None) -> Area:
         self.cancel()
@@ -108,13 +129,27 @@ class GroupExchange:
         area = self._pool.take_for_shard(is_one_micro_batch=current_factor is not None)
         self._leaf = shard, area
         may_overlap = HAS_GRADIENT_HOOK and not self._backoff and self.group is not None and self.group.size > 1
-        if plan["overlap"] and current_factor and self._used and may_overlap:
+        if plan["overlap"] and current_factor and self._used and may_overlap and not plan.get("audit"):
             node, siblings = self._merge_path(shard)
             term = Term(area, addends=[sums[sibling] for sibling in siblings])
             self._running = self._all_reduce(plan["overlap"], {node: term})
             self._overlap = Overlap(self._running, term, current_factor, self._used)
             area.on_gradient = self._overlap.on_gradient
         return area
+
+    def shard_checksum(self) -> int:
+        assert self._leaf is not None
+        shard, area = self._leaf
+        self._used.update(area.used)
+        converted = self._pool.to_float32(area)
+        self._leaf = shard, converted
+        return to_integer(self._checksum(converted.gradients).tolist())
+
+    def discard_shard(self) -> None:
+        assert self._leaf is not None
+        (_, area), self._leaf = self._leaf, None
+        self._pool.release(area)
+        self.timer.stop()
 
     def end_shard(self, encode: Encode) -> bytes:
         assert self._leaf is not None
@@ -191,10 +226,15 @@ class GroupExchange:
         self._running = all_reduce
         values: list[float] = []
         self._reads.add(torch.cat([all_reduce.join(), all_reduce.result.flag]), values.extend)
+        gradients = all_reduce.result.gradients
+        self._reads.add(self._checksum(gradients), values.extend)
         self._reads.flush()
         all_reduce.group.check()
         self._running = self._overlap = None
-        *norms, flag = values
+        *norms, flag, low, high = values
+        # A norm can overflow although all elements are finite.
+        is_finite = math.isfinite(sum(norms)) or all(map(math.isfinite, gradients.aminmax()))
+        self.digest = f"{to_integer([low, high]):016x}" if is_finite else NOT_FINITE
         if flag * self._num_shards > CHANGED_BY_LOOP / 2:
             self._backoff = _OVERLAP_BACKOFF
             self._warnings.warn("overlap", _OVERLAP_WARNING)

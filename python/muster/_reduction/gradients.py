@@ -89,6 +89,7 @@ class Gradients:
         self.num_optimizer_steps = 0
         self._scale = 1.0
         self._norm: float | None = None
+        self.digest = ""
         self.not_finite: NotFinite | None = None
         self.was_update_rejected = False
         for number, optimizer in enumerate(state.optimizers):
@@ -204,6 +205,7 @@ class Gradients:
         return {
             "gradient_scale": self._scale if math.isfinite(self._scale) else None,
             "gradient_norm": self._norm if self._norm is not None and math.isfinite(self._norm) else None,
+            "gradient_digest": self.digest,
             "skipped": vars(self.not_finite) if was_skipped else None,
             "learning_rate": self._learning_rate,
         }

@@ -20,6 +20,7 @@
 
 pub(crate) mod abort;
 pub(crate) mod allocator;
+mod audit;
 mod commands;
 mod copy_policy;
 mod extra;
@@ -44,6 +45,8 @@ use muster_trainer::resident::ResidentState as _;
 use muster_trainer::{EarlyEnd, Error, Layout, Progress, Step, StopVote};
 
 use crate::jobs::ProgramSpec;
+use audit::Audit;
+use commands::ShardPlan;
 use copy_policy::CopyPolicy;
 use memory::Memory;
 use process::{Exit, Process};
@@ -65,6 +68,8 @@ pub struct ProgramTrainer {
     /// The job's `train.not_finite`, which the program enforces.
     not_finite: Option<String>,
     copy_policy: CopyPolicy,
+    audit: Audit,
+    next_shard: ShardPlan,
     /// A copy of the state before an update.
     undo: Vec<f32>,
     is_undo_current: bool,
@@ -163,6 +168,8 @@ impl ProgramTrainer {
         let setting = spec.work.table.get("program.copy_state");
         let mut attached = Self {
             copy_policy: CopyPolicy::new(setting, layout.len() * size_of::<f32>()),
+            audit: Audit::new(spec),
+            next_shard: ShardPlan::default(),
             process,
             memory,
             resident: Resident::new(spec, &hello, host)?,
@@ -314,12 +321,13 @@ impl ProgramTrainer {
     /// Writes a reply to the program.
     fn send(&mut self, reply: Reply<'_>) -> io::Result<()> {
         let mut body = Vec::new();
+        let needs_plan = self.resident.is_some() || self.next_shard.audit.is_some();
+        if needs_plan && matches!(reply, Reply::Compute(_)) {
+            body = serde_json::to_vec(&self.next_shard)?;
+        }
         if let Some(resident) = &mut self.resident {
             match (reply, &mut resident.segments) {
-                (Reply::Compute(_), _) => {
-                    resident.has_partial_sums = true;
-                    body = serde_json::to_vec(&resident.next_shard)?;
-                }
+                (Reply::Compute(_), _) => resident.has_partial_sums = true,
                 (Reply::LoadState(_), Some(held)) => body = serde_json::to_vec(&held.announce())?,
                 _ => resident.is_on_host &= !reply.changes_state(),
             }

@@ -72,6 +72,7 @@ pub struct GroupMember {
 struct Settings {
     num_shards: u32,
     not_finite: Option<String>,
+    audit_every: Option<u64>,
     is_elastic: bool,
     in_first_group: bool,
     host: IpAddr,
@@ -130,6 +131,7 @@ impl GroupMember {
             job: spec.name.to_string(),
             settings: Settings {
                 num_shards: spec.num_shards,
+                audit_every: crate::jobs::audit_interval(spec),
                 not_finite: spec.work.table.get("train.not_finite").map(str::to_owned),
                 is_elastic: spec.groups().is_some_and(|groups| groups.is_elastic),
                 in_first_group: false,

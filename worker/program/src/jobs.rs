@@ -166,6 +166,21 @@ const NOT_FINITE_KEY: Key = Key::choice(
          the update; default: the not_finite argument of muster.Run.",
 );
 
+const AUDIT_PATH: &str = "train.audit_every";
+
+const AUDIT_KEY: Key = Key::integer("audit_every", 1, MAX_STEPS, "100")
+    .optional()
+    .affects(Affects::Nothing)
+    .about(
+        "Every this many steps, recompute each shard of muster.Run on another rank and compare the \
+         gradients; default: never.",
+    );
+
+/// Returns the number of steps between audits.
+pub(crate) fn audit_interval(spec: &JobSpec) -> Option<u64> {
+    spec.work.table.optional(AUDIT_PATH).ok().flatten()
+}
+
 const LOCATION_PATH: &str = "program.state_location";
 
 const REDUCTION_KEY: Key = Key::choice(
@@ -192,7 +207,7 @@ pub fn schema() -> &'static Schema {
         };
         let train = Section {
             name: "train",
-            keys: vec![SHARDS_KEY, NOT_FINITE_KEY, REDUCTION_KEY],
+            keys: vec![SHARDS_KEY, NOT_FINITE_KEY, AUDIT_KEY, REDUCTION_KEY],
             choice: None,
         };
         let program_sections = [top_level(), program, train].into_iter();
@@ -270,6 +285,11 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     if resolved.is_valid() {
         let table = resolved.table.clone();
         resolve_state_location(&mut resolved, num_shards.is_some(), num_ranks);
+        if num_shards.is_none() && table.get(AUDIT_PATH).is_some() {
+            let message = "audit_every applies only to muster.Run: set train.logical_shards, or \
+                 remove audit_every";
+            resolved.refuse(AUDIT_PATH, message);
+        }
         if table.get("workers.partition") != Some("whole") {
             let message = "each rank of a program holds the whole model: remove partition";
             resolved.refuse("workers.partition", message);

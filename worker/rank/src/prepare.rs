@@ -188,6 +188,7 @@ fn program_train_spec(spec: &JobSpec, program: &ProgramTrainer) -> TrainSpec {
         not_finite: NotFinitePolicy::Skip,
         evaluate_every_steps: program.evaluate_every(),
         selection: None,
+        // A program has its own audit; see `Program::audit_checksums`.
         audit_every: None,
         precision: Precision::F32,
         reduction: Reduction::Canonical,

@@ -353,6 +353,8 @@ fn step_event(key: &v1::RankKey, applied: v1::StepApplied) -> EventKind {
         samples_per_s: applied.samples_per_s,
         learning_rate: applied.learning_rate,
         grad_norm: applied.grad_norm,
+        grad_digest: Some(applied.grad_digest).filter(|digest| !digest.is_empty()),
+        sample_digest: Some(applied.sample_digest).filter(|digest| !digest.is_empty()),
         generation: key.generation,
         total_steps: applied.total_steps,
         wall_ms: applied.wall_ms,

@@ -42,6 +42,8 @@ fn step_event(generation: u64, step: u64, rendezvous_s: f64, waits_ms: (f64, f64
         samples_per_s: 1.0,
         learning_rate: 1.0,
         grad_norm: 1.0,
+        grad_digest: None,
+        sample_digest: None,
         generation,
         skipped: None,
         total_steps: 10,

@@ -111,7 +111,7 @@ fn compress(cv: &mut Array<u32>, message: &Array<u32>, counter: u32, num_bytes: 
     }
 }
 
-/// Computes the chaining value of each chunk. The vector must have 2 to 2^32 chunks.
+/// Computes the chaining value of each chunk, never as a root. There may be up to 2^32 chunks.
 #[cube(launch)]
 pub(crate) fn chunks(values: &[f32], cvs: &mut [u32]) {
     let chunk = ABSOLUTE_POS;

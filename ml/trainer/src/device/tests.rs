@@ -116,6 +116,22 @@ fn norms_and_non_finite_values_match_the_host() {
     }
 }
 
+#[test]
+fn checksums_match_the_host() {
+    for len in [1, 777, BLOCK, BLOCK + 1, 2 * BLOCK + 777] {
+        let vector = values(len, 9);
+        let actual = super::PendingChecksum::start(&to_device(vector.clone(), &device()));
+        let method = crate::digest::Method::for_device(&device());
+        let blocks = vector.chunks(BLOCK).enumerate();
+        let terms = blocks.map(|(index, block)| method.block_term(index * BLOCK, block));
+        assert_eq!(
+            actual.read().unwrap(),
+            terms.fold(0, u64::wrapping_add),
+            "{len}"
+        );
+    }
+}
+
 /// Returns the additions of a random reduction tree over `num_parts` parts.
 fn random_tree(num_parts: usize, mut seed: u64) -> Vec<(usize, usize)> {
     let mut roots: Vec<usize> = (0..num_parts).collect();

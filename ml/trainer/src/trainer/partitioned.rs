@@ -133,9 +133,12 @@ impl Trainer {
                 "the gradient sum is missing for a segment that this rank holds".to_owned();
             return Err(Error::Device(DeviceError(message)));
         }
-        self.run_step(sums.stats, metadata, |trainer, norm, learning_rate| {
-            trainer.update_segments(sums, norm, learning_rate)
-        })
+        self.run_step(
+            sums.stats,
+            sums.checksum,
+            metadata,
+            |trainer, norm, learning_rate| trainer.update_segments(sums, norm, learning_rate),
+        )
     }
 }
 

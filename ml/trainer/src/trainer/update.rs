@@ -4,6 +4,7 @@
 use super::parameters::Storage;
 use super::{Error, ExtremeInput, Trainer};
 use crate::clip;
+use crate::digest::Method;
 use crate::finite::{NonFiniteCause, NotFinite, VectorStats};
 use crate::learner::Inputs;
 use crate::metadata::ShardMetadata;
@@ -12,6 +13,30 @@ use crate::sums::SegmentSums;
 use crate::vector::{Vector, View};
 
 impl Trainer {
+    /// Like [`Self::vector_stats`], and also returns the checksum of `sum`.
+    pub(super) fn inspect_sum(
+        &self,
+        sum: View<'_>,
+        divisor: f32,
+    ) -> Result<(VectorStats, u64), Error> {
+        #[cfg(feature = "cube")]
+        if let (View::Device(vector), AnyOptimizer::Device(_)) = (sum, &self.optimizer) {
+            let checksum = crate::device::PendingChecksum::start(vector);
+            return Ok((self.vector_stats(sum, divisor)?, checksum.read()?));
+        }
+        let method = Method::for_device(&self.learner.device().unwrap_or_default());
+        let (mut squares, mut not_finite, mut checksum) = (0.0_f64, None, 0_u64);
+        // Each block is read from memory once, and then from the cache.
+        for (index, block) in sum.host()?.chunks(clip::BLOCK).enumerate() {
+            let start = index * clip::BLOCK;
+            squares += clip::block_squares(&self.layout, start, block, divisor);
+            not_finite = NotFinite::find_in_part(not_finite, start, block);
+            checksum = checksum.wrapping_add(method.block_term(start, block));
+        }
+        let norm = squares.sqrt();
+        Ok((VectorStats { norm, not_finite }, checksum))
+    }
+
     /// Computes the norm of `vector / divisor` and finds the first non-finite value in `vector`.
     pub(super) fn vector_stats(
         &self,

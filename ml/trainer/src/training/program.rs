@@ -30,6 +30,12 @@ pub trait Program {
         shard: ShardId,
         addend: Option<&[f32]>,
     ) -> Result<(SharedValues, ShardMetadata), Error>;
+    /// If the next step is audited, returns each shard that the program has computed for it, with
+    /// the checksum of its gradient.
+    fn audit_checksums(&self) -> Option<&[(u32, u64)]>;
+    /// Computes a shard only for [`Self::audit_checksums`]. Like a contribution, this waits until
+    /// borrowed values are dropped.
+    fn recompute(&mut self, shard: ShardId) -> Result<(), Error>;
     /// The number of samples in the last step, which can differ from the job's batch size.
     fn last_batch_size(&self) -> f64;
     /// Whether snapshots borrow the state instead of copying it, so that training must wait until

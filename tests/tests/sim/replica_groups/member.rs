@@ -148,6 +148,7 @@ impl Member {
                 let are_new = shards.iter().all(|shard| self.shards.insert(*shard));
                 require(are_new, "already has one of the shards")?;
             }
+            Command::Recompute { .. } => require(false, "is not audited")?,
             Command::Reduce {
                 index,
                 holdings,

@@ -9,6 +9,7 @@ use std::io;
 use muster_trainer::resident::Holdings;
 use serde::Serialize;
 
+use super::audit::Purpose;
 use super::snapshot_plan::SnapshotPlan;
 
 /// [`Holdings`], with each node as its first shard and its end.
@@ -28,13 +29,15 @@ pub(super) struct ResidentSettings {
     pub(super) segments: Option<u32>,
 }
 
-/// The body of a request to compute a shard.
+/// The body of a request to compute a shard. Other programs get it only in an audited step.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct ShardPlan {
     /// Whether to discard the partial sums first.
     pub(super) is_first: bool,
     /// The reduction to start during the backward pass.
     pub(super) overlap: Option<HoldingPairs>,
+    /// Set if the program must return the checksum of the gradient.
+    pub(super) audit: Option<Purpose>,
 }
 
 /// An instruction that leaves the program at the same point of its training loop.

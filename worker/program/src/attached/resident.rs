@@ -13,7 +13,7 @@ use muster_trainer::{Error, SharedValues};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::abort::AbortPipe;
-use super::commands::{Command, ResidentSettings, ShardPlan, split_payloads, to_pairs};
+use super::commands::{Command, ResidentSettings, split_payloads, to_pairs};
 use super::memory::Memory;
 use super::segments::Segments;
 use super::snapshot_plan::{SnapshotPlan, allocation_error};
@@ -38,7 +38,6 @@ pub(super) struct Resident {
     pub(super) is_on_host: bool,
     /// The target of snapshots. It is reused, because allocating and pinning it is slow.
     snapshot_memory: Option<Memory>,
-    pub(super) next_shard: ShardPlan,
     device_time_per_shard: Option<Duration>,
     /// `None` unless the optimizer state is sharded.
     pub(super) segments: Option<Segments>,
@@ -71,7 +70,6 @@ impl Resident {
             has_partial_sums: false,
             is_on_host: true,
             snapshot_memory: None,
-            next_shard: ShardPlan::default(),
             device_time_per_shard: None,
             segments: is_sharded.then(Segments::default),
         }))
@@ -275,8 +273,8 @@ impl ResidentState for ProgramTrainer {
     }
 
     fn plan_contribution(&mut self, is_first: bool, overlap: Option<Holdings>) {
-        let overlap = overlap.as_ref().map(to_pairs);
-        self.resident_mut().next_shard = ShardPlan { is_first, overlap };
+        self.next_shard.is_first = is_first;
+        self.next_shard.overlap = overlap.as_ref().map(to_pairs);
     }
 
     fn device_time_per_shard(&self) -> Option<Duration> {

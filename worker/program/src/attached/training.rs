@@ -15,11 +15,12 @@ use muster_trainer::sequential::PartHook;
 use muster_trainer::{
     DeviceError, EarlyEnd, Error, Evaluation, Metrics, Program, ProgramFingerprint, Progress,
     ShardId, ShardMetadata, ShardedState, SharedValues, Snapshot, Step, StepReport, StopVote,
-    Training, Vector, View, clip,
+    Training, Vector, View, clip, digest,
 };
 
+use super::audit::Purpose;
 use super::copy_policy::CopyPolicy;
-use super::wire::Reply;
+use super::wire::{Reply, Request};
 use super::{CallError, Position, ProgramTrainer, extra};
 use crate::order::{SampleOrder, TRAILER_BYTES};
 
@@ -27,20 +28,52 @@ use crate::order::{SampleOrder, TRAILER_BYTES};
 const MAX_LISTED_SAMPLES: usize = 16;
 
 impl ProgramTrainer {
-    /// Writes the mean of the contributions to shared memory. Returns the gradient norm.
-    fn write_mean(&mut self, sums: &[f32]) -> f64 {
+    /// Writes the mean of the contributions to shared memory. Returns its norm and its digest.
+    fn write_mean(&mut self, sums: &[f32]) -> (f64, String) {
         // The block is small enough to still be in the CPU cache when it is read again.
         let (mut block, mut sum_of_squares, mut offset) = ([0.0; 1 << 12], 0.0, 0);
         let num_gradients = self.hello.num_gradients();
+        let mut checksum = 0_u64;
         for sums in sums.chunks(block.len()) {
             let mean = &mut block[..sums.len()];
             clip::mean(sums, self.num_shards as f32, mean);
             self.memory.write(offset, mean);
             let num_gradients = num_gradients.saturating_sub(offset).min(mean.len());
             sum_of_squares += clip::squares(&mean[..num_gradients]);
+            checksum = checksum.wrapping_add(digest::checksum(offset, &mean[..num_gradients]));
             offset += mean.len();
         }
-        sum_of_squares.sqrt()
+        let norm = f64::sqrt(sum_of_squares);
+        (
+            norm,
+            digest::of_gradient(norm.is_finite().then_some(checksum)),
+        )
+    }
+
+    /// Has the program compute a shard. Returns `None` if it has left its loop or is interrupted.
+    fn compute_shard(
+        &mut self,
+        shard: ShardId,
+        purpose: Purpose,
+    ) -> Result<Option<Request>, Error> {
+        self.next_shard.audit = self.audit_checksums().map(|_| purpose);
+        let start = Instant::now();
+        let mut request =
+            match self.requested_end == Some(EarlyEnd::LoopExited) || self.is_interrupted {
+                true => None,
+                false => self
+                    .compute(shard.0, Reply::Compute(shard.0))
+                    .map_err(|error| self.with_samples(error, shard))?,
+            };
+        self.compute_time += start.elapsed();
+        // The other ranks learn of a missing shard before the all-reduce, and skip it.
+        if request.is_none() && !self.is_interrupted {
+            self.requested_end = Some(EarlyEnd::LoopExited);
+        }
+        if let (Some(result), Some(_)) = (&mut request, self.next_shard.audit) {
+            self.audit.record(self.progress.step, shard.0, result)?;
+        }
+        Ok(request)
     }
 
     /// Adds the shard and its samples to the error of a program that crashed while computing it.
@@ -108,12 +141,12 @@ impl Training for ProgramTrainer {
         let sums = reduced.host()?;
         self.last_compute_time = std::mem::take(&mut self.compute_time);
         self.is_interrupted = false;
-        let (norm, request) = loop {
+        let (summary, request) = loop {
             // Write the mean again on each attempt, because the program may have clipped it in
             // place.
-            let norm = self.write_mean(&sums);
+            let summary = self.write_mean(&sums);
             match self.update(Reply::Update(metadata))? {
-                Some(request) => break (norm, request),
+                Some(request) => break (summary, request),
                 None => self.undo_update()?,
             }
         };
@@ -123,9 +156,12 @@ impl Training for ProgramTrainer {
             .next(metadata.iter().map(|entry| entry.digest));
         self.last_batch_size = metadata.iter().map(|entry| entry.metrics.num_samples).sum();
         let status = request.status;
-        let norm = match self.resident {
-            Some(_) => status.gradient_norm.unwrap_or(f64::NAN),
-            None => norm,
+        let (norm, grad_digest) = match self.resident {
+            Some(_) => (
+                status.gradient_norm.unwrap_or(f64::NAN),
+                status.gradient_digest,
+            ),
+            None => summary,
         };
         Ok(StepReport {
             step: self.progress.step,
@@ -135,6 +171,8 @@ impl Training for ProgramTrainer {
                 _ => request.metrics,
             },
             grad_norm: norm * status.gradient_scale.unwrap_or(1.0),
+            grad_digest,
+            sample_digest: digest::of_samples(metadata),
             learning_rate: status.learning_rate.unwrap_or(f64::NAN),
         })
     }
@@ -334,25 +372,22 @@ impl Program for ProgramTrainer {
         shard: ShardId,
         addend: Option<&[f32]>,
     ) -> Result<(SharedValues, ShardMetadata), Error> {
-        let start = Instant::now();
-        let request = match self.requested_end == Some(EarlyEnd::LoopExited) || self.is_interrupted
-        {
-            true => None,
-            false => self
-                .compute(shard.0, Reply::Compute(shard.0))
-                .map_err(|error| self.with_samples(error, shard))?,
-        };
-        self.compute_time += start.elapsed();
-        // The other ranks learn of a missing shard before the all-reduce, and skip it.
-        if request.is_none() && !self.is_interrupted {
-            self.requested_end = Some(EarlyEnd::LoopExited);
-        }
+        let request = self.compute_shard(shard, Purpose::Contribute)?;
         let empty = || ShardMetadata::from_metrics(shard, Metrics::default());
         let metadata = request.map_or_else(empty, |request| request.into_metadata(shard));
         if let Some(addend) = addend {
             self.memory.add(0, addend);
         }
         Ok((self.memory.borrow_range(0..self.num_elements()), metadata))
+    }
+
+    fn audit_checksums(&self) -> Option<&[(u32, u64)]> {
+        self.audit.checksums(self.progress.step)
+    }
+
+    fn recompute(&mut self, shard: ShardId) -> Result<(), Error> {
+        self.next_shard.is_first = false;
+        self.compute_shard(shard, Purpose::Recompute).map(drop)
     }
 
     fn last_batch_size(&self) -> f64 {

@@ -149,6 +149,8 @@ pub(super) struct Status {
     pub(super) skipped: Option<Skipped>,
     /// The norm of a mean gradient that the programs reduced among themselves, if it is finite.
     pub(super) gradient_norm: Option<f64>,
+    /// The digest of that gradient.
+    pub(super) gradient_digest: String,
     /// Set if the update has paused to gather parameters: the number of the pause, from 1.
     pub(super) pause: Option<u32>,
     /// The reason why an operation of the program's process group failed.

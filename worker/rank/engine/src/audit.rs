@@ -3,6 +3,8 @@
 //! results differ. Every rank reaches the same decision from the same inputs. The consequences for
 //! the job are decided elsewhere.
 
+pub(crate) mod program;
+
 use std::collections::BTreeMap;
 
 use muster_cluster::splitmix::SplitMix64;

@@ -30,6 +30,8 @@ pub(super) enum Action {
         /// The shadow copies to send meanwhile, or `None` if no copies are needed any more.
         shadows: Option<Vec<Transfer>>,
     },
+    /// Compute shards again, for an audit.
+    Recompute(Vec<(LaunchId, Vec<u32>)>),
     /// Reduce among all active groups.
     Reduce,
     /// Commit the step after `step`, and apply it.

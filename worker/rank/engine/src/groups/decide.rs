@@ -8,6 +8,7 @@ use super::action::{Action, Failure, Occasion, Source};
 use super::shadows;
 use super::status::{CopySet, LaunchId, ProgramState, Summary};
 use super::survey::{Group, Phase, Survey, launches, programs, results};
+use crate::audit::program::{self as audit, Decision, INCONCLUSIVE_ADVICE};
 use crate::process::part_range;
 
 /// The inputs of a decision.
@@ -327,8 +328,47 @@ impl Round<'_> {
                 shards,
                 shadows: missing(state),
             },
-            None => copy(state).unwrap_or(Action::Reduce),
+            None => copy(state)
+                .or_else(|| self.audit(state.step + 1))
+                .unwrap_or(Action::Reduce),
         }
+    }
+
+    /// Returns the next action of the step's audit. A wrong result fails the job, because a group's
+    /// collectives mix its members' gradients, so that the faulty member is unknown.
+    fn audit(&self, step: u64) -> Option<Action> {
+        let checksums: Vec<_> = self.active.iter().map(|group| group.checksums()).collect();
+        let (group, problem) = match audit::decide(&checksums) {
+            Decision::Pass => return None,
+            Decision::Recompute(work) => {
+                let shares = launches(&self.active).into_iter().zip(work);
+                let shares = shares.filter(|(_, shards)| !shards.is_empty());
+                return Some(Action::Recompute(shares.collect()));
+            }
+            Decision::Faulty { suspects, .. } => {
+                let group = self.active[suspects[0] as usize];
+                let problem = format!(
+                    "replica group {} (ranks {} to {}) computed a wrong gradient; test its devices, \
+                     and resume without the faulty one",
+                    group.index,
+                    group.ranks.start,
+                    group.ranks.end - 1
+                );
+                (group, problem)
+            }
+            Decision::Inconclusive { shard } => {
+                let problem = format!(
+                    "shard {shard} was computed with different results; {INCONCLUSIVE_ADVICE}"
+                );
+                (self.active[0], problem)
+            }
+        };
+        let failure = Action::Fail(Failure {
+            rank: group.ranks.start,
+            message: format!("step {step} was not applied: {problem}"),
+            exit_code: 0,
+        });
+        Some(self.save_before_failing().unwrap_or(failure))
     }
 
     /// Splits the shards that no active group has computed evenly among those groups.

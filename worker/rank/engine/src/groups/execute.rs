@@ -29,14 +29,10 @@ impl<P: Process> GroupRank<P> {
         let (groups, activity) = match action {
             Action::Compute { shards, .. } => {
                 self.member.set_first_group(shards[0].0);
-                let mut shares = shards.iter();
-                if let Some((_, shards)) = shares.find(|(id, _)| self.member.idle_in(*id).is_some())
-                {
-                    self.begin(ActivityKind::Computing(shards[0]));
-                    let shards = shards.clone();
-                    self.member.send(&Command::Compute { shards });
-                }
-                return;
+                return self.send_share(shards, |shards| Command::Compute { shards });
+            }
+            Action::Recompute(shards) => {
+                return self.send_share(shards, |shards| Command::Recompute { shards });
             }
             Action::Update { groups, step } => {
                 self.step = self.step.max(step + 1);
@@ -70,6 +66,15 @@ impl<P: Process> GroupRank<P> {
         });
     }
 
+    /// Sends the program a command with its group's shards, if it has any.
+    fn send_share(&mut self, shares: &[(LaunchId, Vec<u32>)], command: fn(Vec<u32>) -> Command) {
+        let mut shares = shares.iter();
+        if let Some((_, shards)) = shares.find(|(id, _)| self.member.idle_in(*id).is_some()) {
+            self.begin(ActivityKind::Computing(shards[0]));
+            self.member.send(&command(shards.clone()));
+        }
+    }
+
     /// Carries out the rest of an action. If that is interrupted, a later round decides on it again.
     pub(super) async fn execute(
         &mut self,
@@ -79,6 +84,7 @@ impl<P: Process> GroupRank<P> {
     ) -> Result<(), RankError> {
         match action {
             Action::WaitForPrograms
+            | Action::Recompute(_)
             | Action::Evaluate(_)
             | Action::Evaluated(..)
             | Action::Finish(..) => {}

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
 use muster_proto::v1;
+use muster_trainer::digest;
 use muster_trainer::group::MetricStrings;
 use v1::step_record::Record;
 
@@ -39,7 +40,7 @@ impl Recorder {
         self.add_time(now);
         self.part = match action {
             Action::WaitForPrograms | Action::Kill(_) | Action::Launch(_) => self.part,
-            Action::Compute { .. } => Part::Compute,
+            Action::Compute { .. } | Action::Recompute(_) => Part::Compute,
             Action::Reduce => Part::Reduce,
             Action::Update { .. } => Part::Update,
             Action::Evaluate(_) | Action::Evaluated(..) => Part::Evaluate,
@@ -81,6 +82,9 @@ impl Recorder {
         let squares = group
             .programs()
             .map(|program| program.update.as_ref()?.gradient_squares);
+        let checksum = group.programs().try_fold(0_u64, |sum, program| {
+            Some(sum.wrapping_add(program.update.as_ref()?.gradient_checksum?))
+        });
         let mut metrics = parse(&report.means);
         Some(Record::Applied(v1::StepApplied {
             step,
@@ -89,6 +93,8 @@ impl Recorder {
             samples_per_s: report.num_samples as f64 / wall.max(1e-6),
             learning_rate: report.learning_rate.unwrap_or(f64::NAN),
             grad_norm: squares.sum::<Option<f64>>().map_or(f64::NAN, f64::sqrt),
+            grad_digest: digest::of_gradient(checksum),
+            sample_digest: report.sample_digest.clone(),
             wall_ms: wall * 1000.0,
             contribute_ms: millis(Part::Compute),
             reduce_ms: millis(Part::Reduce),

@@ -231,6 +231,17 @@ impl<'a> Group<'a> {
         }
     }
 
+    /// Returns the shards that an active group has computed in an audited step, with their checksums.
+    pub(super) fn checksums(&self) -> Vec<(u32, u64)> {
+        let mut totals = self.first().checksums.clone();
+        for program in self.programs().skip(1) {
+            for ((_, total), (_, term)) in totals.iter_mut().zip(&program.checksums) {
+                *total = total.wrapping_add(*term);
+            }
+        }
+        totals
+    }
+
     /// Whether this is the group whose code after the loop writes the job's results.
     pub(super) fn writes_results(&self) -> bool {
         let in_first_group = match self.members[0].program {

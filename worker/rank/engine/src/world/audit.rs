@@ -1,6 +1,6 @@
-//! Runs the audits requested by `train.audit_every`: another rank recomputes one shard, and the
-//! step is applied only if both results have the same hash. [`crate::audit`] chooses the ranks and
-//! identifies the faulty ones.
+//! Runs the audits requested by `train.audit_every`: another rank recomputes one shard of a
+//! built-in model, or each shard of a program, and the step is applied only if the results agree.
+//! [`crate::audit`] chooses the ranks and identifies the faulty ones.
 //!
 //! If a rank is faulty, the process group is closed with a report that names it. That rank's
 //! gradients are discarded, and the next process group recomputes them.
@@ -9,8 +9,10 @@ use muster_cluster::ids::ShardId;
 use muster_trainer::Vector;
 
 use super::assignment::WorldPlan;
+use crate::audit::program::{self, Decision, INCONCLUSIVE_ADVICE};
 use crate::audit::{self, Audit, Hash, Verdict, Vote};
-use crate::error::{RankError, fatal};
+use crate::control::ActivityKind;
+use crate::error::{RankError, fatal, rank_error};
 use crate::machine::Cause;
 use crate::process::{Links as _, Process};
 use crate::training_loop::TrainingLoop;
@@ -106,6 +108,71 @@ impl<P: Process> TrainingLoop<P> {
                 return Err(RankError::Inconclusive { message, ranks });
             }
         };
+        Err(self.report_faulty(suspects, shard, step.0, world))
+    }
+
+    /// Audits a program's step before its reduction, if that is due. Returns `false` if a program
+    /// did not compute a shard.
+    pub(super) async fn audit_program(
+        &mut self,
+        links: &mut P::Links,
+        world: &WorldPlan,
+    ) -> Result<bool, RankError> {
+        let step = self.trainer.step().next().0;
+        while let Some(own) = self.encoded_checksums() {
+            let decode = |words: &Vec<u64>| {
+                let pairs = words.as_chunks::<2>().0.iter();
+                pairs.map(|[shard, sum]| (*shard as u32, *sum)).collect()
+            };
+            let gathered = self.all_gather_words(links, &own).await?;
+            let checksums: Vec<Vec<(u32, u64)>> = gathered.iter().map(decode).collect();
+            match program::decide(&checksums) {
+                Decision::Pass => break,
+                Decision::Recompute(work) => self.recompute(&work[world.plan.rank as usize])?,
+                Decision::Faulty { shard, suspects } => {
+                    return Err(self.report_faulty(suspects, shard, step, world));
+                }
+                Decision::Inconclusive { shard } => {
+                    return Err(RankError::Failed(format!(
+                        "step {step} was not applied: shard {shard} was computed with different \
+                         results, and no majority agrees on one; {INCONCLUSIVE_ADVICE}"
+                    )));
+                }
+            }
+            if !self.agree_on_shards(links).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn encoded_checksums(&self) -> Option<Vec<u64>> {
+        let checksums = self.trainer.as_program()?.audit_checksums()?.iter();
+        let words = checksums.flat_map(|&(shard, sum)| [u64::from(shard), sum]);
+        Some(words.collect())
+    }
+
+    /// Has the program compute shards only for their checksums.
+    fn recompute(&mut self, shards: &[u32]) -> Result<(), RankError> {
+        for &shard in shards {
+            self.process.update(|control| control.check())?;
+            self.store_in_place_gradient()?;
+            self.begin(ActivityKind::Computing(shard));
+            let result = self.program().recompute(ShardId(shard));
+            result.map_err(|error| rank_error(&error))?;
+        }
+        self.begin(ActivityKind::Reducing);
+        Ok(())
+    }
+
+    /// Closes the world with a report that names the faulty ranks.
+    fn report_faulty(
+        &self,
+        suspects: Vec<u32>,
+        shard: u32,
+        step: u64,
+        world: &WorldPlan,
+    ) -> RankError {
         let names: Vec<String> = suspects.iter().map(u32::to_string).collect();
         let reason = format!(
             "the result of rank {} for shard {shard} of step {step} differs from that of \
@@ -118,6 +185,6 @@ impl<P: Process> TrainingLoop<P> {
             ..Cause::default()
         };
         self.machine(|machine| machine.close(world.plan.generation, cause));
-        Err(RankError::Closed)
+        RankError::Closed
     }
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use muster_cluster::ids::{RankId, ShardId};
 use muster_cluster::partition::{FetchStrategy, Workload};
+use muster_trainer::digest::Method;
 use muster_trainer::sequential::SequentialModel;
 use muster_trainer::shard_pass::{self, EvaluationChunk, ShardPass};
 use muster_trainer::sums::IncomingSums;
@@ -217,6 +218,7 @@ impl<'a, P: Process> WorkloadRunner<'a, P> {
             self.model.layout(),
             self.training.sharded_state()?.held_segments(),
             self.training.spec.num_shards,
+            Method::for_device(self.model.device()),
         ))
     }
 

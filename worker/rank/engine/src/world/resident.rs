@@ -37,7 +37,7 @@ const CONNECT: u8 = 0;
 const REFUSE: u8 = 1;
 
 impl<P: Process> TrainingLoop<P> {
-    /// Has the program compute this rank's shards. Programs are not audited.
+    /// Has the program compute this rank's shards.
     pub(super) async fn compute_resident(
         &mut self,
         world: &WorldPlan,

@@ -55,7 +55,7 @@ impl<P: Process> TrainingLoop<P> {
 
         self.begin(ActivityKind::Reducing);
         self.process.reach(LifecyclePoint::Reduce).await;
-        if !self.agree_on_shards(links).await? {
+        if !self.agree_on_shards(links).await? || !self.audit_program(links, world).await? {
             return Ok(());
         }
         let reduced = match world.mode {

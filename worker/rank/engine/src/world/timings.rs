@@ -103,6 +103,8 @@ impl<P: Process> TrainingLoop<P> {
             samples_per_s: batch / wall.as_secs_f64().max(f64::MIN_POSITIVE),
             learning_rate: report.learning_rate,
             grad_norm: report.grad_norm,
+            grad_digest: report.grad_digest,
+            sample_digest: report.sample_digest,
             wall_ms: millis(wall),
             contribute_ms: millis(time_spent.contributing),
             reduce_ms: millis(times.reduced - times.contributed),

@@ -1,0 +1,162 @@
+//! The short digests of a step's gradient and samples, which its record carries (ADR 50).
+//!
+//! A gradient's checksum is the wrapping sum of one term per part, so ranks can compute the parts in
+//! any order. It detects accidental differences, and is not cryptographic.
+
+use blake3::hazmat::HasherExt as _;
+
+use crate::metadata::ShardMetadata;
+
+/// The number of 64-bit words in a row of [`checksum`].
+const ROW_WORDS: usize = 512;
+const ROW_LEN: usize = 2 * ROW_WORDS;
+
+static COLUMN_KEYS: [u64; ROW_WORDS] = {
+    let (mut keys, mut column) = ([0; ROW_WORDS], 0);
+    while column < ROW_WORDS {
+        keys[column] = key(!(column as u64));
+        column += 1;
+    }
+    keys
+};
+
+/// The way in which a built-in model's gradient is summarized. It depends only on the model's
+/// device, and not on where a particular sum is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Method {
+    /// [`checksum`], for models on a CPU.
+    WeightedSums,
+    /// BLAKE3 subtree hashes, which GPUs have kernels for.
+    Blake3,
+}
+
+impl Method {
+    /// Returns the method for a model that computes on `device`.
+    #[must_use]
+    pub fn for_device(device: &muster_tensor::Device) -> Self {
+        match *device == muster_tensor::Device::Host {
+            true => Self::WeightedSums,
+            false => Self::Blake3,
+        }
+    }
+
+    /// Returns the term of the [block](crate::clip::BLOCK) at offset `start`.
+    pub(crate) fn block_term(self, start: usize, block: &[f32]) -> u64 {
+        match self {
+            Self::WeightedSums => checksum(start, block),
+            Self::Blake3 => {
+                let mut hasher = blake3::Hasher::new();
+                hasher.set_input_offset((start * size_of::<f32>()) as u64);
+                hasher.update(bytemuck::cast_slice(block));
+                bytemuck::pod_read_unaligned(&hasher.finalize_non_root()[..8])
+            }
+        }
+    }
+}
+
+/// Returns the term of the `values` at offset `start` of a vector, which is a multiple of 1024.
+///
+/// The vector is read as a matrix of 64-bit words. The sum of each row and of each column is
+/// multiplied by its own odd key. `muster/_checksum.py` computes the same value.
+#[must_use]
+pub fn checksum(start: usize, values: &[f32]) -> u64 {
+    let (rows, rest) = values.as_chunks::<ROW_LEN>();
+    let first = start / ROW_LEN;
+    let mut total = 0_u64;
+    for (index, row) in (first..).zip(rows) {
+        total = total.wrapping_add(row_term(index, row));
+    }
+    if !rest.is_empty() {
+        let mut padded = [0.0; ROW_LEN];
+        padded[..rest.len()].copy_from_slice(rest);
+        total = total.wrapping_add(row_term(first + rows.len(), &padded));
+    }
+    total
+}
+
+fn row_term(index: usize, row: &[f32; ROW_LEN]) -> u64 {
+    let words: &[[u8; 8]] = bytemuck::cast_slice(row.as_slice());
+    muster_tensor::vectorized(
+        #[inline(always)]
+        || {
+            let (mut sum, mut weighted) = (0_u64, 0_u64);
+            for (word, column_key) in words.iter().zip(&COLUMN_KEYS) {
+                let word = u64::from_le_bytes(*word);
+                sum = sum.wrapping_add(word);
+                weighted = weighted.wrapping_add(word.wrapping_mul(*column_key));
+            }
+            weighted.wrapping_add(fold(sum).wrapping_mul(key(index as u64)))
+        },
+    )
+}
+
+/// Mixes the high half into the low half, since a product only carries differences upwards.
+const fn fold(word: u64) -> u64 {
+    word ^ (word >> 32)
+}
+
+const fn key(index: u64) -> u64 {
+    const FACTOR: u64 = 0x5851_F42D_4C95_7F2D;
+    fold(fold(index.wrapping_mul(FACTOR)).wrapping_mul(FACTOR)) | 1
+}
+
+/// Returns the digest of a gradient. One with a non-finite value has no `checksum`, because the bits
+/// of a NaN depend on the order of an addition's operands.
+#[must_use]
+pub fn of_gradient(checksum: Option<u64>) -> String {
+    checksum.map_or_else(|| "non-finite".to_owned(), |sum| format!("{sum:016x}"))
+}
+
+/// Returns the digest of a step's samples, given the metadata of its shards in order.
+#[must_use]
+pub fn of_samples(metadata: &[ShardMetadata]) -> String {
+    let digests: Vec<[u8; 32]> = metadata.iter().map(|entry| entry.digest).collect();
+    blake3::hash(digests.as_flattened()).to_hex()[..16].to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn values() -> Vec<f32> {
+        (0..2 * ROW_LEN + 7).map(|i| i as f32 - 99.0).collect()
+    }
+
+    #[test]
+    fn every_flipped_bit_changes_the_checksum() {
+        let mut values = values();
+        let original = checksum(0, &values);
+        for index in 0..values.len() {
+            let value = values[index];
+            for bit in 0..32 {
+                values[index] = f32::from_bits(value.to_bits() ^ (1 << bit));
+                assert_ne!(checksum(0, &values), original, "bit {bit} of {index}");
+            }
+            values[index] = value;
+        }
+    }
+
+    #[test]
+    fn moved_and_scaled_values_change_the_checksum() {
+        let mut seen = BTreeSet::from([checksum(0, &values())]);
+        for distance in [1, 2, ROW_LEN, 2 * ROW_LEN] {
+            let mut swapped = values();
+            swapped.swap(3, 3 + distance);
+            assert!(seen.insert(checksum(0, &swapped)), "{distance}");
+        }
+        for factor in [-1.0, 0.5, 2.0] {
+            let scaled: Vec<f32> = values().iter().map(|value| value * factor).collect();
+            assert!(seen.insert(checksum(0, &scaled)), "{factor}");
+        }
+    }
+
+    #[test]
+    fn terms_add_up_to_the_checksum_of_the_python_package() {
+        let values = values();
+        let (first, rest) = values.split_at(ROW_LEN);
+        let sum = checksum(0, first).wrapping_add(checksum(ROW_LEN, rest));
+        assert_eq!(of_gradient(Some(sum)), "c626f69f7c1dd3e2");
+    }
+}

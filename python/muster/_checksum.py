@@ -1,0 +1,97 @@
+"""A fast 64-bit checksum of float32 gradients, which is computed on their device.
+
+The values are read as a matrix of 64-bit words. The sum of each row and of each column is multiplied by its own odd
+key, and the products are added with wraparound. The terms of separate rows therefore add up to that of the whole.
+"""
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from muster._memory import is_on_device
+
+# The digest of a gradient with NaN or infinite values.
+NOT_FINITE = "non-finite"
+
+_ROW_LENGTH = 1024
+_CPU_BLOCK_WORDS = 1 << 16
+_FACTOR = 0x5851F42D4C957F2D
+_LOW_HALF = (1 << 32) - 1
+
+
+class MatrixChecksum:
+    """The checksum of several contiguous float32 matrices.
+
+    Args:
+        shapes: The numbers of rows and columns of each matrix.
+        origins: For each matrix, a number that tells it from the others, and the index of its first row.
+    """
+
+    def __init__(
+        self, shapes: Sequence[tuple[int, int]], origins: Sequence[tuple[int, int]], device: torch.device
+    ) -> None:
+        rows, columns = [], []
+        for (height, width), (seed, first_row) in zip(shapes, origins, strict=True):
+            rows.append(torch.arange(height, device=device) + seed + first_row)
+            columns.append(~(torch.arange(width if width % 2 else width // 2, device=device) + seed))
+        indices = torch.cat([*rows, *columns, torch.arange(0, device=device)])
+        self._keys = _fold_(_fold_(indices * _FACTOR) * _FACTOR) | 1
+        self._shapes, self._sums = shapes, torch.zeros_like(indices)
+        parts = self._sums.split_with_sizes([len(part) for part in rows + columns])
+        self._outputs = list(zip(parts[: len(rows)], parts[len(rows) :], strict=True))
+        self._row_sums = self._sums[: sum(map(len, rows))]
+
+    def __call__(self, matrices: Sequence[Tensor]) -> Tensor:
+        """Return the two halves of the checksum, for :func:`to_integer`. This does not wait for the device."""
+        for values, shape, (rows, columns) in zip(matrices, self._shapes, self._outputs, strict=True):
+            if values.numel():
+                _sum_rows_and_columns(_as_words(values.view(-1), *shape), rows, columns)
+        _fold_(self._row_sums)
+        return self._sums.mul_(self._keys).sum(0, keepdim=True).view(torch.int32)
+
+
+class VectorChecksum:
+    """The checksum of a vector, which equals that of the rank's Rust module ``digest``."""
+
+    def __init__(self, length: int, device: torch.device) -> None:
+        height, rest = divmod(length, _ROW_LENGTH)
+        self._checksum = MatrixChecksum([(height, _ROW_LENGTH), (1, _ROW_LENGTH)], [(0, 0), (0, height)], device)
+        self._last_row = torch.zeros(_ROW_LENGTH, dtype=torch.float32, device=device)
+        self._boundary, self._rest = length - rest, self._last_row[:rest]
+
+    def __call__(self, vector: Tensor) -> Tensor:
+        self._rest.copy_(vector[self._boundary :])
+        return self._checksum([vector[: self._boundary], self._last_row])
+
+
+def to_integer(halves: Sequence[float]) -> int:
+    """Join the halves of a checksum. Unlike the whole, they can be read from a device together with other floats."""
+    low, high = (int(half) & _LOW_HALF for half in halves)
+    return high << 32 | low
+
+
+def _as_words(vector: Tensor, height: int, width: int) -> Tensor:
+    if width % 2:
+        return vector.view(torch.int32).view(height, width).long()
+    aligned = vector.clone() if vector.storage_offset() % 2 else vector
+    return aligned.view(torch.int64).view(height, -1)
+
+
+def _sum_rows_and_columns(words: Tensor, rows: Tensor, columns: Tensor) -> None:
+    if is_on_device(words.device) or words.numel() < _CPU_BLOCK_WORDS // 8:
+        torch.sum(words, dim=1, out=rows)
+        torch.sum(words, dim=0, out=columns)
+        return
+    # PyTorch's CPU kernel walks down the columns, which misses the cache on every row.
+    matrix, row_sums, column_sums = words.numpy(), rows.numpy(), columns.zero_().numpy()
+    height = max(1, _CPU_BLOCK_WORDS // len(columns))
+    for start in range(0, len(matrix), height):
+        block = matrix[start : start + height]
+        block.sum(axis=1, out=row_sums[start : start + height])
+        column_sums += block.sum(axis=0)
+
+
+def _fold_(words: Tensor) -> Tensor:
+    """Mix the high half of each word into its low half, since a product only carries differences upwards."""
+    return words.bitwise_xor_((words >> 32).bitwise_and_(_LOW_HALF))
