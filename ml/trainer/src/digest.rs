@@ -5,6 +5,7 @@
 
 use blake3::hazmat::HasherExt as _;
 
+use crate::group::ProgramStatus;
 use crate::metadata::ShardMetadata;
 
 /// The number of 64-bit words in a row of [`checksum`].
@@ -105,6 +106,14 @@ const fn key(index: u64) -> u64 {
 #[must_use]
 pub fn of_gradient(checksum: Option<u64>) -> String {
     checksum.map_or_else(|| "non-finite".to_owned(), |sum| format!("{sum:016x}"))
+}
+
+/// Returns the digest of the gradient of a replica group's last update.
+#[must_use]
+pub fn of_group_gradient<'a>(members: impl IntoIterator<Item = &'a ProgramStatus>) -> String {
+    of_gradient(members.into_iter().try_fold(0_u64, |sum, member| {
+        Some(sum.wrapping_add(member.update.as_ref()?.gradient_checksum?))
+    }))
 }
 
 /// Returns the digest of a step's samples, given the metadata of its shards in order.

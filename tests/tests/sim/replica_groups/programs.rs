@@ -406,7 +406,9 @@ fn failpoint_and_duration(command: Option<&Command>) -> (Failpoint, (Time, Time)
         return (Failpoint::Preparing, (20 * MS, 200 * MS));
     };
     let point = match command {
-        Command::Compute { .. } => return (Failpoint::Computing, (10 * MS, 90 * MS)),
+        Command::Compute { .. } | Command::Recompute { .. } => {
+            return (Failpoint::Computing, (10 * MS, 90 * MS));
+        }
         Command::Begin | Command::Load { .. } => Failpoint::Receiving,
         Command::SaveState { .. } | Command::SaveMean { .. } | Command::Hash => Failpoint::Copying,
         Command::Reduce { .. } => Failpoint::Reducing,

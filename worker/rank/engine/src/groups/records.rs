@@ -82,9 +82,6 @@ impl Recorder {
         let squares = group
             .programs()
             .map(|program| program.update.as_ref()?.gradient_squares);
-        let checksum = group.programs().try_fold(0_u64, |sum, program| {
-            Some(sum.wrapping_add(program.update.as_ref()?.gradient_checksum?))
-        });
         let mut metrics = parse(&report.means);
         Some(Record::Applied(v1::StepApplied {
             step,
@@ -93,7 +90,7 @@ impl Recorder {
             samples_per_s: report.num_samples as f64 / wall.max(1e-6),
             learning_rate: report.learning_rate.unwrap_or(f64::NAN),
             grad_norm: squares.sum::<Option<f64>>().map_or(f64::NAN, f64::sqrt),
-            grad_digest: digest::of_gradient(checksum),
+            grad_digest: digest::of_group_gradient(group.programs()),
             sample_digest: report.sample_digest.clone(),
             wall_ms: wall * 1000.0,
             contribute_ms: millis(Part::Compute),
