@@ -15,6 +15,7 @@ mod dashboard;
 mod determinism;
 #[cfg(feature = "cube-cpu")]
 mod devices;
+mod diff;
 mod elastic;
 mod failure_detection;
 mod families;

@@ -1,3 +1,4 @@
 //! The commands that investigate and correct a run.
 
+pub(super) mod diff;
 pub(super) mod replay;

@@ -40,7 +40,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "stacks",
         ],
     ),
-    ("Debug", &["replay"]),
+    ("Debug", &["replay", "diff"]),
     (
         "Cluster",
         &[

@@ -10,7 +10,6 @@ pub(crate) struct StepRecord {
     pub(crate) history: u64,
     pub(crate) loss: f64,
     pub(crate) grad_norm: f64,
-    pub(crate) learning_rate: f64,
     pub(crate) is_skipped: bool,
     /// The digest of the reduced gradient. Earlier releases recorded no digests.
     pub(crate) gradient: Option<String>,
@@ -25,7 +24,6 @@ impl StepRecord {
             step,
             loss,
             grad_norm,
-            learning_rate,
             skipped,
             grad_digest,
             sample_digest,
@@ -38,7 +36,6 @@ impl StepRecord {
             history: event.history,
             loss: *loss,
             grad_norm: *grad_norm,
-            learning_rate: *learning_rate,
             is_skipped: skipped.is_some(),
             gradient: grad_digest.clone(),
             samples: sample_digest.clone(),

@@ -107,3 +107,30 @@ fn to_toml(path: &str, key: &Key, text: &str) -> Option<String> {
         _ => Some(text.to_owned()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rebuilt_text_resolves_to_the_same_spec() {
+        let program = "program.command = ['python', 'a \"b\".py']\ntrain.logical_shards = 4\n\
+                       name = 'p'\ncheckpoint.every = '90s'\nqueue.labels = ['zone=east']";
+        let resolve = |draft: &str| {
+            let submission = Submission {
+                draft: draft.to_owned(),
+                base_dir: "/project".into(),
+                ..Submission::default()
+            };
+            muster_job::resolver()(&submission, None).unwrap()
+        };
+        for text in [
+            include_str!("../../../examples/digits/job.toml"),
+            include_str!("../../../examples/gpt2/job.toml"),
+            program,
+        ] {
+            let spec = resolve(text);
+            assert_eq!(resolve(&rebuild(&spec).unwrap()), spec);
+        }
+    }
+}

@@ -5,6 +5,7 @@
 //! killed after the last step, so the code after its loop does not run.
 
 mod group;
+mod recorder;
 mod single;
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -28,6 +29,7 @@ use crate::checkpoints::folder_of;
 use crate::devices::PreparedDevice;
 use crate::prepare::{Build, Job, build_trainer};
 use crate::{code, environment};
+pub use recorder::DIFF_PLAN_ENV_VAR;
 
 const HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 

@@ -10,6 +10,7 @@ use muster_trainer::checkpoint::{self, Content, FileKind, Files, Meta};
 use muster_trainer::recipe::TrainSpec;
 use muster_trainer::{EarlyEnd, History, Program, ShardId, ShardMetadata, Training};
 
+use super::recorder::Recorder;
 use super::{Plan, Report, StepResult, ended_early, failed, read_file, write_checkpoint};
 
 /// Loads a checkpoint, or else the initial values.
@@ -41,6 +42,7 @@ pub(super) fn replay(
     let (num_shards, is_on_device) = (spec.num_shards, trainer.tensor_device().is_some());
     let pool = Pool::default();
     let mut sums = PartialSums::new(num_shards, trainer.num_elements(), pool, is_on_device);
+    let recorder = Recorder::from_env();
     while trainer.step().0 < plan.step {
         evaluate_if_due(trainer, train)?;
         let step = trainer.step();
@@ -52,7 +54,13 @@ pub(super) fn replay(
             report(Report::Samples(rows.collect()));
         }
         let (gradient, metadata) = reduce(trainer, &mut sums, num_shards)?;
+        if let Some(recorder) = &recorder {
+            recorder.before_update(trainer, gradient.view(), num_shards)?;
+        }
         let applied = trainer.apply(gradient.view(), &metadata).map_err(failed)?;
+        if let Some(recorder) = &recorder {
+            recorder.after_update(trainer, &applied)?;
+        }
         report(Report::Step(StepResult {
             step: applied.step.0,
             loss: applied.means.get("loss").copied(),
