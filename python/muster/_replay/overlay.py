@@ -4,10 +4,12 @@ import builtins
 import importlib
 import io
 import os
+import pathlib
 import shutil
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import wraps
+from itertools import chain
 from os import lstat, stat
 from stat import S_ISDIR, S_ISREG
 from typing import Any
@@ -16,18 +18,18 @@ _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 
 class Overlay:
-    """Keeps each changed file under ``root``, at its absolute path. Paths in the ``writable`` folders are left alone."""
+    """Keeps each changed file under ``root``, at its absolute path. The ``writable`` folders are left alone."""
 
     def __init__(self, root: str, writable: Iterable[str]) -> None:
         self._root = root
         self._exempt = tuple(os.path.join(os.path.abspath(path), "") for path in (root, "/proc", *writable))
         # The original paths that the program has removed, each with a trailing slash.
         self._removed: tuple[str, ...] = ()
-        self._open, self._rename = io.open, os.replace
+        self._open, self._rename, self._scandir = io.open, os.replace, os.scandir
 
     def install(self) -> None:
         """Patch Python's file functions, and the native ones that commonly write a run's outputs."""
-        for name in ("stat", "lstat", "access", "listdir", "scandir", "readlink", "chdir", "listxattr"):
+        for name in ("stat", "lstat", "access", "readlink", "chdir", "listxattr"):
             _redirect(os, name, self._for_reading)
         for name in ("chmod", "chown", "utime", "truncate", "setxattr"):
             _redirect(os, name, self._for_writing)
@@ -38,7 +40,11 @@ class Overlay:
         _redirect(os, "open", self._for_flags)
         _redirect(io, "open", self._for_mode, keyword="file")
         builtins.open = io.open
-        vars(os).update(rename=self._move, replace=self._move)
+        vars(os).update(rename=self._move, replace=self._move, scandir=self._scan, listdir=self._list)
+        # Python 3.10's pathlib has its own references to these functions.
+        accessor = getattr(pathlib, "_normal_accessor", None)
+        for name in set(dir(accessor)) & set(os.__all__):
+            setattr(accessor, name, getattr(io if name == "open" else os, name))
         for module, name, choose, position, keyword in (
             ("torch.serialization", "_open_zipfile_writer", self._for_replacing, 0, "name_or_buffer"),
             ("safetensors.torch", "serialize_file", self._for_replacing, 1, "filename"),
@@ -103,13 +109,44 @@ class Overlay:
 
     def _move(self, src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None) -> None:
         source, target = _absolute(src, src_dir_fd), _absolute(dst, dst_dir_fd)
+        for folder, _, names in os.walk(source):
+            for name in ("", *names):
+                self._for_writing(os.path.normpath(os.path.join(folder, name)))
         self._rename(self._for_writing(source), self._for_replacing(target))
         self._hide(source)
         self._hide(target)
 
+    def _scan(self, path: Any = None) -> Any:
+        """List a folder's originals and copies, in the order of the originals."""
+        folder = _absolute(".", path) if isinstance(path, int) else _absolute(path or ".", None)
+        if self._is_exempt(folder) or (self._for_reading(folder) == folder and not _mode(self._root + folder)):
+            return self._scandir(path)
+        os.stat(folder)
+        originals = self._scandir(path) if self._for_reading(folder) == folder else ()
+        entries = {entry.name: entry for entry in originals if not f"{folder}/{entry.name!s}/".startswith(self._removed)}
+        for entry in self._scandir(self._root + folder):
+            if not (entry.is_dir() and entry.name in entries):
+                entries[entry.name] = entry
+        return _Listing(entries.values())
+
+    def _list(self, path: Any = None) -> list[str]:
+        return [entry.name for entry in self._scan(path)]
+
     def _hide(self, path: str) -> None:
         if not self._is_exempt(path) and _mode(path, lstat):
             self._removed += (f"{path}/",)
+
+
+class _Listing(chain[Any]):
+    """An iterator that is also a context manager, as the result of ``os.scandir`` is."""
+
+    def __enter__(self) -> "_Listing":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+    close = __exit__
 
 
 def _redirect(module: Any, name: str, choose: Callable[..., str], position: int = 0, keyword: str = "path") -> None:

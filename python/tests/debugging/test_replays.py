@@ -1,0 +1,80 @@
+"""Tests that ``muster replay`` reproduces the steps of each kind of job."""
+
+import random
+import shutil
+import sys
+
+from replay_case import TESTS, ReplayCase
+
+EXAMPLES = TESTS.parents[1] / "examples"
+
+
+class ReplaysTest(ReplayCase):
+    def test_twenty_random_steps_of_a_run_with_kills_are_bitwise_identical(self):
+        kills = [7, 16, 25]
+        self.train("--nproc=3", "--shards=64", "--set=checkpoint.keep_every=6", epochs=10, kills=kills)
+        self.assertEqual(len(list(self.directory.glob("killed-*"))), len(kills))
+        for step in random.Random(0).sample(range(1, 41), 20):
+            with self.subTest(step=step):
+                self.assertEqual(len(self.assert_exact(step)["shards"]), 64)
+
+    def test_sharded_optimizer_with_phases_and_skipped_steps(self):
+        skips = '--set=train.skip_steps=["4"]'
+        self.train("--nproc=2", "--shards=4", "--set=workers.redundancy=shadow", skips, has_phases=True)
+        for step in (6, 9, 12):
+            self.assert_exact(step)
+
+    def test_failed_step_fails_again_and_can_be_debugged(self):
+        self.train("--shards=4", fails_at=5, code=1)
+        self.assertRegex(self.replay(5, "--samples", code=2), "(?s)shard 3: samples .*AssertionError: bad rows")
+        self.assertIn("left pdb before the end of step 5", self.replay(5, "--pdb", typed="q\n"))
+        self.assertIn("step 1 differs from the job in its gradient", self.replay(1, code=1, SHIFT="1"))
+
+    def test_saved_code_runs_and_subprocesses_cannot_write(self):
+        self.train("--shards=2", python=sys.executable)
+        (self.directory / "train.py").write_text("")
+        output = self.replay(8, "--saved-code", "--pdb", typed="p os.system('rm final.pt')\nc\n")
+        self.assertRegex(output, "(?s)bitwise identical.*Permission denied")
+
+    def test_torchrun_script_is_refused(self):
+        self.train(script=("-c", "pass"))
+        self.assertIn("is a torchrun script", self.replay(1, code=2))
+
+    def test_group_waits_for_the_debugger_beyond_its_timeout(self):
+        self.train("--nproc=2", "--group-size=2", "--shards=2", is_sharded=True)
+        self.assert_exact(2)
+        samples = self.assert_exact(8)["shards"][1]["samples"]
+        typed = "p rows.tolist()\n!import time; time.sleep(8)\nc\n"
+        output = self.replay(8, "--pdb", "--shard=1", "--member=1", typed=typed, WAIT_S="5")
+        self.assertIn(str(samples[32:]), output)
+        self.assertIn("bitwise identical", output)
+
+    def test_trainers_in_a_group(self):
+        for name in ("fsdp_lightning.py", "fsdp_transformers.py"):
+            with self.subTest(name):
+                self.train("--nproc=2", "--group-size=2", script=(TESTS / "groups" / name, "muster"), dropout=0.1)
+                self.assertIn("training_step()", self.replay(3, "--pdb", typed="c\n"))
+                self.assert_exact(6)
+
+    def test_adapters_stop_in_the_users_code(self):
+        shutil.copytree(EXAMPLES / "digits", self.directory / "digits")
+        script = self.directory / "digits/train.py"
+        for name, line in [("lightning", "loss = F.cross_entropy"), ("accelerate", "with accelerator.accumulate")]:
+            with self.subTest(name):
+                source = (EXAMPLES / name / "digits.py").read_text()
+                script.write_text(source.replace("max_epochs=15", "max_epochs=2").replace("EPOCHS = 8", "EPOCHS = 2"))
+                self.train("--shards=4", script=(script,))
+                self.assertIn(f"-> {line}", self.replay(40, "--pdb", typed="c\n"))
+                self.assert_exact(25)
+
+    def test_built_in_model_in_each_layout(self):
+        shutil.copytree(EXAMPLES / "digits", self.directory, dirs_exist_ok=True)
+        common = ["name=job", "train.epochs=1", "model.hidden=[16,16]", "checkpoint.every_steps=10", "workers.min=2"]
+        for layout in ("redundancy=full", "redundancy=shadow", "partition=segments"):
+            with self.subTest(layout):
+                settings = [f"--set={setting}" for setting in (*common, f"workers.{layout}")]
+                self.muster("train", "mlp.toml", "--fresh", "--workers=2", "--detect-ms=20000", *settings)
+                self.assertEqual([self.assert_exact(step)["from_step"] for step in (7, 15)], [0, 10])
+        self.assertIn("remove --pdb", self.replay(7, "--pdb", code=2))
+        (self.directory / "digits.csv.gz").write_bytes(b"other")
+        self.assertIn("digits.csv.gz", self.replay(7, code=2))
