@@ -7,6 +7,8 @@ mod name;
 mod resume;
 pub(crate) mod snapshot;
 
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -17,6 +19,7 @@ use muster_cluster::job::spec::WorkersSpec;
 use muster_job::{JobFile, PreparedJob, model_at_path, read_text};
 
 use crate::arguments::{parse_checkpoint_interval, parse_size};
+use crate::branch::Branch;
 use crate::failure::Failure;
 use crate::render::output::eprint_line;
 use crate::run_locator::RunLocator;
@@ -63,6 +66,8 @@ pub(crate) struct JobRequest {
     pub(crate) is_fresh: bool,
     /// Set if the job's code and data are sent to the workers.
     pub(crate) snapshot: Option<SnapshotOptions>,
+    /// Set if the job is rewound or forked.
+    pub(crate) branch: Option<Box<Branch>>,
     /// The absolute path of the job file, or the working directory of a program that has none.
     origin: PathBuf,
     /// The value of `--max-data-size`.
@@ -70,10 +75,24 @@ pub(crate) struct JobRequest {
 }
 
 impl JobRequest {
+    /// Creates the request for a rewind or a fork, which has no job file.
+    pub(crate) fn for_branch(job: PreparedJob, branch: Branch) -> Self {
+        Self {
+            job,
+            is_fresh: false,
+            snapshot: None,
+            branch: Some(Box::new(branch)),
+            origin: PathBuf::new(),
+            max_data_bytes: None,
+        }
+    }
+
     /// Records this job file as the owner of a state folder, so that an unnamed job from another
     /// file gets a different folder.
     pub(crate) fn claim_state_folder(&self, state: &Path) {
-        name::claim(state, &self.origin);
+        if self.branch.is_none() {
+            name::claim(state, &self.origin);
+        }
     }
 }
 
@@ -148,6 +167,7 @@ pub(crate) fn prepare_text(
         job,
         is_fresh: arguments.fresh,
         snapshot: None,
+        branch: None,
         origin,
         max_data_bytes: arguments.max_data_size,
     })
@@ -168,6 +188,7 @@ pub(crate) fn prepare_program(
         job,
         is_fresh,
         snapshot: None,
+        branch: None,
         origin: folder,
         max_data_bytes: None,
     })
@@ -183,6 +204,26 @@ pub(crate) fn job_name_from_file(
     Ok(JobFile::read(file, &name, &overrides(set)?)?
         .name()
         .to_owned())
+}
+
+/// Reads the values of `--secret` from the environment.
+pub(crate) fn read_secrets(names: &[String]) -> Result<BTreeMap<String, Vec<u8>>, Failure> {
+    let secrets = names.iter().map(|name| {
+        if let Some((name, _)) = name.split_once('=') {
+            return Err(Failure::bad_input(format!(
+                "--secret {name}=...: other users can see a command line; export {name}, and \
+                     pass only its name"
+            )));
+        }
+        let value = std::env::var_os(name).filter(|value| !value.is_empty());
+        let value = value.ok_or_else(|| {
+            Failure::bad_input(format!(
+                "--secret {name}: this variable is not set, or is empty; export it first"
+            ))
+        })?;
+        Ok((name.clone(), value.into_vec()))
+    });
+    secrets.collect()
 }
 
 fn overrides(set: &[String]) -> Result<Vec<Override>, Failure> {

@@ -8,7 +8,7 @@ pub(crate) mod child_run;
 mod console;
 mod gpu_faults;
 pub(crate) mod gpu_pool;
-mod last_command;
+pub(crate) mod last_command;
 pub(crate) mod local_job;
 mod lock;
 pub(crate) mod memory_limit;

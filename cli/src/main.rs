@@ -6,6 +6,7 @@
 //! - No child process outlives its command.
 
 mod arguments;
+mod branch;
 mod commands;
 mod connect;
 mod failure;

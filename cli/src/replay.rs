@@ -8,7 +8,7 @@
 
 pub(crate) mod child;
 mod comparison;
-mod inputs;
+pub(crate) mod inputs;
 mod sandbox;
 mod session;
 

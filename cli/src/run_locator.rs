@@ -10,6 +10,7 @@ use muster_job::ModelLocation;
 use muster_proto::v1;
 
 use crate::arguments::state_folder;
+use crate::branch::abandoned;
 use crate::connect::ReadArguments;
 use crate::failure::Failure;
 use crate::held_checkpoints;
@@ -107,12 +108,27 @@ impl RunLocator {
                         original
                     }
                 });
+                if let Some((folder, newest)) = folder.as_ref().zip(newest)
+                    && ledger
+                        .branches
+                        .last()
+                        .is_some_and(|it| it.history > newest.history)
+                {
+                    abandoned::check_newest(job, folder, newest.step)?;
+                }
                 (folder, ledger.outcome.is_none())
             }
-            (_, Some(events)) => (
-                past_runs::checkpoint_folder(&events),
-                self.is_running_locally(job),
-            ),
+            (_, Some(events)) => {
+                let checkpoint = past_runs::current_checkpoint(&events);
+                let is_running = self.is_running_locally(job);
+                if let Some((folder, step)) = &checkpoint
+                    && !is_running
+                    && past_runs::was_submitted_at(&events, *step)
+                {
+                    abandoned::check_newest(job, folder, *step)?;
+                }
+                (checkpoint.map(|(folder, _)| folder), is_running)
+            }
             (Some(Err(failure)), None) => return Err(failure),
             (None, None) => {
                 return Err(Failure::bad_input(format!(

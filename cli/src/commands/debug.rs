@@ -1,4 +1,6 @@
 //! The commands that investigate and correct a run.
 
 pub(super) mod diff;
+pub(super) mod fork;
 pub(super) mod replay;
+pub(super) mod rewind;

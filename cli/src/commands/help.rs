@@ -40,7 +40,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "stacks",
         ],
     ),
-    ("Debug", &["replay", "diff"]),
+    ("Debug", &["replay", "rewind", "fork", "diff"]),
     (
         "Cluster",
         &[

@@ -6,6 +6,9 @@ use std::path::Path;
 
 const FILE_NAME: &str = "command.json";
 
+/// An empty file that exists if the command had `--device cpu`, which is not part of the job.
+const CPU_FILE: &str = "cpu-only";
+
 /// Records that `command` has completed a step of the job in `folder`.
 pub(super) fn record(folder: &Path, command: &[String]) {
     // Without the file, only the warning is lost.
@@ -13,6 +16,19 @@ pub(super) fn record(folder: &Path, command: &[String]) {
         folder.join(FILE_NAME),
         serde_json::json!(command).to_string(),
     );
+}
+
+/// Records whether the command hides the GPUs from its program.
+pub(super) fn record_devices(folder: &Path, hides_gpus: bool) {
+    let _ = match hides_gpus {
+        true => fs::write(folder.join(CPU_FILE), ""),
+        false => fs::remove_file(folder.join(CPU_FILE)),
+    };
+}
+
+/// Whether the last command hid the GPUs from its program.
+pub(crate) fn hid_gpus(folder: &Path) -> bool {
+    folder.join(CPU_FILE).exists()
 }
 
 /// Returns the warning for a job that completed without a step, if another command trained it.

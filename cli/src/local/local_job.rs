@@ -27,7 +27,7 @@ use crate::local::{
 use crate::render::output::eprint_line;
 use crate::render::report::{EventFormatter, OutputFormat, Reporter};
 
-const MAX_DETECT_MS: u64 = 20_000;
+pub(crate) const MAX_DETECT_MS: u64 = 20_000;
 
 /// The options shared by all commands that run a job on this machine.
 #[derive(Clone, Debug, Args)]
@@ -60,6 +60,24 @@ pub(crate) struct LocalOptions {
 }
 
 impl LocalOptions {
+    /// Returns the options of a run without other hosts.
+    pub(crate) fn for_this_machine(
+        state: Option<PathBuf>,
+        detect_ms: Option<u64>,
+        snapshot: SnapshotOptions,
+        json: bool,
+    ) -> Self {
+        Self {
+            detect_ms,
+            state,
+            hosts: Vec::new(),
+            export: Vec::new(),
+            snapshot,
+            json,
+            tree: false,
+        }
+    }
+
     /// Returns the directory given by `--state` or the environment.
     pub(crate) fn state(&self) -> Option<&Path> {
         self.state.as_deref()
@@ -216,11 +234,12 @@ impl LocalJob<'_> {
         };
         let data = DataSpec::from_table(self.request.job.spec.table()).ok();
         let data = data.filter(|data| data.objective == Objective::Classification);
-        let formatter = match self.request.job.spec.restarts {
+        let mut formatter = match self.request.job.spec.restarts {
             Some(_) => EventFormatter::for_program(),
             None if self.request.job.is_program() => EventFormatter::for_attached_program(),
             None => EventFormatter::with_classes(data.map_or(0, |data| data.num_classes)),
         };
+        formatter.resume_advice = self.request.branch.as_ref().map(|it| it.resume_advice());
         let has_key = |key| self.request.job.spec.table().get(key).is_some();
         Reporter::new(
             format,

@@ -55,30 +55,19 @@ pub(crate) fn event_file(job: &str, state: Option<&Path>) -> Option<PathBuf> {
 
 /// Returns the checkpoint directory or URL in this event file, if the run wrote checkpoints.
 pub(crate) fn checkpoint_folder(events: &Path) -> Option<PathBuf> {
-    let folder_from_event = |line: &str| {
-        let event: Event =
-            serde_json::from_str(Some(line).filter(|line| line.contains("\"path\""))?).ok()?;
-        match event.what {
-            EventKind::Checkpoint { path, .. } | EventKind::Finished { path, .. }
-                if !path.is_empty() =>
-            {
-                Some(PathBuf::from(path))
-            }
-            _ => None,
-        }
-    };
-    let recorded = read_tail(events)
-        .ok()?
-        .lines()
-        .rev()
-        .find_map(folder_from_event)
-        .or_else(|| {
-            let lines = BufReader::new(File::open(events).ok()?).lines();
-            lines
-                .map_while(Result::ok)
-                .filter_map(|line| folder_from_event(&line))
-                .last()
-        })?;
+    current_checkpoint(events).map(|(folder, _)| folder)
+}
+
+/// Returns the folder and the step of the newest checkpoint that no rewind has abandoned.
+pub(crate) fn current_checkpoint(events: &Path) -> Option<(PathBuf, u64)> {
+    let tail = read_tail(events).ok()?;
+    let (recorded, step) = last_checkpoint(tail.lines().map(str::to_owned)).or_else(|| {
+        last_checkpoint(
+            BufReader::new(File::open(events).ok()?)
+                .lines()
+                .map_while(Result::ok),
+        )
+    })?;
     // The state directory may have been moved since the run.
     let relocated = events
         .ancestors()
@@ -86,7 +75,33 @@ pub(crate) fn checkpoint_folder(events: &Path) -> Option<PathBuf> {
         .join("checkpoints")
         .join(recorded.file_name()?);
     let is_in_place = recorded.is_dir() || is_url(&recorded.to_string_lossy());
-    Some(if is_in_place { recorded } else { relocated })
+    Some((if is_in_place { recorded } else { relocated }, step))
+}
+
+/// Whether the run's last submission started from this step.
+pub(crate) fn was_submitted_at(events: &Path, step: u64) -> bool {
+    let tail = read_tail(events).unwrap_or_default();
+    let last = tail.lines().rfind(|line| line.contains("\"submitted\""));
+    let event = last.and_then(|line| serde_json::from_str::<Event>(line).ok());
+    event.is_some_and(
+        |it| matches!(it.what, EventKind::Submitted { from_step, .. } if from_step == step),
+    )
+}
+
+fn last_checkpoint(lines: impl Iterator<Item = String>) -> Option<(PathBuf, u64)> {
+    let mut checkpoints = Vec::new();
+    for line in lines.filter(|it| it.contains("\"path\"") || it.contains("\"submitted\"")) {
+        match serde_json::from_str(&line).map(|event: Event| event.what) {
+            Ok(
+                EventKind::Checkpoint { path, step, .. } | EventKind::Finished { path, step, .. },
+            ) if !path.is_empty() => checkpoints.push((PathBuf::from(path), step)),
+            Ok(EventKind::Submitted { from_step, .. }) => {
+                checkpoints.retain(|(_, step)| *step <= from_step)
+            }
+            _ => {}
+        }
+    }
+    checkpoints.pop()
 }
 
 /// Returns the number of shards in the newest checkpoint of a job in `runs_dir`, if it has one.

@@ -119,11 +119,19 @@ impl Run<'_> {
                 inputs: inputs.clone(),
                 ..self.request.to_proto()?
             };
-            let reply = tokio::select! {
-                reply = client.submit(submit) => reply?,
-                Some(failure) = supervisor.failure_rx.recv() => return Err(failure),
-                _ = signals.next() => return Ok(self.report_early_interrupt()),
+            let branch = self.request.branch.as_ref().filter(|_| !has_workers);
+            let reply = match branch {
+                // A signal waits, so that the user learns whether the job has changed.
+                Some(branch) => Box::pin(branch.submit(&client, submit, [].into())).await?,
+                None => tokio::select! {
+                    reply = client.submit(submit) => reply?,
+                    Some(failure) = supervisor.failure_rx.recv() => return Err(failure),
+                    _ = signals.next() => return Ok(self.report_early_interrupt()),
+                },
             };
+            if branch.is_some_and(|branch| branch.is_held) {
+                return Ok(ExitCode::SUCCESS);
+            }
             let first_event = match reply.status() {
                 v1::SubmitStatus::AlreadyFinished => {
                     if inputs.contains_key(ARCHIVE_INPUT) {
@@ -320,6 +328,7 @@ impl Run<'_> {
         }
         if let Some(node) = self.node {
             last_command::record(self.folder, &node.command);
+            last_command::record_devices(self.folder, node.hides_gpus);
         }
         if let Ok(text) = std::fs::read_to_string(self.folder.join(PROGRESS_FILE)) {
             self.reporter.hide_progress(text.contains("validation"));

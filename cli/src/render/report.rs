@@ -70,6 +70,8 @@ pub(crate) struct EventFormatter {
     world: (u64, u32),
     /// Whether the current world has lost a rank.
     has_lost_rank: bool,
+    /// The way to resume the job, if the same command would not.
+    pub(crate) resume_advice: Option<&'static str>,
 }
 
 impl EventFormatter {
@@ -440,7 +442,8 @@ impl EventFormatter {
             (true, true) => {}
         }
         if *state == JobState::Interrupted {
-            lines.push("run the same command to resume".to_owned());
+            let default = "run the same command to resume";
+            lines.push(self.resume_advice.unwrap_or(default).to_owned());
         }
         lines
     }

@@ -87,7 +87,7 @@ pub(super) fn check_code(job: &JobRecord, code: &Code) -> Result<(), Failure> {
 }
 
 /// Copies a checkpoint that only the cluster has into `folder`, and points its manifest there.
-pub(super) async fn download(
+pub(crate) async fn download(
     job: &JobRecord,
     source: &mut v1::Manifest,
     folder: &Path,

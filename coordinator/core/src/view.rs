@@ -129,7 +129,7 @@ impl Coordinator {
             step: applied_steps(&job, &progress),
             outcome,
             committed: committed.collect(),
-            branches: job.branches.iter().map(Into::into).collect(),
+            branches: self.current_branches(&job),
             accepts_branches: true,
         })
     }

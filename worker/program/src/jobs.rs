@@ -238,6 +238,12 @@ pub fn draft(command: &[String], keys: &[(&str, String)]) -> String {
     text
 }
 
+/// Returns an array of strings in TOML syntax.
+#[must_use]
+pub fn string_array(strings: &[String]) -> String {
+    strings.iter().collect::<toml_edit::Array>().to_string()
+}
+
 /// Quotes a string for TOML.
 #[must_use]
 pub fn quoted(text: &str) -> String {

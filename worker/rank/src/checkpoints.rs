@@ -34,7 +34,7 @@ use bucket::Bucket;
 pub(crate) use commits::Commits;
 use file_stores::FileStores;
 use folder::Folder;
-pub(crate) use folder::folder_of;
+pub use folder::folder_of;
 use launcher::Launcher;
 pub use server::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer};
 pub(crate) use store::CheckpointStore;

@@ -64,7 +64,7 @@ pub mod nccl {
     pub use muster_collective::nccl::check::{RankExit, check, check_rank};
 }
 
-pub use checkpoints::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer};
+pub use checkpoints::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer, folder_of};
 pub use class::{check_cpu_features, class, probe};
 pub use code::{OutputsSummary, ProgramFolder, write_outputs};
 pub use leave::leave;

@@ -11,6 +11,7 @@ use muster_proto::v1;
 use muster_rank::Verified;
 use serde_json::{Value, json};
 
+use crate::branch::abandoned;
 use crate::failure::{Failure, Outcome};
 use crate::held_checkpoints;
 use crate::job_record::Place;
@@ -101,6 +102,9 @@ impl Ledger {
             let rows: Vec<Vec<String>> = worlds.map(|(world, span)| row(world, span)).collect();
             let header = ["HISTORY", "GENERATION", "STEPS", "RANKS", "REASON"];
             print_lines([show::table(&header, &rows)]);
+            print_lines(abandoned::lines(
+                ledger.branches.iter().flat_map(|it| &it.abandoned),
+            ));
         }
     }
 }

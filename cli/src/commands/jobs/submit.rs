@@ -4,7 +4,6 @@ mod array;
 mod queue_flags;
 
 use std::collections::BTreeMap;
-use std::os::unix::ffi::OsStringExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use crate::commands::train::sweep;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::snapshot::{SnapshotOptions, warn_if_outdated};
-use crate::jobfile::{JobArguments, JobRequest, inputs, prepare};
+use crate::jobfile::{JobArguments, JobRequest, inputs, prepare, read_secrets};
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 
 /// The longest wait for the reason that a submitted job has not started.
@@ -73,7 +72,7 @@ impl Submit {
             }
             None => vec![prepare(&self.job, |_| Ok(None))?],
         };
-        let secrets = self.secrets()?;
+        let secrets = read_secrets(&self.secret)?;
         let client = self.cluster.client_for_persistent_cluster()?;
         if let Some(first) = requests.first() {
             recommend_secrets(first);
@@ -100,26 +99,6 @@ impl Submit {
             let _ = tokio::time::timeout(REASON_TIMEOUT, print_wait_reason(&client, &job)).await;
         }
         Ok(ExitCode::SUCCESS)
-    }
-
-    /// Reads the values of `--secret` from the environment.
-    fn secrets(&self) -> Result<BTreeMap<String, Vec<u8>>, Failure> {
-        let secrets = self.secret.iter().map(|name| {
-            if let Some((name, _)) = name.split_once('=') {
-                return Err(Failure::bad_input(format!(
-                    "--secret {name}=...: other users can see a command line; export {name}, and \
-                     pass only its name"
-                )));
-            }
-            let value = std::env::var_os(name).filter(|value| !value.is_empty());
-            let value = value.ok_or_else(|| {
-                Failure::bad_input(format!(
-                    "--secret {name}: this variable is not set, or is empty; export it first"
-                ))
-            })?;
-            Ok((name.clone(), value.into_vec()))
-        });
-        secrets.collect()
     }
 
     async fn submit(

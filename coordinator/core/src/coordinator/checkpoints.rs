@@ -26,14 +26,27 @@ impl Coordinator {
     /// Returns the manifests of a job's checkpoints. Each includes the job's current checkpoint
     /// folder, which may differ from the folder that the checkpoint was written to.
     pub(crate) fn current_manifests(&self, job: &Job) -> Vec<v1::Manifest> {
+        self.with_current_folders(job, &job.manifests)
+    }
+
+    fn with_current_folders(&self, job: &Job, manifests: &[Manifest]) -> Vec<v1::Manifest> {
         let folder = checkpoint_folder(job, self.storage_ids(job), &self.options.checkpoints);
-        let manifests = job.manifests.iter();
         manifests
+            .iter()
             .map(|manifest| v1::Manifest {
                 folder_now: folder_now(job, manifest, &folder),
                 ..manifest.into()
             })
             .collect()
+    }
+
+    /// Like [`Self::current_manifests`], for a job's branches and their abandoned checkpoints.
+    pub(crate) fn current_branches(&self, job: &Job) -> Vec<v1::BranchRecord> {
+        let branches = job.branches.iter().map(|record| v1::BranchRecord {
+            abandoned: self.with_current_folders(job, &record.abandoned),
+            ..record.into()
+        });
+        branches.collect()
     }
 
     /// Returns a job's commits of these steps, including the checkpoints that it has rejected.

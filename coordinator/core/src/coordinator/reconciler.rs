@@ -18,7 +18,7 @@ use muster_proto::{convert, v1};
 use v1::rank_directive::Directive;
 use v1::to_worker::Message;
 
-use super::checkpoints::{checkpoint_folder, committed_directive, with_metadata};
+use super::checkpoints::{checkpoint_folder, committed_directive, folder_now, with_metadata};
 use super::recovery::storage_ids;
 use super::{Coordinator, Output, ProposalKind, SendBudget, Session};
 use crate::job_progress::JobProgress;
@@ -376,7 +376,7 @@ impl Reconciler<'_> {
         });
         let folder = checkpoint_folder(job, self.ids, checkpoints);
         let source = source.map(|manifest| v1::Manifest {
-            folder_now: folder.clone(),
+            folder_now: folder_now(job, manifest, &folder),
             ..manifest.into()
         });
         let class = job.ledger.last().and_then(|entry| entry.class.as_ref());

@@ -128,7 +128,8 @@ impl CheckpointStore for Folder {
 
 /// Returns the directory that a checkpoint was written to. If that directory has been renamed,
 /// returns the job's current checkpoint directory.
-pub(crate) fn folder_of(manifest: &v1::Manifest) -> &Path {
+#[must_use]
+pub fn folder_of(manifest: &v1::Manifest) -> &Path {
     let candidates = [&manifest.folder, &manifest.folder_now].map(Path::new);
     let has_files = |folder: &&Path| {
         let mut files = manifest.files.iter();

@@ -1,0 +1,139 @@
+//! Copies a checkpoint into a new folder for a fork, which then never depends on its parent's files.
+
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use muster_cluster::copies::COORDINATORS;
+use muster_cluster::error_chain;
+use muster_cluster::ids::{FolderId, Generation};
+use muster_cluster::job::JobSpec;
+use muster_cluster::state::{FoundCheckpoints, Manifest, Provenance};
+use muster_job::checkpoint::{self, Description};
+use muster_proto::v1;
+use muster_rank::folder_of;
+
+use super::Source;
+use crate::failure::Failure;
+use crate::local::lock;
+use crate::replay::inputs::download;
+
+/// Returns the parent of a fork's checkpoint folders, if it is known.
+pub(crate) fn root(source: &Source, fork: &JobSpec) -> Option<PathBuf> {
+    let default = match source.cluster() {
+        Some(_) => source
+            .job
+            .ledger
+            .manifests
+            .last()
+            .and_then(|newest| Some(Path::new(&newest.folder_now).parent()?.to_owned())),
+        None => Some(source.runs_dir.join(fork.name.as_str()).join("checkpoints")),
+    };
+    fork.checkpoint.folder.clone().or(default)
+}
+
+/// Copies a checkpoint to where the fork's ranks can read it. `scratch` is an empty folder.
+pub(crate) async fn create(
+    source: &Source,
+    fork: &JobSpec,
+    mut original: v1::Manifest,
+    scratch: &Path,
+) -> Result<Description, Failure> {
+    let (job, name) = (&source.job, fork.name.as_str());
+    let mut stored = job
+        .ledger
+        .manifests
+        .iter()
+        .chain([&original])
+        .flat_map(|it| &it.files);
+    let is_unshared = stored.any(|file| !file.holders.is_empty());
+    original.folder = folder_of(&original).display().to_string();
+    // A cluster with several users keeps each job's folder private.
+    let mode = fs::metadata(&original.folder).map_or(0o700, |it| it.permissions().mode());
+    Box::pin(download(job, &mut original, scratch)).await?;
+
+    let id = FolderId(u32::from_be_bytes(muster_security::random()?));
+    let root = root(source, fork).unwrap_or_default();
+    let (folder, is_bucket) = (
+        root.join(format!("{name}-{id}")),
+        checkpoint::is_bucket(&root),
+    );
+    let mut manifest = Manifest {
+        history: Manifest::IMPORTED,
+        generation: Generation(0),
+        folder: folder.display().to_string(),
+        ..Manifest::from(original.clone())
+    };
+    if manifest.identity.is_empty() {
+        manifest.identity.clone_from(&job.spec.work.identity);
+    }
+    // Only the parent's own folder is known to be shared with the workers.
+    let is_shared = !is_unshared
+        && fork.checkpoint.folder == job.spec.checkpoint.folder
+        && job
+            .ledger
+            .manifests
+            .last()
+            .is_some_and(|it| folder_of(it).is_dir())
+        && checkpoint::check_writable(&root).is_ok();
+    let receiver = source.cluster().filter(|_| !is_bucket && !is_shared);
+    for file in &mut manifest.files {
+        file.holders = Vec::from_iter(receiver.map(|_| COORDINATORS.to_owned()));
+    }
+    let unusable = |error: &dyn std::error::Error| {
+        Failure::bad_input(format!(
+            "cannot copy the checkpoint of step {}: {}; fork on a machine that can read it, or at \
+             another step",
+            original.step,
+            error_chain(error)
+        ))
+    };
+    let copy_to = |folder: &Path| checkpoint::copy_files(&original.clone().into(), folder);
+    if let Some(client) = receiver {
+        copy_to(scratch).map_err(|error| unusable(&error))?;
+        for file in &original.files {
+            Box::pin(client.upload_for_fork(name, id.0, scratch, file)).await?;
+        }
+    } else {
+        if source.cluster().is_none() {
+            drop(lock(&source.runs_dir.join(name), "")?);
+        } else if !is_bucket {
+            DirBuilder::new().mode(mode).create(&folder)?;
+            fs::File::open(&root)?.sync_all()?;
+        }
+        copy_to(&folder)
+            .inspect_err(|_| remove(&manifest))
+            .map_err(|error| unusable(&error))?;
+    }
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    Ok(Description {
+        job: fork.name.clone(),
+        settings: job.spec.table().settings(),
+        manifest,
+        provenance: Provenance {
+            job_id: None,
+            owner: job.spec.owner.clone(),
+            stamp_ms: u64::try_from(now.as_millis()).unwrap_or_default(),
+        },
+    })
+}
+
+/// Whether a copy is on the coordinators, instead of in its folder.
+pub(super) fn is_uploaded(copy: &Manifest) -> bool {
+    copy.files.iter().any(|file| !file.holders.is_empty())
+}
+
+/// Removes a copy that no job has received. Leftovers are harmless, because nothing describes them.
+pub(super) fn remove(copy: &Manifest) {
+    let _ = checkpoint::remove_replaced(copy);
+    let _ = fs::remove_dir(&copy.folder);
+}
+
+pub(super) fn to_found(copy: &Description) -> v1::Found {
+    v1::Found::from(&FoundCheckpoints {
+        settings: copy.settings.clone(),
+        manifests: vec![copy.manifest.clone()],
+        provenance: copy.provenance.clone(),
+    })
+}

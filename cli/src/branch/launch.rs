@@ -1,0 +1,226 @@
+//! Starts a rewound or forked job where the original ran: on its cluster, or on this machine.
+
+use std::collections::BTreeMap;
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use muster_client::Client;
+use muster_cluster::job::Override;
+use muster_job::PreparedJob;
+use muster_job::checkpoint::Description;
+use muster_program::jobs::ProgramSpec;
+use muster_program::node::Node;
+use muster_proto::v1;
+use muster_worker::devices::Inventory;
+
+use super::{Branch, Source};
+use crate::connect::ClusterArguments;
+use crate::failure::{Failure, Outcome};
+use crate::jobfile::snapshot::SnapshotOptions;
+use crate::jobfile::{JobRequest, inputs, read_secrets};
+use crate::local::allocation::{RankOptions, allocate};
+use crate::local::gpu_pool::GpusByTask;
+use crate::local::last_command;
+use crate::local::local_job::{LocalJob, LocalOptions, MAX_DETECT_MS};
+use crate::local::output::RankFilter;
+use crate::run_locator::RunLocator;
+use crate::startup::raise_open_file_limit;
+
+/// The options of both `rewind` and `fork`.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Do not start the job yet. Start it with `muster release`, or a local run with its training
+    /// command
+    #[arg(long)]
+    hold: bool,
+    /// Continue with a program's current code and data, and do not check that the earlier steps
+    /// can be repeated
+    #[arg(long)]
+    pub(crate) allow_changes: bool,
+    /// Maximum number of ranks [default: the job's, and for a local run one per core or GPU]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    workers: Option<u32>,
+    /// For a local run: the heartbeat timeout, as in `muster train`
+    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(200..=MAX_DETECT_MS))]
+    detect_ms: Option<u64>,
+    /// On a secure cluster: pass this variable to the ranks, as in `muster submit`; may be repeated
+    #[arg(long, value_name = "NAME")]
+    secret: Vec<String>,
+    #[command(flatten)]
+    snapshot: SnapshotOptions,
+    /// State directory of local runs [default: muster in the XDG state directory]
+    #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
+    state: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Print the result as one JSON object, followed by the events of a local run
+    #[arg(long)]
+    json: bool,
+}
+
+impl Options {
+    pub(super) fn locator(&self) -> RunLocator {
+        RunLocator {
+            state: self.state.clone(),
+            cluster: self.cluster.clone().into(),
+        }
+    }
+
+    /// Rejects the options that do not apply where the job runs.
+    pub(super) fn check_place(&self, is_local: bool) -> Result<(), Failure> {
+        Err(Failure::bad_input(match is_local {
+            true if !self.secret.is_empty() => {
+                "a local run inherits your environment; remove --secret"
+            }
+            false if self.detect_ms.is_some() => {
+                "a cluster has its own timeout; remove --detect-ms"
+            }
+            _ => return read_secrets(&self.secret).map(drop),
+        }))
+    }
+
+    /// Sets the job's number of ranks. Returns the GPUs of a local run.
+    pub(crate) fn allocate(
+        &self,
+        source: &Source,
+        job: &mut PreparedJob,
+    ) -> Result<Vec<u32>, Failure> {
+        let (mut max, mut gpus) = (self.workers.unwrap_or(job.spec.workers.max), Vec::new());
+        if source.cluster().is_some() && self.hold {
+            job.set(&[Override::for_flag("--hold", "queue.hold", "true")])?;
+        } else if source.cluster().is_none() && !self.hold {
+            let options = RankOptions {
+                ranks: self.workers,
+                per_gpu: NonZero::<u32>::MIN,
+                machines: 1,
+                total_gpus: None,
+            };
+            let allocation = allocate(&job.spec.workers, options, num_cores(), || {
+                match job.is_program() {
+                    true => Inventory::of_this_machine(),
+                    false => Inventory::of_this_machine().for_built_in_models(),
+                }
+            });
+            let allocation = allocation.map_err(Failure::bad_input)?;
+            job.notices.extend(allocation.warning);
+            (max, gpus) = (allocation.ranks, allocation.gpus);
+        }
+        let max = job.spec.usable_ranks(max).max(1);
+        let keys = [
+            ("workers.min", job.spec.workers.min.min(max)),
+            ("workers.max", max),
+        ];
+        job.set(&keys.map(|(key, n)| Override::for_flag("--workers", key, &n.to_string())))?;
+        Ok(gpus)
+    }
+
+    /// Submits `job`, which is a fork if it has another name than `source`. A local run trains in
+    /// the foreground.
+    pub(crate) async fn launch(
+        &self,
+        source: &Source,
+        job: PreparedJob,
+        gpus: Vec<u32>,
+        from_step: u64,
+        copy: Option<Description>,
+    ) -> Outcome {
+        let parent = (job.spec.name != source.job.spec.name).then(|| source.job.name.clone());
+        let branch = Branch {
+            request: v1::Branch {
+                parent: parent.unwrap_or_default(),
+                step: source.step,
+                from_step,
+                history: source.job.ledger.history,
+            },
+            copy,
+            is_held: self.hold,
+            is_json: self.json,
+        };
+        let mut request = JobRequest::for_branch(job, branch.clone());
+        let Some(client) = source.cluster() else {
+            raise_open_file_limit();
+            return Box::pin(self.local_job(source, request, gpus).run()).await;
+        };
+        request.snapshot = Some(self.snapshot);
+        let submit = v1::Submit {
+            inputs: Box::pin(self.inputs(client, source, &request)).await?,
+            ..request.job.submission(muster_client::user_name(), true)
+        };
+        Box::pin(branch.submit(client, submit, read_secrets(&self.secret)?)).await?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Returns the uploaded code and data: those of `source`, unless the user wants the current code.
+    async fn inputs(
+        &self,
+        client: &Client,
+        source: &Source,
+        request: &JobRequest,
+    ) -> Result<BTreeMap<String, String>, Failure> {
+        let exists = |key| {
+            request
+                .job
+                .spec
+                .table()
+                .get(key)
+                .map(|path| Path::new(path).exists())
+        };
+        if self.allow_changes && exists("program.folder") == Some(true) {
+            return inputs::upload(client, request).await;
+        }
+        // The coordinators remove the inputs of ended jobs after a while.
+        if exists("data.source") == Some(true) && exists("model.from") != Some(false) {
+            inputs::upload(client, request).await?;
+        }
+        let entries = source.job.spec.table().iter();
+        Ok(entries
+            .filter_map(|(key, it)| Some((key.strip_prefix("input.")?.to_owned(), it.text.clone())))
+            .collect())
+    }
+
+    fn local_job(&self, source: &Source, request: JobRequest, gpus: Vec<u32>) -> LocalJob<'static> {
+        let ranks = request.job.spec.workers;
+        let program = ProgramSpec::from_table(request.job.spec.table())
+            .ok()
+            .flatten();
+        let threads = program
+            .as_ref()
+            .map_or(num_cores() / ranks.max, |it| it.threads);
+        let node = program.map(|program| Node {
+            command: program.command,
+            folder: program.folder,
+            hides_gpus: last_command::hid_gpus(&source.runs_dir.join(&source.job.name)),
+            ..Node::default()
+        });
+        LocalJob {
+            warnings: request.job.notices.clone(),
+            request,
+            options: LocalOptions::for_this_machine(
+                self.state.clone(),
+                self.detect_ms,
+                self.snapshot,
+                self.json,
+            ),
+            name_option: "`muster fork`",
+            workers: match gpus.len() {
+                0 => ranks.max + ranks.spares,
+                num_gpus => u32::try_from(num_gpus).unwrap_or(u32::MAX),
+            },
+            gpus,
+            task_gpus: GpusByTask::new(),
+            shares_gpus: false,
+            threads: threads.max(1) as usize,
+            coordinators: None,
+            filter: RankFilter::default(),
+            node,
+            rendezvous: None,
+        }
+    }
+}
+
+fn num_cores() -> u32 {
+    let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+    u32::try_from(cores).unwrap_or(u32::MAX)
+}

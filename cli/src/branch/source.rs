@@ -1,0 +1,270 @@
+//! The job that is rewound or forked, and the checks that its state at a step can be restored.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use muster_client::Client;
+use muster_cluster::job::{Affects, JobSpec, Override, is_url, variables};
+use muster_data::DataSpec;
+use muster_job::{JobFile, PreparedJob};
+use muster_program::jobs::string_array;
+use muster_program::snapshot::{FileKind, name_some};
+use muster_proto::v1;
+
+use super::Options;
+use crate::failure::Failure;
+use crate::job_record::{JobRecord, Place, StepRecord};
+use crate::render::output::eprint_line;
+use crate::replay::{Request, replay};
+
+/// A job of the user's, and the step after which it or its fork continues.
+pub(crate) struct Source {
+    pub(crate) job: JobRecord,
+    pub(crate) step: u64,
+    /// The parent of the directories of local runs.
+    pub(crate) runs_dir: PathBuf,
+    records: BTreeMap<u64, StepRecord>,
+    is_local: bool,
+    allows_changes: bool,
+}
+
+impl Source {
+    pub(crate) async fn open(name: &str, step: u64, options: &Options) -> Result<Self, Failure> {
+        let locator = options.locator();
+        let mut job = Box::pin(JobRecord::open(name, &locator)).await?;
+        let refuse = |problem: &str| Err(Failure::bad_input(format!("job {name} {problem}")));
+        if job.spec.restarts.is_some() {
+            return refuse(
+                "is a torchrun script, which manages its own checkpoints; train with muster.Run \
+                 or a framework adapter",
+            );
+        }
+        if !job.ledger.accepts_branches {
+            return refuse("is on a cluster that runs an older release; upgrade its coordinators");
+        }
+        let is_local = matches!(job.place, Place::Local(_))
+            || locator.is_running_locally(name) && !locator.cluster.has_explicit_coordinator();
+        if let (Place::Cluster(client), false) = (&job.place, is_local) {
+            let login = client.who_am_i().await?.actor;
+            let user = login.map_or_else(muster_client::user_name, |actor| actor.name);
+            let owner = &job.spec.owner;
+            if !owner.is_empty() && *owner != user {
+                return refuse(&format!(
+                    "belongs to user {owner:?}, and you are {user:?}; only its owner can rewind \
+                     or fork it"
+                ));
+            }
+        }
+        options.check_place(is_local)?;
+        unmask_variables(&mut job.spec)?;
+        Ok(Self {
+            records: Box::pin(job.steps()).await?,
+            runs_dir: std::path::absolute(locator.runs_dir()?)?,
+            job,
+            step,
+            is_local,
+            allows_changes: options.allow_changes,
+        })
+    }
+
+    /// Returns the job's cluster, unless it is a local run.
+    pub(crate) fn cluster(&self) -> Option<&Client> {
+        match &self.job.place {
+            Place::Cluster(client) if !self.is_local => Some(client),
+            _ => None,
+        }
+    }
+
+    /// Returns the newest checkpoint up to the step, or `None` for the initial state.
+    pub(crate) fn checkpoint(&self) -> Result<Option<&v1::Manifest>, Failure> {
+        let (name, step, ledger) = (&self.job.name, self.step, &self.job.ledger);
+        let saved = || ledger.manifests.iter().map(|manifest| manifest.step);
+        // A job may not have recomputed the steps up to its last rewind yet.
+        let retained = ledger
+            .branches
+            .last()
+            .and_then(|it| Some(it.branch.as_ref()?.step));
+        let Some(last) = self
+            .records
+            .keys()
+            .copied()
+            .chain(saved())
+            .chain(retained)
+            .max()
+        else {
+            return Err(Failure::bad_input(format!(
+                "job {name} has not completed a step; let it train first"
+            )));
+        };
+        let first = saved().min().filter(|_| !self.records.contains_key(&1));
+        let first = first.unwrap_or(0);
+        let problem = if step > last {
+            "has not reached"
+        } else if step < first {
+            "has no checkpoint at or before"
+        } else {
+            return Ok(ledger.manifests.iter().rfind(|it| it.step <= step));
+        };
+        Err(Failure::bad_input(format!(
+            "job {name} {problem} step {step}; choose a step from {first} to {last}"
+        )))
+    }
+
+    /// Returns the job with `overrides`, which must be compatible with its state.
+    pub(crate) fn prepare(&self, overrides: &[Override]) -> Result<PreparedJob, Failure> {
+        let (name, table) = (&self.job.name, self.job.spec.table());
+        let (text, folder) = (self.job.job_text()?, std::env::current_dir()?);
+        let mut file = JobFile::parse(&text, &format!("job {name}"), &folder, name, overrides)?;
+        if self.is_local {
+            file.ignore_queue();
+        }
+        let job = file.prepare_stored(table.get("data.digest").unwrap_or_default())?;
+        let changes = table.changed(job.spec.table());
+        if let Some(change) = changes.iter().find(|change| !change.is_resumable()) {
+            return Err(Failure::bad_input(format!(
+                "{change}, but the state of job {name} depends on it; leave it unchanged, or \
+                 start a new job"
+            )));
+        }
+        // A cluster's workers check their own copy of the data.
+        if let Ok(data) = DataSpec::from_table(job.spec.table())
+            && !is_url(&data.source.to_string_lossy())
+            && (self.is_local || data.source.exists())
+        {
+            muster_data::check_file(&data)?;
+        }
+        Ok(job)
+    }
+
+    /// Rejects a program that was edited after it computed the steps that follow `from_step`.
+    pub(crate) async fn check_code(&self, from_step: u64) -> Result<(), Failure> {
+        if self.allows_changes {
+            return Ok(());
+        }
+        let advice = "pass --allow-changes to continue with the current code";
+        let recomputed = self
+            .records
+            .get(&(from_step + 1))
+            .filter(|_| from_step < self.step);
+        let code = Box::pin(self.job.code(recomputed.map_or(u64::MAX, |it| it.history))).await;
+        let code = code.map_err(|it| Failure::bad_input(format!("{}; {advice}", it.text)))?;
+        let Some(code) = code.filter(|it| self.is_local || it.snapshot.folder.is_dir()) else {
+            return Ok(());
+        };
+        let edited = code.snapshot.edited(&FileKind::CODE);
+        if edited.is_empty() {
+            return Ok(());
+        }
+        Err(Failure::bad_input(format!(
+            "{} in {} changed after job {} ran; undo the change, or {advice}",
+            name_some(&edited),
+            code.snapshot.folder.display(),
+            self.job.name
+        )))
+    }
+
+    /// Replays steps wherever ranks that start at `from_step` might not repeat the job's results.
+    pub(crate) async fn check_repeatable(&self, from_step: u64) -> Result<(), Failure> {
+        let (spec, ledger) = (&self.job.spec, &self.job.ledger);
+        let identity = spec.work.identity.as_str();
+        let mut later = ledger.manifests.iter().filter(|it| it.step >= from_step);
+        let oldest_history = ledger
+            .manifests
+            .first()
+            .map_or(ledger.history, |it| it.history);
+        let may_have_other_settings = later
+            .any(|it| !["", identity].contains(&it.identity.as_str()))
+            || from_step == 0
+                && self
+                    .records
+                    .get(&1)
+                    .is_some_and(|it| it.history < oldest_history);
+        let step = match may_have_other_settings {
+            true => self.step,
+            // A program may have other data, or an initial state without a seed.
+            false if spec.is_program() && (self.is_local || from_step == 0) => from_step + 1,
+            false => from_step,
+        };
+        if !self.allows_changes
+            && self.step > 0
+            && step > from_step
+            && self.records.contains_key(&step)
+        {
+            self.replay_to(step, None).await.map_err(|mut failure| {
+                failure.text += "; --allow-changes omits this check";
+                failure
+            })?;
+        }
+        if spec.is_program() && from_step == 0 {
+            eprint_line(
+                "warning: the program starts from the beginning; if it resumes from checkpoints \
+                 that it has saved itself, move them away and repeat this with `muster rewind`",
+            );
+        }
+        Ok(())
+    }
+
+    /// Verifies the steps up to `step`. Returns its checkpoint, if there is a folder to save it in.
+    pub(crate) async fn replay_to(
+        &self,
+        step: u64,
+        folder: Option<&Path>,
+    ) -> Result<Option<v1::Manifest>, Failure> {
+        let request = Request {
+            step,
+            output_folder: folder.map(Path::to_owned),
+            saves_checkpoint: folder.is_some(),
+            allows_changed_code: true,
+            ..Request::default()
+        };
+        let replayed = Box::pin(replay(&self.job, &request)).await?;
+        let Some(difference) = replayed.difference else {
+            return Ok(replayed.checkpoint);
+        };
+        let cause = replayed.inexact_reason.as_deref();
+        let cause = cause.unwrap_or("its data or settings have changed, or it sets no seed");
+        let saved = self
+            .job
+            .ledger
+            .manifests
+            .iter()
+            .map(|it| it.step.to_string());
+        Err(Failure::bad_input(format!(
+            "job {} cannot be repeated, because {cause}: {difference}; undo any change, or choose \
+             the step of a checkpoint ({})",
+            self.job.name,
+            saved
+                .reduce(|a, b| format!("{a}, {b}"))
+                .as_deref()
+                .unwrap_or("none")
+        )))
+    }
+}
+
+/// Takes the values that a cluster has masked from the user's environment.
+fn unmask_variables(spec: &mut JobSpec) -> Result<(), Failure> {
+    let mut entries = spec.table().strings(variables::KEY).unwrap_or_default();
+    let mut is_masked = false;
+    for entry in &mut entries {
+        let Some((name, _)) = entry
+            .split_once('=')
+            .filter(|it| variables::is_digest(it.1))
+        else {
+            continue;
+        };
+        let value = std::env::var(name).map_err(|_| {
+            Failure::bad_input(format!(
+                "the cluster does not reveal {name} in the program.variables of job {}; export it \
+                 first",
+                spec.name
+            ))
+        })?;
+        (*entry, is_masked) = (format!("{name}={value}"), true);
+    }
+    if is_masked {
+        spec.work
+            .table
+            .set(variables::KEY, string_array(&entries), Affects::Steps);
+    }
+    Ok(())
+}

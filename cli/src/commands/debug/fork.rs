@@ -1,0 +1,185 @@
+//! `muster fork`: starts a new job from another job's state at a step.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+
+use clap::Args;
+use muster_client::{Code, Error};
+use muster_cluster::error_chain;
+use muster_cluster::job::spec::StopSpec;
+use muster_cluster::job::{JobSpec, Override};
+use muster_job::checkpoint;
+use muster_program::jobs::{quoted, string_array};
+use muster_proto::v1;
+
+use crate::branch::{Options, Source, copy};
+use crate::failure::{Failure, Outcome};
+use crate::local::{is_in_use, past_runs};
+use crate::render::output::eprint_line;
+
+const COMMAND_KEY: &str = "program.command";
+
+/// Start a new job from another job's state at a step
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The new job gets its own copy of the checkpoint, and the parent may keep running. \
+         Without changes, both end with the same weights. Changes apply after the step: if it has \
+         no checkpoint, this machine first replays the steps up to it. The fork of a local run \
+         trains in this terminal.\n\nExamples: muster fork digits slow --step 400 --set \
+         optimizer.learning_rate=0.001\n          \
+         muster fork tune retry --step 400 -- --output_dir retry"
+)]
+pub(crate) struct Fork {
+    /// The parent job's name
+    job: String,
+    /// The new job's name
+    new: String,
+    /// The last step to take from the parent
+    #[arg(long)]
+    step: u64,
+    /// Override a job file key, such as optimizer.learning_rate=0.001; may be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Start from the checkpoint of this step that a rewind has abandoned
+    #[arg(long)]
+    abandoned: bool,
+    /// Run a program's command unchanged, even though it may overwrite the parent's output files
+    #[arg(long)]
+    same_outputs: bool,
+    #[command(flatten)]
+    options: Options,
+    /// Arguments to append to a program's command, such as another output folder
+    #[arg(last = true)]
+    arguments: Vec<String>,
+}
+
+impl Fork {
+    pub(crate) async fn run(self) -> Outcome {
+        let source = Box::pin(Source::open(&self.job, self.step, &self.options)).await?;
+        let mut start = match self.abandoned {
+            true => Some(self.find_abandoned(&source.job.ledger)?),
+            false => source.checkpoint()?.cloned(),
+        };
+        let overrides = self.set.iter().map(|text| Override::parse(text));
+        let mut overrides: Vec<Override> = overrides.collect::<Result<_, _>>()?;
+        overrides.push(Override::for_flag("NEW", "name", &quoted(&self.new)));
+        let mut job = source.prepare(&overrides)?;
+        if !self.arguments.is_empty() {
+            let mut command = job.spec.table().strings(COMMAND_KEY).map_err(|_| {
+                Failure::bad_input("a built-in model takes no arguments after --; use --set")
+            })?;
+            command.extend_from_slice(&self.arguments);
+            job.set(&[Override::for_flag(
+                "--",
+                COMMAND_KEY,
+                &string_array(&command),
+            )])?;
+        }
+        if matches!(job.spec.stop, StopSpec::Steps(last) if last < self.step) {
+            let message = format!(
+                "the fork would end before step {}; raise train.steps",
+                self.step
+            );
+            return Err(Failure::bad_input(message));
+        }
+        Box::pin(check_name_is_free(&source, &job.spec)).await?;
+        let mut from_step = start.as_ref().map_or(0, |manifest| manifest.step);
+        Box::pin(source.check_code(from_step)).await?;
+        self.check_outputs(&source.job.spec, &job.spec)?;
+        let gpus = self.options.allocate(&source, &mut job)?;
+
+        let scratch = tempfile::Builder::new()
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir()?;
+        let is_changed = !source.job.spec.table().changed(job.spec.table()).is_empty();
+        if is_changed && from_step < self.step {
+            start = Box::pin(source.replay_to(self.step, Some(scratch.path()))).await?;
+            from_step = self.step;
+        } else if !self.abandoned {
+            Box::pin(source.check_repeatable(from_step)).await?;
+        }
+        let copy = match start {
+            Some(start) => {
+                Some(Box::pin(copy::create(&source, &job.spec, start, scratch.path())).await?)
+            }
+            None => None,
+        };
+        drop(scratch);
+        Box::pin(self.options.launch(&source, job, gpus, from_step, copy)).await
+    }
+
+    /// Returns the most recently abandoned checkpoint of the step.
+    fn find_abandoned(&self, ledger: &v1::LedgerReply) -> Result<v1::Manifest, Failure> {
+        let (name, step) = (&self.job, self.step);
+        let mut abandoned = ledger.branches.iter().flat_map(|record| &record.abandoned);
+        abandoned
+            .rfind(|it| it.step == step)
+            .cloned()
+            .ok_or_else(|| {
+                Failure::bad_input(format!(
+                    "job {name} has abandoned no checkpoint of step {step}; `muster ledger {name}` \
+                 lists them"
+                ))
+            })
+    }
+
+    /// Refuses a program that has no way to choose other output files than its parent.
+    fn check_outputs(&self, parent: &JobSpec, fork: &JobSpec) -> Result<(), Failure> {
+        let (name, keys) = (
+            &self.job,
+            [COMMAND_KEY, "program.folder", "program.variables"],
+        );
+        if !fork.is_program() || self.same_outputs {
+            return Ok(());
+        }
+        if keys
+            .iter()
+            .all(|key| parent.table().get(key) == fork.table().get(key))
+        {
+            return Err(Failure::bad_input(format!(
+                "the fork would run the same command in the same folder as job {name}, and \
+                 overwrite the files that it saves; append arguments that select other files, \
+                 such as `-- --output_dir {}`, or pass --same-outputs",
+                self.new
+            )));
+        }
+        eprint_line(&format!(
+            "warning: the fork overwrites any output file of job {name} whose path is unchanged"
+        ));
+        Ok(())
+    }
+}
+
+/// Rejects the name of an existing job, even one of which only checkpoints remain.
+async fn check_name_is_free(source: &Source, fork: &JobSpec) -> Result<(), Failure> {
+    let name = fork.name.as_str();
+    let taken = |place: &str| {
+        Failure::bad_input(format!(
+            "job {name} already {place}; give the fork another name"
+        ))
+    };
+    let exists = match source.cluster() {
+        Some(client) => match client.job(name).await {
+            Err(Error::Refused {
+                code: Code::NotFound,
+                ..
+            }) => false,
+            result => result.map(|_| true)?,
+        },
+        None => {
+            is_in_use(&source.runs_dir.join(name))
+                || past_runs::event_file(name, source.runs_dir.parent()).is_some()
+        }
+    };
+    if exists {
+        return Err(taken("exists"));
+    }
+    let Some(root) = copy::root(source, fork) else {
+        return Ok(());
+    };
+    match checkpoint::newest(&root, Some(&fork.name), |it| it.job == fork.name) {
+        Ok(None) => Ok(()),
+        Ok(Some(_)) => Err(taken(&format!("has checkpoints in {}", root.display()))),
+        Err(error) => Err(Failure::bad_input(error_chain(&error))),
+    }
+}
