@@ -33,6 +33,10 @@ class Results:
     changed_buffers: list[int] = field(default_factory=list)
     # A description of the first non-finite value in the gradient.
     not_finite: str = ""
+    # The norm of the shard's weighted gradient. In a replica group, that of each member's part, by its position.
+    norms: dict[int, float] = field(default_factory=dict)
+    # The factor of the run's GradScaler, or 0 without one.
+    loss_scale: float = 0.0
     # The number that each term of the loss was divided by.
     denominators: list[float] = field(default_factory=list)
     # Warnings by topic, which rank 0 prints.

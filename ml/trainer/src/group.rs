@@ -7,6 +7,8 @@
 //! The program sends a [`ProgramStatus`] when it reaches its training loop, and after each
 //! [`Command`]. A rank sends a command only to a program that has answered the previous one, and
 //! never blocks on the answer. On the socket, each message is one line of JSON.
+//! During an update, the program also sends a [`crate::spike::Query`] in an array, which is answered
+//! at once.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,6 +17,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
+use crate::spike::Verdict;
 
 /// Metrics by name. The numbers are strings, because JSON has no NaN.
 pub type MetricStrings = BTreeMap<String, String>;
@@ -265,4 +268,6 @@ pub struct UpdateReport {
     pub sample_digest: String,
     /// The reason why the update was skipped, if it was.
     pub skipped: Option<String>,
+    /// The rank's verdict on the step, with the samples of any spike.
+    pub verdict: Verdict,
 }

@@ -18,6 +18,7 @@
 //!    across ranks.
 //! 8. [`metadata`]: the values sent with each shard's gradient. [`trace`]: a hash of the samples
 //!    read. [`finite`]: NaN and infinity detection. [`digest`]: the digests in a step's record.
+//!    [`spike`]: loss spikes and skipped steps.
 //! 9. `device` (feature `cube`): the same operations on device memory.
 //! 10. [`checkpoint`]: checkpoint files and saved models. [`best`]: best-model selection and early
 //!     stopping. [`inputs`]: local copies of data and models that are stored elsewhere.
@@ -62,6 +63,7 @@ pub mod sequential;
 pub mod shard_pass;
 mod shared_values;
 mod snapshot;
+pub mod spike;
 pub mod sums;
 pub mod trace;
 pub mod trainer;

@@ -38,7 +38,8 @@ pub struct ShardMetadata {
     pub digest: [u8; 32],
     /// The first non-finite value in the shard's gradient.
     pub not_finite: Option<NotFinite>,
-    /// Data that a user's program shares with all ranks; empty for built-in models.
+    /// Data that a user's program shares with all ranks, or a built-in model's squared gradient
+    /// norm.
     pub payload: Vec<u8>,
 }
 
@@ -236,6 +237,17 @@ impl From<Metrics> for EncodedMetrics {
 }
 
 impl EncodedMetrics {
+    /// Returns the mean of one metric, if it is present.
+    pub(crate) fn mean(&self, name: &str) -> Option<f64> {
+        let mut bytes = &self.entries[..];
+        while let Ok((found, sum)) = read_metric(&mut bytes) {
+            if found == name.as_bytes() {
+                return Some(sum / self.num_samples as f64);
+            }
+        }
+        None
+    }
+
     fn encode(&self, out: &mut Vec<u8>) {
         out.extend(self.num_samples.to_le_bytes());
         out.extend(self.count.to_le_bytes());

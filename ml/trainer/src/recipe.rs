@@ -14,6 +14,7 @@ use muster_data::{DataSpec, Objective};
 use crate::best::{Score, Selection};
 use crate::optimizers::{self, OptimizerSpec};
 use crate::schedule::{self, ScheduleSpec};
+use crate::spike;
 
 pub use muster_cluster::job::spec::StopSpec;
 
@@ -122,7 +123,7 @@ const MAX_EPOCHS: u64 = 1_000_000;
 pub fn sections() -> [Section; 4] {
     let train = Section {
         name: "train",
-        keys: TRAIN_KEYS.to_vec(),
+        keys: TRAIN_KEYS.into_iter().chain(spike::KEYS).collect(),
         choice: None,
     };
     [
@@ -305,6 +306,7 @@ impl Recipe {
             resolved.refuse("train.logical_shards", format!("{message}; {suggestion}"));
         }
         schedule::validate(&self.schedule, self.train.stop, resolved);
+        spike::validate(resolved);
         let objective = self.data.objective;
         if let Some(metric) = self.table.get("train.best")
             && !objective.metrics().contains(&metric)

@@ -23,6 +23,7 @@ use crate::rng::ShardRng;
 use crate::sequential::{
     Contributions, ForwardState, Gradients, Parameters, SequentialModel, Shard,
 };
+use crate::spike::squares::Squares;
 use crate::vector::start_pass;
 
 /// The number of evaluation chunks that a rank processes each time it fetches a section's
@@ -94,6 +95,7 @@ pub struct ShardPass<'a> {
     contributions: Contributions,
     metrics: Metrics,
     not_finite: Option<NotFinite>,
+    squares: Squares,
 }
 
 impl std::fmt::Debug for ShardPass<'_> {
@@ -114,6 +116,7 @@ impl<'a> ShardPass<'a> {
             contributions: Contributions::new(model.layout()),
             metrics: Metrics::default(),
             not_finite: None,
+            squares: Squares::default(),
         }
     }
 
@@ -181,7 +184,7 @@ impl<'a> ShardPass<'a> {
             Some(values) => values.into_vec()?,
             None => vec![0.0; entry.len()],
         };
-        self.not_finite = NotFinite::find_in_part(self.not_finite, entry.offset, &values);
+        self.not_finite = NotFinite::first([self.not_finite, self.squares.scan(entry, &values)]);
         Ok(values)
     }
 
@@ -193,7 +196,7 @@ impl<'a> ShardPass<'a> {
             metrics: self.metrics.into(),
             digest: self.samples.digest,
             not_finite: self.not_finite,
-            payload: Vec::new(),
+            payload: self.squares.encode(),
         }
     }
 }
@@ -206,6 +209,8 @@ pub fn merge_metadata(metadata: &mut Vec<ShardMetadata>) {
         if is_same_shard {
             first.metrics = ShardMetadata::total([&*first, &*later]).into();
             first.not_finite = NotFinite::first([first.not_finite, later.not_finite]);
+            let squares = Squares::decode(&first.payload).plus(Squares::decode(&later.payload));
+            first.payload = squares.encode();
         }
         is_same_shard
     });

@@ -12,6 +12,7 @@ use crate::checkpoint::{ModelCard, StateSlice};
 use crate::flat_params::Layout;
 use crate::optimizer::State;
 use crate::shared_values::SharedValues;
+use crate::spike::SkipState;
 use crate::{segments, trace};
 
 const _: () = assert!(
@@ -42,6 +43,7 @@ pub struct Snapshot {
     pub(crate) card: Option<ModelCard>,
     /// The best evaluation before this step, with its parameters for the copied segments.
     pub(crate) best: Option<(Score, BTreeMap<u32, Vec<f32>>)>,
+    pub(crate) skips: Option<SkipState>,
 }
 
 impl Snapshot {
@@ -80,6 +82,7 @@ impl Snapshot {
             table_stats: TableStats::default(),
             card: None,
             best: None,
+            skips: None,
         }
     }
 
@@ -151,6 +154,8 @@ pub struct Progress {
     pub trace: [u8; 32],
     /// The best evaluation before this step, if the job keeps its best parameters.
     pub best: Option<Score>,
+    /// Set if a built-in model skips spikes, or has skipped steps.
+    pub skips: Option<SkipState>,
 }
 
 impl Progress {
@@ -161,6 +166,7 @@ impl Progress {
             step: Step(0),
             trace: trace::start(),
             best: None,
+            skips: None,
         }
     }
 
@@ -172,6 +178,7 @@ impl Progress {
             step: self.step.next(),
             trace: trace::after_step(self.trace, self.step, digests),
             best: self.best,
+            skips: self.skips,
         }
     }
 

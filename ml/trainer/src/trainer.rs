@@ -20,6 +20,7 @@ mod optimizer_segments;
 mod parameters;
 mod partitioned;
 mod snapshot;
+mod spikes;
 mod state_transfer;
 mod update;
 
@@ -48,6 +49,7 @@ use crate::schedule::{self, ScheduleSpec};
 use crate::segments::SegmentLayout;
 use crate::snapshot::hex;
 pub use crate::snapshot::{Progress, Snapshot};
+use crate::spike::{SkipPolicy, SkipState, Verdict};
 use crate::trace;
 use crate::vector::{DeviceError, Vector, View};
 
@@ -71,6 +73,8 @@ pub struct Trainer {
     samples_per_shard: usize,
     clip_norm: Option<f64>,
     not_finite: NotFinitePolicy,
+    skip_policy: SkipPolicy,
+    skips: SkipState,
     seed: u64,
     num_shards: u32,
     total_steps: u64,
@@ -91,6 +95,8 @@ pub struct StepReport {
     pub step: Step,
     /// The reason the update was skipped, if the job skips non-finite steps.
     pub skipped: Option<NonFiniteCause>,
+    /// The step's loss spike, and any other reason for skipping the update.
+    pub verdict: Verdict,
     /// The mean of each metric over the global batch.
     pub means: BTreeMap<String, f64>,
     /// The global gradient norm before clipping; NaN for a skipped step.
@@ -226,6 +232,9 @@ impl Trainer {
             samples_per_shard: train.samples_per_shard() as usize,
             clip_norm: train.clip_norm,
             not_finite: train.not_finite,
+            skip_policy: SkipPolicy::from_table(&recipe.table)
+                .map_err(|error| Error::Incompatible(error.to_string()))?,
+            skips: SkipState::default(),
             seed: train.seed,
             num_shards: train.logical_shards,
             step: Step(0),
@@ -297,8 +306,8 @@ impl Trainer {
     /// segments must be fetched from other ranks before they are used.
     ///
     /// A non-finite gradient is never applied. If the job skips such steps, the step still counts:
-    /// its samples are consumed, and the schedule and the optimizer's update number advance. The
-    /// state therefore needs no counter other than the step.
+    /// its samples are consumed, and the schedule and the optimizer's update number advance. In a
+    /// step that the job's [`SkipPolicy`] skips, that number does not advance.
     ///
     /// # Errors
     /// Returns an error if the vector and metadata do not form a complete step, or if a value is
@@ -329,6 +338,8 @@ impl Trainer {
     ) -> Result<StepReport, Error> {
         self.check_metadata(metadata)?;
         let skipped = self.diagnose(stats.not_finite, metadata);
+        let verdict = self.check_spike(if skipped.is_some() { &[] } else { metadata });
+        let skipped = skipped.filter(|_| verdict.skipped.is_none());
         if let (Some(cause), NotFinitePolicy::Stop) = (&skipped, self.not_finite) {
             return Err(Error::NotFinite {
                 step: self.step,
@@ -339,12 +350,12 @@ impl Trainer {
         self.save_best_parameters()?;
         let learning_rate = self.optimizer_spec.learning_rate
             * schedule::factor(&self.schedule, self.total_steps, self.step.0);
-        let grad_norm = match skipped {
-            None => {
+        let grad_norm = match (&skipped, &verdict.skipped) {
+            (None, None) => {
                 update(self, stats.norm, learning_rate)?;
                 stats.norm
             }
-            Some(_) => f64::NAN,
+            _ => f64::NAN,
         };
         let digests = metadata.iter().map(|entry| entry.digest);
         self.trace = trace::after_step(self.trace, self.step, digests);
@@ -352,6 +363,7 @@ impl Trainer {
         Ok(StepReport {
             step: self.step,
             skipped,
+            verdict,
             means: ShardMetadata::total(metadata).summary(),
             grad_norm,
             grad_digest: digest::of_gradient(stats.not_finite.is_none().then_some(checksum)),

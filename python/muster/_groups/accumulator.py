@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 class Accumulator:
     """Computes one shard at a time, with one slice of it for each coordinate of the data mesh."""
 
+    # Whether `GroupStep.record` gets this member's part of each gradient, and not just sums that reveal NaN.
+    has_shard_gradients = True
+
     def __init__(self, state: GroupState, members: Members, num_shards: int) -> None:
         self._state, self._members = state, members
         self.num_slices = num_shards * members.data_size

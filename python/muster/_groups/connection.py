@@ -23,6 +23,7 @@ class Settings:
     num_shards: int
     not_finite: str | None
     audit_every: int | None
+    skip_policy: dict[str, Any] | None
     is_elastic: bool
     in_first_group: bool
     # This machine's address.
@@ -42,11 +43,11 @@ class Connection:
 
     memory_file = -1
 
-    def __init__(self, num_slices: int, not_finite: str | None) -> None:
+    def __init__(self, num_slices: int, settings: Settings) -> None:
         if Rank.is_connected:
             raise RuntimeError("a program on a rank can have only one training loop: pass all models to one muster.Run")
         Rank.is_connected = True
-        self.num_shards, self.not_finite = num_slices, not_finite
+        self.num_shards, self.not_finite, self.skip_policy = num_slices, settings.not_finite, settings.skip_policy
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(None)
         self._socket.connect("\0" + os.environ["MUSTER_PROGRAM"])
@@ -54,7 +55,14 @@ class Connection:
 
     def next_command(self, status: Mapping[str, Any]) -> Command:
         """Send a status, and wait for the next command."""
-        self._socket.sendall(json.dumps(status, allow_nan=False).encode() + b"\n")
+        return self._call(status)
+
+    def check_step(self, query: dict[str, Any]) -> list[Any]:
+        """Return the spike detector's next history, and its verdict."""
+        return self._call([query])
+
+    def _call(self, message: object) -> Any:
+        self._socket.sendall(json.dumps(message, allow_nan=False).encode() + b"\n")
         line = bytearray()
         while not line.endswith(b"\n"):
             if not (part := self._socket.recv(1 << 16)):

@@ -35,6 +35,8 @@ from muster._results import Results
 class ElasticAccumulator(Accumulator):
     """Computes up to one shard per member at a time. It also implements FSDP's ``ReduceScatter`` interface."""
 
+    has_shard_gradients = False
+
     def __init__(self, state: GroupState, members: Members, num_shards: int) -> None:
         super().__init__(state, members, num_shards)
         self.num_slices = num_shards

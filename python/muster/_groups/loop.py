@@ -131,7 +131,7 @@ class GroupLoop(OuterLoop):
         # The program may have built the whole model before sharding it, and the rank checks the free memory next.
         release_freed_memory()
         self._shadow_bytes = saving.estimate_shadow_bytes(state)
-        self._connection = Connection(num_slices, settings.not_finite)
+        self._connection = Connection(num_slices, settings)
         self._host = cast(Host, self._connection)
         self._current = GroupStep(self._step_context(self._host), state, members, self._accumulator)
         self._stage_seeds.install(self._patches)
@@ -233,6 +233,7 @@ class GroupLoop(OuterLoop):
             **self._current.digests,
             "gradient_squares": squares if math.isfinite(squares) else None,
             "skipped": not_finite.cause() if not_finite and fields["skipped"] else None,
+            "verdict": fields["verdict"],
         }
 
     def _end_update(self) -> None:

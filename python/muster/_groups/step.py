@@ -104,11 +104,15 @@ class GroupStep(Step):
         assert context.identity is not None
         last.experiment = context.identity.announcement(context.step(), number)
 
-        def check(sums: list[float]) -> None:
-            last.not_finite = "" if all(map(math.isfinite, sums)) else "?"
+        def check(norms: list[float]) -> None:
+            last.not_finite = "" if all(map(math.isfinite, norms)) else "?"
+            if self._accumulator.has_shard_gradients:
+                parts, named = self._state.layout.parts, zip(self._state.parameters, norms, strict=True)
+                owned = [norm for (name, _), norm in named if parts[name].is_owned]
+                last.norms[self._members.position] = math.hypot(*owned)
 
         if gradients:
-            context.reads.add(torch.stack([gradient.sum() for gradient in gradients]), check)
+            context.reads.add(torch.stack(torch._foreach_norm(list(gradients))), check)
         self._unreported.append((number, data.digest, results))
 
     def _inner_loop(self) -> Iterator[Any]:
@@ -156,6 +160,8 @@ class GroupStep(Step):
         self._gradients.receive_mean(self.mean, self._state, self._members, self._unit_weight(), step, self._locate)
         checksum = None if self._gradients.not_finite else to_integer(halves)
         self.digests = {"gradient_checksum": checksum, "sample_digest": self.mean.digest[:8].hex()}
+        # The members may have different parameters, but must reach the same verdict.
+        self._check_spike(shards, width=self.num_shards // self._accumulator.sums.root[1], frozen=[])
 
     def _locate(self, problem: str) -> NotFinite:
         """Find the shards with a non-finite gradient. FSDP has mixed those of a shard's slices."""
@@ -165,5 +171,4 @@ class GroupStep(Step):
         if not shards:
             return NotFinite(problem, shard=None, rows=[], num_others=0)
         first = min(shards)
-        rows = [row for number in range(first * width, (first + 1) * width) for row in self.source.rows(number)]
-        return NotFinite(problem, shard=first, rows=rows, num_others=len(shards) - 1)
+        return NotFinite(problem, shard=first, rows=self._rows(width, first), num_others=len(shards) - 1)

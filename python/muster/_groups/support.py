@@ -57,7 +57,7 @@ def _part_problems(state: GroupState) -> Iterator[str]:
         yield "`muster check` and `muster bench` do not support replica groups; use `muster run`"
     if problem := resident_problem(state):
         yield f"a replica group cannot be used, because {problem}"
-    if state.has_grad_scaler:
+    if state.grad_scaler:
         yield "a replica group does not support GradScaler; compute in bfloat16, which needs no loss scaling"
     for name, module in state.submodules:
         if isinstance(module, DistributedDataParallel):

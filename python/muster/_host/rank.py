@@ -79,10 +79,14 @@ class Host(Protocol):
     sockets: list[socket.socket]
     # The job's `train.not_finite`, if it is set.
     not_finite: str | None
+    # The rank's `SkipPolicy`, or None if the host does not detect spikes.
+    skip_policy: dict[str, Any] | None
     # The settings for keeping the state on the device, or None if `memory` is to have a copy after every step.
     resident: dict[str, Any] | None
 
     def request(self, step: int, result: ShardResult | Status) -> Reply: ...
+
+    def check_step(self, query: dict[str, Any]) -> list[Any]: ...
 
     def report_loop_exit(self, step: int, status: Status) -> None: ...
 
@@ -108,13 +112,14 @@ class Rank:
         self._connection = socket.socket(socket.AF_UNIX)
         self.sockets = [self._connection]
         self._connection.connect("\0" + address)
-        encoded = json.dumps({**hello, "version": _VERSION}).encode()
+        encoded = json.dumps({**hello, "version": _VERSION, "can_skip": True}).encode()
         self._connection.sendall(struct.pack("<I", len(encoded)) + encoded)
         (welcome_length,) = struct.unpack("<I", _receive_exactly(self._connection, 4))
         welcome = json.loads(_receive_exactly(self._connection, welcome_length))
         if welcome.get("version", 0) < _VERSION:
             raise SystemExit("the muster command is older than this Python package; install the same version of both")
         self.not_finite: str | None = welcome["not_finite"]
+        self.skip_policy: dict[str, Any] | None = welcome.get("skip_policy")
         self.resident: dict[str, Any] | None = welcome.get("resident")
         self._pid = os.getpid()
         self.num_shards: int = welcome["num_shards"]
@@ -138,6 +143,10 @@ class Rank:
             end = start + _LENGTH.unpack_from(body, end)[0]
             payloads.append(body[start:end])
         return Reply(action, shard, step, bool(is_first), payloads)
+
+    def check_step(self, query: dict[str, Any]) -> list[Any]:
+        """Return the spike detector's next history, and its verdict."""
+        return self.request(query["step"] - 1, Status(fields={"query": query})).details
 
     def report_loop_exit(self, step: int, status: Status) -> None:
         # A forked child may unwind the loop too. If the rank is gone, the program is about to be terminated.
@@ -184,6 +193,7 @@ class InProcessHost:
         # The buffers of partial sums that are no longer needed. Reusing them avoids page faults.
         self._free_buffers: list[Tensor] = []
         self.not_finite: str | None = None
+        self.skip_policy: dict[str, Any] | None = None
         self.resident: dict[str, Any] | None = None
         self._payloads: list[bytes] = []
 
@@ -204,6 +214,9 @@ class InProcessHost:
         if result.shard + 1 < self.num_shards:
             return Reply(COMPUTE, result.shard + 1)
         return Reply(UPDATE, payloads=self._payloads)
+
+    def check_step(self, query: dict[str, Any]) -> list[Any]:
+        raise AssertionError("only a rank detects spikes")
 
     def report_loop_exit(self, step: int, status: Status) -> None:
         """Do nothing: there is no checkpoint to save."""

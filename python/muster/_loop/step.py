@@ -17,6 +17,7 @@ from muster._dtensor import whole
 from muster._host.rank import COMPUTE, UPDATE, Host, Reply, ShardResult
 from muster._host_reads import HostReads
 from muster._loop.identity import Identity
+from muster._loop.spikes import SpikeCheck, shard_values
 from muster._memory import is_on_device
 from muster._probe.profiler import COMPUTING, DATA, MUSTER, PROFILER, UPDATING
 from muster._reduction.exchange import Exchange
@@ -72,6 +73,9 @@ class Step:
         self._context = context
         state, host = context.state, context.host
         self._gradients = self._gradients_type(state, context.reads, context.not_finite)
+        self._spikes = SpikeCheck(host, state.position)
+        if self._spikes.may_skip:
+            self._gradients.allow_skipping(needs_exact_norms=self._spikes.skips_spikes)
         self._tied_layers = find_tied_layers(state.modules)
         self._monitor = LoopMonitor(state, context.warnings, host.num_shards)
         self._batch_position = BatchPosition(epoch=0, index=0, ends_epoch=False, batch_size=None)
@@ -146,6 +150,16 @@ class Step:
         """The values passed to :meth:`gather`, concatenated in batch order. Identical on every rank."""
         self._require_inner_loop_done("step.gathered")
         return self._gathered
+
+    @property
+    def is_skipped(self) -> bool:
+        """Whether ``optimizer.step()`` changes nothing in this step. Read it after the inner loop.
+
+        The cause is ``train.skip_steps``, ``train.on_spike`` or ``not_finite="skip"``. The rest of the loop still runs,
+        so use this to leave out other updates, such as that of a moving average.
+        """
+        self._require_inner_loop_done("step.is_skipped")
+        return self._gradients.skips_update()
 
     def weigh(self, weight: float | Tensor) -> None:
         """Set the weight of the current micro-batch in the means of gradients and metrics.
@@ -307,6 +321,7 @@ class Step:
         area, norm = self._exchange.mean()
         self._gradients.digest = self._exchange.digest
         self._gradients.receive(area, norm, shards, self._unit_weight(), context.step(), self._phase.source.rows)
+        self._check_spike(shards, width=1, frozen=next((result.frozen for result in results if result.num_samples), []))
         if self._gradients.skipped_name:
             context.warnings.warn(
                 "no gradient",
@@ -318,6 +333,23 @@ class Step:
             changed = {index for result in results for index in result.changed_buffers}
             with_samples = [shard for shard in shards if shard[0].num_samples]
             state.buffers.apply(changed, area.buffer_views, fraction=len(with_samples) / len(shards))
+
+    def _check_spike(self, slices: list[list[Results]], width: int, frozen: list[int]) -> None:
+        """Get the rank's verdict on this step, and carry it out. A shard consists of ``width`` slices."""
+        context, shards = self._context, []
+        # A non-finite gradient has its own policy.
+        if not self._gradients.not_finite:
+            for start in range(0, len(slices), width):
+                results = [result for part in slices[start : start + width] for result in part]
+                shards.append(shard_values(results, self._unit_weight() * width))
+        # Another phase, round or set of frozen parameters has other typical values.
+        is_named = isinstance(self.round, str)
+        kind = context.schedule.number, self.round if is_named else self._round_number, frozen
+        self._gradients.follow(self._spikes.verdict(context.step() + 1, kind, shards, partial(self._rows, width)))
+
+    def _rows(self, width: int, shard: int) -> list[int]:
+        numbers = range(shard * width, (shard + 1) * width)
+        return [row for number in numbers for row in self._phase.source.rows(number)]
 
     def _begin(self, reply: Reply) -> None:
         self._reply, self._is_inner_loop_pending = reply, True

@@ -21,6 +21,8 @@ HAS_GRADIENT_HOOK = hasattr(Tensor, "register_post_accumulate_grad_hook")
 
 # The number of elements that are scaled and then summed at a time, while they are in the CPU cache.
 _BLOCK_SIZE = 1 << 17
+# The number of elements on a device that are converted to float32 at a time.
+_DEVICE_BLOCK_SIZE = 1 << 23
 # Gradients smaller than this are copied after the backward pass, because a hook would cost more than it saves.
 _MIN_MOVED_SIZE = 1 << 14
 
@@ -45,8 +47,6 @@ class Area(ABC):
         self._loans: dict[int, Callable[[], object]] = {}
         self.on_gradient: Callable[[int], None] | None = None
         """If set, this is called when a parameter's gradient is in the area, which is from then on being read."""
-        self.pending_check: Callable[[], None] | None = None
-        """A search for non-finite gradients. It is not needed if their mean turns out to be finite."""
         self.staging: Area | None = None
         """If set, this holds each micro-batch's ``.grad`` until it is stored or added here."""
         self.pending_factor = 1.0
@@ -60,14 +60,12 @@ class Area(ABC):
 
     def reset(self) -> None:
         """Prepare the area for a new shard."""
-        self.on_gradient = self.pending_check = self.staging = None
+        self.on_gradient = self.staging = None
         self.pending_factor = 1.0
         self.flag.zero_()
 
     def settle(self) -> None:
-        """Run the pending check, and apply the pending factor if possible, once the area is no longer being read."""
-        if self.pending_check:
-            self.pending_check()
+        """Apply the pending factor if possible, once the area is no longer being read."""
         factor = self.pending_factor
         self.reset()
         self.scale(factor)
@@ -143,24 +141,36 @@ class Area(ABC):
             for run in self._runs:
                 run.mul_(factor)
 
-    def sum_gradients(self) -> Tensor:
-        """Return the sum of the gradients, without the pending factor."""
-        return torch.stack([block.sum(dtype=torch.float32) for block in self._blocks]).sum()
+    def measure_and_scale(self, factor: float) -> float:
+        """Return the norm of gradients on the CPU, and :meth:`scale` them. All kinds of area give the same bits."""
+        squares, is_deferred = 0.0, self._defers_scaling()
+        blocks = self._float32_blocks(_BLOCK_SIZE) if is_deferred else self._blocks
+        for block in blocks:
+            squares += float(torch.dot(block, block))
+            if factor != 1 and not is_deferred:
+                block.mul_(factor)
+        if is_deferred:
+            self.pending_factor = factor
+        return math.sqrt(squares)
+
+    def device_norms(self, is_exact: bool) -> Tensor:
+        """Return the norms of parts of the gradients. With ``is_exact``, all kinds of area give the same bits."""
+        blocks = self._float32_blocks(_DEVICE_BLOCK_SIZE) if is_exact else self._runs
+        return torch.stack([torch.linalg.vector_norm(block, dtype=torch.float32) for block in blocks])
 
     def scale_and_check(self, factor: float) -> str:
         """Multiply the area by ``factor``. Returns a description of its first non-finite value, or an empty string."""
         # Summing detects non-finite values without allocating memory. If the sum merely overflows, the search below
         # finds nothing.
         total = 0.0
-        if self._defers_scaling():
-            self.pending_factor, total = factor, float(self.sum_gradients())
-        else:
-            for block in self._blocks:
-                if factor != 1:
-                    block.mul_(factor)
-                total += float(block.sum())
-        if math.isfinite(total):
-            return ""
+        for block in self._blocks:
+            if factor != 1:
+                block.mul_(factor)
+            total += float(block.sum())
+        return "" if math.isfinite(total) else self.find_not_finite()
+
+    def find_not_finite(self) -> str:
+        """Return a description of the first non-finite value, or an empty string."""
         for (name, _), view in zip(self.named, self.views, strict=True):
             is_not_finite = ~view.isfinite().flatten()
             if is_not_finite.any():
@@ -176,6 +186,14 @@ class Area(ABC):
         self._runs = runs
         self._blocks = runs if self.is_on_device else [block for run in runs for block in run.split(_BLOCK_SIZE)]
         self._addresses = range(memory.data_ptr(), memory.data_ptr() + memory.numel() * memory.element_size())
+
+    def _float32_blocks(self, size: int) -> Iterator[Tensor]:
+        length = sum(map(len, self._runs))
+        for start in range(0, length, size):
+            pieces = [piece.float() for piece in self.pieces(start, min(start + size, length))]
+            # A kernel's order of summation can depend on the alignment.
+            is_aligned = len(pieces) == 1 and pieces[0].storage_offset() % 16 == 0
+            yield pieces[0] if is_aligned else torch.cat(pieces)
 
     def _defers_scaling(self) -> bool:
         return self.on_gradient is not None

@@ -25,7 +25,7 @@ from muster._state.weights import set_gradient
 
 _MAX_LISTED_SAMPLES = 8
 
-# Marks a shard whose gradient on a device has a sum that is not finite. The value is then located in the mean.
+# Marks a shard whose gradient on a device has a norm that is not finite. The value is then located in the mean.
 _UNLOCATED = "?"
 # No float32 element of a vector with a smaller norm is infinite.
 _SAFE_NORM = 1e38
@@ -69,7 +69,10 @@ class Gradients:
         self._named, self._reads = state.parameters, reads
         self._parameters = [parameter for _, parameter in state.parameters]
         self._optimizer_states = state.optimizer_states
-        self._policy = "scaler" if state.has_grad_scaler else not_finite
+        self._policy = "scaler" if state.grad_scaler else not_finite
+        self._scaler = state.grad_scaler
+        self._verdict: dict[str, Any] = {}
+        self._is_skipping = self._needs_exact_norms = False
         self._optimizers = state.optimizers
         self._learning_rate: float | None = None
         self._step = 0
@@ -138,18 +141,26 @@ class Gradients:
             factor = 1
         if not (is_last and results.num_samples):
             area.scale(factor)
-        elif area.on_gradient:
-            area.scale(factor)
-            area.pending_check = partial(self._scale_and_check, area, factor, results)
         else:
-            self._scale_and_check(area, factor, results)
+            self._scale_and_measure(area, factor, results)
 
-    def _scale_and_check(self, area: Area, factor: float, results: Results) -> None:
+    def _scale_and_measure(self, area: Area, factor: float, results: Results) -> None:
+        def record(norms: list[float]) -> None:
+            results.norms[0] = math.hypot(*norms) * factor
+            if not math.isfinite(results.norms[0]):
+                results.not_finite = _UNLOCATED if area.is_on_device else area.find_not_finite()
+
+        def record_scale(scale: list[float]) -> None:
+            results.loss_scale = scale[0]
+
         if area.is_on_device:
+            self._reads.add(area.device_norms(self._needs_exact_norms), record)
             area.scale(factor)
-            self._reads.add(area.sum_gradients(), partial(_check_sum, results))
         else:
-            results.not_finite = area.scale_and_check(factor)
+            record([area.measure_and_scale(factor)])
+        if self._scaler:
+            # `get_scale` would wait for the device.
+            self._reads.add(self._scaler._scale, record_scale)
 
     def receive(
         self,
@@ -195,8 +206,25 @@ class Gradients:
                 set_gradient(parameter, view.to(parameter.device))
 
     def skips_update(self) -> bool:
-        """Return whether this step's gradient is withheld from the optimizers, because it is not finite."""
-        return self.not_finite is not None and self._policy == "skip"
+        """Return whether this step's gradient is withheld from the optimizers."""
+        return self._is_skipping or (self.not_finite is not None and self._policy == "skip")
+
+    def allow_skipping(self, needs_exact_norms: bool) -> None:
+        """Make ``optimizer.step()`` do nothing in a step that the rank's verdict skips."""
+        self._needs_exact_norms = needs_exact_norms
+        for number, optimizer in enumerate(self._optimizers):
+            _wrap_step(optimizer, partial(self._step_unless_skipping, number))
+
+    def follow(self, verdict: dict[str, Any]) -> None:
+        """Carry out the rank's verdict on this step."""
+        self._verdict, self._is_skipping = verdict, bool(verdict.get("skipped"))
+        if not self._is_skipping:
+            return
+        self.not_finite = None
+        # Unlike None, zeros work with a GradScaler, and with code that reads or applies the gradients itself.
+        for parameter in self._parameters:
+            if parameter.grad is not None:
+                local(parameter.grad).zero_()
 
     def status(self) -> dict[str, Any]:
         """Return the fields of the rank's status that describe this step's gradient."""
@@ -207,6 +235,7 @@ class Gradients:
             "gradient_norm": self._norm if self._norm is not None and math.isfinite(self._norm) else None,
             "gradient_digest": self.digest,
             "skipped": vars(self.not_finite) if was_skipped else None,
+            "verdict": self._verdict,
             "learning_rate": self._learning_rate,
         }
 
@@ -223,6 +252,7 @@ class Gradients:
 
     def check_update(self) -> None:
         """Raise an error if the update that has just ended turns out to differ from that of a plain loop."""
+        self._is_skipping = False
         stale_gradients = [self._parameters[index].grad for index in self._dropped]
         if (
             self.discarded
@@ -253,8 +283,19 @@ class Gradients:
     def _current_versions(self) -> list[int]:
         return [parameter._version for parameter in self._parameters]
 
+    def _step_unless_skipping(self, number: int, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not self._is_skipping:
+            return step(*args, **kwargs)
+        self._count_optimizer_step(number)
+        closure = args[0] if args else kwargs.get("closure")
+        return closure() if callable(closure) else None
+
     def _before_optimizer_step(self, number: int) -> None:
         indices = self._optimizer_states[number].parameter_indices()
+        if self._is_skipping:
+            # The program has stored the method before it was wrapped.
+            for index in indices:
+                self._parameters[index].grad = None
         if dropped := self._dropped.intersection(indices):
             self.discarded = self._named[min(dropped)][0]
             if self._clears_gradients:
@@ -266,6 +307,9 @@ class Gradients:
             if any(gradient is not None and not local(gradient).isfinite().all() for gradient in gradients):
                 self.was_update_rejected = True
                 raise self.not_finite.to_error(self._step)
+        self._count_optimizer_step(number)
+
+    def _count_optimizer_step(self, number: int) -> None:
         if not self._stepped_optimizers:
             rate = self._optimizers[number].param_groups[0].get("lr")
             if isinstance(rate, Tensor) and rate.numel() == 1 and not is_on_device(rate.device):
@@ -304,20 +348,25 @@ class Gradients:
             stale_gradient.zero_()
 
 
-def _check_sum(results: Results, total: list[float]) -> None:
-    results.not_finite = "" if math.isfinite(total[0]) else _UNLOCATED
-
-
 def _call_before_step(optimizer: Optimizer, callback: Callable[[], None], may_use_hook: bool) -> None:
     """Call ``callback`` before each ``optimizer.step()``. PyTorch 1 has no hook for this."""
     if may_use_hook and hasattr(optimizer, "_optimizer_step_pre_hooks"):
         optimizer.register_step_pre_hook(lambda *_: callback())
         return
+
+    def wrapper(step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        callback()
+        return step(*args, **kwargs)
+
+    _wrap_step(optimizer, wrapper)
+
+
+def _wrap_step(optimizer: Optimizer, wrapper: Callable[..., Any]) -> None:
+    """Replace ``optimizer.step`` with ``wrapper``, whose first argument is the original method."""
     original = optimizer.step
 
     def step(_: Optimizer, *args: Any, **kwargs: Any) -> Any:
-        callback()
-        return original(*args, **kwargs)
+        return wrapper(original, *args, **kwargs)
 
     # Copy the attributes with which schedulers mark a wrapped method, because they warn if those are missing.
     vars(step).update({key: value for key, value in vars(original).items() if key != "__wrapped__"})

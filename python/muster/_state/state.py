@@ -77,7 +77,7 @@ class State:
             (parameter.device for module in self.modules for parameter in module.parameters()), torch.device("cpu")
         )
         scalers = [part for part in self.others if _is_enabled_grad_scaler(part)]
-        self.has_grad_scaler = bool(scalers)
+        self.grad_scaler = scalers[0] if scalers else None
         for scaler in scalers:
             # The scale is created lazily, but a rank may run an update before it sees a loss.
             scaler.scale(torch.zeros((), device=device))

@@ -88,6 +88,8 @@ class TrainingStep:
         """Replay and end all batches, with the optimizer's step in the last one. Returns whether to validate."""
         records = [loads(data) for data in step.gathered["records"]]
         losses, should_validate = [], False
+        # This was logged for spike detection. The reported loss is averaged as in Lightning.
+        self._run.means.pop("loss", None)
         # As in Lightning, this hook runs after the forward pass. If it changed the weights any earlier, an interrupted
         # step would apply the change twice.
         self._optimization._on_before_zero_grad(self._trainer.optimizers[0])
@@ -131,6 +133,8 @@ class TrainingStep:
             if loss is not None:
                 self._backward(loss)
         record.update(batch=number, size=size, weight=weight, loss=None if loss is None else whole(loss.detach()))
+        if loss is not None:
+            self._run.log(loss=record["loss"])
         record["extra"] = pack_placed("the result of training_step", extra if self._needs_outputs else {})
         return record
 

@@ -30,6 +30,7 @@ mod resident;
 mod segments;
 mod slices;
 mod snapshot_plan;
+mod spikes;
 mod state;
 mod training;
 mod wire;
@@ -42,6 +43,7 @@ use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
 use muster_trainer::resident::ResidentState as _;
+use muster_trainer::spike::SkipPolicy;
 use muster_trainer::{EarlyEnd, Error, Layout, Progress, Step, StopVote};
 
 use crate::jobs::ProgramSpec;
@@ -67,6 +69,7 @@ pub struct ProgramTrainer {
     progress: Progress,
     /// The job's `train.not_finite`, which the program enforces.
     not_finite: Option<String>,
+    skip_policy: SkipPolicy,
     copy_policy: CopyPolicy,
     audit: Audit,
     next_shard: ShardPlan,
@@ -173,6 +176,7 @@ impl ProgramTrainer {
             process,
             memory,
             resident: Resident::new(spec, &hello, host)?,
+            skip_policy: spikes::policy(spec, &hello)?,
             layout,
             hello,
             identity: spec.work.identity.clone(),
@@ -255,6 +259,7 @@ impl ProgramTrainer {
         let welcome = Welcome {
             version: wire::VERSION,
             not_finite: self.not_finite.clone(),
+            skip_policy: self.skip_policy.clone(),
             memory: self.memory.path(),
             num_shards: self.num_shards,
             step: step.map(|step| step.0),
@@ -384,8 +389,8 @@ impl ProgramTrainer {
         sent: io::Result<()>,
         changes_state: bool,
     ) -> Result<Request, CallError> {
-        let (version, mut left) = (self.hello.version, None);
-        let mut next = sent.and_then(|()| Request::read(self.process.stream(), version));
+        let mut left = None;
+        let mut next = sent.and_then(|()| self.read_request());
         loop {
             match next {
                 Ok(request) if request.status.left.is_some() => left = Some(request),
@@ -396,7 +401,7 @@ impl ProgramTrainer {
                 }
                 Err(_) => return Err(self.handle_exit(left, changes_state)),
             }
-            next = Request::read(self.process.stream(), version);
+            next = self.read_request();
         }
     }
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 use muster_cluster::job::JobSpec;
 use muster_trainer::Error;
 use muster_trainer::group::{Buffer, Command, Contact, Event, GroupProgram};
+use muster_trainer::spike::SkipPolicy;
 use rustix::process::{Pid, Signal, test_kill_process};
 use serde::Serialize;
 
@@ -73,6 +74,7 @@ struct Settings {
     num_shards: u32,
     not_finite: Option<String>,
     audit_every: Option<u64>,
+    skip_policy: SkipPolicy,
     is_elastic: bool,
     in_first_group: bool,
     host: IpAddr,
@@ -106,7 +108,8 @@ impl GroupMember {
             wake();
         });
         let (listener, name) = listen()?;
-        connection::serve(listener, post.clone())?;
+        let skip_policy = SkipPolicy::from_table(&spec.work.table).map_err(io::Error::other)?;
+        connection::serve(listener, skip_policy.clone(), post.clone())?;
         let mut program = Program::new(options.binary, move |exit| post(Message::Exited(exit)))?;
         let heap = match options.has_gpu {
             true => HeapUse::General,
@@ -133,6 +136,7 @@ impl GroupMember {
                 num_shards: spec.num_shards,
                 audit_every: crate::jobs::audit_interval(spec),
                 not_finite: spec.work.table.get("train.not_finite").map(str::to_owned),
+                skip_policy,
                 is_elastic: spec.groups().is_some_and(|groups| groups.is_elastic),
                 in_first_group: false,
                 host: options.host,

@@ -17,10 +17,12 @@ use muster_cluster::job::table::identity;
 use muster_cluster::job::{
     Affects, Error, JobDraft, JobSpec, Key, Kind, Resolved, Schema, Section, Table, TableError,
 };
+use muster_trainer::spike;
 
 use crate::environment::Framework;
 use crate::hang::HangPolicy;
 pub use groups::{default_group_shards, group_conflict};
+pub use muster_trainer::spike::parse_range;
 
 /// The program that a job's ranks run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -207,7 +209,10 @@ pub fn schema() -> &'static Schema {
         };
         let train = Section {
             name: "train",
-            keys: vec![SHARDS_KEY, NOT_FINITE_KEY, AUDIT_KEY, REDUCTION_KEY],
+            keys: [SHARDS_KEY, NOT_FINITE_KEY, AUDIT_KEY, REDUCTION_KEY]
+                .into_iter()
+                .chain(spike::KEYS)
+                .collect(),
             choice: None,
         };
         let program_sections = [top_level(), program, train].into_iter();
@@ -291,10 +296,15 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     if resolved.is_valid() {
         let table = resolved.table.clone();
         resolve_state_location(&mut resolved, num_shards.is_some(), num_ranks);
-        if num_shards.is_none() && table.get(AUDIT_PATH).is_some() {
-            let message = "audit_every applies only to muster.Run: set train.logical_shards, or \
-                 remove audit_every";
-            resolved.refuse(AUDIT_PATH, message);
+        spike::validate(&mut resolved);
+        for Key { name, .. } in spike::KEYS.into_iter().chain([AUDIT_KEY]) {
+            let path = format!("train.{name}");
+            if num_shards.is_none() && table.get(&path).is_some() {
+                let message = format!(
+                    "{name} applies only to muster.Run: set train.logical_shards, or remove {name}"
+                );
+                resolved.refuse(&path, message);
+            }
         }
         if table.get("workers.partition") != Some("whole") {
             let message = "each rank of a program holds the whole model: remove partition";

@@ -36,6 +36,7 @@ use crate::best::Score;
 use crate::flat_params::{Entry, Group, Layout};
 use crate::segments::SegmentLayout;
 use crate::snapshot::Snapshot;
+use crate::spike::SkipState;
 
 pub(super) const VERSION: u32 = 1;
 pub(super) const METADATA_KEY: &str = "muster";
@@ -66,6 +67,8 @@ pub(super) struct Header {
     data: TableStats,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) best: Option<Score>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) skips: Option<SkipState>,
 }
 
 /// Encodes one checkpoint file. Most of the data is borrowed from the snapshot.
@@ -113,6 +116,7 @@ pub fn encode<'a>(snapshot: &'a Snapshot, kind: FileKind, meta: &Meta) -> File<'
     tensors.extend(best_tensors(snapshot, kind));
     let header = Header {
         best: snapshot.best.as_ref().map(|(score, _)| *score),
+        skips: snapshot.skips,
         version: VERSION,
         job: meta.job.to_string(),
         identity: meta.identity.clone(),

@@ -63,6 +63,7 @@ impl<'a> Reader<'a> {
             step: Step(self.primary.header.step),
             trace: self.trace,
             best: self.primary.header.best,
+            skips: self.primary.header.skips,
         }
     }
 

@@ -49,6 +49,7 @@ fn snapshot() -> Snapshot {
         partitioned: BTreeMap::new(),
         parameter_hash: None,
         hashed_len: None,
+        skips: None,
         slices: Vec::new(),
         step: Step(7),
         // The trace is the running hash of the samples read. Any 32 bytes work here.

@@ -72,12 +72,13 @@ impl Trainer {
             source,
         })?;
         self.check_len(out.len())?;
+        let (squares, not_finite) = self.scan(out)?;
         Ok(ShardMetadata {
             shard,
             metrics: metrics.into(),
             digest: trace::shard_digest(&self.dataset, &ids),
-            not_finite: self.not_finite(out)?,
-            payload: Vec::new(),
+            not_finite,
+            payload: squares.encode(),
         })
     }
 

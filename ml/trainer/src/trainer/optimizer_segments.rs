@@ -132,6 +132,7 @@ impl Trainer {
     pub fn set_progress(&mut self, progress: Progress) {
         self.step = progress.step;
         self.trace = progress.trace;
+        self.skips = progress.skips.unwrap_or_default();
         self.evaluations.best = progress.best.filter(|_| self.tracks_best());
         self.evaluations.current = None;
     }

@@ -65,6 +65,7 @@ impl Trainer {
             }),
             step: self.step,
             trace: self.trace,
+            skips: self.saved_skips(),
             layout: self.layout.clone(),
             flat_params: flat_params.map(Cow::into_owned).map(SharedValues::new),
             partitioned,

@@ -16,6 +16,7 @@ impl Trainer {
             step: self.step,
             trace: self.trace,
             best: self.evaluations.best,
+            skips: self.saved_skips(),
         }
     }
 

@@ -9,6 +9,7 @@ use crate::finite::{NonFiniteCause, NotFinite, VectorStats};
 use crate::learner::Inputs;
 use crate::metadata::ShardMetadata;
 use crate::optimizer::AnyOptimizer;
+use crate::spike::squares::Squares;
 use crate::sums::SegmentSums;
 use crate::vector::{Vector, View};
 
@@ -58,12 +59,17 @@ impl Trainer {
         }
     }
 
-    /// Finds the first non-finite value in one shard's gradient.
-    pub(super) fn not_finite(&self, vector: &Vector) -> Result<Option<NotFinite>, Error> {
-        match vector {
-            Vector::Host(values) => Ok(NotFinite::find(values)),
-            Vector::Device(_) => Ok(self.vector_stats(vector.into(), 1.0)?.not_finite),
+    /// Returns the squared norm and the first non-finite value of one shard's gradient.
+    pub(super) fn scan(&self, vector: &Vector) -> Result<(Squares, Option<NotFinite>), Error> {
+        let Vector::Host(values) = vector else {
+            let stats = self.vector_stats(vector.into(), 1.0)?;
+            return Ok((Squares::new(stats.norm * stats.norm), stats.not_finite));
+        };
+        let (mut squares, mut not_finite) = (Squares::default(), None);
+        for entry in self.layout.entries() {
+            not_finite = not_finite.or(squares.scan(entry, &values[entry.range()]));
         }
+        Ok((squares, not_finite))
     }
 
     /// Updates the parameters and optimizer state from `reduced`, the sum of all shards' gradients.
@@ -76,7 +82,7 @@ impl Trainer {
     ) -> Result<(), Error> {
         let num_shards = self.num_shards as f32;
         let factor = self.clip_norm.and_then(|max| clip::factor(norm, max));
-        let t = self.step.next().0;
+        let t = self.update_number();
         match (self.flat_params.full_mut()?, &mut self.optimizer) {
             (Vector::Host(flat_params), AnyOptimizer::Host(optimizer)) => {
                 let reduced = reduced.host()?;
@@ -121,7 +127,7 @@ impl Trainer {
     ) -> Result<(), Error> {
         let num_shards = self.num_shards as f32;
         let factor = self.clip_norm.and_then(|max| clip::factor(norm, max));
-        let t = self.step.next().0;
+        let t = self.update_number();
         let (Storage::Partitioned(segments), AnyOptimizer::Host(optimizer)) =
             (&mut self.flat_params, &mut self.optimizer)
         else {

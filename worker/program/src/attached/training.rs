@@ -166,6 +166,7 @@ impl Training for ProgramTrainer {
         Ok(StepReport {
             step: self.progress.step,
             skipped: status.skipped.map(Into::into),
+            verdict: status.verdict,
             means: match self.hello.version {
                 0 => ShardMetadata::means(metadata),
                 _ => request.metrics,

@@ -17,6 +17,7 @@
 //!
 //! A payload is opaque to ranks. The program combines the payloads, and reports the resulting
 //! metrics in its next request. A [`Status`] that has `left` set gets no reply.
+//! One with a `query` is answered at once, by a continue with JSON as its body.
 //!
 //! The Python package of release 2 uses version 0, in which a request ends after the metrics. It
 //! reports metric sums for each shard, and receives their means as the body of an update. Version 1
@@ -26,6 +27,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
 use muster_trainer::flat_params::{Group, Layout};
+use muster_trainer::spike::{Query, SkipPolicy, Verdict};
 use muster_trainer::{Metrics, NonFiniteCause, ShardId, ShardMetadata};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -77,6 +79,9 @@ pub(super) struct Hello {
     /// The reason why the program cannot keep its state on its device, if there is one.
     #[serde(default = "outdated_package")]
     pub(super) resident_problem: Option<String>,
+    /// Whether the package carries out a [`SkipPolicy`].
+    #[serde(default)]
+    pub(super) can_skip: bool,
 }
 
 fn outdated_package() -> Option<String> {
@@ -100,6 +105,7 @@ pub(super) struct Welcome {
     pub(super) version: u32,
     /// The job's `train.not_finite`, if it is set.
     pub(super) not_finite: Option<String>,
+    pub(super) skip_policy: SkipPolicy,
     /// The path of the shared memory.
     pub(super) memory: String,
     pub(super) num_shards: u32,
@@ -147,6 +153,10 @@ pub(super) struct Status {
     pub(super) gradient_scale: Option<f64>,
     /// The non-finite gradient that caused the update to be skipped.
     pub(super) skipped: Option<Skipped>,
+    /// Set if the program is about to update, and waits for the verdict on its step.
+    pub(super) query: Option<Query>,
+    /// That verdict, with the samples of any spike.
+    pub(super) verdict: Verdict,
     /// The norm of a mean gradient that the programs reduced among themselves, if it is finite.
     pub(super) gradient_norm: Option<f64>,
     /// The digest of that gradient.

@@ -1,11 +1,12 @@
-//! Accepts the connections of a rank's programs, and reads their statuses.
+//! Accepts the connections of a rank's programs, reads their statuses, and answers their queries.
 
-use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::thread;
 
 use muster_trainer::group::ProgramStatus;
+use muster_trainer::spike::{Query, SkipPolicy};
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, getuid};
 
@@ -25,19 +26,24 @@ pub(super) enum Message {
 /// Serves one connection at a time, on a thread that runs until the process exits.
 pub(super) fn serve(
     listener: UnixListener,
+    policy: SkipPolicy,
     post: Arc<dyn Fn(Message) + Send + Sync>,
 ) -> io::Result<()> {
     let thread = thread::Builder::new().name("attach".to_owned());
     let serve = move || {
         for stream in listener.incoming().flatten() {
             // The keeper reports the exit that has broken a connection.
-            let _ = read_statuses(stream, &*post);
+            let _ = read_statuses(stream, &policy, &*post);
         }
     };
     thread.spawn(serve).map(drop)
 }
 
-fn read_statuses(stream: UnixStream, post: &dyn Fn(Message)) -> io::Result<()> {
+fn read_statuses(
+    stream: UnixStream,
+    policy: &SkipPolicy,
+    post: &dyn Fn(Message),
+) -> io::Result<()> {
     let peer = socket_peercred(&stream)?;
     // Any user on this machine can connect to an abstract socket.
     if peer.uid != getuid() {
@@ -62,6 +68,12 @@ fn read_statuses(stream: UnixStream, post: &dyn Fn(Message)) -> io::Result<()> {
             .read_until(b'\n', &mut line)?;
         if line.last() != Some(&b'\n') && (len as u64) < MAX_LINE_BYTES {
             return Ok(());
+        }
+        if let Ok([query]) = serde_json::from_slice::<[Query; 1]>(&line) {
+            let mut answer = serde_json::to_vec(&policy.answer(&query))?;
+            answer.push(b'\n');
+            reader.get_mut().write_all(&answer)?;
+            continue;
         }
         post(Message::Status(
             peer.pid,

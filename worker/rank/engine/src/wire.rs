@@ -4,6 +4,7 @@
 
 use muster_proto::v1;
 use muster_trainer::best::Score;
+use muster_trainer::spike::Spike;
 use muster_trainer::{Progress, ShardMetadata, Step};
 use prost::Message as _;
 
@@ -156,13 +157,22 @@ fn decode_position(rest: &mut &[u8]) -> Option<(u64, bool)> {
 /// The metrics that follow a best evaluation's step, indexed by its kind minus 1.
 const BEST_METRICS: [&[&str]; 2] = [&["loss", "accuracy"], &["loss", "mae", "r2", "rmse"]];
 
+/// Marks the optional skip state in a [`Progress`]. It is not the kind of any best evaluation.
+const SKIPS_TAG: u8 = 255;
+
 /// Appends a [`Progress`], which identifies a training state without its values. The encoding is
 /// `step: u64, trace: 32 bytes, best: u8`, where `trace` is the hash of the samples read. `best` is
 /// 0 without a best evaluation, 1 for that of a classifier, and 2 for any other. The evaluation
 /// follows as `step: u64` and its [`BEST_METRICS`] as f64, with NaN for an absent one.
+/// A skip state precedes `best` as [`SKIPS_TAG`], `length: u32` and MessagePack.
 fn encode_progress(progress: Progress, bytes: &mut Vec<u8>) {
     bytes.extend(progress.step.0.to_le_bytes());
     bytes.extend(progress.trace);
+    if let Some(skips) = progress.skips {
+        bytes.push(SKIPS_TAG);
+        let encoded = rmp_serde::to_vec(&skips).expect("numbers always serialize");
+        encode_sized(&encoded, bytes);
+    }
     let Some(best) = progress.best else {
         return bytes.push(0);
     };
@@ -178,6 +188,11 @@ fn encode_progress(progress: Progress, bytes: &mut Vec<u8>) {
 /// Reads a [`Progress`] and advances `rest` past it.
 fn decode_progress(rest: &mut &[u8]) -> Option<Progress> {
     let (step, trace) = (Step(read_u64(rest)?), read_array(rest)?);
+    let mut skips = None;
+    if rest.first() == Some(&SKIPS_TAG) {
+        read_array::<1>(rest)?;
+        skips = Some(rmp_serde::from_slice(decode_sized(rest)?).ok()?);
+    }
     let best = match read_array(rest)? {
         [0] => None,
         [kind] => {
@@ -187,7 +202,28 @@ fn decode_progress(rest: &mut &[u8]) -> Option<Progress> {
             Some(Score::from_metrics(step, &metrics)?)
         }
     };
-    Some(Progress { step, trace, best })
+    Some(Progress {
+        step,
+        trace,
+        best,
+        skips,
+    })
+}
+
+/// Converts a spike for its step's record.
+pub(crate) fn spike_message(spike: Spike) -> v1::Spike {
+    let shards = spike.shards.into_iter().map(|outlier| v1::SpikeShard {
+        shard: outlier.shard,
+        loss: outlier.loss,
+        grad_norm: outlier.grad_norm,
+        num_samples: outlier.num_samples,
+        samples: outlier.samples,
+    });
+    v1::Spike {
+        reason: spike.reason,
+        num_shards: spike.num_shards,
+        shards: shards.collect(),
+    }
 }
 
 /// Reads `N` bytes and advances `rest` past them.

@@ -12,6 +12,7 @@ use v1::step_record::Record;
 use super::action::Action;
 use super::status::Summary;
 use super::survey::Group;
+use crate::wire::spike_message;
 
 /// A part of a step's time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,6 +84,7 @@ impl Recorder {
             .programs()
             .map(|program| program.update.as_ref()?.gradient_squares);
         let mut metrics = parse(&report.means);
+        let verdict = report.verdict.clone();
         Some(Record::Applied(v1::StepApplied {
             step,
             loss: metrics.remove("loss").unwrap_or_default(),
@@ -99,7 +101,12 @@ impl Recorder {
             total_steps: report.total_steps,
             checkpoint_ms: millis(Part::Checkpoint),
             evaluate_ms: millis(Part::Evaluate),
-            skipped: report.skipped.clone().unwrap_or_default(),
+            skipped: report
+                .skipped
+                .clone()
+                .or(verdict.skipped)
+                .unwrap_or_default(),
+            spike: verdict.spike.map(spike_message),
             ..v1::StepApplied::default()
         }))
     }

@@ -10,6 +10,7 @@ use super::step::Computed;
 use crate::metadata::RankTimings;
 use crate::process::Process;
 use crate::training_loop::{TimeSpent, TrainingLoop};
+use crate::wire::spike_message;
 
 /// The times at which a step's gradients were computed and reduced, for the step record.
 pub(crate) struct StepTimes {
@@ -117,9 +118,11 @@ impl<P: Process> TrainingLoop<P> {
             checkpoint_ms: f64::from(checkpoint_us.unwrap_or_default()) / 1000.0,
             evaluate_ms: millis(time_spent.evaluating),
             rank_timings: rank_timings().map(Into::into).collect(),
+            spike: report.verdict.spike.map(spike_message),
             skipped: report
                 .skipped
                 .map(|reason| reason.to_string())
+                .or(report.verdict.skipped)
                 .unwrap_or_default(),
         });
         self.record(applied, key)

@@ -23,6 +23,7 @@ fn frames() -> Vec<Frame> {
     let progress = Progress {
         step: Step(70),
         trace: [7; 32],
+        skips: None,
         best: Some(Score {
             step: 60,
             loss: 0.25,
@@ -104,11 +105,12 @@ fn recorded_version_4_feed_round_trips() {
 }
 
 #[test]
-fn best_evaluation_without_accuracy_round_trips() {
+fn best_evaluation_without_accuracy_and_skip_state_round_trip() {
     for mut frame in frames() {
         let Frame::Part(header) = &mut frame else {
             continue;
         };
+        header.progress.skips = Some(Default::default());
         header.progress.best = Some(Score {
             mae: Some(3.0),
             rmse: Some(4.0),
