@@ -51,5 +51,5 @@ class ReplayTest(ReplayCase):
             (self.directory / name / "deep").mkdir(parents=True)
             (self.directory / name / "deep/model").write_text("weights")
         before, overlay = contents(self.directory), TESTS.parent / "muster/_replay/overlay.py"
-        subprocess.run([sys.executable, "-c", FILE_OPERATIONS, overlay, self.folder()], cwd=self.directory, check=True)
+        subprocess.run([sys.executable, "-Sc", FILE_OPERATIONS, overlay, self.folder()], cwd=self.directory, check=True)
         self.assertEqual(contents(self.directory), before)

@@ -6,11 +6,12 @@ import io
 import os
 import pathlib
 import shutil
+import tempfile
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import wraps
 from itertools import chain
-from os import lstat, stat
+from os import lstat, stat, unlink
 from stat import S_ISDIR, S_ISREG
 from typing import Any
 
@@ -41,7 +42,10 @@ class Overlay:
         _redirect(io, "open", self._for_mode, keyword="file")
         builtins.open = io.open
         vars(os).update(rename=self._move, replace=self._move, scandir=self._scan, listdir=self._list)
-        # Python 3.10's pathlib has its own references to these functions.
+        # `tempfile`, and `pathlib` in Python 3.10, have their own references to these functions.
+        for method in vars(vars(tempfile)["_TemporaryFileCloser"]).values():
+            if defaults := getattr(method, "__defaults__", None):
+                method.__defaults__ = tuple(os.unlink if value is unlink else value for value in defaults)
         accessor = getattr(pathlib, "_normal_accessor", None)
         for name in set(dir(accessor)) & set(os.__all__):
             setattr(accessor, name, getattr(io if name == "open" else os, name))
