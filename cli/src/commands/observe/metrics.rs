@@ -59,7 +59,7 @@ impl Metrics {
             eprint_line(&format!("tensorboard --logdir {}", folder.display()));
         } else if let Some(path) = &self.parquet {
             let file = File::create(path).map_err(write_error(path))?;
-            parquet::write(BufWriter::new(file), &jobs).map_err(write_error(path))?;
+            parquet::write(file, &jobs).map_err(write_error(path))?;
         } else {
             let mut quoter = CsvQuoter::new(self.spreadsheet);
             match write_csv(BufWriter::new(ModelOutput::new()), &mut quoter, &jobs) {
