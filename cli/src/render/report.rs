@@ -11,11 +11,13 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use muster_data::BASELINES;
 use muster_inference::Score;
 use muster_proto::JobState;
 use muster_proto::event::{Event, EventKind};
 
 use self::learning_check::LearningCheck;
+pub(crate) use self::learning_check::forecast_problem;
 use self::progress::Progress;
 use crate::render::output::{eprint_line, escape_control_chars, has_cursor_control, print_lines};
 use crate::render::show::{self, short_hash};
@@ -378,6 +380,9 @@ impl EventFormatter {
                     .map(|value| (name.to_owned(), value)),
             );
         }
+        let baselines: BTreeMap<_, _> = (BASELINES.iter())
+            .filter_map(|(name, _)| metrics.remove_entry(*name))
+            .collect();
         if !metrics.is_empty() {
             // An interrupted run was usually last evaluated at an earlier step.
             let step_suffix = self
@@ -396,6 +401,10 @@ impl EventFormatter {
                 format_metrics(&best)
             ));
             metrics = best;
+        }
+        if !baselines.is_empty() {
+            lines.push(format!("baselines   {}", format_metrics(&baselines)));
+            metrics.extend(baselines);
         }
         if *state == JobState::Completed
             && let Some(problem) = self.learning_check.diagnose(&metrics)

@@ -4,9 +4,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::forecast::Forecast;
 use crate::objective::Objective;
 use crate::preprocessing::Preprocessing;
-use crate::series::Series;
+use crate::series::{Series, row_tail};
 use crate::table::TableStats;
 
 /// The job settings that a format needs to convert a file. See [`crate::DataSpec`] for the fields.
@@ -41,9 +42,21 @@ pub(crate) struct Metadata {
     /// The windows that the rows are read in, if they form a time series.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) series: Option<Series>,
+    /// The settings of a series whose labels are changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) forecast: Option<Forecast>,
 }
 
 impl Metadata {
+    /// Returns the number of words in a stored table row, given the size of a sample and its label.
+    pub(crate) fn row_len(&self, num_features: usize, label_len: usize) -> usize {
+        self.row_features(num_features)
+            .saturating_add(match self.forecast {
+                Some(_) => row_tail::len(label_len),
+                None => label_len,
+            })
+    }
+
     /// Returns the number of features in a stored row, given the number in a sample.
     pub(crate) fn row_features(&self, num_features: usize) -> usize {
         num_features

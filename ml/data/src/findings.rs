@@ -28,6 +28,10 @@ pub struct Inspection {
     pub labels: Vec<usize>,
     /// The windows, if a table is read as a time series.
     pub series: Option<Series>,
+    /// The 0-based indices of the columns that identify a series, if the table has several.
+    pub series_columns: Vec<usize>,
+    /// The number of rows in a season of a time series.
+    pub season: Option<u32>,
     /// A one-line summary of the file, without its name.
     pub summary: String,
     /// One-line warnings about settings that the user may want to change.

@@ -137,6 +137,12 @@ pub struct DataHints {
     /// The number of rows that a forecast looks ahead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub horizon: Option<u32>,
+    /// The columns that identify a series, by name or number. Empty if the table is one series.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub series_columns: Option<Vec<String>>,
+    /// The number of rows in a season, or 0 if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub season: Option<u32>,
     /// Whether a table that looks like a time series is read as one, if `window` is unset.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub detects_series: bool,
@@ -173,6 +179,8 @@ impl DataHints {
             targets: Vec::new(),
             window: None,
             horizon: None,
+            series_columns: None,
+            season: None,
             detects_series: false,
             label: None,
             columns: Vec::new(),

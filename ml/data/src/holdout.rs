@@ -8,10 +8,12 @@ use crate::permutation::Permutation;
 const HOLDOUT_KEY: u64 = 0x6d75_7374_6572_0001;
 
 /// The assignment of rows to the validation set.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Holdout {
     /// The order in which rows are held out, or `None` for the last rows.
     permutation: Option<Permutation>,
+    /// Whether each row is held out. If it is set, it replaces the order.
+    mask: Option<Vec<bool>>,
     num_rows: u64,
     num_held_out: u64,
 }
@@ -20,6 +22,7 @@ impl Holdout {
     pub(crate) fn new(num_rows: u64, holdout: f64) -> Self {
         Self {
             permutation: (num_rows > 0).then(|| Permutation::new(HOLDOUT_KEY, num_rows)),
+            mask: None,
             num_rows,
             num_held_out: (num_rows as f64 * holdout).round() as u64,
         }
@@ -29,8 +32,19 @@ impl Holdout {
     pub(crate) fn last(num_rows: u64, num_held_out: u64) -> Self {
         Self {
             permutation: None,
+            mask: None,
             num_rows,
             num_held_out,
+        }
+    }
+
+    /// Holds out the rows that are `true` in `mask`.
+    pub(crate) fn from_mask(mask: Vec<bool>) -> Self {
+        Self {
+            permutation: None,
+            num_rows: mask.len() as u64,
+            num_held_out: mask.iter().filter(|is_set| **is_set).count() as u64,
+            mask: Some(mask),
         }
     }
 
@@ -39,6 +53,9 @@ impl Holdout {
     }
 
     pub(crate) fn is_held_out(&self, row: u64) -> bool {
+        if let Some(mask) = &self.mask {
+            return mask[row as usize];
+        }
         match self.permutation {
             Some(permutation) => permutation.get(row) < self.num_held_out,
             None => row + self.num_held_out >= self.num_rows,

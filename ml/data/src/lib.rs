@@ -7,7 +7,7 @@
 //! 3. [`inspection`]: inspects a file once before a job starts. `head` reads the file's first
 //!    bytes, and `findings` defines the results. `digest` detects later changes to the file.
 //! 4. [`samples`]: the samples that ranks read from the [`cache`], with their `holdout` (validation
-//!    set). [`Series`]: windows over a time series.
+//!    set). [`Series`]: windows over a time series. [`Forecast`]: their labels and baselines.
 //! 5. [`permutation`]: the sample order, generated with [`philox`].
 //! 6. Code shared by formats, which imports none of them: `conversion` (input and result of writing
 //!    samples), [`table`] (statistics over converted rows), `preprocessing` (from fields to
@@ -23,7 +23,8 @@
 //!
 //! - Only `inspection` uses heuristics.
 //! - An error identifies the file's type or the offending line.
-//! - A file produces the same samples on every machine, and memory use does not grow with its size.
+//! - A file produces the same samples on every machine, and memory use does not grow with its size,
+//!   apart from the index of a table with several series.
 
 pub mod cache;
 mod conversion;
@@ -34,6 +35,7 @@ mod encoding;
 mod error;
 mod file_type;
 mod findings;
+mod forecast;
 pub mod formats;
 mod head;
 mod hints;
@@ -58,6 +60,7 @@ pub use decompress::{ProgressListener, set_progress_listener};
 pub use digest::digest_file;
 pub use encoding::decode_text;
 pub use error::{DataError, quoted_list};
+pub use forecast::{BASELINES, BaselineErrors, Forecast, Reference};
 pub use formats::{DataHints, FORMATS, Format};
 pub use objective::{MAX_TARGETS, Objective};
 pub use reader::{Input, Row, SampleReader};

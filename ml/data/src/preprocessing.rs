@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use serde::{Deserialize, Serialize};
 
 use crate::error::quoted;
+use crate::forecast::Forecast;
 use crate::objective::Objective;
 use crate::series::Series;
 
@@ -29,6 +30,9 @@ pub struct Preprocessing {
     /// The windows, if the rows form a time series.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub series: Option<Series>,
+    /// The settings of a series whose labels are changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forecast: Option<Forecast>,
     /// The time column of a series.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<Field>,
@@ -61,9 +65,12 @@ pub struct Field {
     #[serde(rename = "texts")]
     pub categories: Vec<String>,
     /// A number that is subtracted from both the values and their mean before they are rounded to
-    /// f32. It affects only the precision of the result.
+    /// f32. It affects only the precision of a feature, but must be added to a predicted target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<f64>,
+    /// The thousands separator of the numbers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub thousands: Option<char>,
 }
 
 /// The handling of missing values.
@@ -107,12 +114,33 @@ impl Preprocessing {
         self.label.iter().chain(&self.targets)
     }
 
+    /// Returns the columns that identify a series.
+    pub(crate) fn series_columns(&self) -> impl Iterator<Item = &Field> {
+        self.forecast
+            .iter()
+            .flat_map(|forecast| &forecast.series_columns)
+    }
+
+    /// Returns the column of each feature.
+    pub(crate) fn feature_columns(&self) -> impl Iterator<Item = &Field> {
+        let columns = self.columns.iter();
+        columns.flat_map(|column| std::iter::repeat_n(column, column.categories.len().max(1)))
+    }
+
+    /// Whether the model's outputs are changes or offsets, or its numbers have thousands separators.
+    /// A build without parser version 3 would misread such a model.
+    #[must_use]
+    pub fn needs_parser_version_3(&self) -> bool {
+        let mut fields = self.columns.iter().chain(&self.targets);
+        self.forecast.is_some()
+            || self.targets.iter().any(|target| target.offset.is_some())
+            || fields.any(|field| field.thousands.is_some())
+    }
+
     /// Returns the scaled offset of each feature.
     pub(crate) fn offsets(&self) -> impl Iterator<Item = f64> {
-        self.columns.iter().flat_map(|column| {
-            let offset = column.offset.map_or(0.0, |offset| offset / self.scale);
-            std::iter::repeat_n(offset, column.categories.len().max(1))
-        })
+        self.feature_columns()
+            .map(|column| column.offset.map_or(0.0, |offset| offset / self.scale))
     }
 
     /// Returns the means of the values that [`Field::feature`] produces.
@@ -144,6 +172,9 @@ impl Preprocessing {
             && has_labels
             && fields.all(|field| field.index < self.width)
             && self.series.is_none_or(Series::is_valid)
+            && self.forecast.as_ref().is_none_or(|forecast| {
+                self.series.is_some() && forecast.is_valid(self.width, self.num_features())
+            })
             && self
                 .label_fields()
                 .all(|label| is_feature(label) == self.series.is_some())

@@ -1,6 +1,7 @@
 //! [`SampleReader`], the interface for streaming new data as inputs to a trained model.
 
 use crate::error::DataError;
+use crate::forecast::Reference;
 
 /// A stream of model inputs: table rows, windows over a time series, or images.
 ///
@@ -20,6 +21,11 @@ pub trait SampleReader {
     /// # Errors
     /// Returns an error if the label is invalid for the model.
     fn read_label(&self, labels: &mut Vec<u32>) -> Result<bool, DataError>;
+
+    /// Returns the reference of each regression target of the last sample read.
+    fn references(&self) -> &[Reference] {
+        &[]
+    }
 
     /// Checks that the data has the labels that an evaluation needs.
     ///

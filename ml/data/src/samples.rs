@@ -3,11 +3,13 @@
 //!
 //! ```text
 //! table    row 0: features, label | row 1 | ...           f32 each; a class is bit-cast
-//! series   as a table; windows are assembled when they are read
+//! series   as a table, or with a `series::row_tail`; windows are assembled when they are read
 //! images   image 0: pixels, class | image 1 | ...           1 byte per value; a class is a u32
 //! tokens   token 0 | token 1 | ...                         1, 2 or 4 bytes each
 //! trailer  metadata as JSON | metadata length | MAGIC
 //! ```
+
+mod windows;
 
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom, Write as _};
@@ -22,6 +24,7 @@ use crate::formats::images;
 use crate::holdout::Holdout;
 use crate::objective::Objective;
 use crate::preprocessing::Preprocessing;
+use crate::series::SeriesIndex;
 use crate::spec::DataSpec;
 use crate::table::TableStats;
 
@@ -38,6 +41,8 @@ pub struct Samples {
     is_tokens: bool,
     is_images: bool,
     split: Split,
+    /// The windows and their split, if a table has several series.
+    series_index: Option<Arc<SeriesIndex>>,
 }
 
 /// Returns the number of values in one sample of the given shape.
@@ -114,7 +119,7 @@ impl Samples {
         let is_chronological = metadata.series.is_some();
         let split =
             Split::open(cache, num_rows, spec.holdout, is_chronological).map_err(cache_error)?;
-        Ok(Self {
+        let mut samples = Self {
             entry: Arc::new(entry),
             metadata: Arc::new(metadata),
             num_features,
@@ -122,19 +127,28 @@ impl Samples {
             is_tokens: spec.format.is_tokens(),
             is_images: spec.format.is_images(),
             split,
-        })
+            series_index: None,
+        };
+        samples.series_index = samples.index_series(spec.holdout).map(Arc::new);
+        Ok(samples)
     }
 
     /// Returns the indices of the training rows, in file order.
     #[must_use]
     pub fn training(&self) -> &[u64] {
-        self.split.parts().0
+        match &self.series_index {
+            Some(index) => &index.training,
+            None => self.split.parts().0,
+        }
     }
 
     /// Returns the indices of the validation rows, in file order.
     #[must_use]
     pub fn validation(&self) -> &[u64] {
-        self.split.parts().1
+        match &self.series_index {
+            Some(index) => &index.validation,
+            None => self.split.parts().1,
+        }
     }
 
     /// Returns a table's class names and the means and standard deviations of its features.
@@ -176,18 +190,19 @@ impl Samples {
             let sample = &self.entry.bytes()[self.value_range(row, stride)];
             return images::read_sample(sample, self.num_features, features, labels);
         }
-        let row_features = self.metadata.row_features(self.num_features);
-        let (values, stride) = (self.values::<f32>(), row_features + self.label_len);
-        let stored = |row: u64| values[self.value_range(row, stride)].split_at(row_features);
-        let (window, label_row) = match self.metadata.series {
-            Some(series) => (u64::from(series.window), series.label_row(row)),
-            None => (1, row),
-        };
-        for row in row..row + window {
-            features.extend_from_slice(stored(row).0);
+        if let Some(series) = self.metadata.series {
+            return self.read_series(series, row, features, labels);
         }
-        let label = stored(label_row).1;
+        let (values, label) = self.stored_row(row);
+        features.extend_from_slice(values);
         labels.extend(label.iter().map(|word| word.to_bits()));
+    }
+
+    /// Returns the features of a table row, and the words that follow them.
+    fn stored_row(&self, row: u64) -> (&[f32], &[f32]) {
+        let stride = self.metadata.row_len(self.num_features, self.label_len);
+        self.values::<f32>()[self.value_range(row, stride)]
+            .split_at(self.metadata.row_features(self.num_features))
     }
 
     /// Appends the tokens of a window to `inputs`, and their next-token targets to `targets`.
@@ -208,7 +223,7 @@ impl Samples {
         let width = if self.is_tokens {
             self.metadata.token_bytes
         } else {
-            (self.metadata.row_features(self.num_features) + self.label_len) * 4
+            self.metadata.row_len(self.num_features, self.label_len) * 4
         };
         let bytes = usize::try_from(self.metadata.count)
             .unwrap_or(usize::MAX)
@@ -347,8 +362,7 @@ fn read_metadata(entry: &Entry, spec: &DataSpec) -> Option<Metadata> {
         images::sample_bytes(num_features(&spec.shape), spec.label_len())
     } else {
         metadata
-            .row_features(num_features(&spec.shape))
-            .saturating_add(spec.label_len())
+            .row_len(num_features(&spec.shape), spec.label_len())
             .saturating_mul(4)
     };
     let bytes = metadata.count.checked_mul(width as u64)?;

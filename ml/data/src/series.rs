@@ -1,10 +1,14 @@
 //! The layout of windows over a time series.
 //!
-//! Sample `k` has the rows `k..k + window` as its features, and the targets of row
-//! `k + window - 1 + horizon` as its label.
+//! In a single series, sample `k` has the rows `k..k + window` as its features, and the targets of
+//! row `k + window - 1 + horizon` as its label.
+
+mod index;
+pub(crate) mod row_tail;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::index::SeriesIndex;
 use crate::holdout::Holdout;
 
 /// The maximum of both `data.window` and `data.horizon`.

@@ -11,6 +11,7 @@ use std::os::unix::fs::FileExt as _;
 use serde::{Deserialize, Serialize};
 
 use crate::holdout::Holdout;
+use crate::series::row_tail;
 
 /// A table's class names, and the means and standard deviations of its features.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -168,6 +169,29 @@ impl<'a> RowFile<'a> {
                 *feature = preprocess_feature(*feature, *mean, deviations.get(index).copied());
             }
         })
+    }
+
+    /// Returns the root mean square of each feature's change between consecutive training rows of a
+    /// series. The rows must end with a [`row_tail`].
+    pub(crate) fn typical_changes(&self, holdout: &Holdout) -> io::Result<Vec<f32>> {
+        let (mut squares, mut count) = (vec![0.0; self.num_features], 0_u64);
+        let mut previous_rows: Vec<Vec<f32>> = Vec::new();
+        self.for_each_row(false, |row, features, tail| {
+            match previous_rows.get_mut(row_tail::series(tail)) {
+                None => previous_rows.push(features.to_vec()),
+                Some(_) if holdout.is_held_out(row) => {}
+                Some(previous) => {
+                    for ((square, old), new) in squares.iter_mut().zip(previous).zip(features) {
+                        let change = f64::from(*new - *old);
+                        *square += change * change;
+                        *old = *new;
+                    }
+                    count += 1;
+                }
+            }
+        })?;
+        let root_mean = |square: f64| (square / count.max(1) as f64).sqrt() as f32;
+        Ok(squares.into_iter().map(root_mean).collect())
     }
 
     /// Calls `visit` with the index, features and label of each row. Writes the features back if

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use muster_data::Row;
-use muster_data::{DataError, SampleReader};
+use muster_data::{DataError, Reference, SampleReader};
 use muster_trainer::trainer::SAMPLES_PER_EVAL_CHUNK;
 use muster_trainer::{Batch, Dataset, Inputs};
 use rayon::prelude::*;
@@ -19,6 +19,8 @@ pub(crate) struct Chunk {
     pub(crate) batch: Batch,
     /// The 1-based row number of each sample.
     pub(crate) rows: Vec<u64>,
+    /// The reference of each regression target of each sample.
+    pub(crate) references: Vec<Reference>,
     /// The range of row numbers read for this chunk, including dropped rows. Empty if the chunk
     /// comes from a job's validation set.
     pub(crate) row_range: Range<u64>,
@@ -38,22 +40,18 @@ impl Chunk {
 pub(crate) fn validation_chunks(
     dataset: &Dataset,
 ) -> impl Iterator<Item = Result<Chunk, DataError>> {
-    // A window of a time series has the number of its last row, as in new data.
-    let series = dataset
-        .samples()
-        .preprocessing()
-        .and_then(|rows| rows.series);
-    let first_row = series.map_or(1, |series| u64::from(series.window));
-    let row_chunks = dataset
-        .samples()
-        .validation()
-        .chunks(SAMPLES_PER_EVAL_CHUNK as usize);
+    let samples = dataset.samples();
+    let row_chunks = samples.validation().chunks(SAMPLES_PER_EVAL_CHUNK as usize);
     row_chunks
         .zip((0..).step_by(SAMPLES_PER_EVAL_CHUNK as usize))
         .map(move |(rows, start)| {
             Ok(Chunk {
                 batch: dataset.validation_batch(start..start + rows.len() as u64),
-                rows: rows.iter().map(|row| row + first_row).collect(),
+                rows: rows.iter().map(|row| samples.last_row(*row) + 1).collect(),
+                references: rows
+                    .iter()
+                    .flat_map(|row| samples.references(*row))
+                    .collect(),
                 row_range: 0..0,
                 texts: Vec::new(),
             })
@@ -73,7 +71,7 @@ pub(crate) fn reader_chunks(
     let (mut next, mut end) = (1, None);
     std::iter::from_fn(move || {
         let (first, mut features, mut labels) = (next, Vec::new(), Vec::new());
-        let (mut rows, mut texts) = (Vec::new(), Vec::new());
+        let (mut rows, mut texts, mut references) = (Vec::new(), Vec::new(), Vec::new());
         while end.is_none() && next < first + SAMPLES_PER_EVAL_CHUNK {
             let starts = (features.len(), labels.len());
             let outcome = reader.read(&mut features).and_then(|row| match row {
@@ -82,6 +80,7 @@ pub(crate) fn reader_chunks(
             });
             if let Ok(Some(true)) = outcome {
                 rows.push(next);
+                references.extend_from_slice(reader.references());
             } else {
                 features.truncate(starts.0);
                 labels.truncate(starts.1);
@@ -106,6 +105,7 @@ pub(crate) fn reader_chunks(
         Some(Ok(Chunk {
             batch,
             rows,
+            references,
             row_range: first..next,
             texts,
         }))

@@ -46,9 +46,9 @@ pub struct Outlier {
     /// The row's loss, as training defines it.
     pub loss: f64,
     /// The true value of each target. Empty for an unsupervised model.
-    pub actual: Vec<f32>,
+    pub actual: Vec<f64>,
     /// The predicted value of each target, or the value of each of the model's scores.
-    pub predicted: Vec<f32>,
+    pub predicted: Vec<f64>,
     /// The index of the target that contributes most to the loss.
     pub worst_target: usize,
 }
@@ -139,7 +139,7 @@ fn evaluate_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
     if model.card().vocabulary.is_some() {
         totals.use_metrics(model.metrics(&chunk.batch)?);
     } else {
-        let predictions = model.infer(&chunk.batch, &chunk.rows)?;
+        let predictions = model.infer(&chunk.batch, &chunk.rows, &chunk.references)?;
         for ((prediction, label), row) in predictions.with_labels(&chunk.batch).zip(&chunk.rows) {
             totals.add_sample(prediction, label);
             result.add_sample(model, *row, prediction, label);
@@ -270,11 +270,11 @@ impl Evaluation {
                 }
             }
             Objective::Regression => {
-                let actual: Vec<f32> = label.iter().copied().map(f32::from_bits).collect();
-                let pairs = prediction.values().iter().zip(&actual);
-                let errors = pairs.zip(model.target_deviations()).map(|((a, b), scale)| {
-                    ((f64::from(*a) - f64::from(*b)) / f64::from(*scale)).powi(2)
-                });
+                let (actual, predicted): (Vec<f64>, Vec<f64>) = prediction.pairs(label).unzip();
+                let pairs = predicted.iter().zip(&actual);
+                let errors = pairs
+                    .zip(model.target_deviations())
+                    .map(|((a, b), scale)| ((a - b) / f64::from(*scale)).powi(2));
                 let errors: Vec<f64> = errors.collect();
                 let largest = (0..errors.len()).max_by(|a, b| errors[*a].total_cmp(&errors[*b]));
                 self.outliers.push(Outlier {
@@ -282,14 +282,14 @@ impl Evaluation {
                     loss: errors.iter().sum::<f64>() / actual.len() as f64,
                     worst_target: largest.unwrap_or_default(),
                     actual,
-                    predicted: prediction.values().to_vec(),
+                    predicted,
                 });
             }
             Objective::Unsupervised => {
-                let scores: Vec<f32> = prediction.scores().map(|(_, score)| score).collect();
+                let scores: Vec<f64> = prediction.scores().map(|(_, score)| score.into()).collect();
                 self.outliers.push(Outlier {
                     row,
-                    loss: scores.first().copied().unwrap_or_default().into(),
+                    loss: scores.first().copied().unwrap_or_default(),
                     actual: Vec::new(),
                     predicted: scores,
                     worst_target: 0,

@@ -93,7 +93,7 @@ pub fn evaluate_groups(model: &Model, samples: Samples<'_>, column: &str) -> Res
     let mut totals = vec![Totals::default(); names.len()];
     let evaluate_chunk = |chunk: &Chunk| {
         let mut totals = BTreeMap::<usize, Totals>::new();
-        let predictions = model.infer(&chunk.batch, &chunk.rows)?;
+        let predictions = model.infer(&chunk.batch, &chunk.rows, &chunk.references)?;
         let samples = predictions.with_labels(&chunk.batch);
         for ((prediction, label), field) in samples.zip(fields(chunk)) {
             let group = grouping.group_of(field).ok_or_else(Error::data_changed)?;

@@ -63,7 +63,7 @@ impl Map {
     /// Returns an error if the samples cannot be read. The counts are then unchanged.
     pub fn count(&mut self, model: &Model, samples: Samples<'_>) -> Result<(), Error> {
         let find_cells = |chunk: &Chunk| {
-            let predictions = model.infer(&chunk.batch, &chunk.rows)?;
+            let predictions = model.infer(&chunk.batch, &chunk.rows, &chunk.references)?;
             let cells = predictions.iter().map(|prediction| {
                 // The indices are the row and the column, in this order.
                 let indices = (prediction.outputs()).filter(|(o, _)| o.kind == OutputKind::Index);

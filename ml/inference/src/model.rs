@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::Path;
 
 use muster_data::formats::csv::MAX_PREPROCESSED_FEATURES;
-use muster_data::{Objective, SampleReader};
+use muster_data::{Objective, Reference, SampleReader};
 use muster_models::families::{Decoder, family_of};
 use muster_models::saved::{MatchedTensors, for_pytorch};
 use muster_models::{
@@ -210,8 +210,15 @@ impl Model {
     }
 
     /// Computes the outputs of a batch. `rows` holds the samples' row numbers for error messages.
-    pub(crate) fn infer(&self, batch: &Batch, rows: &[u64]) -> Result<Predictions<'_>, Error> {
-        if batch.inputs.len() != rows.len() * self.samples.num_features() {
+    pub(crate) fn infer(
+        &self,
+        batch: &Batch,
+        rows: &[u64],
+        references: &[Reference],
+    ) -> Result<Predictions<'_>, Error> {
+        if batch.inputs.len() != rows.len() * self.samples.num_features()
+            || references.len() != rows.len() * self.card.targets.len()
+        {
             return Err(self.inputs_mismatch());
         }
         let mut values = Vec::new();
@@ -220,7 +227,7 @@ impl Model {
             let tensor = model.infer(0..model.sections().len(), &self.parameters, batch, None)?;
             values = tensor.into_vec().map_err(LearnerError::from)?;
         }
-        Ok(Predictions::new(self, values, rows)?)
+        Ok(Predictions::new(self, values, rows, references)?)
     }
 
     /// Returns the error for a card whose preprocessing does not produce the model's inputs.
@@ -239,6 +246,11 @@ impl Model {
     /// Returns the standard deviation of each target over the training set.
     pub(crate) fn target_deviations(&self) -> &[f32] {
         &self.target_deviations
+    }
+
+    /// Whether the model forecasts the change since a window's last row.
+    pub(crate) fn predicts_changes(&self) -> bool {
+        (self.card.inputs.as_ref()).is_some_and(|inputs| inputs.forecast.is_some())
     }
 
     /// Returns the text of one of the family's options, such as `model.rows`.

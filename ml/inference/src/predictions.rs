@@ -1,6 +1,6 @@
 //! The values that a model computes for a batch, and their meaning.
 
-use muster_data::Objective;
+use muster_data::{Objective, Reference};
 use muster_models::{Output, OutputKind};
 use muster_tensor::{Device, Tensor, Var};
 use muster_trainer::{Batch, LearnerError};
@@ -14,6 +14,7 @@ pub(crate) struct Predictions<'a> {
     values: Vec<f32>,
     /// The shape is `[samples, classes]`. Empty unless the model is a classifier.
     log_probabilities: Vec<f32>,
+    references: Vec<Reference>,
 }
 
 /// A model's outputs for one sample.
@@ -23,6 +24,8 @@ pub(crate) struct Prediction<'a> {
     row: &'a [f32],
     /// Empty unless the model is a classifier.
     pub(crate) log_probabilities: &'a [f32],
+    /// The reference of each regression target.
+    pub(crate) references: &'a [Reference],
 }
 
 impl<'a> Predictions<'a> {
@@ -31,6 +34,7 @@ impl<'a> Predictions<'a> {
         model: &'a Model,
         values: Vec<f32>,
         rows: &[u64],
+        references: &[Reference],
     ) -> Result<Self, LearnerError> {
         let mut log_probabilities = Vec::new();
         if model.objective() == Objective::Classification && !rows.is_empty() {
@@ -47,6 +51,7 @@ impl<'a> Predictions<'a> {
             model,
             values,
             log_probabilities,
+            references: references.to_vec(),
         };
         let invalid = predictions.iter().position(|prediction| {
             let mut values = prediction.row.iter().chain(prediction.log_probabilities);
@@ -64,11 +69,13 @@ impl<'a> Predictions<'a> {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = Prediction<'_>> {
         let num_classes = self.model.card().classes.len();
+        let num_targets = self.model.card().targets.len();
         let rows = self.values.chunks_exact(self.model.num_outputs());
         rows.enumerate().map(move |(index, row)| Prediction {
             model: self.model,
             row,
             log_probabilities: &self.log_probabilities[index * num_classes..][..num_classes],
+            references: &self.references[index * num_targets..][..num_targets],
         })
     }
 
@@ -85,9 +92,20 @@ impl<'a> Predictions<'a> {
 }
 
 impl<'a> Prediction<'a> {
-    /// Returns the logits, or the predicted value of each target.
+    /// Returns the logits, or the predicted value of each target relative to its reference.
     pub(crate) fn values(self) -> &'a [f32] {
         &self.row[..self.model.samples().num_classes]
+    }
+
+    /// Returns the `(actual, predicted)` values of each target, in the units of the data.
+    pub(crate) fn pairs(self, label: &'a [u32]) -> impl Iterator<Item = (f64, f64)> {
+        let targets = self.references.iter().zip(label).zip(self.values());
+        targets.map(|((reference, word), predicted)| {
+            (
+                reference.value(f32::from_bits(*word)),
+                reference.value(*predicted),
+            )
+        })
     }
 
     /// Returns the highest-scoring class. The first class wins a tie.

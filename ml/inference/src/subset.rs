@@ -7,7 +7,7 @@ mod noise;
 use std::collections::BTreeMap;
 
 use muster_data::permutation::Permutation;
-use muster_data::{Input, Objective};
+use muster_data::{Input, Objective, Reference};
 use muster_models::OutputKind;
 use muster_trainer::trainer::SAMPLES_PER_EVAL_CHUNK;
 use muster_trainer::{Batch, Inputs};
@@ -15,7 +15,7 @@ use rayon::prelude::*;
 
 pub use self::importance::{Importance, InputImportance};
 pub use self::noise::{Noise, NoiseLevel};
-use crate::predictions::{Prediction, Predictions};
+use crate::predictions::Predictions;
 use crate::source::{Samples, Source};
 use crate::totals::Totals;
 use crate::{Error, Model};
@@ -36,6 +36,7 @@ pub struct Subset<'a> {
     inputs: Vec<Input>,
     features: Vec<f32>,
     labels: Vec<u32>,
+    references: Vec<Reference>,
     /// The 1-based row number of each sample.
     rows: Vec<u64>,
     seed: u64,
@@ -65,11 +66,13 @@ impl<'a> Subset<'a> {
         let len = limit
             .clamp(CHUNK_LEN, MAX_SAMPLES)
             .min(num_samples as usize);
+        let num_targets = model.card().targets.len();
         let mut subset = Self {
             model,
             inputs,
             features: vec![0.0; len * width],
             labels: vec![0; len * label_len],
+            references: vec![Reference::default(); len * num_targets],
             rows: vec![0; len],
             seed,
         };
@@ -82,6 +85,8 @@ impl<'a> Subset<'a> {
                 let slot = slots.next().ok_or_else(Error::data_changed)?;
                 if slot < len {
                     subset.rows[slot] = *row;
+                    subset.references[slot * num_targets..][..num_targets]
+                        .copy_from_slice(&chunk.references[index * num_targets..][..num_targets]);
                     subset.features[slot * width..][..width].copy_from_slice(features);
                     subset.labels[slot * label_len..][..label_len]
                         .copy_from_slice(&chunk.batch.labels[index * label_len..][..label_len]);
@@ -106,9 +111,10 @@ impl<'a> Subset<'a> {
     /// Returns an error if an output is not finite.
     pub fn predicted_values(&self) -> Result<Vec<Vec<(f64, f64)>>, Error> {
         let values: Vec<(f64, f64)> = self.map_unchanged(|batch, predictions| {
-            let predicted = predictions.iter().flat_map(Prediction::values);
-            let pairs = batch.targets().into_iter().zip(predicted);
-            pairs.map(|(a, b)| (a.into(), (*b).into())).collect()
+            let samples = predictions.with_labels(batch);
+            samples
+                .flat_map(|(prediction, label)| prediction.pairs(label))
+                .collect()
         })?;
         let num_targets = self.model.card().targets.len();
         let column = |target| values.iter().skip(target).step_by(num_targets);
@@ -170,7 +176,11 @@ impl<'a> Subset<'a> {
                 inputs: Inputs::Features(features),
                 labels: self.labels[start * label_len..end * label_len].to_vec(),
             };
-            let predictions = self.model.infer(&batch, &self.rows[start..end])?;
+            let num_targets = self.model.card().targets.len();
+            let references = &self.references[start * num_targets..end * num_targets];
+            let predictions = self
+                .model
+                .infer(&batch, &self.rows[start..end], references)?;
             Ok(finish(start, &batch, &predictions))
         };
         let chunks = (0..len.div_ceil(CHUNK_LEN)).into_par_iter();

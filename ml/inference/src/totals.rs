@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_data::Objective;
+use muster_data::{BaselineErrors, Objective, Reference};
 use muster_trainer::Metrics;
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +15,8 @@ pub(crate) struct Totals {
     /// See [`Metrics::sums`].
     sums: BTreeMap<String, f64>,
     targets: Vec<TargetSums>,
+    /// Whether the labels are changes, so that the model's sums do not give the R² of the values.
+    has_changes: bool,
 }
 
 /// The metrics of one regression target, in the units of the data.
@@ -30,6 +32,9 @@ pub struct TargetMetrics {
     pub mean: f64,
     /// The standard deviation of the true values, which is the RMSE of always predicting the mean.
     pub deviation: f64,
+    /// The RMSE of each of the [`muster_data::BASELINES`] of a forecast.
+    #[serde(skip)]
+    pub baselines: [Option<f64>; 2],
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -40,6 +45,7 @@ struct TargetSums {
     variation: f64,
     squared_error: f64,
     absolute_error: f64,
+    baselines: BaselineErrors,
 }
 
 impl Totals {
@@ -53,9 +59,15 @@ impl Totals {
             }
             Objective::Regression => {
                 self.targets.resize(label.len(), TargetSums::default());
-                let pairs = prediction.values().iter().zip(label);
-                for (sums, (predicted, actual)) in self.targets.iter_mut().zip(pairs) {
-                    sums.add(TargetSums::of(*predicted, f32::from_bits(*actual)));
+                self.has_changes = prediction.model.predicts_changes();
+                for (index, sums) in self.targets.iter_mut().enumerate() {
+                    let (predicted, actual) =
+                        (prediction.values()[index], f32::from_bits(label[index]));
+                    sums.add(TargetSums::of(
+                        predicted,
+                        actual,
+                        &prediction.references[index],
+                    ));
                 }
             }
             Objective::Unsupervised => {
@@ -80,6 +92,7 @@ impl Totals {
 
     pub(crate) fn add(&mut self, other: &Self) {
         self.num_samples += other.num_samples;
+        self.has_changes |= other.has_changes;
         for (name, sum) in &other.sums {
             self.add_sum(name, *sum);
         }
@@ -95,15 +108,21 @@ impl Totals {
     pub(crate) fn metrics(&self) -> BTreeMap<String, f64> {
         let (num_samples, sums) = (self.num_samples, self.sums.clone());
         let (mut metrics, targets) = (Metrics { num_samples, sums }.summary(), self.targets());
-        if !targets.is_empty() && !metrics.contains_key("rmse") {
-            let mut insert_mean = |name: &str, value: fn(&TargetMetrics) -> Option<f64>| {
-                let sum = targets.iter().map(value).sum::<Option<f64>>();
-                metrics.extend(sum.map(|sum| (name.to_owned(), sum / targets.len() as f64)));
-            };
-            insert_mean("rmse", |target| Some(target.rmse));
-            insert_mean("mae", |target| Some(target.mae));
-            insert_mean("r2", |target| target.r2);
+        let mean = |name: &str, value: fn(&TargetMetrics) -> Option<f64>| {
+            let sum = targets.iter().map(value).sum::<Option<f64>>();
+            sum.map(|sum| (name.to_owned(), sum / targets.len() as f64))
+        };
+        let lacks_sums = !targets.is_empty() && !metrics.contains_key("rmse");
+        if lacks_sums {
+            metrics.extend(mean("rmse", |target| Some(target.rmse)));
+            metrics.extend(mean("mae", |target| Some(target.mae)));
         }
+        if lacks_sums || self.has_changes {
+            metrics.remove("r2");
+            metrics.extend(mean("r2", |target| target.r2));
+        }
+        let baselines: Vec<_> = self.targets.iter().map(|sums| sums.baselines).collect();
+        metrics.extend(BaselineErrors::metrics(&baselines));
         metrics
     }
 
@@ -113,6 +132,7 @@ impl Totals {
             mae: sums.absolute_error / sums.count,
             r2: (sums.variation > 0.0).then(|| 1.0 - sums.squared_error / sums.variation),
             mean: sums.mean,
+            baselines: sums.baselines.rmse(),
             deviation: (sums.variation / sums.count).sqrt(),
         };
         self.targets.iter().map(metrics).collect()
@@ -120,14 +140,15 @@ impl Totals {
 }
 
 impl TargetSums {
-    fn of(predicted: f32, actual: f32) -> Self {
+    fn of(predicted: f32, actual: f32, reference: &Reference) -> Self {
         let error = f64::from(predicted) - f64::from(actual);
         Self {
             count: 1.0,
-            mean: actual.into(),
+            mean: reference.value(actual),
             variation: 0.0,
             squared_error: error * error,
             absolute_error: error.abs(),
+            baselines: BaselineErrors::of(reference, actual),
         }
     }
 
@@ -140,5 +161,6 @@ impl TargetSums {
         self.count += other.count;
         self.squared_error += other.squared_error;
         self.absolute_error += other.absolute_error;
+        self.baselines.merge(other.baselines);
     }
 }

@@ -118,7 +118,7 @@ pub(crate) fn infer(
         return Ok(inferred);
     }
     if always_scales || !may_classify {
-        hints.parser_version.get_or_insert(ParserVersion::LATEST);
+        hints.parser_version.get_or_insert(ParserVersion::INFERRED);
     }
     let survey = find_cached(source, digest, &hints)?;
     if survey.objective == Objective::Classification && !always_scales {
@@ -134,7 +134,7 @@ pub(crate) fn infer(
     set("data.objective", survey.objective.name());
     set(
         "data.parser_version",
-        &(ParserVersion::LATEST as u8).to_string(),
+        &(ParserVersion::INFERRED as u8).to_string(),
     );
     if is_unset("data.standardize") && is_unset("data.scale") {
         match pixel_layout(&survey) {

@@ -144,7 +144,7 @@ pub(crate) fn inherit(
             ));
         }
         if draft.value("data.window") != Some(&Value::Integer(0)) {
-            keys.extend(["data.window", "data.horizon"].map(str::to_owned));
+            keys.extend(["data.window", "data.horizon", "data.season"].map(str::to_owned));
         }
     }
     let selects_label = draft

@@ -147,7 +147,18 @@ fn load_pretrained(
     .map_err(pretrained_error)?;
     if let Some(card) = &saved.card {
         let dataset = Dataset::load(&recipe.data).map_err(pretrained_error)?;
-        if card.classes != dataset.classes(&recipe.data)
+        // The outputs of a regression are levels, changes, or differences from an offset.
+        let [saved_origins, origins] = [card.inputs.as_ref(), dataset.samples().preprocessing()]
+            .map(|inputs| {
+                let targets = inputs.into_iter().flat_map(|inputs| &inputs.targets);
+                let offsets = Vec::from_iter(targets.filter_map(|target| target.offset));
+                (
+                    inputs.is_some_and(|inputs| inputs.forecast.is_some()),
+                    offsets,
+                )
+            });
+        if saved_origins != origins
+            || card.classes != dataset.classes(&recipe.data)
             || card.targets != dataset.table_stats().targets
         {
             matched.remove(&output_layer);

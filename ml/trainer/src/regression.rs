@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use muster_data::{BaselineErrors, Samples};
+
 use crate::learner::Metrics;
 
 /// The prefixes of the per-target sums, which are followed by the target's index.
@@ -42,6 +44,36 @@ pub fn sums(predictions: &[f32], targets: &[f32], scale: &[(f32, f32)]) -> Metri
         num_samples: (targets.len() / num_targets) as u64,
         sums,
     }
+}
+
+/// Summarizes the validation set of a time series, and adds the RMSE of its baselines. R² refers to
+/// the values of the series, even if the labels are changes.
+pub(crate) fn summarize_forecasts(mut total: Metrics, samples: &Samples) -> BTreeMap<String, f64> {
+    let num_targets = samples.table_stats().targets.len();
+    let mut errors = vec![BaselineErrors::default(); num_targets];
+    // The first value of each target, and the sums of the differences from it and of their squares.
+    let mut moments = vec![(None, 0.0, 0.0); num_targets];
+    for &sample in samples.validation() {
+        for (index, (reference, label)) in samples.forecast_labels(sample).enumerate() {
+            errors[index].merge(BaselineErrors::of(&reference, label));
+            let (first, sum, squares) = &mut moments[index];
+            let value = reference.value(label);
+            let centered: f64 = value - *first.get_or_insert(value);
+            *sum += centered;
+            *squares += centered * centered;
+        }
+    }
+    if samples.forecast().is_some() {
+        for (index, (_, sum, squares)) in moments.into_iter().enumerate() {
+            total.sums.insert(format!("{TARGET}{index}"), sum);
+            total
+                .sums
+                .insert(format!("{SQUARED_TARGET}{index}"), squares);
+        }
+    }
+    let mut summary = total.summary();
+    summary.extend(BaselineErrors::metrics(&errors));
+    summary
 }
 
 /// Replaces the means of the per-target sums with `rmse` and `r2`, each averaged over the targets.

@@ -46,6 +46,10 @@ pub(crate) struct Init {
     /// The number of rows ahead to forecast in a time series [default: 1]
     #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_WINDOW)))]
     horizon: Option<u32>,
+    /// The column that identifies each of several time series, such as a shop; may be repeated
+    /// [default: detected]
+    #[arg(long, value_name = "COLUMN")]
+    series: Vec<String>,
     /// The model family [default: mlp; cnn for images, gpt for text, gru for a time series,
     /// autoencoder if unsupervised]
     #[arg(long, value_parser = PossibleValuesParser::new(FAMILIES.iter().map(|family| family.name())))]
@@ -78,6 +82,7 @@ impl Init {
             objective: self.objective()?,
             window: self.window,
             horizon: self.horizon,
+            series_columns: &self.series,
             family: self.family.as_deref(),
         };
         let (text, warnings, usage) = match detect_format(&data, self.family.as_deref())? {
@@ -115,14 +120,14 @@ impl Init {
                 )));
             }
         }
-        request
-            .job
-            .notices
-            .iter()
-            .for_each(|notice| eprint_line(notice));
+        let mut notices = request.job.notices;
         for warning in warnings {
-            eprint_line(&format!("warning: {warning}"));
+            let notice = format!("warning: {warning}");
+            if !notices.contains(&notice) {
+                notices.push(notice);
+            }
         }
+        notices.iter().for_each(|notice| eprint_line(notice));
         print_lines([format!(
             "wrote {display_path}; its comments explain each setting. Next:\n  muster train \
              {display_path}\n  muster {usage}"
@@ -148,6 +153,7 @@ impl Init {
             ("a repeated --label", self.label.len() > 1),
             ("--window", self.window.is_some_and(|window| window > 0)),
             ("--horizon", self.horizon.is_some()),
+            ("--series", !self.series.is_empty()),
         ];
         let flag = regression_flags.into_iter().find(|(_, is_set)| *is_set);
         let objective = match (self.objective.as_deref().and_then(Objective::named), flag) {

@@ -1,9 +1,10 @@
 //! Detects a completed run whose model learned nothing, and suggests the likely cause. The check
 //! compares the loss with the chance-level loss of a uniform prediction, and a regression model
-//! with predicting the mean.
+//! with predicting the mean or with naive forecasts.
 
 use std::collections::BTreeMap;
 
+use muster_data::BASELINES;
 use muster_proto::event::EventKind;
 
 /// A loss above this fraction of the chance-level loss is no better than guessing.
@@ -90,6 +91,12 @@ impl LearningCheck {
 
     /// Diagnoses a model with these validation metrics, or returns `None` if it has learned.
     pub(super) fn diagnose(&self, metrics: &BTreeMap<String, f64>) -> Option<String> {
+        let baselines = BASELINES.map(|(name, _)| metrics.get(name).copied());
+        if let Some(rmse) = metrics.get("rmse").filter(|_| self.is_built_in)
+            && let Some(problem) = forecast_problem(*rmse, baselines)
+        {
+            return Some(problem);
+        }
         if let Some(r2) = metrics
             .get("r2")
             .filter(|r2| self.is_built_in && **r2 <= 0.0)
@@ -153,6 +160,19 @@ impl LearningCheck {
     }
 }
 
+/// Describes a forecast that does not beat the best of the [`BASELINES`], given the RMSE of each.
+pub(crate) fn forecast_problem(rmse: f64, baselines: [Option<f64>; 2]) -> Option<String> {
+    let available = baselines.into_iter().zip(BASELINES);
+    let available = available.filter_map(|(rmse, (_, method))| Some((rmse?, method)));
+    let (best, method) = available.min_by(|a, b| a.0.total_cmp(&b.0))?;
+    (rmse >= best).then(|| {
+        format!(
+            "the forecast is no better than {method} (RMSE {rmse:.4} against {best:.4}); use that \
+             baseline, or try more rows, other features or another data.window"
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -190,6 +210,25 @@ mod tests {
             diagnose(-0.2)
                 .unwrap()
                 .contains("no better than the mean: r2 -0.20")
+        );
+    }
+
+    #[test]
+    fn forecast_is_compared_with_its_best_baseline() {
+        let diagnose = |rmse| {
+            let metrics = [
+                ("rmse", rmse),
+                ("last_value_rmse", 3.0),
+                ("seasonal_rmse", 2.0),
+            ];
+            let metrics = metrics.map(|(name, value)| (name.to_owned(), value));
+            LearningCheck::with_classes(0).diagnose(&metrics.into())
+        };
+        assert_eq!(diagnose(1.9), None);
+        assert!(
+            diagnose(2.5)
+                .unwrap()
+                .contains("previous season (RMSE 2.5000 against 2.0000)")
         );
     }
 

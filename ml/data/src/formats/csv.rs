@@ -17,7 +17,9 @@ mod names;
 mod options;
 mod records;
 mod rows;
+mod series_ids;
 mod settings;
+mod thousands;
 mod time;
 mod write;
 
@@ -49,7 +51,7 @@ pub static FORMAT: Format = Format {
     write: write::write,
 };
 
-const KEYS: [Key; 11] = [
+const KEYS: [Key; 13] = [
     Key::integers("shape", 3, 1 << 24, "[1, 8, 8]").about(
         "The shape of one sample, [channels, height, width] or [features]; default: the \
          file's feature count, arranged as a square for images.",
@@ -73,6 +75,14 @@ const KEYS: [Key; 11] = [
     ),
     hint(Key::integer("horizon", 1, MAX_WINDOW as u64, "1"))
         .about("The number of rows ahead that a time series is forecast; default: 1."),
+    hint(Key::of("series", Kind::TextList, "[\"shop\"]")).about(
+        "The columns that identify each of several time series in the table, or [] for one \
+         series; default: detected.",
+    ),
+    hint(Key::integer("season", 0, MAX_WINDOW as u64, "12")).about(
+        "The number of rows in a season, for the seasonal baseline of a forecast, or 0 for none; \
+         default: detected from the dates.",
+    ),
     hint(Key::of(
         "columns",
         Kind::TextList,
@@ -91,10 +101,10 @@ const KEYS: [Key; 11] = [
         "parser_version",
         1,
         ParserVersion::LATEST as u64,
-        "2",
+        "3",
     ))
     .about(
-        "The version of the rules for reading the table. Use 2 in new jobs; default: 1, so that \
+        "The version of the rules for reading the table. Use 3 in new jobs; default: 1, so that \
          existing jobs keep their results.",
     ),
     Key::positive("scale", "1.0")
@@ -113,6 +123,8 @@ fn table_options(hints: &DataHints) -> Options<'_> {
         targets: &hints.targets,
         window: hints.window,
         horizon: hints.horizon,
+        series_columns: hints.series_columns.as_deref(),
+        season: hints.season,
         detects_series: hints.detects_series,
         label: hints.label.as_ref(),
         columns: &hints.columns,
@@ -164,6 +176,7 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
     hints.parser_version = match draft.value("data.parser_version") {
         Some(Value::Integer(1)) => Some(ParserVersion::V1),
         Some(Value::Integer(2)) => Some(ParserVersion::V2),
+        Some(Value::Integer(3)) => Some(ParserVersion::V3),
         _ => None,
     };
     key_errors.extend(parse_regression_hints(draft, hints));
@@ -190,6 +203,11 @@ fn parse_regression_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyErr
             key_errors.push(("targets", message.to_owned()));
         }
     }
+    hints.season = integer("data.season");
+    hints.series_columns = draft.value("data.series").map(|value| match value {
+        Value::TextList(columns) => columns.clone(),
+        _ => Vec::new(),
+    });
     if hints.window == Some(0) && hints.horizon.is_some() {
         let message = "data.horizon needs a time series, but data.window is 0; remove one of them";
         key_errors.push(("horizon", message.to_owned()));

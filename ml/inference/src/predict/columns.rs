@@ -199,14 +199,31 @@ impl Columns {
             Content::Class => return out.write_all(self.classes[prediction.class()].as_bytes()),
             Content::Probability => prediction.log_probabilities[prediction.class()].exp(),
             Content::Probabilities => prediction.log_probabilities[index].exp(),
-            Content::Target(target) => prediction.values()[target],
+            Content::Target(target) => {
+                let (reference, relative) =
+                    (prediction.references[target], prediction.values()[target]);
+                if reference.origin != 0.0 {
+                    let scale = prediction.model.target_deviations()[target];
+                    return write_number(
+                        out,
+                        reference.value(relative),
+                        (scale.into(), reference.origin),
+                    );
+                }
+                relative
+            }
             Content::Output(output) => {
                 let output = prediction.outputs().nth(output);
                 let (output, values) = output.expect("invariant: the model has this output");
                 match output.kind {
                     OutputKind::Index => return write!(out, "{}", values[index] as i64),
                     OutputKind::Inputs => {
-                        return write_in_units(out, values[index], self.units[index]);
+                        let units @ (factor, offset) = self.units[index];
+                        return write_number(
+                            out,
+                            f64::from(values[index]) * factor + offset,
+                            units,
+                        );
                     }
                     _ => values[index],
                 }
@@ -280,9 +297,8 @@ fn make_unique(mut names: Vec<String>, mut taken: BTreeSet<String>) -> Vec<Strin
     names
 }
 
-/// Writes a feature in the units of the data.
-fn write_in_units(out: &mut Vec<u8>, feature: f32, (factor, offset): (f64, f64)) -> io::Result<()> {
-    let value = f64::from(feature) * factor + offset;
+/// Writes a value that varies by about `factor` around `offset`.
+fn write_number(out: &mut Vec<u8>, value: f64, (factor, offset): (f64, f64)) -> io::Result<()> {
     // A column with a large offset, such as a timestamp, needs more digits than f32 has.
     match offset.abs() > 1e3 * factor.abs() || !(value as f32).is_finite() {
         true => write!(out, "{:?}", value.clamp(f64::MIN, f64::MAX)),

@@ -53,9 +53,10 @@ pub struct ModelCard {
 impl ModelCard {
     /// The card's key in the safetensors metadata.
     pub(super) const KEY: &str = "model";
-    /// Version 2 adds regression, unsupervised models, time series and images. Other models are
-    /// still written as version 1, so that earlier builds can read them.
-    const VERSION: u32 = 2;
+    /// Version 2 adds regression, unsupervised models, time series and images, and version 3 the
+    /// preprocessing of parser version 3. A model is written with the lowest version that describes
+    /// it, so that earlier builds can read it.
+    const VERSION: u32 = 3;
 
     /// Creates the card of a job before its first step. Returns `None` if the job has no
     /// `model.family`.
@@ -71,8 +72,15 @@ impl ModelCard {
         let inputs = dataset.samples().preprocessing().cloned();
         let is_version_1 = data.objective == Objective::Classification
             && ["csv", "text", "tokens"].contains(&data.format.name);
+        let is_version_3 = inputs
+            .as_ref()
+            .is_some_and(Preprocessing::needs_parser_version_3);
         Some(Self {
-            version: if is_version_1 { 1 } else { Self::VERSION },
+            version: match (is_version_3, is_version_1) {
+                (true, _) => 3,
+                (false, true) => 1,
+                (false, false) => 2,
+            },
             family: table.get("model.family")?.to_owned(),
             // A saved model is the same whether or not the job's inputs were uploaded.
             settings: table

@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 
 use super::Trainer;
 use crate::best::{BestStatus, Score, Selection};
+use crate::learner::Metrics;
 use crate::recipe::TrainSpec;
+use crate::regression;
 use crate::vector::DeviceError;
 
 #[derive(Debug)]
@@ -76,6 +78,14 @@ impl Trainer {
             early_end: num_without_improvement.and_then(|num_without_improvement| {
                 selection.reason_to_stop(num_without_improvement)
             }),
+        }
+    }
+
+    /// Returns the metrics by name, given their sums over the whole validation set.
+    pub(crate) fn summarize_validation(&self, total: Metrics) -> BTreeMap<String, f64> {
+        match self.dataset.samples() {
+            samples if samples.is_series() => regression::summarize_forecasts(total, samples),
+            _ => total.summary(),
         }
     }
 

@@ -107,7 +107,7 @@ impl Evaluation for Trainer {
         &mut self,
         metadata: &[ShardMetadata],
     ) -> Result<BTreeMap<String, f64>, Error> {
-        Ok(ShardMetadata::total(metadata).summary())
+        Ok(self.summarize_validation(ShardMetadata::total(metadata)))
     }
 
     fn on_evaluation(&mut self, means: &BTreeMap<String, f64>) -> Result<(), Error> {

@@ -1,5 +1,6 @@
 //! Formats an evaluation report as one JSON object.
 
+use muster_data::BASELINES;
 use muster_inference::Objective;
 use muster_inference::evaluate::{ClassMetrics, Misclassification, Outlier};
 use serde_json::{Value, json};
@@ -81,6 +82,11 @@ fn add_targets(report: &Report<'_>, json: &mut Value) {
         .map(|(name, metrics)| {
             let mut object = json!(metrics);
             object["target"] = name.as_str().into();
+            for ((name, _), rmse) in BASELINES.into_iter().zip(metrics.baselines) {
+                if let Some(rmse) = rmse {
+                    object[name] = rmse.into();
+                }
+            }
             object
         });
     json["targets"] = targets.collect();

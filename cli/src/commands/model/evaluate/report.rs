@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use muster_data::BASELINES;
 use muster_inference::evaluate::{Evaluation, Samples};
 use muster_inference::groups::Groups;
 use muster_inference::subset::{Importance, Noise};
 use muster_inference::{Error, Model, Objective, OutputKind};
+
+use crate::render::report::forecast_problem;
 
 /// The results of `muster evaluate`.
 pub(super) struct Report<'a> {
@@ -95,11 +98,20 @@ impl<'a> Report<'a> {
         scores.map(|output| output.name).collect()
     }
 
+    /// Returns the metric names of the naive forecasts that are available.
+    pub(super) fn forecast_baselines(&self) -> impl Iterator<Item = &'static str> {
+        let names = BASELINES.into_iter().map(|(name, _)| name);
+        names.filter(|name| self.metrics.contains_key(*name))
+    }
+
     /// Returns the names of the metrics to show, most important first.
     pub(super) fn metric_names(&self) -> Vec<&'static str> {
         match self.model.objective() {
             Objective::Classification => vec!["accuracy", "loss"],
-            Objective::Regression => vec!["rmse", "mae", "r2"],
+            Objective::Regression => ["rmse", "mae", "r2"]
+                .into_iter()
+                .chain(self.forecast_baselines())
+                .collect(),
             Objective::Unsupervised => self.score_names(),
         }
     }
@@ -153,7 +165,18 @@ impl<'a> Report<'a> {
                 number(target.deviation)
             )
         });
-        warnings.collect()
+        warnings.chain(self.forecast_warnings()).collect()
+    }
+
+    /// Returns a warning for each target that a naive forecast predicts at least as well.
+    fn forecast_warnings(&self) -> impl Iterator<Item = String> {
+        let names = self.model.card().targets.iter();
+        names
+            .zip(self.evaluation.targets())
+            .filter_map(|(name, target)| {
+                let problem = forecast_problem(target.rmse, target.baselines)?;
+                Some(format!("for {name:?}, {problem}"))
+            })
     }
 }
 
@@ -162,6 +185,8 @@ pub(super) fn label(metric: &str) -> &str {
     match metric {
         "rmse" => "RMSE",
         "mae" => "MAE",
+        "last_value_rmse" => "last-value RMSE",
+        "seasonal_rmse" => "seasonal RMSE",
         "r2" => "R²",
         name => name,
     }

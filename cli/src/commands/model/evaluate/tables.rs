@@ -82,15 +82,22 @@ pub(super) fn targets(report: &Report<'_>) -> Table {
     let rows = names
         .zip(report.evaluation.targets())
         .map(|(name, target)| {
-            vec![
+            let cells = [
                 name.clone(),
                 number(target.rmse),
                 number(target.mae),
                 format_metric("r2", target.r2.as_ref()),
                 number(target.deviation),
-            ]
+            ];
+            let baselines = target.baselines.into_iter().flatten().map(number);
+            cells.into_iter().chain(baselines).collect()
         });
-    Table::new("", &["TARGET", "RMSE", "MAE", "R²", "BASELINE RMSE"], rows)
+    let mut table = Table::new("", &["TARGET", "RMSE", "MAE", "R²", "BASELINE RMSE"], rows);
+    let baselines = report
+        .forecast_baselines()
+        .map(|name| label(name).to_uppercase());
+    table.header.extend(baselines);
+    table
 }
 
 /// Returns the table of the worst rows, unless there are none.
@@ -115,13 +122,13 @@ pub(super) fn worst(report: &Report<'_>) -> Option<Table> {
     let error_row = |outlier: &Outlier| {
         let name = has_several_targets.then(|| card.targets[outlier.worst_target].clone());
         let [actual, predicted] =
-            [&outlier.actual, &outlier.predicted].map(|all| f64::from(all[outlier.worst_target]));
+            [&outlier.actual, &outlier.predicted].map(|all| all[outlier.worst_target]);
         let cells = [actual, predicted, predicted - actual].map(number);
         start(outlier.row).chain(name).chain(cells).collect()
     };
     let score_row = |outlier: &Outlier| {
         let scores = outlier.predicted.iter();
-        let scores = scores.map(|score| number((*score).into()));
+        let scores = scores.map(|score| number(*score));
         start(outlier.row).chain(scores).collect()
     };
     let mut header = vec!["ROW"];

@@ -23,6 +23,7 @@ pub(super) struct DraftOptions<'a> {
     pub(super) objective: Option<Objective>,
     pub(super) window: Option<u32>,
     pub(super) horizon: Option<u32>,
+    pub(super) series_columns: &'a [String],
     pub(super) family: Option<&'a str>,
 }
 
@@ -88,6 +89,8 @@ impl DraftOptions<'_> {
             objectives: Vec::from_iter(self.objective),
             window: self.window,
             horizon: self.horizon,
+            series_columns: Some(self.series_columns.to_vec()).filter(|names| !names.is_empty()),
+            standardize: true,
             missing: Some(MissingValues::Mean),
             ..DataHints::for_format(format)
         };
@@ -106,12 +109,8 @@ impl DraftOptions<'_> {
         let mut warnings = Vec::from_iter(report.label_guess.iter().map(|guess| {
             format!("{guess}; to choose another, remove the job file and add --label COLUMN")
         }));
-        // The job file sets the objective, so checking it does not repeat a warning about that guess.
-        let objective_warnings = report
-            .warnings
-            .iter()
-            .filter(|text| text.contains("--objective"));
-        warnings.extend(objective_warnings.cloned());
+        // The job file settles the guesses, so checking it does not repeat the warnings about them.
+        warnings.extend_from_slice(&report.warnings);
         let mut data = with_comment(
             "The version of the rules for reading the table.",
             &format!("parser_version = {}", ParserVersion::LATEST as u8),
@@ -268,13 +267,34 @@ fn objective_settings(report: &Inspection, window: Option<u32>) -> String {
                 "A time series: `window` consecutive rows predict the row that is `horizon` rows \
              later. The end of the series is the validation set.",
                 &format!("window = {}\nhorizon = {}", series.window, series.horizon),
-            )
+            ) + &forecast_settings(report)
         }
         None if window.is_some() => {
             text + &with_comment("The rows are independent, not a time series.", "window = 0")
         }
         None => text,
     }
+}
+
+/// Returns the lines for the series columns and the season.
+fn forecast_settings(report: &Inspection) -> String {
+    let columns = report.series_columns.iter();
+    let names: Vec<String> = columns
+        .map(|index| quoted(&report.columns[*index].name))
+        .collect();
+    let series = (!names.is_empty()).then(|| {
+        with_comment(
+            "The columns that identify a series. Each series is split by time.",
+            &format!("series = [{}]", names.join(", ")),
+        )
+    });
+    let season = report.season.map(|season| {
+        with_comment(
+            "The number of rows in a season, for the baseline that repeats the previous one.",
+            &format!("season = {season}"),
+        )
+    });
+    series.into_iter().chain(season).collect()
 }
 
 fn missing_value_setting(report: &Inspection, is_image: bool) -> String {

@@ -12,10 +12,10 @@ pub(super) type Occurrence = Option<(u64, String)>;
 /// The decimal separators seen in numbers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DecimalSeparators {
-    point: Occurrence,
-    comma: Occurrence,
+    pub(super) point: Occurrence,
+    pub(super) comma: Occurrence,
     /// Whether some number has a point that cannot be a thousands separator.
-    has_unambiguous_point: bool,
+    pub(super) has_unambiguous_point: bool,
     /// Whether some number has a comma that cannot be a thousands separator.
     pub(super) has_unambiguous_comma: bool,
 }

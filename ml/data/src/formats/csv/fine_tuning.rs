@@ -105,6 +105,19 @@ impl Preprocessing {
                 );
             }
         }
+        if let Some((forecast, saved)) = settings.forecast.as_mut().zip(self.forecast.as_ref())
+            && settings.statistics.is_some()
+        {
+            forecast.change_scales.clone_from(&saved.change_scales);
+        }
+        for (index, saved) in settings.targets.iter().zip(&self.targets) {
+            if settings.series.is_none() && inspection.columns[*index].name == saved.name {
+                settings.target_offsets.remove(index);
+                settings
+                    .target_offsets
+                    .extend(saved.offset.map(|offset| (*index, offset)));
+            }
+        }
         let window = settings.series.map_or(1, |series| series.window as usize);
         inspection.parse_settings = crate::settings::serialize(&settings);
         inspection.num_features = self.num_features() * window;

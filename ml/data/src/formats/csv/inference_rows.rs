@@ -5,6 +5,7 @@ mod positions;
 mod reader;
 pub(super) mod windows;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
@@ -14,8 +15,10 @@ use super::decimals::DecimalSeparators;
 use super::names::NameIndex;
 use super::records::{Record, Records};
 use super::settings::Separator;
+use super::thousands::ungroup;
 use super::time::BLANK_LINE_PROBLEM;
 use crate::error::{DataError, quoted, quoted_list};
+use crate::forecast::Reference;
 use crate::humanize::format_count;
 use crate::objective::Objective;
 use crate::preprocessing::{Field, MissingValues, Preprocessing};
@@ -38,6 +41,9 @@ pub struct InferenceRows<'a> {
     means: Vec<f64>,
     /// The warnings about the lines before the first row.
     initial_notices: Vec<String>,
+    references: Vec<Reference>,
+    /// The number of unseen categories and the first of them, by the index of the model's column.
+    unseen: BTreeMap<usize, (u64, String)>,
     num_imputed: u64,
     num_dropped: u64,
     num_empty: u64,
@@ -45,7 +51,7 @@ pub struct InferenceRows<'a> {
     num_blank: u64,
 }
 
-/// Returns the index of a class or category, or `None` for a missing value.
+/// Returns the index of a class, or `None` for a missing value.
 fn index_of(names: &NameIndex<'_>, text: &str) -> Result<Option<u32>, String> {
     match names.find(text) {
         None if parse_cell(text, false) != Cell::Missing => Err(format!(
@@ -95,6 +101,10 @@ impl<'a> InferenceRows<'a> {
             decimal_separators: DecimalSeparators::default(),
             means: preprocessing.centered_means(),
             initial_notices: notices,
+            references: (preprocessing.targets.iter())
+                .map(|target| Reference::for_row(target.offset))
+                .collect(),
+            unseen: BTreeMap::new(),
             num_imputed: 0,
             num_dropped: 0,
             num_empty: 0,
@@ -191,7 +201,16 @@ impl<'a> InferenceRows<'a> {
             ("blank lines are not counted as rows", self.num_blank),
         ];
         let counts = counts.into_iter().filter(|(_, count)| *count > 0);
+        let unseen = self.unseen.iter().map(|(column, (count, first))| {
+            format!(
+                "categories of {} that the model has never seen are treated as unknown: {} \
+                 (first {first})",
+                self.preprocessing.columns[*column].display_name(),
+                format_count(*count, "row")
+            )
+        });
         (self.initial_notices.iter().cloned())
+            .chain(unseen)
             .chain(counts.map(|(description, count)| format!("{description}: {count}")))
             .chain(self.decimal_separators.thousands_warning(self.separator))
     }
@@ -213,23 +232,21 @@ impl<'a> InferenceRows<'a> {
         })
     }
 
-    /// Returns the bit patterns of the targets of the last row read, unless any is missing.
-    fn targets(&self) -> Result<Option<Vec<u32>>, DataError> {
+    /// Returns the targets of the last row read, unless any is missing.
+    fn targets(&self) -> Result<Option<Vec<f64>>, DataError> {
         let Some(positions) = &self.positions.labels else {
             return Ok(None);
         };
-        let mut words = Vec::new();
+        let mut values = Vec::new();
         for (target, position) in self.preprocessing.targets.iter().zip(positions) {
             let text = (*position < self.record.len()).then(|| self.record.field(*position));
-            let text = text.unwrap_or_default();
+            let text = &*ungroup(text.unwrap_or_default(), target.thousands);
             let value = match parse_cell(text, false) {
                 Cell::Missing => return Ok(None),
                 Cell::Number(value) => Some(value),
                 Cell::Text(_) => parse_number(text, self.is_decimal_comma(text)),
             };
-            let value = value
-                .map(|value| value as f32)
-                .filter(|value| value.is_finite());
+            let value = value.filter(|value| (*value as f32).is_finite());
             let value = value.ok_or_else(|| {
                 let problem = format!(
                     "the target {} is {}, expected a finite number; fix the value",
@@ -238,9 +255,9 @@ impl<'a> InferenceRows<'a> {
                 );
                 DataError::row(self.path, self.record.line, problem)
             })?;
-            words.push(value.to_bits());
+            values.push(value);
         }
-        Ok(Some(words))
+        Ok(Some(values))
     }
 
     /// Whether a comma in a number is a decimal comma rather than a thousands separator.
@@ -260,8 +277,12 @@ impl<'a> InferenceRows<'a> {
             ));
         }
         let columns = preprocessing.columns.iter().zip(&self.categories);
-        for ((column, categories), position) in columns.zip(&self.positions.columns) {
-            let (text, is_number) = (record.field(*position), column.categories.is_empty());
+        for (index, (column, categories)) in columns.enumerate() {
+            let text = &*ungroup(
+                record.field(self.positions.columns[index]),
+                column.thousands,
+            );
+            let is_number = column.categories.is_empty();
             let not_a_number = || {
                 format!(
                     "{} is {}, expected a finite number; fix the value",
@@ -285,14 +306,22 @@ impl<'a> InferenceRows<'a> {
                     features.push(feature.ok_or_else(not_a_number)?);
                     continue;
                 }
-            } else if let Some(category) = index_of(categories, text)
-                .map_err(|problem| format!("{} {problem}", column.display_name()))?
-            {
+            } else if let Some(category) = categories.find(text) {
                 features.extend(
                     (0..)
                         .take(column.categories.len())
                         .map(|index: u32| f32::from(index == category)),
                 );
+                continue;
+            } else if parse_cell(text, false) != Cell::Missing {
+                let first = || (0, format!("{} on line {}", quoted(text), record.line));
+                self.unseen.entry(index).or_insert_with(first).0 += 1;
+                // NaN is replaced by the mean, so that the model's inputs are 0 in either case.
+                let unknown = match preprocessing.deviations.is_empty() {
+                    true => 0.0,
+                    false => f32::NAN,
+                };
+                features.extend(std::iter::repeat_n(unknown, column.categories.len()));
                 continue;
             }
             let fill_value = match preprocessing.missing {

@@ -3,12 +3,14 @@
 
 mod columns;
 pub(super) mod dialect;
+mod duplicates;
 mod features;
 mod guess;
 mod header;
 mod interpretation;
 pub(super) mod label;
 mod problems;
+mod scan;
 mod series;
 mod summary;
 mod targets;
@@ -63,7 +65,7 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
     }
     let encoding = detect_encoding(path)?;
     let dialect = &detect_dialect(path, encoding, options)?;
-    let settings = ParseSettings {
+    let mut settings = ParseSettings {
         encoding: (encoding != encoding_rs::UTF_8).then(|| encoding.name().to_lowercase()),
         separator: dialect.separator,
         first_line: if dialect.first_line > 1 {
@@ -75,7 +77,14 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
         ..ParseSettings::default()
     };
     let candidates = &Candidates::new(path, dialect, options)?;
-    let table = &profile_columns(path, dialect, &settings, candidates, options)?;
+    let mut table = profile_columns(path, dialect, &settings, candidates, options)?;
+    if options.version >= ParserVersion::V3 {
+        settings.thousands = table.thousands_separators(dialect.separator);
+    }
+    if !settings.thousands.is_empty() {
+        table = profile_columns(path, dialect, &settings, candidates, options)?;
+    }
+    let table = &table;
     let evidence = Evidence {
         path,
         dialect,
@@ -94,7 +103,10 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
             problem = Some((0, message.to_owned()));
         }
     }
-    Ok(interpretation.into_inspection(head.compression, num_rows, problem))
+    let duplicates = interpretation.duplicates_warning()?;
+    let mut inspection = interpretation.into_inspection(head.compression, num_rows, problem);
+    inspection.warnings.extend(duplicates);
+    Ok(inspection)
 }
 
 /// Detects the dialect, by the rules of the job's parser version.

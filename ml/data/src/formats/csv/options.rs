@@ -13,6 +13,8 @@ pub(super) struct Options<'a> {
     pub(super) targets: &'a [String],
     pub(super) window: Option<u32>,
     pub(super) horizon: Option<u32>,
+    pub(super) series_columns: Option<&'a [String]>,
+    pub(super) season: Option<u32>,
     pub(super) detects_series: bool,
     pub(super) label: Option<&'a Label>,
     pub(super) columns: &'a [String],
@@ -26,8 +28,14 @@ pub(super) struct Options<'a> {
 impl Options<'_> {
     /// Whether the job asks for a time series.
     pub(super) fn requires_series(&self) -> bool {
-        self.window
-            .map_or(self.horizon.is_some(), |window| window > 0)
+        let is_implied = self.horizon.is_some() || self.has_forecast_keys();
+        self.window.map_or(is_implied, |window| window > 0)
+    }
+
+    /// Whether the job names series columns or a season.
+    pub(super) fn has_forecast_keys(&self) -> bool {
+        self.series_columns.is_some_and(|names| !names.is_empty())
+            || self.season.is_some_and(|season| season > 0)
     }
 
     /// Whether the table may be read as a time series. A job that sets the shape of its samples has
@@ -75,11 +83,18 @@ pub enum ParserVersion {
     /// Preserves the spelling of names and the precision of large numbers, detects more headers,
     /// rejects continuous values as labels, and guesses the label from the contents of the columns.
     V2 = 2,
+    /// Forecasts changes and reads several series, leaves out dates, leaves one-hot features
+    /// unscaled, keeps the precision of large targets, and reads thousands separators.
+    V3 = 3,
 }
 
 impl ParserVersion {
     /// The version for new jobs.
-    pub const LATEST: Self = Self::V2;
+    pub const LATEST: Self = Self::V3;
+
+    /// The version for jobs that need more than version 1 but do not set one. It never changes, so
+    /// that those jobs keep their results.
+    pub const INFERRED: Self = Self::V2;
 }
 
 /// The location of a table's label column.

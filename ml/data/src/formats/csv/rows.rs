@@ -6,13 +6,16 @@ use std::path::Path;
 use super::cell::{Cell, parse_cell};
 use super::names::NameIndex;
 use super::records::{Record, Records};
+use super::series_ids::SeriesIds;
 use super::settings::{ParseSettings, Separator};
+use super::thousands::ungroup;
 use crate::conversion::Conversion;
 use crate::decompress;
 use crate::encoding::{self, Lines, TextDecoder};
 use crate::error::{DataError, quoted};
 use crate::objective::Objective;
 use crate::preprocessing::{Field, MissingValues, Preprocessing};
+use crate::series::row_tail;
 
 /// Opens a table and skips to its first row.
 pub(super) fn open_records(path: &Path, settings: &ParseSettings) -> Result<Records, DataError> {
@@ -39,6 +42,7 @@ pub(super) struct RowReader<'a> {
     categories: BTreeMap<usize, NameIndex<'a>>,
     /// The class names. Empty if the classes are unnamed.
     classes: NameIndex<'a>,
+    series_ids: SeriesIds,
     /// The features of the last row read, followed by its targets or its class index as f32 bits.
     row: Vec<f32>,
 }
@@ -60,6 +64,10 @@ impl<'a> RowReader<'a> {
             (_, None) => (width.saturating_sub(label_len)..width).collect(),
         };
         let categories = settings.categories.iter();
+        let series_columns = settings
+            .forecast
+            .iter()
+            .flat_map(|forecast| &forecast.series_columns);
         Self {
             settings,
             conversion,
@@ -72,6 +80,7 @@ impl<'a> RowReader<'a> {
                 .map(|(index, names)| (*index, NameIndex::new(names)))
                 .collect(),
             classes: NameIndex::new(&settings.classes),
+            series_ids: SeriesIds::new(series_columns.map(|column| column.index).collect()),
             row: Vec::new(),
         }
     }
@@ -131,6 +140,7 @@ impl<'a> RowReader<'a> {
                 .cloned()
                 .unwrap_or_default(),
             offset: self.settings.offsets.get(&index).copied(),
+            thousands: self.settings.thousands.get(&index).copied(),
         };
         let columns: Vec<Field> = fields
             .filter(|field| self.settings.series.is_some() || !self.labels.contains(field))
@@ -152,6 +162,8 @@ impl<'a> RowReader<'a> {
     pub(super) fn into_preprocessing(self) -> Preprocessing {
         let field = |index: &usize| Field {
             index: *index,
+            offset: self.settings.target_offsets.get(index).copied(),
+            thousands: self.settings.thousands.get(index).copied(),
             ..Field::default()
         };
         let objective = self.conversion.objective;
@@ -165,6 +177,7 @@ impl<'a> RowReader<'a> {
             label,
             targets,
             series: self.settings.series,
+            forecast: self.settings.forecast.clone(),
             time: self.settings.time.as_ref().map(field),
             width: self.width,
             scale: self.conversion.scale,
@@ -188,7 +201,8 @@ impl<'a> RowReader<'a> {
         }
         self.row.clear();
         for column in &self.columns {
-            let (field, text) = (column.index, record.field(column.index));
+            let field = column.index;
+            let text = &*ungroup(record.field(field), column.thousands);
             let categories = (!column.categories.is_empty()).then(|| &self.categories[&field]);
             match categories {
                 None => {
@@ -242,23 +256,32 @@ impl<'a> RowReader<'a> {
             }
         }
         for field in &self.labels[..self.label_len] {
-            let text = record.field(*field);
-            let word = match self.conversion.objective {
-                Objective::Regression => self.target(*field, text)?,
-                _ => self.class_index(text)?.map(f32::from_bits),
-            };
-            let Some(word) = word else {
-                return Ok(false);
-            };
-            self.row.push(word);
+            let separator = self.settings.thousands.get(field).copied();
+            let text = &*ungroup(record.field(*field), separator);
+            if self.conversion.objective != Objective::Regression {
+                let Some(class) = self.class_index(text)? else {
+                    return Ok(false);
+                };
+                self.row.push(f32::from_bits(class));
+                continue;
+            }
+            let offset = self.settings.target_offsets.get(field).unwrap_or(&0.0);
+            match (self.target(*field, text)?, &self.settings.forecast) {
+                (None, _) => return Ok(false),
+                (Some(value), Some(_)) => row_tail::push_target(&mut self.row, value),
+                (Some(value), None) => self.row.push((value - offset) as f32),
+            }
+        }
+        if self.settings.forecast.is_some() {
+            row_tail::push_series(&mut self.row, self.series_ids.of(record));
         }
         Ok(true)
     }
 
     /// Returns the value of a target, or `None` if the row must be dropped.
-    fn target(&self, field: usize, text: &str) -> Result<Option<f32>, String> {
+    fn target(&self, field: usize, text: &str) -> Result<Option<f64>, String> {
         match parse_cell(text, self.settings.decimal_comma) {
-            Cell::Number(value) if (value as f32).is_finite() => Ok(Some(value as f32)),
+            Cell::Number(value) if (value as f32).is_finite() => Ok(Some(value)),
             Cell::Missing if self.settings.missing == Some(MissingValues::Drop) => Ok(None),
             Cell::Missing => Err(missing_label_problem(text)),
             _ => Err(not_a_number(field, text)),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::forecast::Forecast;
 use crate::preprocessing::MissingValues;
 use crate::series::Series;
 
@@ -69,6 +70,18 @@ pub(super) struct ParseSettings {
     /// The means and standard deviations of a saved model, used instead of the table's own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) statistics: Option<crate::table::Statistics>,
+    /// The settings of a series whose labels are changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) forecast: Option<Forecast>,
+    /// The number subtracted from each target field that would otherwise lose precision as an f32.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) target_offsets: BTreeMap<usize, f64>,
+    /// The thousands separator of each field that has one.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) thousands: BTreeMap<usize, char>,
+    /// Whether `standardize` leaves one-hot features at 0 and 1.
+    #[serde(skip_serializing_if = "is_false")]
+    pub(super) unscaled_categories: bool,
 }
 
 #[expect(

@@ -5,8 +5,10 @@
 //! settings in `parse_settings`, as JSON. The string is empty if the defaults apply.
 
 mod dialects;
+mod forecasts;
 mod labels;
 mod objectives;
+mod preprocessing;
 mod series;
 mod versions;
 

@@ -1,5 +1,7 @@
 //! Recognizes dates, and checks that the values of a time column increase.
 
+pub(super) mod calendar;
+
 use std::cmp::Ordering;
 
 use super::cell::parse_any_number;
@@ -16,10 +18,6 @@ pub(super) const WEAK_TIME_NAMES: [&str; 9] = [
     "time", "period", "step", "t", "quarter", "month", "week", "day", "hour",
 ];
 
-/// The names of columns that subdivide a time column whose values repeat, longest unit first.
-pub(super) const SUBDIVISION_NAMES: [&str; 7] =
-    ["quarter", "month", "week", "day", "hour", "time", "minute"];
-
 const MONTHS: [&str; 12] = [
     "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
 ];
@@ -29,6 +27,13 @@ const MARKERS: [&str; 6] = ["t", "z", "q", "m", "w", "utc"];
 
 /// The number of notations that [`reorder`] supports.
 const NUM_NOTATIONS: usize = 3;
+
+/// Returns the names of columns that subdivide a time column whose values repeat, longest unit
+/// first. Parser version 3 adds the abbreviations.
+pub(super) fn subdivision_names(with_abbreviations: bool) -> impl Iterator<Item = &'static str> {
+    let names = "quarter qtr month week day hour hr time minute".split(' ');
+    names.filter(move |name| with_abbreviations || !matches!(*name, "qtr" | "hr"))
+}
 
 /// Returns the message for a row whose time cannot be parsed.
 pub(super) fn invalid_time_problem(column_name: &str) -> String {
@@ -98,6 +103,13 @@ pub(super) struct Steps {
     pub(super) first_invalid: Option<u64>,
 }
 
+impl Steps {
+    /// Whether the time never repeats or changes its direction.
+    pub(super) fn is_monotonic(&self) -> bool {
+        self.first_repeat.is_none() && self.num_forward.min(self.num_backward) == 0
+    }
+}
+
 /// An accumulator of the [`Steps`] of a column, whose date notation is unknown.
 #[derive(Debug, Default)]
 pub(super) struct TimeOrder {
@@ -143,6 +155,22 @@ impl TimeOrder {
             }
         }
         self.previous = Some((time, parts));
+    }
+
+    /// Returns the steps of several series together.
+    pub(super) fn total<'a>(orders: impl Iterator<Item = &'a Self>) -> Steps {
+        let earliest = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
+        let mut total = Self::default();
+        for order in orders {
+            for (sum, steps) in total.by_notation.iter_mut().zip(order.by_notation) {
+                sum.num_forward += steps.num_forward;
+                sum.num_backward += steps.num_backward;
+                sum.first_backward = earliest(sum.first_backward, steps.first_backward);
+                sum.first_repeat = earliest(sum.first_repeat, steps.first_repeat);
+                sum.first_invalid = earliest(sum.first_invalid, steps.first_invalid);
+            }
+        }
+        total.steps()
     }
 
     /// Whether the time alone is the same in two consecutive rows.

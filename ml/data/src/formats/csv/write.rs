@@ -3,7 +3,7 @@
 //! ([`crate::table`]).
 
 use std::fs::File;
-use std::io::{BufWriter, Write as _};
+use std::io::{self, BufWriter, Write as _};
 use std::path::Path;
 
 use super::inspect::dialect;
@@ -16,7 +16,15 @@ use crate::error::{DataError, MapWriteError};
 use crate::holdout::Holdout;
 use crate::objective::Objective;
 use crate::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, MissingValues, Preprocessing};
+use crate::series::{SeriesIndex, row_tail};
 use crate::table::{RowFile, TableStats};
+
+/// A forecast sees the changes of a standardized target if their root mean square is below this
+/// limit, that is, if differencing reduces the variance.
+const MAX_TARGET_CHANGE: f32 = 1.0;
+
+/// The limit for other features. It is lower, so that cycles such as the hour keep their levels.
+const MAX_FEATURE_CHANGE: f32 = 0.5;
 
 /// Writes the samples of a table to `out`.
 ///
@@ -36,8 +44,19 @@ pub(super) fn write(
     }
     let mut reader = RowReader::new(conversion, &settings);
     let mut writer = BufWriter::with_capacity(1 << 20, out);
-    let mut num_rows = 0;
+    let forecast = settings.forecast.as_ref();
+    let width = settings.width.unwrap_or(0);
+    if forecast.is_some_and(|forecast| {
+        settings.series.is_none() || !forecast.is_valid(width, reader.num_features)
+    }) || settings.series.is_some() && conversion.objective != Objective::Regression
+    {
+        let problem = "data.reading has an invalid forecast; remove it to detect it again";
+        return Err(DataError::unsuitable(path, problem));
+    }
+    let has_several_series = forecast.is_some_and(|forecast| !forecast.series_columns.is_empty());
+    let (mut num_rows, mut series_ids) = (0, Vec::new());
     reader.for_each_sample(|row| {
+        series_ids.extend(has_several_series.then(|| row_tail::series(row)));
         num_rows += 1;
         writer
             .write_all(bytemuck::cast_slice(row))
@@ -46,11 +65,16 @@ pub(super) fn write(
     writer.flush().map_err(write_error)?;
     drop(writer);
     let holdout = match settings.series {
+        Some(series) if has_several_series => {
+            SeriesIndex::new(series, series_ids.into_iter(), conversion.holdout)
+                .validation_rows(series)
+        }
         Some(series) => series.validation_rows(num_rows, conversion.holdout),
         None => Holdout::new(num_rows, conversion.holdout),
     };
     let num_features = reader.num_features;
-    let row_file = RowFile::new(out, num_features, reader.label_len, num_rows);
+    let tail_len = forecast.map_or(reader.label_len, |_| row_tail::len(reader.label_len));
+    let row_file = RowFile::new(out, num_features, tail_len, num_rows);
     let mut preprocessing = reader.into_preprocessing();
     let stores_preprocessing = num_features <= MAX_PREPROCESSED_FEATURES;
     if stores_preprocessing || !preprocessing.targets.is_empty() {
@@ -72,10 +96,11 @@ pub(super) fn write(
                 .absent_classes(&holdout, conversion.num_classes)
                 .map_err(write_error)?;
         }
-        Objective::Regression => {
+        Objective::Regression if forecast.is_none() => {
             let first_row = settings.series.map_or(0, |series| series.label_row(0));
             let constant = row_file.constant_target(&holdout, first_row);
             if let Some((position, value)) = constant.map_err(write_error)? {
+                let value = value + preprocessing.targets[position].offset.unwrap_or(0.0) as f32;
                 let problem = format!(
                     "the target {} is {value} in all training rows as a 32-bit float, so there is \
                      nothing to learn; add rows, lower data.holdout, or subtract its mean if its \
@@ -85,32 +110,17 @@ pub(super) fn write(
                 return Err(DataError::unsuitable(path, problem));
             }
         }
-        Objective::Unsupervised => {}
+        Objective::Regression | Objective::Unsupervised => {}
     }
     if settings.missing == Some(MissingValues::Mean) || settings.standardize {
-        (preprocessing.means, preprocessing.deviations) = match settings.statistics.clone() {
-            Some(saved) => saved,
-            None => {
-                let (mut means, deviations) = row_file
-                    .statistics(&holdout, settings.standardize)
-                    .map_err(write_error)?;
-                for (mean, offset) in means.iter_mut().zip(preprocessing.offsets()) {
-                    *mean += offset;
-                }
-                (means, deviations)
-            }
-        };
-        let statistics = (
-            preprocessing.centered_means(),
-            preprocessing.deviations.clone(),
-        );
-        row_file.fill_and_scale(&statistics).map_err(write_error)?;
+        fill_and_scale(&row_file, &holdout, &settings, &mut preprocessing).map_err(write_error)?;
         if settings.standardize {
             stats.means.clone_from(&preprocessing.means);
             stats.deviations.clone_from(&preprocessing.deviations);
         }
     }
     Ok(Metadata {
+        forecast: preprocessing.forecast.clone(),
         preprocessing: stores_preprocessing.then_some(preprocessing),
         series: settings.series,
         count: num_rows,
@@ -118,6 +128,57 @@ pub(super) fn write(
         stats,
         absent_classes,
     })
+}
+
+/// Imputes and standardizes the features, and records their statistics in `preprocessing`.
+fn fill_and_scale(
+    row_file: &RowFile<'_>,
+    holdout: &Holdout,
+    settings: &ParseSettings,
+    preprocessing: &mut Preprocessing,
+) -> io::Result<()> {
+    (preprocessing.means, preprocessing.deviations) = match settings.statistics.clone() {
+        Some(saved) => saved,
+        None => {
+            let (mut means, mut deviations) = row_file.statistics(holdout, settings.standardize)?;
+            for (mean, offset) in means.iter_mut().zip(preprocessing.offsets()) {
+                *mean += offset;
+            }
+            let statistics = means.iter_mut().zip(&mut deviations);
+            for ((mean, deviation), column) in statistics.zip(preprocessing.feature_columns()) {
+                if settings.unscaled_categories && !column.categories.is_empty() {
+                    (*mean, *deviation) = (0.0, 1.0);
+                }
+            }
+            (means, deviations)
+        }
+    };
+    row_file.fill_and_scale(&(
+        preprocessing.centered_means(),
+        preprocessing.deviations.clone(),
+    ))?;
+    // A job that starts from a saved model keeps that model's scales.
+    let needs_scales = settings.standardize
+        && settings.statistics.is_none()
+        && settings.series.is_some_and(|series| series.window > 1);
+    if let Some(mut forecast) = preprocessing.forecast.take_if(|_| needs_scales) {
+        forecast.change_scales = row_file.typical_changes(holdout)?;
+        for (scale, column) in forecast
+            .change_scales
+            .iter_mut()
+            .zip(preprocessing.feature_columns())
+        {
+            let limit = match settings.targets.contains(&column.index) {
+                true => MAX_TARGET_CHANGE,
+                false => MAX_FEATURE_CHANGE,
+            };
+            if *scale >= limit || !column.categories.is_empty() {
+                *scale = 0.0;
+            }
+        }
+        preprocessing.forecast = Some(forecast);
+    }
+    Ok(())
 }
 
 /// Adds the column names from the table's header. They do not affect the samples, so
@@ -138,7 +199,13 @@ fn add_column_names(preprocessing: &mut Preprocessing, path: &Path, settings: &P
         .label
         .iter_mut()
         .chain(&mut preprocessing.targets);
-    for field in fields.chain(labels).chain(&mut preprocessing.time) {
+    let series_columns =
+        (preprocessing.forecast.iter_mut()).flat_map(|forecast| &mut forecast.series_columns);
+    for field in fields
+        .chain(labels)
+        .chain(series_columns)
+        .chain(&mut preprocessing.time)
+    {
         field.name = names.get(field.index).cloned().unwrap_or_default();
     }
 }

@@ -41,6 +41,8 @@ pub(super) struct Positions {
     pub(super) labels: Option<Vec<usize>>,
     /// The field index of a series' time column.
     pub(super) time: Option<usize>,
+    /// The field indices of those columns that identify a series and are present.
+    pub(super) series: Vec<usize>,
     /// The column names, if the table has a header.
     pub(super) names: Option<Vec<String>>,
     pub(super) width: usize,
@@ -289,6 +291,7 @@ fn match_by_name(names: &[String], model: &Preprocessing) -> Result<Positions, S
         columns,
         labels: model.label_fields().map(first_match).collect(),
         time: model.time.as_ref().and_then(first_match),
+        series: model.series_columns().filter_map(first_match).collect(),
         names: Some(names.to_vec()),
         width: names.len(),
     })
@@ -340,6 +343,7 @@ fn match_by_position(width: usize, model: &Preprocessing) -> Result<Positions, S
             .ok_or("the model's list of columns is corrupt; copy or export the model again")?,
         labels: model.label_fields().map(position).collect(),
         time: model.time.as_ref().and_then(position),
+        series: model.series_columns().filter_map(position).collect(),
         names: None,
         width,
     })

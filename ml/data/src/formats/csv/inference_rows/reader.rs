@@ -2,6 +2,7 @@
 
 use super::InferenceRows;
 use crate::error::DataError;
+use crate::forecast::Reference;
 use crate::formats::csv::inspect::label::find_column;
 use crate::objective::Objective;
 use crate::reader::{Input, Row, SampleReader};
@@ -14,11 +15,17 @@ impl SampleReader for InferenceRows<'_> {
     fn read_label(&self, labels: &mut Vec<u32>) -> Result<bool, DataError> {
         let label = match self.preprocessing.objective {
             Objective::Classification => self.label()?.map(|class| vec![class]),
-            Objective::Regression => self.targets()?,
+            Objective::Regression => self
+                .targets()?
+                .map(|values| Reference::labels(&self.references, &values)),
             Objective::Unsupervised => Some(Vec::new()),
         };
         labels.extend(label.iter().flatten());
         Ok(label.is_some())
+    }
+
+    fn references(&self) -> &[Reference] {
+        &self.references
     }
 
     fn expect_labels(&self) -> Result<(), DataError> {

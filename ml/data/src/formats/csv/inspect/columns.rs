@@ -1,12 +1,13 @@
 //! Column profiles: statistics gathered in one pass over all rows of a table.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use super::dialect::Dialect;
 use crate::error::DataError;
 use crate::formats::csv::cell::{
-    Cell, class_name, may_be_text, normalize_nfc, parse_cell, parse_number,
+    Cell, class_name, may_be_text, normalize_nfc, parse_any_number, parse_cell, parse_number,
 };
 use crate::formats::csv::decimals::{DecimalSeparators, Occurrence};
 use crate::formats::csv::names::name_key;
@@ -14,6 +15,8 @@ use crate::formats::csv::options::ParserVersion;
 use crate::formats::csv::records::Record;
 use crate::formats::csv::rows::open_records;
 use crate::formats::csv::settings::{ParseSettings, Separator};
+use crate::formats::csv::thousands::{find_separator, ungroup};
+use crate::formats::csv::time::calendar::is_calendar_date;
 
 /// The maximum number of distinct strings in a feature. A column with more is assumed to hold
 /// identifiers, such as names, ticket numbers or addresses.
@@ -50,6 +53,8 @@ pub(super) struct ColumnProfile {
     pub(super) partition_hash: u64,
     /// Whether the values are 0, 1, 2, ... or 1, 2, 3, ...
     pub(super) is_row_counter: bool,
+    /// Whether the values are dates. Parser versions before 3 do not check this.
+    pub(super) holds_dates: bool,
 }
 
 /// One distinct value of a column.
@@ -111,7 +116,8 @@ pub(super) fn profile(
                  quote inside a quoted field";
             return Err(DataError::row(path, record.line, problem));
         }
-        for ((column, text), is_tracked) in columns.iter_mut().zip(record.fields()).zip(&tracked) {
+        for (index, (column, is_tracked)) in columns.iter_mut().zip(&tracked).enumerate() {
+            let text = &*ungroup(record.field(index), settings.thousands.get(&index).copied());
             let mut parsed = parse_cell(text, false);
             if let Cell::Text(text) = parsed
                 && let Some(value) = parse_number(text, true)
@@ -127,6 +133,9 @@ pub(super) fn profile(
     }
     for column in &mut columns {
         column.resolve_ambiguous();
+        column.holds_dates = version >= ParserVersion::V3
+            && column.num_strings > column.num_numbers
+            && column.most_strings_are(is_calendar_date);
     }
     Ok(Table {
         num_rows,
@@ -170,6 +179,32 @@ impl Table {
                 && column.values.len() <= MAX_MIXED_CATEGORIES
         });
         mixed.map(|(index, _)| index).collect()
+    }
+
+    /// Returns the thousands separator of each column that has one.
+    pub(super) fn thousands_separators(&self, separator: Separator) -> BTreeMap<usize, char> {
+        let evident: Vec<_> = self
+            .columns
+            .iter()
+            .map(ColumnProfile::evident_thousands)
+            .collect();
+        // The rest of the table decides whether `1,502` or `1.502` is an integer.
+        let all = self.decimal_separators(0..self.columns.len());
+        let uses_point = all.has_unambiguous_point || evident.contains(&Some(','));
+        let uses_comma = all.has_unambiguous_comma || evident.contains(&Some('.'));
+        let implied = |decimals: &DecimalSeparators| match (uses_point, uses_comma) {
+            (_, false) if uses_point || separator == Separator::Comma => {
+                decimals.comma.as_ref().map(|_| ',')
+            }
+            (false, true) if evident.contains(&Some('.')) => decimals.point.as_ref().map(|_| '.'),
+            _ => None,
+        };
+        let columns = self.columns.iter().zip(&evident).enumerate();
+        let separators = columns.filter_map(|(index, (column, evident))| {
+            let implied = implied(&column.decimals).filter(|_| column.num_strings == 0);
+            Some((index, evident.or(implied)?))
+        });
+        separators.collect()
     }
 
     /// Returns the decimal separators in these columns.
@@ -236,7 +271,9 @@ impl ColumnProfile {
         }
         let name = match version {
             ParserVersion::V1 => class_name(parsed),
-            ParserVersion::V2 => (parsed != Cell::Missing).then(|| name_key(raw_text)),
+            ParserVersion::V2 | ParserVersion::V3 => {
+                (parsed != Cell::Missing).then(|| name_key(raw_text))
+            }
         };
         let Some(name) = name else {
             return;
@@ -265,7 +302,7 @@ impl ColumnProfile {
             };
             self.value_names.push(match version {
                 ParserVersion::V1 => name.to_string(),
-                ParserVersion::V2 => normalize_nfc(raw_text).into_owned(),
+                ParserVersion::V2 | ParserVersion::V3 => normalize_nfc(raw_text).into_owned(),
             });
             self.values.insert(name.into_owned(), value);
         }
@@ -319,6 +356,38 @@ impl ColumnProfile {
             word[..part.len()].copy_from_slice(part);
             self.hash_word(u64::from_le_bytes(word));
         }
+    }
+
+    /// Whether nine in ten of the strings pass a test, which allows for totals and typos.
+    fn most_strings_are(&self, test: impl Fn(&str) -> bool) -> bool {
+        let (mut num_passed, mut num_failed) = (0, 0);
+        for (text, value) in &self.values {
+            match parse_any_number(text) {
+                Some(_) => {}
+                None if test(text) => num_passed += value.num_rows,
+                None => num_failed += value.num_rows,
+            }
+        }
+        num_passed >= (9 * num_failed).max(1)
+    }
+
+    /// Returns the thousands separator, if the column's strings are numbers that have one.
+    fn evident_thousands(&self) -> Option<char> {
+        let (_, first) = self.first_text.as_ref()?;
+        let separator = find_separator(first)?;
+        let has_other_meaning = match separator {
+            ',' => self.decimals.has_unambiguous_comma,
+            '.' => self.decimals.has_unambiguous_point || first.parse::<Ipv4Addr>().is_ok(),
+            _ => false,
+        };
+        let is_grouped = |text: &str| find_separator(text) == Some(separator);
+        (!has_other_meaning && self.most_strings_are(is_grouped)).then_some(separator)
+    }
+
+    /// Whether the numbers are so far from 0 that f32 would lose over four bits of their differences.
+    pub(super) fn is_far_from_zero(&self) -> bool {
+        let range = self.max - self.min;
+        self.num_strings == 0 && range > 0.0 && 16.0 * range < self.min.abs()
     }
 
     /// Whether no row has a value.

@@ -7,6 +7,7 @@ use super::columns::{ColumnProfile, Table};
 use super::dialect::Dialect;
 use super::label::find_column;
 use super::problems::{feature_problem, is_index};
+use super::series::Timeline;
 use super::task::{Evidence, Task};
 use crate::error::DataError;
 use crate::formats::csv::options::Options;
@@ -19,8 +20,8 @@ pub(super) struct Selection {
     pub(super) columns: Vec<usize>,
     /// Notes for the summary on the columns that are ignored.
     pub(super) notes: Vec<String>,
-    /// A warning about columns that were left out as unusable.
-    pub(super) warning: Option<String>,
+    /// Warnings about columns that were left out as unusable.
+    pub(super) warnings: Vec<String>,
 }
 
 /// Returns the indices of the columns in `data.columns`.
@@ -35,13 +36,13 @@ pub(super) fn listed(
     columns.map_err(|problem| DataError::unsuitable(path, problem))
 }
 
-/// Selects the `listed` columns, or else all usable ones. `time_columns` is set for a time series,
+/// Selects the `listed` columns, or else all usable ones. `timeline` is set for a time series,
 /// whose targets are features too.
 pub(super) fn select(
     evidence: &Evidence<'_>,
     task: &Task,
     listed: Vec<usize>,
-    time_columns: Option<&[usize]>,
+    timeline: Option<&Timeline>,
 ) -> Result<Selection, DataError> {
     let &Evidence {
         path,
@@ -50,8 +51,8 @@ pub(super) fn select(
         options,
         ..
     } = evidence;
-    let is_series = time_columns.is_some();
-    let (mut columns, mut notes, mut warning) = (listed, Vec::new(), None);
+    let is_series = timeline.is_some();
+    let (mut columns, mut notes, mut warnings) = (listed, Vec::new(), Vec::new());
     if let Some(label) = task.labels.iter().find(|label| columns.contains(label))
         && !is_series
     {
@@ -72,7 +73,7 @@ pub(super) fn select(
             ),
         });
     }
-    let time_columns = time_columns.unwrap_or_default();
+    let time_columns = timeline.map_or(&[][..], |timeline| &timeline.columns);
     let ignoring = |index: &usize, reason: &str| {
         format!("ignoring {} ({reason})", dialect.column_name(*index))
     };
@@ -82,7 +83,9 @@ pub(super) fn select(
         notes.extend(task.labels.iter().map(|index| ignoring(index, "label")));
     }
     if columns.is_empty() {
-        let is_free = |index: &usize| !task.labels.contains(index) && !time_columns.contains(index);
+        let is_free = |index: &usize| {
+            !task.labels.contains(index) && !timeline.is_some_and(|timeline| timeline.uses(*index))
+        };
         columns = (0..dialect.width).filter(is_free).collect();
         if is_series {
             columns.retain(|index| {
@@ -94,12 +97,19 @@ pub(super) fn select(
         } else {
             remove_uninformative(dialect, table, options, &mut columns, &mut notes);
         }
+        let dates = columns.extract_if(.., |index| table.columns[*index].holds_dates);
+        warnings.extend(dates.map(|index| {
+            format!(
+                "left out the dates in {}; to use them, derive columns such as the month",
+                dialect.column_name(index)
+            )
+        }));
         // Classification jobs must list their columns, as in earlier releases.
         if task.objective != Objective::Classification
             && options.num_features != Some(columns.len())
         {
             let labels = if is_series { &[] } else { task.predicted() };
-            warning = remove_unusable(dialect, table, labels, &mut columns);
+            warnings.extend(remove_unusable(dialect, table, labels, &mut columns));
         }
     }
     if is_series {
@@ -122,7 +132,7 @@ pub(super) fn select(
     Ok(Selection {
         columns,
         notes,
-        warning,
+        warnings,
     })
 }
 

@@ -39,6 +39,9 @@ pub(super) enum ColumnKind {
 impl ColumnKind {
     pub(super) fn from_profile(column: &ColumnProfile, num_rows: u64) -> Self {
         let (num_values, range) = (column.values.len(), column.max - column.min);
+        if column.holds_dates {
+            return Self::Other;
+        }
         if column.num_strings > 0 {
             return match may_be_label(column, num_rows, &Options::default()) {
                 true if num_values <= MAX_CLASS_NAMES => Self::ClassNames,

@@ -1,12 +1,12 @@
 //! Decides how a profiled table is read for training, and reports the result with its problems and
 //! warnings.
 
-use super::columns::Table;
+use super::columns::{ColumnProfile, Table};
 use super::features::{self, Selection};
 use super::problems::{feature_count_problem, feature_problem, label_problem};
 use super::series::Timeline;
 use super::task::{Evidence, Task};
-use super::{summary, targets, warnings};
+use super::{duplicates, summary, targets, warnings};
 use crate::conversion::Conversion;
 use crate::error::DataError;
 use crate::findings::Inspection;
@@ -51,19 +51,25 @@ impl<'a> Interpretation<'a> {
             options,
             ..
         } = evidence;
-        let task = evidence.choose()?;
+        let task = evidence.choose(&settings)?;
         let listed = features::listed(path, dialect, options)?;
         let mut timeline = None;
         if task.objective == Objective::Regression && options.allows_series() {
-            let found = Timeline::read(path, dialect, table, &settings, &task.labels)?;
+            let found = Timeline::read(evidence, &settings, &task.labels)?;
             settings.series = found.series(table, task.labels.len(), options);
+            settings.forecast = settings.series.and(found.forecast(options));
             timeline = Some(found);
+        }
+        if options.has_forecast_keys() && settings.forecast.is_none() {
+            let problem = "data.series and data.season need a regression with data.parser_version \
+                 = 3 and a data.window other than 0; change those keys, or remove these";
+            return Err(DataError::unsuitable(path, problem));
         }
         let is_series = settings.series.is_some();
         let series_timeline = timeline.as_ref().filter(|_| is_series);
         let time_columns = series_timeline.map(|timeline| &timeline.columns[..]);
         settings.time = time_columns.and_then(<[usize]>::first).copied();
-        let features = features::select(evidence, &task, listed, time_columns)?;
+        let features = features::select(evidence, &task, listed, series_timeline)?;
         let labels = match is_series {
             true => Vec::new(),
             false => task.predicted().to_vec(),
@@ -71,6 +77,9 @@ impl<'a> Interpretation<'a> {
         let used_columns = [&labels[..], &features.columns].concat();
         let decimal_separators = table.decimal_separators(used_columns.iter().copied());
         settings.decimal_comma = decimal_separators.uses_comma(path)?;
+        settings
+            .thousands
+            .retain(|index, _| used_columns.contains(index));
         let has_missing = used_columns
             .iter()
             .any(|index| table.columns[*index].num_missing > 0);
@@ -186,6 +195,26 @@ impl<'a> Interpretation<'a> {
         Ok(counts.iter().sum())
     }
 
+    /// Warns about duplicates among independent rows, from parser version 3 on.
+    pub(super) fn duplicates_warning(&self) -> Result<Option<String>, DataError> {
+        let &Evidence {
+            dialect,
+            table,
+            options,
+            ..
+        } = self.evidence;
+        if options.version < ParserVersion::V3 || self.settings.series.is_some() {
+            return Ok(None);
+        }
+        let unsuitable = features::unsuitable(dialect, table, &self.features.columns, &self.labels);
+        if unsuitable == self.features.columns {
+            return Ok(None);
+        }
+        let mut columns = self.used_columns.clone();
+        columns.retain(|index| unsuitable.binary_search(index).is_err());
+        duplicates::warning(self.evidence, &self.settings, &columns)
+    }
+
     fn warnings(&self, num_dropped: u64) -> Vec<String> {
         let &Evidence {
             dialect,
@@ -205,19 +234,21 @@ impl<'a> Interpretation<'a> {
             }
             None => None,
         };
-        let time_warning = (self.timeline.as_ref())
-            .and_then(|timeline| timeline.warning(dialect, settings.series.is_some()));
+        let time_warnings = (self.timeline.iter())
+            .flat_map(|timeline| timeline.warnings(dialect, settings.series, options));
         warnings::dropped_rows(dialect, table, &self.used_columns, num_dropped)
             .into_iter()
             .chain(label_warning)
-            .chain(self.features.warning.clone())
-            .chain(time_warning)
+            .chain(self.features.warnings.clone())
+            .chain(time_warnings)
+            .chain(warnings::thousands(dialect, settings))
             .chain(warnings::names(dialect, table, class_column, settings))
             .chain(
                 self.decimal_separators
                     .thousands_warning(settings.separator),
             )
             .chain(warnings::precision_loss(dialect, table, features, settings))
+            .chain(warnings::imprecise_target(dialect, table, settings))
             .chain(warnings::scales(dialect, table, features, options))
             .collect()
     }
@@ -234,6 +265,8 @@ impl<'a> Interpretation<'a> {
         let (task, features, settings) = (&self.task, &self.features.columns, &self.settings);
         let num_dropped = table.num_rows - num_rows;
         let mut notes = summary::dialect_notes(dialect, compression, settings);
+        let timeline = self.timeline.as_ref().filter(|_| settings.series.is_some());
+        notes.extend(timeline.and_then(|timeline| timeline.note(dialect)));
         notes.extend_from_slice(&self.features.notes);
         if table.num_empty_rows > 0 {
             let rows = format_count(table.num_empty_rows, "empty row");
@@ -247,6 +280,12 @@ impl<'a> Interpretation<'a> {
             objective: task.objective,
             replaces_classification: task.replaces_classification,
             series: settings.series,
+            series_columns: timeline
+                .map_or_else(Vec::new, |timeline| timeline.scan.series_columns.clone()),
+            season: settings
+                .forecast
+                .as_ref()
+                .and_then(|forecast| forecast.season),
             summary: summary::format(evidence, task, size, settings.series, &notes),
             warnings: self.warnings(num_dropped),
             label_guess: summary::describe_guess(evidence, task, features),
@@ -275,15 +314,23 @@ fn record_columns(
     options: &Options<'_>,
 ) {
     settings.categories = features::categories_by_column(table, features);
-    if options.version >= ParserVersion::V2 && options.standardize {
-        let columns = features
-            .iter()
-            .map(|index| (*index, &table.columns[*index]));
-        let imprecise = columns.filter(|(_, column)| column.loses_precision());
-        settings.offsets = imprecise
+    let is_v3 = options.version >= ParserVersion::V3;
+    let offsets = |indices: &[usize]| {
+        let needs_offset =
+            |column: &ColumnProfile| column.loses_precision() || is_v3 && column.is_far_from_zero();
+        let columns = indices.iter().map(|index| (*index, &table.columns[*index]));
+        let imprecise = columns.filter(|(_, column)| needs_offset(column));
+        imprecise
             .map(|(index, column)| (index, column.min))
-            .collect();
+            .collect()
+    };
+    if options.version >= ParserVersion::V2 && options.standardize {
+        settings.offsets = offsets(features);
     }
+    if is_v3 && task.objective == Objective::Regression && settings.series.is_none() {
+        settings.target_offsets = offsets(&task.labels);
+    }
+    settings.unscaled_categories = is_v3 && options.standardize && !settings.categories.is_empty();
     let (width, label) = (table.columns.len(), task.labels.first().copied());
     let has_classes = task.objective == Objective::Classification;
     if !has_classes || features.len() + 1 < width || !settings.categories.is_empty() {

@@ -52,6 +52,13 @@ pub(super) fn feature_problem(
 ) -> Option<(u64, String)> {
     let column = &table.columns[index];
     let name = dialect.column_name(index);
+    if column.holds_dates {
+        let problem = format!(
+            "{name} holds dates, which cannot be a feature, because no later date would be known; \
+             remove it from data.columns, or derive columns such as the month from it"
+        );
+        return Some((0, problem));
+    }
     // Free text is reported below, even if some of it happens to be numeric.
     let is_free_text = column.is_free_text() && column.num_strings > column.num_numbers;
     if column.num_numbers > 0

@@ -108,6 +108,12 @@ pub(super) fn guess(dialect: &Dialect, table: &Table) -> Option<usize> {
     })
 }
 
+/// Returns the last numeric column that is not the time.
+pub(super) fn last_numeric(dialect: &Dialect, table: &Table) -> Option<usize> {
+    let time = find_time_column(dialect, table, &[]);
+    (0..dialect.width).rfind(|index| Some(*index) != time && is_numeric(table, *index))
+}
+
 /// Looks up the columns in `data.targets`.
 pub(super) fn find(dialect: &Dialect, names: &[String]) -> Result<Vec<usize>, String> {
     let mut targets = Vec::new();

@@ -6,10 +6,15 @@ use super::columns::Table;
 use super::dialect::Dialect;
 use super::guess::{self, ColumnKind, MIN_IMAGE_COLUMNS};
 use super::label::{self, Candidates, Classes, WEAK_LABEL_NAMES};
+use super::series::{Timeline, find_time_column};
 use super::targets;
 use crate::error::DataError;
-use crate::formats::csv::options::{Options, RegressionRule};
+use crate::formats::csv::options::{Options, ParserVersion, RegressionRule};
+use crate::formats::csv::settings::ParseSettings;
 use crate::objective::Objective;
+
+/// In a time series with other features, integers with a smaller range are classes, such as ratings.
+const MIN_COUNT_RANGE: f64 = 6.0;
 
 /// The objective of a table, and its label.
 pub(super) struct Task {
@@ -61,7 +66,60 @@ pub(super) struct Evidence<'a> {
 
 impl Evidence<'_> {
     /// Chooses among the objectives that the job allows.
-    pub(super) fn choose(&self) -> Result<Task, DataError> {
+    pub(super) fn choose(&self, settings: &ParseSettings) -> Result<Task, DataError> {
+        let task = self.choose_from_columns();
+        let may_forecast = self.options.version >= ParserVersion::V3
+            && self.options.allows(Objective::Regression)
+            && self.options.allows_series()
+            && self.options.targets.is_empty();
+        let class_column = match &task {
+            Ok(task) if may_forecast && task.objective == Objective::Classification => {
+                Some(task.labels[0])
+            }
+            Err(_) if may_forecast => None,
+            _ => return task,
+        };
+        match self.forecast_target(settings, class_column)? {
+            Some(target) => Ok(Task::new(Objective::Regression, vec![target])),
+            None => task,
+        }
+    }
+
+    /// Returns the target of a time series whose small counts or series names look like classes.
+    fn forecast_target(
+        &self,
+        settings: &ParseSettings,
+        class_column: Option<usize>,
+    ) -> Result<Option<usize>, DataError> {
+        let (dialect, table) = (self.dialect, self.table);
+        let target = match (self.options.label, self.candidates.preferred.first()) {
+            (Some(_), named) => named.copied(),
+            (None, Some(_)) => None,
+            (None, None) => {
+                targets::guess(dialect, table).or_else(|| targets::last_numeric(dialect, table))
+            }
+        };
+        let is_usable = |target: &usize| {
+            table.columns[*target].num_strings == 0
+                && find_time_column(dialect, table, &[*target]).is_some()
+        };
+        let Some(target) = target.filter(is_usable) else {
+            return Ok(None);
+        };
+        let timeline = Timeline::read(self, settings, &[target])?;
+        let column = &table.columns[target];
+        let min_range = match timeline.has_only_targets(table, 1) {
+            true => 2.0,
+            false => MIN_COUNT_RANGE,
+        };
+        let is_forecast = timeline.scan.steps.is_monotonic()
+            && timeline.series(table, 1, self.options).is_some()
+            && class_column.is_none_or(|label| label == target || timeline.uses(label))
+            && (!column.is_integer || column.max - column.min >= min_range);
+        Ok(is_forecast.then_some(target))
+    }
+
+    fn choose_from_columns(&self) -> Result<Task, DataError> {
         match Objective::ALL.map(|objective| self.options.allows(objective)) {
             [true, true, _] => self.classification_or_regression(),
             [true, false, true] => self.classification_or_unsupervised(),

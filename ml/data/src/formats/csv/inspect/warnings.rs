@@ -178,6 +178,38 @@ pub(super) fn precision_loss(
     ))
 }
 
+/// Warns about a target that an earlier parser version rounds too coarsely.
+pub(super) fn imprecise_target(
+    dialect: &Dialect,
+    table: &Table,
+    settings: &ParseSettings,
+) -> Option<String> {
+    let index = *settings.targets.iter().find(|index| {
+        settings.forecast.is_none()
+            && table.columns[**index].loses_precision()
+            && !settings.target_offsets.contains_key(index)
+    })?;
+    Some(format!(
+        "32-bit floats lose most of the differences in the target {}; set data.parser_version = 3 \
+         to keep them",
+        dialect.column_name(index)
+    ))
+}
+
+/// Names the columns whose numbers are read with thousands separators.
+pub(super) fn thousands(dialect: &Dialect, settings: &ParseSettings) -> Option<String> {
+    let (index, separator) = settings.thousands.first_key_value()?;
+    let others = match settings.thousands.len() as u64 - 1 {
+        0 => String::new(),
+        count => format!(" and {}", format_count(count, "other column")),
+    };
+    Some(format!(
+        "{separator:?} in {}{others} is read as a thousands separator; if it is not one, write \
+         the numbers with only a decimal point",
+        dialect.column_name(*index)
+    ))
+}
+
 /// Warns about features of very different magnitudes.
 pub(super) fn scales(
     dialect: &Dialect,

@@ -24,6 +24,10 @@ fn default_is_empty_and_other_settings_round_trip() {
         missing: Some(MissingValues::Value(0.5)),
         standardize: true,
         statistics: None,
+        forecast: Some(Forecast::default()),
+        target_offsets: BTreeMap::from([(0, 1.7e9)]),
+        thousands: BTreeMap::from([(2, ',')]),
+        unscaled_categories: true,
     };
     assert_eq!(deserialize(&serialize(&settings)), Ok(settings));
 }

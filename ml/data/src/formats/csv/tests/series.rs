@@ -1,15 +1,23 @@
-//! Tests for windows over a time series.
+//! Tests for windows over a time series in parser version 2, whose results must not change.
 
 use super::objectives::{
-    allowing, assert_rejected, convert, convert_with_shape, detecting, read_new, sample, strings,
+    self, allowing, assert_rejected, convert, convert_with_shape, read_new, sample, strings,
 };
 use super::*;
 use crate::Series;
+
+fn detecting() -> DataHints {
+    DataHints {
+        parser_version: Some(ParserVersion::V2),
+        ..objectives::detecting()
+    }
+}
 
 fn windowed(window: u32, horizon: u32) -> DataHints {
     DataHints {
         window: Some(window),
         horizon: Some(horizon),
+        parser_version: Some(ParserVersion::V2),
         ..allowing(&[Objective::Regression])
     }
 }
