@@ -197,8 +197,8 @@ impl Source {
         }
         if spec.is_program() && from_step == 0 {
             eprint_line(
-                "warning: the program starts from the beginning; if it resumes from checkpoints \
-                 that it has saved itself, move them away and repeat this with `muster rewind`",
+                "warning: the program starts from the beginning, so it must not resume from \
+                 checkpoint files that it has saved itself",
             );
         }
         Ok(())

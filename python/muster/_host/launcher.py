@@ -35,6 +35,11 @@ def starts_as_first_rank() -> bool:
     return os.environ.get("MUSTER_IS_FIRST") != "0"
 
 
+def is_branch_start(step: int) -> bool:
+    """Return whether the job's last rewind or fork started from the state after ``step``."""
+    return os.environ.get("MUSTER_BRANCH_STEP") == str(step)
+
+
 def submission_id() -> str | None:
     """Return a value that is unique to each ``muster run`` or ``muster submit``."""
     return os.environ.get("MUSTER_SUBMISSION")

@@ -15,7 +15,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
 from muster._adapter.folders import portable
-from muster._host.launcher import is_on_rank, scratch_path
+from muster._host.launcher import is_branch_start, is_on_rank, scratch_path
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster.lightning._record import JobRecord
 
@@ -33,6 +33,9 @@ class Checkpoints:
         self._counts: dict[tuple[int, str], int] = {}
         # The label, kind, path and arguments of each operation that rank 0 may not have completed yet.
         self._pending: list[tuple[str, str, str, Any]] = []
+        # The operations of the state that was loaded last, and those that belong to a fork's parent.
+        self._loaded: list[tuple[str, str, str]] = []
+        self._inherited: list[tuple[str, str, str]] = []
         # The path whose existence a `ModelCheckpoint` has checked last.
         self._checked_path: str | None = None
         # The paths of the existing checkpoints. They are tracked in memory, because ranks that checked the disk could
@@ -88,9 +91,15 @@ class Checkpoints:
     def flush(self) -> None:
         """Run the pending operations that no rank has completed yet."""
         for label, kind, path, arguments in self._pending:
-            self._run_once(f"checkpoint {label} {path}", partial(self._execute, kind, path, arguments))
+            if (label, kind, path) not in self._inherited:
+                self._run_once(f"checkpoint {label} {path}", partial(self._execute, kind, path, arguments))
         if not self.is_training or not is_on_rank():
             self._pending = []
+
+    def ignore_inherited(self, step: int) -> None:
+        """Keep a fork from repeating its parent's operations, which would overwrite the parent's later files."""
+        if is_branch_start(step):
+            self._inherited = self._loaded
 
     def pending_keys(self) -> list[tuple[str, str, str]]:
         """Return the identities of the pending operations."""
@@ -120,6 +129,7 @@ class Checkpoints:
         self._existing = set(state["existing"])
         # Earlier releases saved the pending operations here.
         self._pending = state.get("due", self._pending)
+        self._loaded = self.pending_keys()
         for callback, fields in zip(self._callbacks(), state["fields"], strict=False):
             vars(callback).update(fields)
 

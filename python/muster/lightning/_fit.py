@@ -278,6 +278,7 @@ class Fit:
         self._checkpoints.flush()
 
     def _sync_first_rank_role(self) -> None:
+        self._checkpoints.ignore_inherited(self._run.step)
         self._outputs.set_first(self._run.is_first, self._progress.is_in_epoch, self._progress.is_validating)
 
     def _print_batch_size(self, step: Step) -> None:

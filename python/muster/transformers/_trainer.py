@@ -9,7 +9,7 @@ import torch
 import transformers
 from transformers.trainer_utils import TrainOutput
 
-from muster._host.launcher import bench_plan, is_in_group, is_trial, scratch_path
+from muster._host.launcher import bench_plan, is_branch_start, is_in_group, is_trial, scratch_path
 from muster._host.rank import Rank
 from muster._replay.session import REPLAY
 from muster._run import require_at_least
@@ -80,7 +80,7 @@ class TrainerMixin(transformers.Trainer):
         # The stock method would load the checkpoint immediately, even on a restarted rank that already has the job's
         # state.
         self._resume_from_checkpoint = None if is_trial() else resume_from_checkpoint
-        if REPLAY and _is_own_checkpoint(resume_from_checkpoint, self.args.output_dir):
+        if (REPLAY or is_branch_start(0)) and _is_own_checkpoint(resume_from_checkpoint, self.args.output_dir):
             self._resume_from_checkpoint = None
         if bench_plan():
             _redirect_outputs(self.args)

@@ -161,11 +161,16 @@ pub(crate) fn build_member(
 /// Returns the environment variables that tell a program whether it belongs to a new run. They are
 /// needed because Lightning picks its log directory before the program connects, and because only
 /// a checkpoint can hold the state of another experiment.
-fn submission_variables(assignment: &v1::Assignment) -> [(String, String); 3] {
+fn submission_variables(assignment: &v1::Assignment) -> [(String, String); 4] {
+    let branch_step = assignment.branch_step.map(|step| step.to_string());
     let digits = assignment.trace.iter().map(|byte| format!("{byte:02x}"));
     let has_checkpoint = assignment.source.is_some() || assignment.committed_step > 0;
     [
         ("MUSTER_SUBMISSION".to_owned(), digits.collect()),
+        (
+            "MUSTER_BRANCH_STEP".to_owned(),
+            branch_step.unwrap_or_default(),
+        ),
         (
             "MUSTER_HAS_CHECKPOINT".to_owned(),
             u8::from(has_checkpoint).to_string(),

@@ -400,6 +400,7 @@ impl Reconciler<'_> {
             recovery: world.recovery.as_ref().filter(|_| is_rank).map(Into::into),
             source: source.filter(|_| is_rank),
             committed_step: job.committed_step().0,
+            branch_step: job.branches.last().map(|it| it.branch.from_step.0),
             job_spec: Some(convert::job_to_proto(&job.spec)),
             class: class.map(Into::into),
             checkpoint_folder: folder,
