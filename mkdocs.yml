@@ -81,6 +81,7 @@ nav:
           - Submit a program: guides/submit.md
           - Resume a job: guides/resume.md
           - Monitor jobs: guides/monitoring.md
+          - Debug a run: guides/debugging.md
           - Queue jobs: guides/queue.md
           - Python client: guides/python-client.md
           - Slurm and SSH: guides/slurm.md
@@ -135,6 +136,7 @@ nav:
           - Checkpoints: reference/checkpoints.md
           - Checkpoints of replica groups: reference/group-checkpoints.md
           - Failures and signals: reference/failures.md
+          - Debugging tools: reference/debugging.md
           - Cluster options: reference/cluster.md
           - Code snapshots: reference/code.md
           - Placement: reference/queue.md

@@ -4,7 +4,7 @@ import gc
 import os
 
 # These suites need other packages, and have their own scripts.
-collect_ignore = ["adapters", "devices", "groups"]
+collect_ignore = ["adapters", "debugging", "devices", "groups"]
 
 
 def pytest_collection_finish():

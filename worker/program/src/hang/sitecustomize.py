@@ -18,7 +18,7 @@ _C10D = "torch.distributed.distributed_c10d"
 
 def _install_probe(c10d: "Any") -> None:
     path = os.path.join(_HERE, "_muster_probe.py")
-    names: "dict[str, Any]" = {"__name__": "muster_watchdog"}
+    names: dict[str, Any] = {"__name__": "muster_watchdog"}
     try:
         with open(path, "rb") as file:
             exec(compile(file.read(), path, "exec"), names)
@@ -41,7 +41,7 @@ class _Finder:
 
         self.is_searching = True
         try:
-            spec: "Any" = find_spec(name)
+            spec: Any = find_spec(name)
         finally:
             self.is_searching = False
         # Other kinds of loader may be shared between modules.

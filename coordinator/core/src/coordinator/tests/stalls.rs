@@ -43,3 +43,19 @@ fn hang_is_published_at_growing_intervals_and_kills_nothing() {
     assert!(asks_for_stacks(&to_blocking) && !asks_for_stacks(&to_waiting));
     assert!(!has_terminate_directive(&to_blocking));
 }
+
+#[test]
+fn script_hang_is_published_on_request_and_signals_no_process() {
+    let (mut harness, [(a, rank_a), _]) = start_running_job();
+    for should_publish in [true, false] {
+        let hang = v1::ScriptHang {
+            reason: "rank 1 is blocked".to_owned(),
+            duration_ms: 60_000,
+            should_publish,
+        };
+        harness.report(a, &rank_a, Report::ScriptHang(hang));
+        assert_eq!(num_stalls(&harness), 1);
+    }
+    let is_stacks = |message: &ToWorker| matches!(message, ToWorker::Stacks(_));
+    assert!(!harness.take_sent(a).iter().any(is_stacks));
+}
