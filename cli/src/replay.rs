@@ -40,6 +40,8 @@ pub(crate) struct Request {
     pub(crate) saves_checkpoint: bool,
     /// Whether to run the job's saved code if the files have been edited, instead of failing.
     pub(crate) allows_changed_code: bool,
+    /// Whether to end at the first step that differs from its record.
+    pub(crate) stops_at_difference: bool,
     /// Further absolute folders in which the program's writes take effect.
     pub(crate) writable: Vec<PathBuf>,
     pub(crate) breakpoint: Option<Breakpoint>,

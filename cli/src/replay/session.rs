@@ -37,7 +37,7 @@ pub(crate) enum End {
 /// A running replay. `muster._replay` writes `samples.json`, `refusal` and `quit` in its folder.
 pub(super) struct Session<'a> {
     job: &'a str,
-    step: u64,
+    request: &'a Request,
     folder: &'a Path,
     child: Child,
     /// The socket at which a debugger asks for the terminal.
@@ -47,7 +47,7 @@ pub(super) struct Session<'a> {
 impl<'a> Session<'a> {
     pub(super) fn start(
         job: &'a JobRecord,
-        request: &Request,
+        request: &'a Request,
         plan: Plan,
         folder: &'a Path,
     ) -> io::Result<Self> {
@@ -60,7 +60,7 @@ impl<'a> Session<'a> {
         let terminal = (request.breakpoint).map(|_| UnixListener::bind(folder.join("terminal")));
         Ok(Self {
             job: &job.name,
-            step: plan.step,
+            request,
             folder,
             terminal: terminal.transpose()?,
             child: child::spawn(job, request, plan, folder)?,
@@ -79,7 +79,7 @@ impl<'a> Session<'a> {
         };
         eprint_line(&format!(
             "replaying {} from {start} to step {}",
-            self.job, self.step
+            self.job, self.request.step
         ));
         let end = self.read_reports(records, replayed).await;
         // This closes the process's standard input first.
@@ -125,6 +125,9 @@ impl<'a> Session<'a> {
                 Report::Step(result) => {
                     let record = records.get(&result.step);
                     replayed.compare(result, record);
+                    if self.request.stops_at_difference && replayed.difference.is_some() {
+                        return Ok(End::Done);
+                    }
                 }
                 Report::Samples(samples) => replayed.samples = samples,
                 Report::Checkpoint(bytes) => replayed.checkpoint = frame::read(&mut &bytes[..])?,

@@ -1,6 +1,7 @@
 """A copy-on-write view of the file system, so that a replayed program does not change its job's files."""
 
 import builtins
+import glob
 import importlib
 import io
 import os
@@ -42,10 +43,12 @@ class Overlay:
         _redirect(io, "open", self._for_mode, keyword="file")
         builtins.open = io.open
         vars(os).update(rename=self._move, replace=self._move, scandir=self._scan, listdir=self._list)
-        # `tempfile`, and `pathlib` in Python 3.10, have their own references to these functions.
+        # `tempfile`, and `pathlib` in Python 3.10 and 3.13, have their own references to these functions.
         for method in vars(vars(tempfile)["_TemporaryFileCloser"]).values():
             if defaults := getattr(method, "__defaults__", None):
                 method.__defaults__ = tuple(os.unlink if value is unlink else value for value in defaults)
+        if getattr(vars(glob).get("_StringGlobber"), "scandir", None) is self._scandir:
+            vars(glob)["_StringGlobber"].scandir = self._scan
         accessor = getattr(pathlib, "_normal_accessor", None)
         for name in set(dir(accessor)) & set(os.__all__):
             setattr(accessor, name, getattr(io if name == "open" else os, name))
@@ -127,10 +130,10 @@ class Overlay:
             return self._scandir(path)
         os.stat(folder)
         originals = self._scandir(path) if self._for_reading(folder) == folder else ()
-        entries = {entry.name: entry for entry in originals if not f"{folder}/{entry.name!s}/".startswith(self._removed)}
+        entries: dict[str, Any] = {entry.name: entry for entry in originals if not f"{folder}/{entry.name!s}/".startswith(self._removed)}
         for entry in self._scandir(self._root + folder):
             if not (entry.is_dir() and entry.name in entries):
-                entries[entry.name] = entry
+                entries[entry.name] = _Entry(entry, "" if isinstance(path, int) else os.fsdecode(path or "."))
         return _Listing(entries.values())
 
     def _list(self, path: Any = None) -> list[str]:
@@ -139,6 +142,19 @@ class Overlay:
     def _hide(self, path: str) -> None:
         if not self._is_exempt(path) and _mode(path, lstat):
             self._removed += (f"{path}/",)
+
+
+class _Entry:
+    """The ``os.DirEntry`` of a copy, with the path of its original."""
+
+    def __init__(self, entry: os.DirEntry[str], folder: str) -> None:
+        self._entry, self.path = entry, os.path.join(folder, entry.name)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._entry, name)
+
+    def __fspath__(self) -> str:
+        return self.path
 
 
 class _Listing(chain[Any]):

@@ -124,14 +124,11 @@ impl Group {
         })?;
         self.run(|_| Command::Update)?;
         let first = &self.statuses[0];
-        let checksum = self.statuses.iter().try_fold(0_u64, |sum, status| {
-            Some(sum.wrapping_add(status.update.as_ref()?.gradient_checksum?))
-        });
         let update = first.update.clone().unwrap_or_default();
         Ok(StepResult {
             step: first.step.unwrap_or_default(),
             loss: update.means.get("loss").and_then(|text| text.parse().ok()),
-            grad_digest: digest::of_gradient(checksum),
+            grad_digest: digest::of_group_gradient(&self.statuses),
             sample_digest: update.sample_digest,
         })
     }
