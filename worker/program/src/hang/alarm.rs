@@ -53,8 +53,8 @@ pub struct Response {
 #[derive(Debug)]
 pub struct Alarm {
     timeout_ms: Option<u64>,
-    /// The duration in the latest warning about each line.
-    warned_ms: BTreeMap<Option<String>, u64>,
+    /// The duration in the latest warning about each blocking rank and waiting line.
+    warned_ms: BTreeMap<(u32, Option<String>), u64>,
 }
 
 impl Alarm {
@@ -76,7 +76,10 @@ impl Alarm {
         if !restarts && hang.duration_ms < WARN_AFTER_MS {
             return None;
         }
-        let warned_ms = self.warned_ms.entry(hang.location.clone()).or_default();
+        let warned_ms = self
+            .warned_ms
+            .entry((hang.rank, hang.location.clone()))
+            .or_default();
         let warns = hang.duration_ms >= warned_ms.saturating_mul(REPEAT_FACTOR);
         if warns {
             *warned_ms = hang.duration_ms;

@@ -26,7 +26,7 @@ pub struct Hang {
     pub duration_ms: u64,
     /// The activities and source lines of the ranks involved, starting with `rank`.
     pub reason: String,
-    /// Whether a rank is blocked. Otherwise all ranks are idle, perhaps because of slow storage.
+    /// Whether a rank is known to be blocked. Otherwise the cause may be slow work on all ranks.
     pub(super) is_blocked: bool,
     /// A line at which ranks are waiting. It identifies a wait that recurs.
     pub(super) location: Option<String>,
@@ -44,9 +44,10 @@ pub fn diagnose(statuses: &[RankStatus]) -> Option<Hang> {
     let waiters: BTreeMap<Group<'_>, usize> = waiters.collect();
     let hangs = waiters.into_values().map(|rank| world.explain_wait(rank));
     let hangs = world.stopped().into_iter().chain(hangs);
-    let longest = hangs.max_by_key(|hang| hang.duration_ms);
-    let hang = longest.or_else(|| world.idle());
-    hang.filter(|hang| hang.duration_ms >= MIN_WAIT_MS)
+    let longest = hangs
+        .filter(|hang| hang.duration_ms >= MIN_WAIT_MS)
+        .max_by_key(|hang| (hang.is_blocked, hang.duration_ms));
+    longest.or_else(|| world.idle())
 }
 
 /// Formats ascending ranks as `rank 1` or `ranks 0, 2-7`.
@@ -125,6 +126,9 @@ impl<'a> World<'a> {
         let duration_ms = quiet_ms.fold(self.statuses[waiter].still_ms, u64::min);
         let (waiting, blocking): (Vec<usize>, Vec<usize>) =
             (ranks.into_iter()).partition(|rank| self.waits.contains_key(rank));
+        let is_blocked = waiting.iter().any(|rank| {
+            !matches!(&self.statuses[*rank].activity, Activity::Waiting(wait) if wait.may_be_async)
+        });
         let (waiting, blocking) = (self.clauses(&waiting), self.clauses(&blocking));
         let reason = match (blocking.len(), waiting.len()) {
             (0, 1) => format!("{}, and no rank is missing", join(&waiting)),
@@ -136,7 +140,7 @@ impl<'a> World<'a> {
             rank: first.map_or(waiter, |(rank, _)| *rank) as u32,
             duration_ms,
             reason,
-            is_blocked: true,
+            is_blocked,
             location: (self.waits.keys().next())
                 .and_then(|rank| self.statuses[*rank].location.clone()),
         }

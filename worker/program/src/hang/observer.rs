@@ -138,7 +138,12 @@ impl Observer {
         let fields = stat.rsplit_once(") ").unwrap_or_default().1;
         let activity = match fields.chars().next() {
             None | Some('Z' | 'X') => Activity::Exited,
-            Some('T' | 't') => Activity::Stopped { pid },
+            Some('T') => Activity::Stopped { pid },
+            // Time in a debugger does not count.
+            Some('t') => {
+                self.status.quiet_ms = 0;
+                return;
+            }
             Some(_) => Activity::HoldingGil,
         };
         if activity != self.status.activity {

@@ -90,7 +90,7 @@ def flight_records(*, with_entries: bool) -> list[dict[str, Any]]:
     return records
 
 
-def pending_collective() -> dict[str, Any] | None:
+def pending_collective(*, is_in_collective: bool) -> dict[str, Any] | None:
     """Returns the oldest collective that has not completed."""
     entries = (entry for record in flight_records(with_entries=True) for entry in record.get("entries", ()))
     entry = next((entry for entry in entries if not entry["retired"]), None)
@@ -99,7 +99,8 @@ def pending_collective() -> dict[str, Any] | None:
     operation = entry["profiling_name"].split(":", 1)[-1]
     if entry["input_sizes"]:
         operation += f"({entry['input_dtypes'][0].lower()}{entry['input_sizes'][0]})"
-    return {"operation": operation, "group": entry["process_group"][0]}
+    may_be_async = entry["is_p2p"] and not is_in_collective
+    return {"operation": operation, "group": entry["process_group"][0], "may_be_async": may_be_async}
 
 
 class Probe:
@@ -122,6 +123,8 @@ class Probe:
         if self.pid:
             return
         self.pid = os.getpid()
+        # If this PyTorch lacks what the probe reads, the script must count as unobserved.
+        self.sample()
         self.file = os.open(self.path, os.O_WRONLY | os.O_CREAT, 0o600)
         # This fails in a helper process that creates its own process group while the script runs.
         fcntl.lockf(self.file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -201,7 +204,7 @@ class Probe:
             self.num_still, self.pending = 0, None
         is_incomplete = any(item["last_enqueued_collective"] != item["last_completed_collective"] for item in statuses)
         if is_incomplete and self.num_still == SAMPLES_BEFORE_ENTRIES:
-            self.pending = pending_collective()
+            self.pending = pending_collective(is_in_collective=is_in_collective)
 
         wait = self.pending
         if is_in_collective and not wait:

@@ -44,6 +44,9 @@ pub(super) struct Wait {
     pub(super) operation: String,
     /// The name of the process group, if the Flight Recorder has the operation.
     pub(super) group: Option<String>,
+    /// Whether it may be an `isend` or `irecv` that stays posted while the rank does other work.
+    #[serde(default)]
+    pub(super) may_be_async: bool,
 }
 
 impl RankStatus {

@@ -19,6 +19,7 @@ fn waiting(operation: &str, group: &str) -> Activity {
     Activity::Waiting(Wait {
         operation: operation.to_owned(),
         group: Some(group.to_owned()),
+        may_be_async: operation == "irecv",
     })
 }
 
@@ -90,6 +91,13 @@ fn hang_starts_when_the_first_rank_finishes_the_slow_work() {
     statuses[0].activity = waiting("barrier", "0");
     statuses[0].still_ms = 8000;
     assert_eq!(diagnose(&statuses).unwrap().duration_ms, 8000);
+}
+
+#[test]
+fn posted_receive_during_slow_work_does_not_block() {
+    let statuses =
+        [waiting("irecv", "0"), Activity::Running].map(|activity| rank(activity, 1, &["0"]));
+    assert!(!diagnose(&statuses).unwrap().is_blocked);
 }
 
 #[test]
