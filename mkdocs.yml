@@ -71,6 +71,7 @@ nav:
       - Built-in models:
           - Job files: guides/jobs.md
           - Tables and text: guides/data.md
+          - Forecast a time series: guides/forecasting.md
           - Image folders: guides/image-folders.md
           - Predict and export: guides/models.md
           - Understand a model: guides/evaluation.md

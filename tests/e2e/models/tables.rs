@@ -188,3 +188,50 @@ fn series_with_two_targets_resumes_forecasts_and_is_fine_tuned() {
     );
     assert_contains(&problem, "--window applies only to regression");
 }
+
+#[test]
+fn forecasts_of_several_series_agree_in_every_command() {
+    let sales = |row: usize| 1_700_000_000 + row % 2 * 500 + row / 2 * 3;
+    let sandbox = sandbox_with_table("date,shop,sky,sales", |row| {
+        let (shop, sky) = (["north", "south"][row % 2], ["sun", "rain", "fog"][row % 3]);
+        format!("2024-01-{:02},{shop},{sky},{}", 1 + row / 2, sales(row))
+    });
+    let [_, init] = run(&sandbox, "init rows.csv", 0);
+    assert_contains(&init, "2 series by \"shop\"");
+    assert_contains(&init, "guessed that the table is a time series");
+    for warning in run_json(&sandbox, "data rows.csv --set data.label=sales")[0]["warnings"]
+        .as_array()
+        .unwrap()
+    {
+        assert_contains(&init, warning.as_str().unwrap());
+    }
+    let training = train(&sandbox, "rows.toml", 1, "train.steps=2");
+    let validation = run_json(&sandbox, "evaluate rows").remove(0);
+    assert_eq!(validation["last_value_rmse"], 3.0);
+    assert_eq!(validation["seasonal_rmse"], 21.0);
+    for name in ["rmse", "r2", "last_value_rmse", "seasonal_rmse"] {
+        let trained = training.final_event()["metrics"][name].as_f64().unwrap();
+        // The two commands sum the variance in different orders.
+        assert!(
+            (trained - validation[name].as_f64().unwrap()).abs() < 1e-9,
+            "{name}"
+        );
+    }
+
+    run_ok(&sandbox, "export rows model.safetensors");
+    let rows = fs::read_to_string(sandbox.path().join("rows.csv")).unwrap();
+    write(&sandbox, "new.csv", rows.replace("fog", "hail"));
+    let [forecasts, warnings] = run(&sandbox, "predict model.safetensors new.csv", 0);
+    assert_contains(&warnings, "treated as unknown: 20 rows");
+    let forecasts = column(&forecasts, 1).into_iter().zip(2..60);
+    let errors =
+        forecasts.filter_map(|(text, row)| Some(text.parse::<f64>().ok()? - sales(row) as f64));
+    let squares: Vec<f64> = errors.map(|error| error * error).collect();
+    let rmse = (squares.iter().sum::<f64>() / squares.len() as f64).sqrt();
+    let report = run_json(&sandbox, "evaluate rows new.csv").remove(0);
+    // An f64 of this size has a precision of 2e-7.
+    assert!(
+        (report["rmse"].as_f64().unwrap() - rmse).abs() < 1e-6,
+        "{report}"
+    );
+}
