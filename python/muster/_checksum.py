@@ -4,6 +4,7 @@ The values are read as a matrix of 64-bit words. The sum of each row and of each
 key, and the products are added with wraparound. The terms of separate rows therefore add up to that of the whole.
 """
 
+import math
 from collections.abc import Sequence
 
 import torch
@@ -15,6 +16,8 @@ from muster._memory import is_on_device
 NOT_FINITE = "non-finite"
 
 _ROW_LENGTH = 1024
+# A vector is read in parts of this many rows, which is one bucket of an all-reduce.
+_PART_HEIGHT = 4096
 _CPU_BLOCK_WORDS = 1 << 16
 _FACTOR = 0x5851F42D4C957F2D
 _LOW_HALF = (1 << 32) - 1
@@ -43,10 +46,17 @@ class MatrixChecksum:
         self._row_sums = self._sums[: sum(map(len, rows))]
 
     def __call__(self, matrices: Sequence[Tensor]) -> Tensor:
-        """Return the two halves of the checksum, for :func:`to_integer`. This does not wait for the device."""
-        for values, shape, (rows, columns) in zip(matrices, self._shapes, self._outputs, strict=True):
-            if values.numel():
-                _sum_rows_and_columns(_as_words(values.view(-1), *shape), rows, columns)
+        for index, values in enumerate(matrices):
+            self.read(index, values)
+        return self.finish()
+
+    def read(self, index: int, values: Tensor) -> None:
+        """Sum the rows and the columns of one matrix."""
+        if values.numel():
+            _sum_rows_and_columns(_as_words(values.view(-1), *self._shapes[index]), *self._outputs[index])
+
+    def finish(self) -> Tensor:
+        """Return the two halves of the checksum, once all matrices are read. This does not wait for the device."""
         _fold_(self._row_sums)
         return self._sums.mul_(self._keys).sum(0, keepdim=True).view(torch.int32)
 
@@ -56,13 +66,28 @@ class VectorChecksum:
 
     def __init__(self, length: int, device: torch.device) -> None:
         height, rest = divmod(length, _ROW_LENGTH)
-        self._checksum = MatrixChecksum([(height, _ROW_LENGTH), (1, _ROW_LENGTH)], [(0, 0), (0, height)], device)
+        first_rows = range(0, height, _PART_HEIGHT)
+        shapes = [(min(_PART_HEIGHT, height - row), _ROW_LENGTH) for row in first_rows]
+        origins = [(0, row) for row in first_rows]
+        self._checksum = MatrixChecksum([*shapes, (1, _ROW_LENGTH)], [*origins, (0, height)], device)
         self._last_row = torch.zeros(_ROW_LENGTH, dtype=torch.float32, device=device)
         self._boundary, self._rest = length - rest, self._last_row[:rest]
 
     def __call__(self, vector: Tensor) -> Tensor:
+        self.read(vector, 0, len(vector))
+        return self.finish(vector)
+
+    def read(self, vector: Tensor, start: int, end: int) -> None:
+        """Read the parts that begin in a range of the vector. All values from ``start`` on must be final."""
+        length = _PART_HEIGHT * _ROW_LENGTH
+        for index in range(math.ceil(start / length), math.ceil(min(end, self._boundary) / length)):
+            self._checksum.read(index, vector[index * length : min((index + 1) * length, self._boundary)])
+
+    def finish(self, vector: Tensor) -> Tensor:
+        """Return the two halves of the checksum, once all ranges are read."""
         self._rest.copy_(vector[self._boundary :])
-        return self._checksum([vector[: self._boundary], self._last_row])
+        self._checksum.read(-1, self._last_row)
+        return self._checksum.finish()
 
 
 def to_integer(halves: Sequence[float]) -> int:
@@ -79,17 +104,16 @@ def _as_words(vector: Tensor, height: int, width: int) -> Tensor:
 
 
 def _sum_rows_and_columns(words: Tensor, rows: Tensor, columns: Tensor) -> None:
-    if is_on_device(words.device) or words.numel() < _CPU_BLOCK_WORDS // 8:
+    if is_on_device(words.device) or words.numel() <= _CPU_BLOCK_WORDS:
         torch.sum(words, dim=1, out=rows)
         torch.sum(words, dim=0, out=columns)
         return
-    # PyTorch's CPU kernel walks down the columns, which misses the cache on every row.
-    matrix, row_sums, column_sums = words.numpy(), rows.numpy(), columns.zero_().numpy()
+    # The CPU kernel walks down the columns, which is fast only in the cache.
     height = max(1, _CPU_BLOCK_WORDS // len(columns))
-    for start in range(0, len(matrix), height):
-        block = matrix[start : start + height]
-        block.sum(axis=1, out=row_sums[start : start + height])
-        column_sums += block.sum(axis=0)
+    columns.zero_()
+    for block, sums in zip(words.split(height), rows.split(height), strict=True):
+        torch.sum(block, dim=1, out=sums)
+        columns += block.sum(dim=0)
 
 
 def _fold_(words: Tensor) -> Tensor:

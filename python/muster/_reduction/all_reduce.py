@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from muster._checksum import VectorChecksum
 from muster._reduction.compact_area import CompactArea
 from muster._reduction.gradient_area import Area, GradientArea
 from muster._reduction.group import Group
@@ -128,10 +129,11 @@ class AllReduce:
         terms: Sequence[Term],
         result: GradientArea,
         is_fast: bool,
+        checksum: VectorChecksum | None = None,
     ) -> None:
         """``holdings`` has the tree nodes of each rank, and ``terms`` has the sums of this rank's nodes."""
         self.group, self.result, self.buckets = group, result, split_into_buckets(result)
-        self._worker, self._terms, self._is_fast = worker, terms, is_fast
+        self._worker, self._terms, self._is_fast, self._checksum = worker, terms, is_fast, checksum
         if worker.reducer is None or worker.reducer.group is not group or worker.reducer.holdings != holdings:
             worker.reducer = Reducer(group, holdings)
         self._reducer = worker.reducer
@@ -165,6 +167,8 @@ class AllReduce:
             self._reducer.reduce(sums, self._divisor, mean)
         if bucket.has_gradients:
             torch.linalg.vector_norm(mean.whole, out=self._norms[number])
+            if self._checksum:
+                self._checksum.read(self.result.gradients, bucket.start, bucket.end)
 
     def _reduce_in_any_order(self, bucket: Bucket, mean: Views) -> None:
         if self._terms:

@@ -215,7 +215,7 @@ class GroupExchange:
         own = [terms[node] for node in nodes[self.group.rank]]
         self._release_result()
         self._result = self._pool.take()
-        return AllReduce(self.group, self._worker, nodes, own, self._result, self._is_fast)
+        return AllReduce(self.group, self._worker, nodes, own, self._result, self._is_fast, self._checksum)
 
     def _finish(self, all_reduce: AllReduce) -> bool:
         """Wait for an all-reduce, and read everything that the step needs on the host. Returns whether it is valid."""
@@ -223,7 +223,7 @@ class GroupExchange:
         values: list[float] = []
         self._reads.add(torch.cat([all_reduce.join(), all_reduce.result.flag]), values.extend)
         gradients = all_reduce.result.gradients
-        self._reads.add(self._checksum(gradients), values.extend)
+        self._reads.add(self._checksum.finish(gradients), values.extend)
         self._reads.flush()
         all_reduce.group.check()
         self._running = self._overlap = None
