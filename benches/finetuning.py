@@ -59,6 +59,8 @@ class Result:
     cpu_s: dict[int, float]
     # Step 1 includes the launch, and the step after the last stands for the exit.
     peak_bytes: dict[int, int]
+    # The total size of the stored step and spike events.
+    event_bytes: int
 
 
 def descendants(root: int) -> list[int]:
@@ -106,6 +108,7 @@ def run(
     kills: bool = False,
     options: Sequence[str] = (),
     turns: str = "",
+    is_baseline: bool = False,
 ) -> Result:
     """Run the script to completion under one of the two launchers, and sample its memory in ``sampled_steps``."""
     if system == "muster":
@@ -120,9 +123,13 @@ def run(
         command += [f"--batch-size={case.batch_size}", f"--steps={case.num_steps}"]
         command += [f"--kill-at={KILL_AT_STEP}"] if kills else []
         command += [f"--turns={turns}"] if turns else []
+        command += ["--baseline"] if is_baseline else []
         command += ["--one-shard-per-rank"] if case.state_location == "device" else []
         paths = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
         variables = {"MUSTER_STATE": f"{folder}/state", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
+        if is_baseline and system == "muster":
+            # An earlier build runs the package that it contains.
+            variables["PYTHONPATH"] = ""
         variables |= allocator_variables()
         if not sampled_steps:
             # The trainer measures split batches in its first step, which is not timed.
@@ -141,12 +148,14 @@ def run(
         if process.wait() != 0 or kills != Path(folder, "killed").exists():
             sys.exit(f"{' '.join(command)} failed:\n{log.read_text()}")
         lines = CLOCK_LINE.findall(log.read_text())
+        events = [line for path in Path(folder).rglob("events/*.jsonl") for line in path.read_bytes().splitlines()]
+    event_bytes = sum(len(line) for line in events if re.search(rb'"event":"(step|spike)"', line))
     survivor = statistics.mode(pid for pid, *_ in lines)
     times = {int(step): list(map(float, values)) for pid, step, *values in lines if pid == survivor}
     steps = range(WARM_UP_STEPS + 1, case.num_steps + 1)
     step_s = {step: times[step][0] - times[step - 1][0] for step in steps}
     cpu_s = {step: times[step][2] - times[step - 1][2] for step in steps}
-    return Result(step_s, {step: times[step][1] for step in steps}, cpu_s, peak_bytes)
+    return Result(step_s, {step: times[step][1] for step in steps}, cpu_s, peak_bytes, event_bytes)
 
 
 def measure_memory(case: Case) -> dict[str, float]:
@@ -169,7 +178,7 @@ def measure_both(case: Case) -> dict[str, float]:
     timed = range(WARM_UP_STEPS + 2, last - 1)
     sampled = {*range(WARM_UP_STEPS + 1), last - 1, last, last + 1}
     with tempfile.TemporaryDirectory() as turns, ThreadPoolExecutor() as pool:
-        stock = pool.submit(run, case, "ddp", sampled_steps=sampled, turns=turns)
+        stock = pool.submit(run, case, "ddp", sampled_steps=sampled, turns=turns, is_baseline=True)
         muster = run(case, "muster", sampled_steps=sampled, options=[f"--checkpoint-every={last - 1}"], turns=turns)
         ddp = stock.result()
     print(f"DDP: {ddp}\nMuster: {muster}", file=sys.stderr)

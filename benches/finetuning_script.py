@@ -37,11 +37,11 @@ class Clock:
         self._compute_s = 0.0
 
     def _wait_for_turn(self, folder: Path, step: int) -> None:
-        """Stop the clock until the other system has run a step, or has exited. DDP goes first."""
-        start, system = time.monotonic(), self._options.system
-        with (folder / f"{system}-{step}").open("a") as finished:
+        """Stop the clock until the other job has run a step, or has exited. The baseline goes first."""
+        start, job = time.monotonic(), "baseline" if self._options.baseline else "muster"
+        with (folder / f"{job}-{step}").open("a") as finished:
             finished.write(".")
-        awaited = folder / (f"muster-{step}" if system == "ddp" else f"ddp-{step + 1}")
+        awaited = folder / (f"muster-{step}" if job == "baseline" else f"baseline-{step + 1}")
         awaited.touch()
         while awaited.stat().st_size < NUM_RANKS and step < self._options.steps and not (folder / "exit").exists():
             time.sleep(0.01)
@@ -147,6 +147,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--kill-at", type=int)
     parser.add_argument("--turns", type=Path)
+    parser.add_argument("--baseline", action="store_true")
     parser.add_argument("--one-shard-per-rank", action="store_true")
     options = parser.parse_args()
     torch.manual_seed(0)

@@ -49,6 +49,7 @@ SECTIONS = (
     Section(
         "finetuning-device", f"{FINETUNING} both --method full --steps 15 --rounds 1 --state-location device", TRAINER
     ),
+    Section("recording", "python benches/recording.py muster", TRAINER),
     Section("batches", "python benches/batches.py --steps 30 --rounds 3", TORCH),
     Section("checkpoints", "python benches/checkpoints.py muster", TORCH),
     Section("groups-speed", "python benches/groups.py muster speed", TORCH),
