@@ -65,7 +65,10 @@ fn gpt_results_are_identical_for_any_partition() {
         );
         let curves = |run: &TrainOutcome| -> Vec<_> {
             run.events_of_kind("step")
-                .map(|step| [step["loss"].clone(), step["grad_norm"].clone()])
+                .map(|step| {
+                    ["loss", "grad_norm", "grad_digest", "sample_digest"]
+                        .map(|key| step[key].clone())
+                })
                 .collect()
         };
         assert_eq!(curves(&partitioned), curves(&unpartitioned), "{name}");

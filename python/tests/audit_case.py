@@ -1,0 +1,52 @@
+"""Runs ``audited_loop.py``, and compares its events with those of one rank without audits."""
+
+import json
+from pathlib import Path
+
+from launcher import LauncherTest
+from warm_python import warm_python
+
+LOOP = str(Path(__file__).resolve().with_name("audited_loop.py"))
+AUDIT = "--set=train.audit_every=2"
+HOST, DEVICE, SHARDED = "--state-location=host", "--state-location=device", "--shard-optimizer"
+
+_references = {}
+
+
+def events(launcher, kind):
+    """Return the events of one kind from a run with ``--json``."""
+    lines = (line for line in launcher.read().splitlines() if line.startswith('{"time"'))
+    return [event for event in map(json.loads, lines) if event["event"] == kind]
+
+
+def results(launcher):
+    """Return the parts of a run's events that depend neither on its ranks nor on audits."""
+    keys = "step", "loss", "metrics", "grad_digest", "sample_digest"
+    steps = [[event[key] for key in keys] for event in events(launcher, "step")]
+    return steps, events(launcher, "finished")[-1]["arena_hash"]
+
+
+class AuditCase(LauncherTest):
+    modules = ()
+
+    def train(self, num_ranks, *options, code=0, shards=6, script=(LOOP,), **variables):
+        options = "--json", f"--nproc={num_ranks}", f"--shards={shards}", "--detect-ms=20000", *options
+        command = warm_python(*self.modules), *script
+        launcher = self.launch(self.folder(), *options, command=command, GLOO_SOCKET_IFNAME="lo", **variables)
+        self.assertEqual(launcher.wait(), code, launcher.read())
+        return launcher
+
+    def reference(self, **variables):
+        key = str(variables)
+        if key not in _references:
+            _references[key] = results(self.train(1, **variables))
+        return _references[key]
+
+    def assert_excluded(self, num_ranks, *options, fault):
+        launcher = self.train(num_ranks, AUDIT, *options, FAULT=fault)
+        excluded = events(launcher, "distrusted")
+        workers = {str(event["pid"]): event["worker"] for event in events(launcher, "rank")}
+        self.assertEqual([event["worker"] for event in excluded], [workers[launcher.read("victim")]])
+        self.assertIn(f"of step {fault.split()[0]} ", excluded[0]["reason"])
+        self.assertEqual(events(launcher, "generation")[-1]["world_size"], num_ranks - 1)
+        self.assertEqual(results(launcher), self.reference())

@@ -1,0 +1,51 @@
+"""Tests of the checksum of gradients, and of the digests and audits that use it."""
+
+import unittest
+from unittest import mock
+
+import torch
+from audit_case import DEVICE, AuditCase
+from muster import _checksum
+from muster._checksum import MatrixChecksum, VectorChecksum, to_integer
+
+
+def checksum(vector):
+    return to_integer(VectorChecksum(len(vector), vector.device)(vector).tolist())
+
+
+def rows_checksum(matrix, start, end):
+    rows = matrix[start:end]
+    return to_integer(MatrixChecksum([rows.shape], [(7 << 30, start)], rows.device)([rows]).tolist())
+
+
+class ChecksumTest(unittest.TestCase):
+    def test_vector_has_the_checksum_that_the_rank_computes(self):
+        self.assertEqual(checksum(torch.arange(2055.0) - 99), 0xC626F69F7C1DD3E2)
+
+    def test_buckets_and_blocks_do_not_change_the_checksum(self):
+        for length in 5, 7 * 1024, 9 * 1024 + 5:
+            vector, arrived = torch.randn(length), torch.zeros(length)
+            expected = checksum(vector)
+            with mock.patch.multiple(_checksum, _PART_HEIGHT=3, _CPU_BLOCK_WORDS=1024):
+                in_parts = VectorChecksum(length, vector.device)
+                for start in reversed(range(0, length, 1000)):
+                    arrived[start:] = vector[start:]
+                    in_parts.read(arrived, start, start + 1000)
+                self.assertEqual(to_integer(in_parts.finish(arrived).tolist()), expected)
+
+    def test_terms_of_rows_add_up_and_every_bit_counts(self):
+        for width in 1, 3, 4:
+            # The matrix is not aligned to a word.
+            matrix = torch.randn(3 * width + 1)[1:].view(3, width)
+            whole = rows_checksum(matrix, 0, 3)
+            for cut in range(4):
+                self.assertEqual((rows_checksum(matrix, 0, cut) + rows_checksum(matrix, cut, 3)) % 2**64, whole)
+            for bit in range(32 * matrix.numel()):
+                flipped = matrix.clone()
+                flipped.view(-1).view(torch.uint8)[bit // 8] ^= 1 << bit % 8
+                self.assertNotEqual(rows_checksum(flipped, 0, 3), whole)
+
+
+class AuditTest(AuditCase):
+    def test_corrupting_rank_is_excluded_and_the_digests_equal_those_of_one_rank(self):
+        self.assert_excluded(3, DEVICE, fault="4 1 0 once")
