@@ -5,6 +5,7 @@
 
 mod invalid_calls;
 mod not_finite;
+mod skips;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -60,7 +60,7 @@ fn unknown_keys_and_sections_suggest_the_nearest_match() {
             global_batch_size = 64 => global_batchsize = 64
                 job.toml:15: unknown key "global_batchsize" in [train]; did you mean "global_batch_size"?
             seed = 7 => colour = 7
-                job.toml:14: unknown key "colour" in [train]; expected one of seed, global_batch_size, logical_shards, epochs, steps, clip_norm, not_finite, evaluate_every_steps, best, patience, audit_every, precision, reduction, recompute
+                job.toml:14: unknown key "colour" in [train]; expected one of seed, global_batch_size, logical_shards, epochs, steps, clip_norm, not_finite, evaluate_every_steps, best, patience, audit_every, precision, reduction, recompute, on_spike, skip_steps
             seed = 7 => lr = 0.1
                 job.toml:14: unknown key "lr" in [train]; did you mean "learning_rate" in [optimizer]?
             seed = 7 => every_steps = 3
@@ -82,7 +82,7 @@ fn unknown_keys_and_sections_suggest_the_nearest_match() {
             [workers] => [[workers]]
                 job.toml:32: workers is an array of tables; expected a section: [workers] followed by its keys
             seed = 7 => "a\"b\u001b" = 1
-                job.toml:14: unknown key "a\"b\u{1b}" in [train]; expected one of seed, global_batch_size, logical_shards, epochs, steps, clip_norm, not_finite, evaluate_every_steps, best, patience, audit_every, precision, reduction, recompute
+                job.toml:14: unknown key "a\"b\u{1b}" in [train]; expected one of seed, global_batch_size, logical_shards, epochs, steps, clip_norm, not_finite, evaluate_every_steps, best, patience, audit_every, precision, reduction, recompute, on_spike, skip_steps
         "#]],
     );
 }
