@@ -14,7 +14,7 @@ use std::time::Duration;
 use muster_tests::{Network, S3Fault, eventually};
 
 use scenario::Action::{
-    BackUp, Rebuild, Restore, Retain, RollBack, Snapshot, Stop, Submit, SubmitScript,
+    BackUp, Fork, Rebuild, Restore, Retain, Rewind, RollBack, Snapshot, Stop, Submit, SubmitScript,
 };
 use scenario::Mode::{Finish, Fresh, Resume};
 use scenario::Workers::{KeepRunning, LosePower};
@@ -239,4 +239,38 @@ fn resuming_job_waits_for_its_bucket_and_says_why() {
     site.s3.heal();
     scenario.run(&[BackUp]);
     assert_eq!(scenario.job("a").unwrap()["state"], "running");
+}
+
+fn restore_across_a_rewind(test: &str, location: Location) {
+    let actions = [
+        Submit("alice", "a", Resume),
+        BackUp,
+        Rewind,
+        Fork,
+        Stop,
+        Restore(LosePower),
+    ];
+    if let Some(mut scenario) = run(test, location, &actions) {
+        let events = scenario.site.run("alice", &["logs", "a", "--events"]);
+        assert!(events.contains("adopted the checkpoint of step"));
+        scenario.run(&[Submit("alice", "a", Finish), Submit("alice", "b", Finish)]);
+        // The job has a folder before and after the rewind, and the fork has three.
+        assert_eq!(scenario.site.stored_files().len(), 5);
+    }
+}
+
+#[test]
+fn restored_job_follows_its_rewind_in_a_bucket() {
+    restore_across_a_rewind(
+        "restored_job_follows_its_rewind_in_a_bucket",
+        Location::Bucket,
+    );
+}
+
+#[test]
+fn restored_job_follows_its_rewind_on_the_workers() {
+    restore_across_a_rewind(
+        "restored_job_follows_its_rewind_on_the_workers",
+        Location::FileStores,
+    );
 }

@@ -125,7 +125,7 @@ pub(super) fn is_uploaded(copy: &Manifest) -> bool {
 }
 
 /// Removes a copy that no job has received. Leftovers are harmless, because nothing describes them.
-pub(super) fn remove(copy: &Manifest) {
+pub(crate) fn remove(copy: &Manifest) {
     let _ = checkpoint::remove_replaced(copy);
     let _ = fs::remove_dir(&copy.folder);
 }

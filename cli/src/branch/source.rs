@@ -215,10 +215,15 @@ impl Source {
             output_folder: folder.map(Path::to_owned),
             saves_checkpoint: folder.is_some(),
             allows_changed_code: true,
+            stops_at_difference: true,
             ..Request::default()
         };
         let replayed = Box::pin(replay(&self.job, &request)).await?;
-        let Some(difference) = replayed.difference else {
+        // A step after the retained ones only tests the inputs, so it may round differently.
+        let is_harmless = step > self.step
+            && replayed.inexact_reason.is_some()
+            && replayed.differing_samples_step.is_none();
+        let Some(difference) = replayed.difference.filter(|_| !is_harmless) else {
             return Ok(replayed.checkpoint);
         };
         let cause = replayed.inexact_reason.as_deref();

@@ -136,11 +136,21 @@ impl Records {
         Err(Status::unavailable(format!("{worker} has disconnected")))
     }
 
-    /// Makes a job adopt a record in its own folder, if it is newer than the job's checkpoints.
-    pub(super) async fn adopt(&self, job: &JobSpec, candidate: &Candidate) -> Result<(), Status> {
+    /// Makes a job adopt a record that is newer than its checkpoints, if that is in its current
+    /// folder or follows a rewind.
+    pub(super) async fn adopt(
+        &self,
+        job: &JobSpec,
+        candidate: &Candidate,
+        is_current: bool,
+    ) -> Result<(), Status> {
         let Some(found) = self.read(candidate, &job.owner).await? else {
             return Ok(());
         };
+        // The record of a rewound job starts in an earlier folder, which `decode` leaves out.
+        if !is_current && RecordName::of(&found.manifests).as_ref() == Some(&candidate.name) {
+            return Ok(());
+        }
         let name = job.name.clone();
         let command = self.driver.read_linearizable(move |coordinator, _| {
             let job = coordinator.job(&name);

@@ -276,7 +276,7 @@ impl Repair {
             return Ok(());
         };
         let job = &*known.job;
-        if folder == known.folder && self.adopt(known, &files).await? {
+        if self.adopt(known, &folder, &files).await? {
             return Ok(());
         }
         self.clean_up(known, &folder, id, &files);
@@ -316,9 +316,14 @@ impl Repair {
         self.carry_out(job, &folder, plan).await
     }
 
-    /// Lets a job adopt the newest record in its folder that the log lacks. Returns whether there
+    /// Lets a job adopt the newest record in a folder that the log lacks. Returns whether there
     /// was one to examine, in which case the folder's turn comes again.
-    async fn adopt(&mut self, known: &KnownJob, files: &Files) -> Result<bool, Status> {
+    async fn adopt(
+        &mut self,
+        known: &KnownJob,
+        folder: &str,
+        files: &Files,
+    ) -> Result<bool, Status> {
         let mut records = files
             .values()
             .flatten()
@@ -331,18 +336,19 @@ impl Repair {
             directory: self.directory.clone(),
         };
         let mut candidates = records.unknown(&known.job.spec.name).await?.into_iter();
-        let Some(candidate) = candidates.find(|it| it.key.folder == known.folder) else {
+        let Some(candidate) = candidates.find(|it| it.key.folder == folder) else {
             return Ok(false);
         };
-        let key = (known.folder.clone(), candidate.key.name.clone());
+        let key = (folder.to_owned(), candidate.key.name.clone());
         if self.examined.contains(&key) {
             return Ok(false);
         }
-        match records.adopt(&known.job.spec, &candidate).await {
+        let is_current = folder == known.folder;
+        match records.adopt(&known.job.spec, &candidate, is_current).await {
             Ok(()) => drop(self.examined.insert(key)),
             Err(status) => tracing::debug!("cannot adopt {}: {}", key.1, status.message()),
         }
-        self.directory.lock().unsettled.insert(known.folder.clone());
+        self.directory.lock().unsettled.insert(folder.to_owned());
         Ok(true)
     }
 

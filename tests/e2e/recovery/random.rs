@@ -99,7 +99,13 @@ fn run_seed(test: &str, seed: u64) {
     let (num_members, num_ranks) = (choices.pick(&[1, 1, 1, 3]), choices.pick(&[1, 1, 2]));
     println!("seed {seed}: {location:?}, {num_members} coordinators, {num_ranks} ranks");
     let site = Site::new(network, location, num_members);
-    let actions = draw_actions(&mut choices, &Vec::from_iter(site.servers()));
+    let mut actions = draw_actions(&mut choices, &Vec::from_iter(site.servers()));
+    // Each location gets sequences with and without branches.
+    if seed % 8 >= 4 {
+        for action in [Action::Rewind, Action::Fork, Action::Rewind] {
+            actions.insert(choices.pick(&Vec::from_iter(1..actions.len())), action);
+        }
+    }
     Scenario::new(site, num_ranks).run(&actions);
 }
 

@@ -6,7 +6,10 @@
 //! - A job continues from its newest stored checkpoint, and never from another user's.
 //! - Each checkpoint that a job commits can be exported, and a job that completes has the hashes of
 //!   an undisturbed run.
+//! - A checkpoint that a rewind has abandoned stays, and no job trains on from it.
 //! - A script sees the files that were submitted with it.
+
+mod branches;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -55,6 +58,10 @@ pub(super) enum Action {
     /// A user submits a job with this name. If the name is another user's, that user does.
     Submit(&'static str, &'static str, Mode),
     SubmitScript,
+    /// Rewinds job `a` to its last checkpoint but one, if it has one.
+    Rewind,
+    /// Forks job `b` from that checkpoint, if the name is free.
+    Fork,
     /// Cancels the jobs that train.
     Stop,
     /// Lets retention remove the finished jobs.
@@ -79,7 +86,7 @@ struct Run {
     /// The step and the files of its newest checkpoint.
     step: u64,
     files: Vec<String>,
-    /// The folder of the fresh start that has retired it.
+    /// The folder of the fresh start or the rewind that has replaced it.
     replaced_by: Option<String>,
     /// Whether the test has destroyed the disks with that checkpoint.
     is_destroyed: bool,
@@ -92,6 +99,8 @@ pub(super) struct Scenario {
     runs: BTreeMap<String, Run>,
     /// The worlds that have been checked, as JSON.
     worlds: BTreeSet<String>,
+    /// The folder and the name of each file that a rewind has abandoned.
+    abandoned: Vec<(String, String)>,
 }
 
 fn text(value: &Value) -> &str {
@@ -137,6 +146,7 @@ impl Scenario {
             num_ranks,
             runs: BTreeMap::new(),
             worlds: BTreeSet::new(),
+            abandoned: Vec::new(),
         }
     }
 
@@ -155,6 +165,8 @@ impl Scenario {
         match action {
             Action::Submit(user, name, mode) => return self.submit(user, name, mode),
             Action::SubmitScript => return self.submit_script(),
+            Action::Rewind => return self.rewind(),
+            Action::Fork => return self.fork(),
             Action::Stop => return self.stop(),
             Action::Retain => return self.retain(),
             Action::BackUp => return self.site.back_up(),
@@ -178,6 +190,8 @@ impl Scenario {
     fn destroy(&mut self, destroy: impl FnOnce(&mut Site)) {
         destroy(&mut self.site);
         let stored = self.site.stored_files();
+        self.abandoned
+            .retain(|(folder, name)| stored.get(folder).is_some_and(|it| it.contains(name)));
         for (folder, run) in &mut self.runs {
             run.is_destroyed |= run.replaced_by.is_none() && !run.is_stored(stored.get(folder));
         }
@@ -439,6 +453,7 @@ impl Scenario {
     }
 
     fn check_files(&self) {
+        self.check_abandoned();
         let runs = self.runs.iter();
         for (folder, run) in runs.filter(|(_, it)| it.replaced_by.is_none() && !it.is_destroyed) {
             // A listing is not atomic, and a description follows its commit.

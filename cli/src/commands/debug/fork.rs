@@ -2,6 +2,8 @@
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
+use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
 use muster_client::{Code, Error};
@@ -11,9 +13,11 @@ use muster_cluster::job::{JobSpec, Override};
 use muster_job::checkpoint;
 use muster_program::jobs::{quoted, string_array};
 use muster_proto::v1;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
 
 use crate::branch::{Options, Source, copy};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::{is_in_use, past_runs};
 use crate::render::output::eprint_line;
 
@@ -98,6 +102,8 @@ impl Fork {
         } else if !self.abandoned {
             Box::pin(source.check_repeatable(from_step)).await?;
         }
+        // Ctrl-C takes effect after the copy, which is then removed.
+        let mut interrupts = signal(SignalKind::interrupt())?;
         let copy = match start {
             Some(start) => {
                 Some(Box::pin(copy::create(&source, &job.spec, start, scratch.path())).await?)
@@ -105,6 +111,12 @@ impl Fork {
             None => None,
         };
         drop(scratch);
+        tokio::task::yield_now().await;
+        if timeout(Duration::ZERO, interrupts.recv()).await.is_ok() {
+            copy.iter().for_each(|it| copy::remove(&it.manifest));
+            eprint_line("stopped before the fork; nothing was changed");
+            return Ok(ExitCode::from(INTERRUPTED));
+        }
         Box::pin(self.options.launch(&source, job, gpus, from_step, copy)).await
     }
 

@@ -1,5 +1,7 @@
 //! Tests of job ids, of whose checkpoints a job resumes from, and of adopting lost checkpoints.
 
+mod branches;
+
 use crate::apply::{CommandResult, Effect};
 use crate::command::{Command, RecoveryCommand, StampedCommand, StopReason};
 use crate::ids::{FolderId, Generation, History, JobId, Step};
