@@ -80,21 +80,22 @@ class GroupTest(AuditCase):
 class AdapterTest(AuditCase):
     modules = ("transformers.trainer", "lightning")
 
-    def assert_unchanged(self, name, *arguments):
+    def assert_unchanged(self, name, *arguments, shards=2):
         script = str(ADAPTERS / f"{name}_script.py"), *arguments
-        plain, audited = self.train(1, shards=2, script=script), self.train(2, EVERY_STEP, shards=2, script=script)
+        plain = self.train(1, shards=shards, script=script)
+        audited = self.train(2, EVERY_STEP, shards=shards, script=script)
         self.assertEqual(events(audited, "distrusted"), [])
         self.assertEqual(results(audited), results(plain))
         self.assertEqual(audited.read("result.json"), plain.read("result.json"))
 
     def test_transformers(self):
-        self.assert_unchanged("transformers", "{}")
+        self.assert_unchanged("transformers", '{"dropout": 0.1}')
 
     def test_lightning(self):
-        self.assert_unchanged("lightning")
+        self.assert_unchanged("lightning", shards=4)
 
     def test_accelerate(self):
-        self.assert_unchanged("accelerate")
+        self.assert_unchanged("accelerate", shards=3)
 
     def test_trl(self):
         self.assert_unchanged("trl", "{}")
