@@ -180,7 +180,7 @@ fn detected_data_format_is_printed_before_training() {
 #[test]
 fn unusable_data_file_is_rejected_without_side_effects() {
     for (bytes, expected) in [
-        (&b"PAR1\x15\x04"[..], "rows.csv: this is a Parquet file; "),
+        (&b"PAR1\x15\x04"[..], "rows.csv: the file is damaged ("),
         (
             b"1,2,0\n,2,1\n3,4,0\n5,1,1\n",
             "rows.csv:2: field 1 is empty; fill it in",

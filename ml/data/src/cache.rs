@@ -41,7 +41,7 @@ pub struct Entry {
     /// The mapped file, or `None` if it is empty.
     map: Option<Mmap>,
     /// Holds the file lock while the entry is in use.
-    _file: File,
+    file: File,
 }
 
 impl Entry {
@@ -49,6 +49,11 @@ impl Entry {
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         self.map.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the locked file, at an unspecified position.
+    pub(crate) fn into_file(self) -> File {
+        self.file
     }
 }
 
@@ -224,7 +229,7 @@ impl Entry {
             0 => None,
             _ => Some(map_file(&file).or_else(|_| copy_to_memory(&file, length))?),
         };
-        Ok(Self { map, _file: file })
+        Ok(Self { map, file })
     }
 }
 

@@ -39,6 +39,9 @@ pub(crate) struct Metadata {
     /// The classes that appear in no training row.
     #[serde(rename = "absent")]
     pub(crate) absent_classes: Vec<u32>,
+    /// The training rows and the validation rows, if identical images were kept together.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) split: Option<[Vec<u64>; 2]>,
     /// The windows that the rows are read in, if they form a time series.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) series: Option<Series>,

@@ -13,6 +13,7 @@ use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use zip::CompressionMethod;
 
+use crate::binary_table::BinaryTable;
 use crate::error::DataError;
 
 /// The read buffer size in bytes.
@@ -95,16 +96,23 @@ fn open_file(path: &Path) -> Result<File, DataError> {
 /// A stream of a file's decompressed contents.
 pub(crate) struct Stream {
     pub(crate) bytes: Box<dyn Read>,
-    /// The name of the compression type.
+    /// The name of the compression type, or of the binary table format.
     pub(crate) compression: Option<&'static str>,
 }
 
-/// Opens a file, decompressing it if it is gzip, zstd, bzip2 or zip.
+/// Opens a file, decompressing it if it is gzip, zstd, bzip2 or zip. A Parquet file or an Excel
+/// workbook is read as CSV.
 ///
 /// # Errors
 /// Returns an error if the file cannot be read, or is a zip file with several members or a
 /// password.
 pub(crate) fn open(path: &Path) -> Result<Stream, DataError> {
+    if let Some(table) = BinaryTable::detect(path) {
+        return Ok(Stream {
+            bytes: Box::new(table.open(path)?.text),
+            compression: Some(table.name()),
+        });
+    }
     let io_error = |error| DataError::io(path, error);
     let mut file = ProgressReader::open(path)?;
     let mut head = [0; 4];
@@ -147,16 +155,11 @@ pub(crate) fn read_up_to(source: &mut dyn Read, buffer: &mut [u8]) -> io::Result
 /// Opens the single member of a zip file.
 fn open_zip_member(path: &Path, file: File) -> Result<Box<dyn Read>, DataError> {
     let io_error = |error: zip::result::ZipError| DataError::io(path, error.into());
-    let mut archive = zip::ZipArchive::new(BufReader::new(file)).map_err(io_error)?;
-    // Check all members, because tools write the parts of a spreadsheet workbook in different
-    // orders.
-    for index in 0..archive.len() {
-        let member = archive.by_index_raw(index).map_err(io_error)?;
-        if member.name().map_err(io_error)?.starts_with("xl/") {
-            let problem = "this is an Excel workbook; save the sheet as CSV and specify that file";
-            return Err(DataError::unsuitable(path, problem));
-        }
-    }
+    let mut archive = zip::ZipArchive::new(BufReader::new(file)).map_err(|error| {
+        let problem =
+            format!("the zip or xlsx file is damaged ({error}); download or save it again");
+        DataError::io(path, io::Error::new(io::ErrorKind::InvalidData, problem))
+    })?;
     let mut selected: Option<(String, ZipMember)> = None;
     for index in 0..archive.len() {
         let member = archive.by_index_raw(index).map_err(io_error)?;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::decompress::ProgressReader;
 use crate::error::DataError;
-use crate::formats::images::Listing;
+use crate::formats::images::{ImageRules, Listing};
 
 /// The inode, size and modification time of a file, used to detect modification. The stamp of a
 /// folder combines those of its images.
@@ -18,7 +18,7 @@ impl FileStamp {
         let metadata = std::fs::metadata(path).map_err(|error| DataError::io(path, error))?;
         if metadata.is_dir() {
             let mut hasher = DefaultHasher::new();
-            for image in Listing::read(path)?.paths() {
+            for image in Listing::read(path, ImageRules::V3)?.paths() {
                 (Self::read(&image)?, image).hash(&mut hasher);
             }
             return Ok(Self(hasher.finish(), 0, 0, 0));
@@ -33,13 +33,21 @@ impl FileStamp {
 }
 
 /// Computes the BLAKE3 digest of a file as stored on disk, in hex. A job's spec records this
-/// digest. The digest of a folder covers the relative paths and contents of its images.
+/// digest. The digest of a folder covers the relative paths and contents of its PNG and JPEG images.
 ///
 /// # Errors
 /// Returns an error if the file cannot be read.
 pub fn digest_file(path: &Path) -> Result<String, DataError> {
+    digest_data(path, ImageRules::V1)
+}
+
+/// Like [`digest_file`], but the digest of a folder covers the images that `rules` list.
+///
+/// # Errors
+/// Returns an error if the file cannot be read.
+pub fn digest_data(path: &Path, rules: ImageRules) -> Result<String, DataError> {
     if path.is_dir() {
-        return Listing::read(path)?.digest();
+        return Listing::read(path, rules)?.digest();
     }
     let mut hasher = blake3::Hasher::new();
     let read = hasher.update_reader(ProgressReader::open(path)?);

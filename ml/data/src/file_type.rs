@@ -6,7 +6,11 @@ pub(crate) const HEAD_BYTES: usize = 1 << 13;
 
 /// Binary file types: the magic bytes, the name of the type, and a hint for the user.
 const BINARY_FORMATS: [(&[u8], &str, &str); 20] = [
-    (b"PAR1", "a Parquet file", TABLE_HINT),
+    (
+        b"PAR1\x15",
+        "a Parquet file",
+        "extract it from the compressed file",
+    ),
     (b"ARROW1", "an Arrow file", TABLE_HINT),
     (b"FEA1", "a Feather file", TABLE_HINT),
     (
@@ -22,8 +26,8 @@ const BINARY_FORMATS: [(&[u8], &str, &str); 20] = [
     ),
     (
         b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1",
-        "an old Excel workbook",
-        "save the sheet as CSV",
+        "an old Excel workbook, or one with a password",
+        "save it as .xlsx without a password",
     ),
     (b"%PDF", "a PDF", "export its text or its table"),
     (b"\x89PNG", "a PNG image", IMAGE_HINT),

@@ -8,11 +8,12 @@
 use std::io::Write as _;
 use std::path::Path;
 
+use crate::binary_table::{BinaryTable, conversion_warnings};
 use crate::cache::Cache;
 use crate::digest::digest_file;
 use crate::encoding::detect_encoding;
 use crate::error::DataError;
-use crate::formats::{DataHints, FORMATS, Format, images};
+use crate::formats::{DataHints, FORMATS, Format, csv, images};
 use crate::head::{FileHead, read_head};
 
 pub use crate::findings::{Column, Inspection, Role};
@@ -32,6 +33,9 @@ const CACHE_VERSION: &str = "muster 12: data file inspection";
 pub fn format_of(path: &Path) -> Result<&'static Format, DataError> {
     if path.is_dir() {
         return Ok(&images::FORMAT);
+    }
+    if BinaryTable::detect(path).is_some() {
+        return Ok(&csv::FORMAT);
     }
     let encoding = match detect_encoding(path) {
         Ok(encoding) => Some(encoding),
@@ -101,18 +105,39 @@ pub fn find_cached(path: &Path, digest: &str, hints: &DataHints) -> Result<Inspe
 /// # Errors
 /// See [`inspect_file`].
 pub fn find(path: &Path, hints: &DataHints) -> Result<Inspection, DataError> {
+    if let Some(table) = BinaryTable::detect(path).filter(|_| hints.format.is_tokens()) {
+        let problem = format!(
+            "this is a table ({}), but the job needs text or token ids; export them to a file",
+            table.name()
+        );
+        return Err(DataError::unsuitable(path, problem));
+    }
     let (bytes, compression) = match hints.format.is_images() {
         true => (Vec::new(), None),
         false => read_head(path)?,
     };
-    (hints.format.inspect)(
+    let warnings = conversion_warnings(path)?;
+    let mut result = (hints.format.inspect)(
         &FileHead {
             path,
             compression,
             bytes: &bytes,
         },
         hints,
-    )
+    );
+    match &mut result {
+        Ok(inspection) => inspection.warnings.extend(warnings),
+        // A skipped sheet or column may be the cause.
+        Err(
+            DataError::Unsuitable { problem, .. }
+            | DataError::BadLabel { problem, .. }
+            | DataError::BadRow { problem, .. },
+        ) => {
+            problem.extend(warnings.iter().map(|warning| format!(". Note: {warning}")));
+        }
+        Err(_) => {}
+    }
+    result
 }
 
 #[cfg(test)]

@@ -12,7 +12,8 @@
 //! 6. Code shared by formats, which imports none of them: `conversion` (input and result of writing
 //!    samples), [`table`] (statistics over converted rows), `preprocessing` (from fields to
 //!    features), `settings` (serialized parse settings), `encoding` (text decoding and lines),
-//!    `decompress`, `file_type` (detection of unsupported files) and `humanize`.
+//!    `decompress`, `binary_table` (Parquet and xlsx as text), `file_type` (detection of unsupported
+//!    files), `panics` (of decoders) and `humanize`.
 //! 7. [`SampleReader`]: streams new data as inputs to a trained model.
 //! 8. `csv_output`: quoting for the CSV files that other crates write.
 //!
@@ -24,8 +25,9 @@
 //! - Only `inspection` uses heuristics.
 //! - An error identifies the file's type or the offending line.
 //! - A file produces the same samples on every machine, and memory use does not grow with its size,
-//!   apart from the index of a table with several series.
+//!   apart from the index of a table with several series, and a sheet while it is converted.
 
+mod binary_table;
 pub mod cache;
 mod conversion;
 mod csv_output;
@@ -43,6 +45,7 @@ mod holdout;
 mod humanize;
 pub mod inspection;
 mod objective;
+mod panics;
 pub mod permutation;
 pub mod philox;
 mod preprocessing;
@@ -57,7 +60,7 @@ mod testing;
 
 pub use csv_output::CsvQuoter;
 pub use decompress::{ProgressListener, set_progress_listener};
-pub use digest::digest_file;
+pub use digest::{digest_data, digest_file};
 pub use encoding::decode_text;
 pub use error::{DataError, quoted_list};
 pub use forecast::{BASELINES, BaselineErrors, Forecast, Reference};

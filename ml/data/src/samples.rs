@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use crate::cache::{Cache, Entry};
 use crate::conversion::{Conversion, Metadata};
-use crate::digest::{FileStamp, digest_file};
+use crate::digest::{FileStamp, digest_data};
 use crate::error::{DataError, MapWriteError};
 use crate::formats::images;
 use crate::holdout::Holdout;
@@ -57,7 +57,8 @@ impl Samples {
     /// the user's cache.
     ///
     /// Out of `n` rows, `round(holdout * n)` form the validation set. Which rows are chosen depends
-    /// only on `n`. In a time series, they are the last windows.
+    /// only on `n`. In a time series, they are the last windows. From parser version 3, identical
+    /// images count as one row.
     ///
     /// # Errors
     /// Returns an error that names the file, and the location of any invalid row or token.
@@ -136,18 +137,20 @@ impl Samples {
     /// Returns the indices of the training rows, in file order.
     #[must_use]
     pub fn training(&self) -> &[u64] {
-        match &self.series_index {
-            Some(index) => &index.training,
-            None => self.split.parts().0,
+        match (&self.series_index, &self.metadata.split) {
+            (Some(index), _) => &index.training,
+            (None, Some([training, _])) => training,
+            (None, None) => self.split.parts().0,
         }
     }
 
     /// Returns the indices of the validation rows, in file order.
     #[must_use]
     pub fn validation(&self) -> &[u64] {
-        match &self.series_index {
-            Some(index) => &index.validation,
-            None => self.split.parts().1,
+        match (&self.series_index, &self.metadata.split) {
+            (Some(index), _) => &index.validation,
+            (None, Some([_, validation])) => validation,
+            (None, None) => self.split.parts().1,
         }
     }
 
@@ -287,6 +290,10 @@ fn cache_entry_name(spec: &DataSpec) -> String {
     if *objective != Objective::Classification {
         hash_text(objective.name());
     }
+    if format.is_images() {
+        // Change this whenever a decoder is corrected, so that its wrong pixels are not reused.
+        hash_text("decoders 2");
+    }
     if !format.is_tokens() {
         hash_text(&num_features(shape).to_string());
         hash_text(&format!("{scale:?}"));
@@ -301,7 +308,7 @@ fn cache_entry_name(spec: &DataSpec) -> String {
 /// # Errors
 /// Returns [`DataError::WrongDigest`] if the file differs, or an error if it cannot be read.
 pub fn check_file(spec: &DataSpec) -> Result<(), DataError> {
-    let found = digest_file(&spec.source)?;
+    let found = digest_data(&spec.source, spec.image_rules())?;
     if found == spec.digest {
         return Ok(());
     }

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 
 use muster_cluster::job::{Affects, Alternative, Choice, Key, Kind, Section, Table, TableError};
 
+use crate::formats::images::{ImagePreprocessing, ImageRules};
 use crate::formats::{FORMATS, Format};
 use crate::objective::{MAX_TARGETS, Objective};
 
@@ -65,6 +66,12 @@ impl DataSpec {
             digest: table.text("data.digest")?.to_owned(),
             parse_settings: table.text("data.reading")?.to_owned(),
         })
+    }
+
+    /// Returns the rules by which the job reads an image folder.
+    #[must_use]
+    pub fn image_rules(&self) -> ImageRules {
+        ImagePreprocessing::rules_of(&self.parse_settings)
     }
 
     /// Returns the number of words in one row's label. See [`Objective::label_len`].

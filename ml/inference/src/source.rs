@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use muster_data::formats::csv::count_dropped_rows;
-use muster_data::{DataError, DataHints, DataSpec, Row, SampleReader, digest_file, inspection};
+use muster_data::{DataError, DataHints, DataSpec, Row, SampleReader, digest_data, inspection};
 use muster_trainer::{Dataset, LearnerError};
 
 use crate::chunks::{self, Chunk};
@@ -131,7 +131,7 @@ fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
         source: path.to_owned(),
         ..DataSpec::from_table(&card.table()).map_err(LearnerError::from)?
     };
-    let digest = digest_file(path)?;
+    let digest = digest_data(path, spec.image_rules())?;
     match samples {
         Samples::HeldOut(_) if digest == spec.digest && (0.0..1.0).contains(&spec.holdout) => {
             Ok(spec)

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use muster_cluster::job::draft::{Value, resolve_path};
 use muster_cluster::job::{JobDraft, Override};
+use muster_data::formats::images::rules_for;
 use muster_data::inspection::{Inspection, format_of, inspect_file};
 use muster_data::spec::has_hints;
 use muster_data::{DataHints, Objective};
@@ -102,7 +103,7 @@ pub(crate) fn inspect(
         Error(format!("{location}: {reason}"))
     };
     images::check_source(source, hints).map_err(file_error)?;
-    let digest = muster_data::digest_file(source).map_err(file_error)?;
+    let digest = muster_data::digest_data(source, rules_for(hints)).map_err(file_error)?;
     // An error in the data is reported with a line of the data file, not of the job file.
     let family = objective::family(draft);
     let with_detection = |hints| DataHints {

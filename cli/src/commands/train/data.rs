@@ -55,7 +55,7 @@ impl Data {
         let format = hints.format;
         let report = inspection::find(&file, &hints)?;
         if format.is_images() {
-            muster_data::formats::images::check_pixels(&file, report.objective)?;
+            muster_data::formats::images::check_pixels(&file, &report)?;
         }
         let section = section(&self.file, format, &self.set, &report);
         if self.json {
@@ -137,7 +137,7 @@ fn section(file: &Path, format: &Format, set: &[String], report: &Inspection) ->
     if needs_vocabulary && !is_overridden("vocabulary") {
         lines.push(format!("vocabulary = {}", report.num_classes));
     }
-    if !format.is_tokens() && !format.is_images() && !is_overridden("parser_version") {
+    if !format.is_tokens() && !is_overridden("parser_version") {
         lines.push(format!("parser_version = {}", ParserVersion::LATEST as u8));
     }
     if report.objective != Objective::Classification && !is_overridden("objective") {

@@ -42,7 +42,7 @@ pub use crate::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, MissingValues, 
 /// The registry entry for this format.
 pub static FORMAT: Format = Format {
     name: "csv",
-    about: "a text table with one row per line",
+    about: "a table, as text with one row per line, Parquet or xlsx",
     keys: &KEYS,
     has_tokens: false,
     could_match: inspect::could_be_table,

@@ -1,21 +1,25 @@
-//! The `images` format: a folder of PNG and JPEG files, with one subfolder per class.
+//! The `images` format: a folder of PNG, JPEG, WebP and BMP files, with one subfolder per class.
 //!
 //! `listing` finds the images in a fixed order, and `classes` derives their labels. `inspect` reads
 //! their headers and chooses the [`ImagePreprocessing`], which applies `decode`, `orientation` and
 //! `resize`. `write` caches the resulting pixels, and [`Augmentation`] varies them during training.
 //! [`ImageReader`] applies the same preprocessing to new images at inference time. `parallel` runs
-//! work on many files.
+//! work on many files. `levels` keeps dim and transparent images visible, if the [`ImageRules`]
+//! allow it.
 
 mod augmentation;
 mod classes;
 mod decode;
+mod image;
 mod inspect;
+mod levels;
 mod listing;
 mod orientation;
 mod parallel;
 mod preprocessing;
 mod reader;
 mod resize;
+mod rules;
 mod write;
 
 use std::path::{Path, PathBuf};
@@ -23,13 +27,15 @@ use std::path::{Path, PathBuf};
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{Affects, JobDraft, Key, Kind};
 
-use super::{DataHints, Format, KeyError};
+use super::csv::ParserVersion;
+use super::{DataHints, Format, KeyError, hint};
 use crate::error::DataError;
 
 pub use self::augmentation::Augmentation;
 pub use self::inspect::check_pixels;
 pub use self::preprocessing::ImagePreprocessing;
 pub use self::reader::ImageReader;
+pub use self::rules::ImageRules;
 
 pub(crate) use self::listing::Listing;
 pub(crate) use self::write::{read_sample, sample_bytes};
@@ -37,7 +43,7 @@ pub(crate) use self::write::{read_sample, sample_bytes};
 /// The registry entry for this format.
 pub static FORMAT: Format = Format {
     name: "images",
-    about: "a folder of PNG and JPEG files, with one subfolder per class",
+    about: "a folder of PNG, JPEG, WebP and BMP files, with one subfolder per class",
     keys: &KEYS,
     has_tokens: false,
     // A folder is recognized before any file is read.
@@ -45,12 +51,18 @@ pub static FORMAT: Format = Format {
     hints: parse_hints,
     inspect: |head, hints| {
         let objective = hints.objectives.first().copied().unwrap_or_default();
-        inspect::inspect(head.path, objective, hints.image_shape, hints.num_classes)
+        inspect::inspect(
+            head.path,
+            objective,
+            hints.image_shape,
+            hints.num_classes,
+            rules_for(hints),
+        )
     },
     write: write::write,
 };
 
-const KEYS: [Key; 4] = [
+const KEYS: [Key; 5] = [
     Key::integers("shape", 3, 1 << 24, "[3, 32, 32]").about(
         "The size that images are resized and cropped to, as [channels, height, width] with 1 or \
          3 channels; default: their own size, reduced to about 64x64.",
@@ -66,19 +78,44 @@ const KEYS: [Key; 4] = [
         .default_to_example()
         .affects(Affects::Steps)
         .about("Pads each training image by this many pixels, and crops it at a random position."),
+    hint(Key::integer(
+        "parser_version",
+        1,
+        ParserVersion::LATEST as u64,
+        "3",
+    ))
+    .about(
+        "The version of the rules for reading the images. Use 3 in new jobs; default: 1, so that \
+         existing jobs keep their results.",
+    ),
 ];
 
-/// Returns the class folders and images that a job reads, relative to `folder`. A copy of only
+/// Returns the class folders and images that a job may read, relative to `folder`. A copy of only
 /// these has the same digest and samples.
 ///
 /// # Errors
 /// Returns an error if the folder cannot be read.
 pub fn list(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
-    let listing = Listing::read(folder)?;
+    let listing = Listing::read(folder, ImageRules::V3)?;
     Ok([listing.folders, listing.images].concat())
 }
 
+/// Returns the rules that a job's hints select.
+#[must_use]
+pub fn rules_for(hints: &DataHints) -> ImageRules {
+    match hints.parser_version >= Some(ParserVersion::V3) {
+        true => ImageRules::V3,
+        false => ImageRules::V1,
+    }
+}
+
 fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
+    hints.parser_version = draft
+        .value("data.parser_version")
+        .map(|version| match version {
+            Value::Integer(3) => ParserVersion::V3,
+            _ => ParserVersion::V1,
+        });
     let Some(Value::Integers(sizes)) = draft.value("data.shape") else {
         return Vec::new();
     };

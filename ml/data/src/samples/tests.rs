@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use super::*;
+use crate::digest::digest_file;
 use crate::formats::{csv, text, tokens};
 
 struct Fixture {

@@ -1,5 +1,6 @@
 //! Generates the text of a starter job file for a folder of images.
 
+use muster_data::formats::csv::ParserVersion;
 use muster_data::formats::images::{self, ImagePreprocessing};
 use muster_data::{DataHints, Objective, inspection};
 use muster_models::FAMILIES;
@@ -31,6 +32,7 @@ impl DraftOptions<'_> {
         let objective = self.objective.unwrap_or(objective);
         let hints = DataHints {
             objectives: vec![objective],
+            parser_version: Some(ParserVersion::LATEST),
             ..DataHints::for_format(&images::FORMAT)
         };
         let report = inspection::find(self.data, &hints)?;
@@ -56,6 +58,10 @@ impl DraftOptions<'_> {
         let mut data = with_comment(
             "Images are resized and cropped to [channels, height, width].",
             &format!("format = \"images\"\nshape = {shape:?}"),
+        );
+        data += &with_comment(
+            "The version of the rules for reading the images.",
+            &format!("parser_version = {}", ParserVersion::LATEST as u8),
         );
         if objective == Objective::Classification {
             data += &with_comment(

@@ -121,6 +121,7 @@ pub(super) fn write(
     }
     Ok(Metadata {
         forecast: preprocessing.forecast.clone(),
+        split: None,
         preprocessing: stores_preprocessing.then_some(preprocessing),
         series: settings.series,
         count: num_rows,

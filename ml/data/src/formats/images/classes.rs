@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use super::listing::{Listing, display_name, quoted_names, top_folder};
+use super::rules::ImageRules;
 use crate::error::DataError;
 use crate::humanize::format_count;
 use crate::objective::Objective;
@@ -34,8 +35,12 @@ pub(super) struct Selection {
 
 impl Selection {
     /// Lists a folder, and checks that its layout suits the objective.
-    pub(super) fn read(root: &Path, objective: Objective) -> Result<Self, DataError> {
-        let listing = Listing::read(root)?;
+    pub(super) fn read(
+        root: &Path,
+        objective: Objective,
+        rules: ImageRules,
+    ) -> Result<Self, DataError> {
+        let listing = Listing::read(root, rules)?;
         listing.expect_images()?;
         let mut selection = Self {
             warnings: listing.warnings(),
@@ -105,11 +110,13 @@ impl Selection {
             [] => String::new(),
             others => format!(" (the same applies to {})", quoted_names(others)),
         };
+        let skipped = self.listing.skipped_image_warnings().next();
+        let skipped = skipped.map_or(String::new(), |warning| format!(". Muster {warning}"));
         Err(DataError::unsuitable(
             &self.listing.root.join(first),
             format!(
                 "this class folder has no PNG or JPEG images; add some, or remove the \
-                 folder{others}"
+                 folder{others}{skipped}"
             ),
         ))
     }

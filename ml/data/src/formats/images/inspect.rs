@@ -1,12 +1,15 @@
 //! Inspects an image folder: reads every header, and chooses the default shape of a sample.
 
-use std::collections::BTreeMap;
-use std::path::Path;
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
 
 use super::classes::Selection;
-use super::decode::{decode, read_header};
+use super::decode::{decode_with_alpha, read_header};
+use super::levels;
+use super::listing::quoted_names;
 use super::parallel;
 use super::preprocessing::ImagePreprocessing;
+use super::rules::ImageRules;
 use crate::error::DataError;
 use crate::findings::Inspection;
 use crate::humanize::{format_count, format_integer};
@@ -25,12 +28,13 @@ pub(super) fn inspect(
     objective: Objective,
     shape: Option<[usize; 3]>,
     expected_classes: Option<u32>,
+    rules: ImageRules,
 ) -> Result<Inspection, DataError> {
     let Selection {
         listing,
         classes,
-        warnings,
-    } = Selection::read(root, objective)?;
+        mut warnings,
+    } = Selection::read(root, objective, rules)?;
     let num_classes = classes.len() as u32;
     if let Some(expected) = expected_classes
         && ![0, expected].contains(&num_classes)
@@ -42,21 +46,48 @@ pub(super) fn inspect(
         return Err(DataError::unsuitable(root, problem));
     }
     let (mut sizes, mut is_gray) = (SizeCounts::new(), true);
-    parallel::for_each(root, &listing.images, 0, read_header, |_, header| {
-        *sizes.entry(header.size).or_default() += 1;
-        is_gray &= header.is_gray;
-        Ok(())
-    })?;
+    let (mut with_alpha, mut with_16_bits) = (Vec::new(), Vec::new());
+    let (mut by_digest, mut copies) = (HashMap::new(), Vec::new());
+    parallel::for_each(
+        root,
+        &listing.images,
+        0,
+        read_header,
+        |name, (header, digest)| {
+            with_alpha.extend(header.has_alpha.then(|| name.to_owned()));
+            with_16_bits.extend(header.is_16_bit.then(|| name.to_owned()));
+            if let Some(other) = by_digest.insert(digest, name.to_owned()) {
+                copies.push([other, name.to_owned()]);
+            }
+            *sizes.entry(header.size).or_default() += 1;
+            is_gray &= header.is_gray;
+            Ok(())
+        },
+    )?;
     let [height, width] = default_size(&sizes);
     let default_shape = [if is_gray { 1 } else { 3 }, height, width];
-    let preprocessing = ImagePreprocessing::new(shape.unwrap_or(default_shape));
+    let mut preprocessing = ImagePreprocessing {
+        rules,
+        ..ImagePreprocessing::new(shape.unwrap_or(default_shape))
+    };
+    warnings.extend(levels::choose_background(
+        root,
+        &with_alpha,
+        &mut preprocessing,
+    )?);
+    warnings.extend(levels::choose_range(
+        root,
+        &with_16_bits,
+        &mut preprocessing,
+    )?);
+    warnings.extend(copies_warning(&copies, rules));
     let count = listing.images.len() as u64;
     Ok(Inspection {
         objective,
         parse_settings: serde_json::to_string(&preprocessing).expect("integers serialize"),
         num_features: preprocessing.num_features(),
         num_classes,
-        summary: summary(count, num_classes, &sizes, preprocessing.shape),
+        summary: summary(count, num_classes, &sizes, preprocessing),
         warnings,
         count,
         classes,
@@ -64,14 +95,32 @@ pub(super) fn inspect(
     })
 }
 
-/// Decodes every image that a job would use. Inspection reads only their headers.
+/// Decodes every image that a job would use. Inspection decodes only some of them.
 ///
 /// # Errors
 /// Returns an error that names the damaged images.
-pub fn check_pixels(root: &Path, objective: Objective) -> Result<(), DataError> {
-    let images = Selection::read(root, objective)?.listing.images;
-    let check = |path: &Path| decode(path, 0).map(drop);
+pub fn check_pixels(root: &Path, inspection: &Inspection) -> Result<(), DataError> {
+    let rules = ImagePreprocessing::rules_of(&inspection.parse_settings);
+    let images = Selection::read(root, inspection.objective, rules)?
+        .listing
+        .images;
+    let check = |path: &Path| decode_with_alpha(path, None).map(drop);
     parallel::for_each(root, &images, 0, check, |_, ()| Ok(()))
+}
+
+/// Returns a warning about pairs of identical files.
+fn copies_warning(copies: &[[PathBuf; 2]], rules: ImageRules) -> Option<String> {
+    let example = quoted_names(copies.first()?);
+    let count = format_count(copies.len() as u64, "duplicate image");
+    let effect = match rules {
+        ImageRules::V1 => {
+            "set data.parser_version = 3 to keep training images out of the validation set"
+        }
+        ImageRules::V3 => "copies stay together, in either the training or the validation set",
+    };
+    Some(format!(
+        "found {count} (such as the pair {example}); {effect}"
+    ))
 }
 
 /// Returns the size of most images, reduced if it is large. If no size has a majority, returns a
@@ -99,8 +148,13 @@ fn default_size(sizes: &SizeCounts) -> [usize; 2] {
     size.map(|side| side.min(super::preprocessing::MAX_SIDE))
 }
 
-fn summary(count: u64, num_classes: u32, sizes: &SizeCounts, shape: [usize; 3]) -> String {
-    let [channels, height, width] = shape;
+fn summary(
+    count: u64,
+    num_classes: u32,
+    sizes: &SizeCounts,
+    preprocessing: ImagePreprocessing,
+) -> String {
+    let [channels, height, width] = preprocessing.shape;
     let classes = match num_classes {
         0 => String::new(),
         number => format!(" in {} classes", format_integer(number.into())),
@@ -112,5 +166,13 @@ fn summary(count: u64, num_classes: u32, sizes: &SizeCounts, shape: [usize; 3]) 
         number => format!(" ({} resized)", format_integer(number)),
     };
     let images = format_count(count, "image");
-    format!("{images}{classes}, read as {width}x{height} {color}{resized}")
+    let background = match preprocessing.background {
+        u8::MAX => "",
+        0 => ", on a black background",
+        _ => ", on a gray background",
+    };
+    let range = preprocessing.range.map_or(String::new(), |[black, white]| {
+        format!(", with 16-bit values from {black} to {white}")
+    });
+    format!("{images}{classes}, read as {width}x{height} {color}{resized}{background}{range}")
 }

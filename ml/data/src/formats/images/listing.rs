@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use super::decode::FileType;
 use super::parallel;
+use super::rules::ImageRules;
 use crate::error::DataError;
 use crate::humanize::format_count;
 
@@ -32,6 +33,11 @@ pub(crate) struct Listing {
     pub(super) folders: Vec<PathBuf>,
     /// The images at any depth.
     pub(super) images: Vec<PathBuf>,
+    rules: ImageRules,
+    /// The WebP and BMP images, if the rules leave them out.
+    excluded: Vec<PathBuf>,
+    /// The images of types that cannot be decoded.
+    unsupported: Vec<PathBuf>,
     /// The files that are not images.
     skipped: Vec<PathBuf>,
     /// The links without a target, and those to folders that are already listed.
@@ -47,7 +53,7 @@ fn folder_id(metadata: &Metadata) -> FolderId {
 
 impl Listing {
     /// Lists the folder `root`, following symbolic links.
-    pub(crate) fn read(root: &Path) -> Result<Self, DataError> {
+    pub(crate) fn read(root: &Path, rules: ImageRules) -> Result<Self, DataError> {
         let io_error = |error| DataError::io(root, error);
         let real_root = root.canonicalize().map_err(io_error)?;
         if !real_root.is_dir() {
@@ -61,6 +67,7 @@ impl Listing {
         let ancestors: HashSet<FolderId> = ancestors.map(|found| folder_id(&found)).collect();
         let mut listing = Self {
             root: root.to_owned(),
+            rules,
             ..Self::default()
         };
         for entry in listing.entries(Path::new(""))? {
@@ -71,18 +78,22 @@ impl Listing {
     }
 
     /// Lists a folder, or a single image as the only entry of its folder.
-    pub(super) fn of_images(path: &Path) -> Result<Self, DataError> {
+    pub(super) fn of_images(path: &Path, rules: ImageRules) -> Result<Self, DataError> {
         let metadata = fs::metadata(path).map_err(|error| DataError::io(path, error))?;
         match (path.parent(), path.file_name()) {
-            _ if metadata.is_dir() => Self::read(path),
-            (Some(root), Some(name)) if metadata.is_file() && is_image(path)? => Ok(Self {
-                root: root.to_owned(),
-                images: vec![name.into()],
-                ..Self::default()
-            }),
+            _ if metadata.is_dir() => Self::read(path, rules),
+            (Some(root), Some(name))
+                if metadata.is_file() && file_type(path)? != FileType::NotAnImage =>
+            {
+                Ok(Self {
+                    root: root.to_owned(),
+                    images: vec![name.into()],
+                    ..Self::default()
+                })
+            }
             _ => Err(DataError::unsuitable(
                 path,
-                "the model was trained on images; specify a PNG or JPEG file, or a folder of them",
+                "the model was trained on images; specify an image file, or a folder of them",
             )),
         }
     }
@@ -100,7 +111,14 @@ impl Listing {
                         self.folders.push(name);
                     }
                 }
-                Ok(found) if found.is_file() && is_image(&path)? => self.images.push(name),
+                Ok(found) if found.is_file() => match file_type(&path)? {
+                    FileType::WebP | FileType::Bmp if self.rules.is_v1() => {
+                        self.excluded.push(name)
+                    }
+                    FileType::Unsupported(_) => self.unsupported.push(name),
+                    FileType::NotAnImage => self.skipped.push(name),
+                    _ => self.images.push(name),
+                },
                 Err(error) if !path.is_symlink() => return Err(DataError::io(&path, error)),
                 Ok(found) if !found.is_dir() => self.skipped.push(name),
                 _ => self.bad_links.push(name),
@@ -155,6 +173,9 @@ impl Listing {
         if !self.images.is_empty() {
             return Ok(());
         }
+        if let Some(problem) = self.skipped_image_warnings().next() {
+            return Err(DataError::unsuitable(&self.root, problem));
+        }
         let problem = match self.skipped.is_empty() {
             true => "the folder has no images; add PNG or JPEG files to it".to_owned(),
             false => format!(
@@ -166,7 +187,7 @@ impl Listing {
         Err(DataError::unsuitable(&self.root, problem))
     }
 
-    /// Returns warnings about the entries that are not images.
+    /// Returns warnings about the entries that are not read.
     pub(super) fn warnings(&self) -> Vec<String> {
         let kinds = [
             (&self.skipped, "non-image file"),
@@ -177,24 +198,48 @@ impl Listing {
             let count = format_count(names.len() as u64, noun);
             format!("skipped {count}: {}", quoted_names(names))
         };
-        kinds.map(warning).collect()
+        self.skipped_image_warnings()
+            .chain(kinds.map(warning))
+            .collect()
+    }
+
+    /// Returns warnings about the images that are not read because of their type.
+    pub(super) fn skipped_image_warnings(&self) -> impl Iterator<Item = String> {
+        let kinds = [
+            (
+                &self.excluded,
+                "WebP or BMP image",
+                ", or train with data.parser_version = 3",
+            ),
+            (&self.unsupported, "GIF, TIFF, HEIF or AVIF image", ""),
+        ];
+        let kinds = kinds.into_iter().filter(|(names, ..)| !names.is_empty());
+        kinds.map(|(names, noun, alternative)| {
+            let (count, names) = (format_count(names.len() as u64, noun), quoted_names(names));
+            format!("skipped {count}: {names}; convert such files to PNG{alternative}")
+        })
     }
 }
 
-/// Whether a file is named like an image, or starts like one. A file that only has the name is
-/// listed, so that a failed download is reported instead of skipped.
-fn is_image(path: &Path) -> Result<bool, DataError> {
-    let extension = path.extension().unwrap_or_default();
-    if ["png", "jpg", "jpeg"]
-        .iter()
-        .any(|known| extension.eq_ignore_ascii_case(known))
-    {
-        return Ok(true);
-    }
+/// Returns the type that a file's name or first bytes suggest. A file that only has the name of an
+/// image is listed, so that a failed download is reported instead of skipped.
+fn file_type(path: &Path) -> Result<FileType, DataError> {
+    let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
+    let by_name = match extension.as_bytes() {
+        b"png" => return Ok(FileType::Png),
+        b"jpg" | b"jpeg" => return Ok(FileType::Jpeg),
+        b"webp" => FileType::WebP,
+        b"bmp" => FileType::Bmp,
+        _ => FileType::NotAnImage,
+    };
     let mut head = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(4).read_to_end(&mut head));
+    let read =
+        File::open(path).and_then(|file| file.take(FileType::HEAD_BYTES).read_to_end(&mut head));
     read.map_err(|error| DataError::io(path, error))?;
-    Ok(FileType::detect(&head).is_some())
+    Ok(match FileType::detect(&head) {
+        FileType::NotAnImage => by_name,
+        detected => detected,
+    })
 }
 
 /// Returns the direct subfolder of the root that contains `name`.

@@ -1,6 +1,6 @@
 //! The EXIF orientation, which cameras record instead of rotating the pixels.
 
-use super::decode::Image;
+use super::image::Image;
 
 /// The value of the EXIF orientation tag, from 1 (upright) to 8.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

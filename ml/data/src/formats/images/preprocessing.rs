@@ -4,8 +4,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::decode::{Image, decode};
+use super::decode::decode;
+use super::image::Image;
 use super::resize;
+use super::rules::ImageRules;
 use crate::error::DataError;
 
 /// The maximum height and width of a sample.
@@ -26,6 +28,12 @@ pub struct ImagePreprocessing {
     pub shape: [usize; 3],
     /// The gray level behind transparent pixels.
     pub background: u8,
+    /// The 16-bit values that become black and white. Without them, the upper 8 bits are used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub range: Option<[u16; 2]>,
+    /// The rules for listing and splitting a folder.
+    #[serde(default, skip_serializing_if = "ImageRules::is_v1")]
+    pub rules: ImageRules,
 }
 
 impl ImagePreprocessing {
@@ -35,6 +43,8 @@ impl ImagePreprocessing {
         Self {
             shape,
             background: u8::MAX,
+            range: None,
+            rules: ImageRules::V1,
         }
     }
 
@@ -44,11 +54,18 @@ impl ImagePreprocessing {
         serde_json::from_str(text).ok().filter(Self::is_valid)
     }
 
-    /// Whether the shape has 1 or 3 channels and a supported size.
+    /// Returns the rules in the `data.reading` of a job.
+    pub(crate) fn rules_of(text: &str) -> ImageRules {
+        Self::from_parse_settings(text).map_or(ImageRules::V1, |settings| settings.rules)
+    }
+
+    /// Whether the shape has 1 or 3 channels and a supported size, and the range is not empty.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let [channels, sides @ ..] = self.shape;
-        matches!(channels, 1 | 3) && sides.iter().all(|side| (1..=MAX_SIDE).contains(side))
+        matches!(channels, 1 | 3)
+            && sides.iter().all(|side| (1..=MAX_SIDE).contains(side))
+            && self.range.is_none_or(|[black, white]| black < white)
     }
 
     /// Returns the number of values in one sample.
@@ -60,7 +77,7 @@ impl ImagePreprocessing {
     /// Reads an image file, and returns the sample's pixel values.
     pub(super) fn load(&self, path: &Path) -> Result<Vec<u8>, DataError> {
         let [channels, height, width] = self.shape;
-        let mut image = decode(path, self.background)?;
+        let mut image = decode(path, self.background, self.range)?;
         if image.channels > channels {
             image = to_gray(&image);
         }
@@ -69,14 +86,22 @@ impl ImagePreprocessing {
 }
 
 /// Converts RGB to luma with the weights of ITU-R BT.601.
+pub(super) fn luma(color: [u8; 3]) -> u8 {
+    let [red, green, blue] = color.map(u32::from);
+    ((19_595 * red + 38_470 * green + 7_471 * blue + (1 << 15)) >> 16) as u8
+}
+
 fn to_gray(image: &Image) -> Image {
-    let luma = |color: &[u8; 3]| {
-        let [red, green, blue] = color.map(u32::from);
-        ((19_595 * red + 38_470 * green + 7_471 * blue + (1 << 15)) >> 16) as u8
-    };
     Image {
         channels: 1,
-        pixels: image.pixels.as_chunks().0.iter().map(luma).collect(),
+        pixels: image
+            .pixels
+            .as_chunks()
+            .0
+            .iter()
+            .copied()
+            .map(luma)
+            .collect(),
         ..*image
     }
 }

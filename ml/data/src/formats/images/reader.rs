@@ -41,7 +41,7 @@ impl<'a> ImageReader<'a> {
         preprocessing: ImagePreprocessing,
         classes: &'a [String],
     ) -> Result<Self, DataError> {
-        let listing = Listing::of_images(path)?;
+        let listing = Listing::of_images(path, preprocessing.rules)?;
         listing.expect_images()?;
         Ok(Self {
             path,

@@ -3,7 +3,7 @@
 //! The filter is a triangle that widens when the image shrinks (antialiased bilinear interpolation,
 //! as in Pillow). Its weights are fixed-point numbers, so the results are the same on every machine.
 
-use super::decode::Image;
+use super::image::Image;
 
 /// The number of fractional bits in a weight. A weighted sum of 8-bit values fits in 32 bits.
 const WEIGHT_BITS: u32 = 22;

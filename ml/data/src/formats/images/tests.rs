@@ -132,7 +132,11 @@ fn digest_depends_only_on_the_names_and_contents_of_images() {
     let inspection = inspect(copy.path(), Objective::Classification).expect("valid");
     assert_eq!(
         inspection.warnings,
-        ["skipped 1 non-image file: \"README.md\""]
+        [
+            "skipped 1 non-image file: \"README.md\"",
+            "found 1 duplicate image (such as the pair \"a/1.png\", \"b/1.png\"); set \
+             data.parser_version = 3 to keep training images out of the validation set"
+        ]
     );
     assert_ne!(digest(&folder_of(&["a/1.png", "b/2.png"])), spec.digest);
     add_file(folder.path(), "b/1.png", &gray_png(4, 4, 0));
@@ -158,7 +162,9 @@ fn links_are_followed_without_looping() {
     }
     let found = samples(folder.path(), Objective::Classification).expect("valid");
     assert_eq!(found, (features_of(&[7, 7, 6]), vec![0, 0, 1]));
-    let warnings = Listing::read(folder.path()).expect("readable").warnings();
+    let warnings = Listing::read(folder.path(), ImageRules::V1)
+        .expect("readable")
+        .warnings();
     assert_eq!(
         warnings,
         [r#"skipped 4 broken or circular links: "a/self", "a/up", "a/x.png", "a/y""#]

@@ -1,6 +1,7 @@
 //! Writes the images of a folder to the sample cache, and reads them back. A sample is its 8-bit
 //! pixel values, followed by its class as a little-endian u32 if it has one.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
 use std::path::Path;
@@ -36,7 +37,8 @@ pub(super) fn write(
     write_error: MapWriteError<'_>,
 ) -> Result<Metadata, DataError> {
     let root = conversion.source;
-    let selection = Selection::read(root, conversion.objective)?;
+    let rules = ImagePreprocessing::rules_of(conversion.parse_settings);
+    let selection = Selection::read(root, conversion.objective, rules)?;
     let preprocessing = ImagePreprocessing::from_parse_settings(conversion.parse_settings)
         .filter(|settings| settings.num_features() == conversion.num_features)
         .filter(|_| selection.classes.len() == conversion.num_classes as usize)
@@ -46,9 +48,9 @@ pub(super) fn write(
             DataError::unsuitable(root, problem)
         })?;
     let images = &selection.listing.images;
-    let holdout = Holdout::new(images.len() as u64, conversion.holdout);
-    let mut is_trained = vec![false; selection.classes.len()];
-    let (mut out, mut count) = (BufWriter::with_capacity(1 << 20, file), 0);
+    let mut out = BufWriter::with_capacity(1 << 20, file);
+    // Identical samples share a group, and the split assigns whole groups.
+    let (mut by_digest, mut groups) = (HashMap::new(), Vec::new());
     let load = |path: &Path| preprocessing.load(path);
     parallel::for_each(
         root,
@@ -56,18 +58,34 @@ pub(super) fn write(
         conversion.num_features,
         load,
         |name, mut sample| {
+            let new_group = by_digest.len() as u64;
+            groups.push(match rules.is_v3() {
+                true => *by_digest.entry(blake3::hash(&sample)).or_insert(new_group),
+                false => groups.len() as u64,
+            });
             if let Some(class) = selection.class_of(name) {
                 sample.extend(class.to_le_bytes());
-                is_trained[class as usize] |= !holdout.is_held_out(count);
             }
-            count += 1;
             out.write_all(&sample).map_err(write_error)
         },
     )?;
     out.flush().map_err(write_error)?;
+    let count = images.len() as u64;
+    let num_groups = groups.iter().max().map_or(0, |last| last + 1);
+    let holdout = Holdout::new(num_groups, conversion.holdout);
+    let (validation, training): (Vec<u64>, Vec<u64>) =
+        (0..count).partition(|row| holdout.is_held_out(groups[*row as usize]));
+    let mut is_trained = vec![false; selection.classes.len()];
+    for class in training
+        .iter()
+        .filter_map(|row| selection.class_of(&images[*row as usize]))
+    {
+        is_trained[class as usize] = true;
+    }
     let absent = (0..).zip(is_trained).filter(|(_, is_trained)| !is_trained);
     Ok(Metadata {
         count,
+        split: (num_groups < count && conversion.holdout > 0.0).then_some([training, validation]),
         stats: TableStats {
             classes: selection
                 .classes

@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
+use crate::binary_table::conversion_warnings;
 use crate::encoding::detect_encoding;
 use crate::error::{DataError, quoted_list};
 use crate::formats::csv::cell::{Cell, fold_case, normalize_nfc, parse_cell, parse_number};
@@ -90,7 +91,11 @@ pub(super) fn open_table(
             records,
             separator,
             positions,
-            notices: start.notice().into_iter().chain(notice).collect(),
+            notices: conversion_warnings(path)?
+                .into_iter()
+                .chain(start.notice())
+                .chain(notice)
+                .collect(),
         })
     };
     let mut name_problem = None;

@@ -7,6 +7,7 @@ use std::path::Path;
 use encoding_rs::{Encoding, UTF_8};
 
 use super::header::{is_header, is_likely_header, is_number, is_text};
+use crate::binary_table::BinaryTable;
 use crate::decompress;
 use crate::encoding::{Lines, TextDecoder};
 use crate::error::{DataError, quoted};
@@ -123,6 +124,8 @@ pub(in crate::formats::csv) fn detect(
         };
     }
     let (declared, text_start) = declared_separator(&text);
+    let binary_table = BinaryTable::detect(path);
+    let declared = binary_table.map(|_| Separator::Comma).or(declared);
     let separators = declared.map_or(Separator::ALL.to_vec(), |separator| vec![separator]);
     let mut best: Option<SplitRows> = None;
     for separator in separators {
@@ -141,7 +144,7 @@ pub(in crate::formats::csv) fn detect(
     let is_one_long_text = split.width > max_columns
         && split.separator == Separator::Whitespace
         && split.number_fraction < 0.1;
-    if split.is_prose() || is_one_long_text {
+    if split.is_prose() && binary_table.is_none() || is_one_long_text {
         let problem = "this looks like prose, because its lines have no common field structure; expected \
              a table, or set data.format = \"text\" to train on text";
         return Err(DataError::unsuitable(path, problem));
@@ -153,7 +156,25 @@ pub(in crate::formats::csv) fn detect(
             .find(|(_, fields)| fields.len() > max_columns);
         return Err(too_wide(row.map_or(1, |(line, _)| *line)));
     }
-    Ok(find_title_and_header(&split, text_start))
+    let dialect = find_title_and_header(&split, text_start);
+    Ok(match (binary_table, &split.rows[..]) {
+        // A Parquet file always has names, even if they look like data.
+        (Some(BinaryTable::Parquet), [(_, names), rows @ ..]) if names.len() == split.width => {
+            Dialect {
+                first_line: rows.first().map_or(2, |(line, _)| *line),
+                names: Some(
+                    names
+                        .iter()
+                        .map(|name| normalize_nfc(name).into_owned())
+                        .collect(),
+                ),
+                has_title: false,
+                likely_header: None,
+                ..dialect
+            }
+        }
+        _ => dialect,
+    })
 }
 
 /// Completes the dialect of split rows, by finding where the title ends and the data starts. Lines
@@ -250,7 +271,8 @@ pub(super) fn single_column(path: &Path, encoding: &'static Encoding) -> Option<
         return None;
     }
     let name = &split.rows.first()?.1[0];
-    let has_name = is_text(name) && !is_number(name);
+    let has_name = is_text(name) && !is_number(name)
+        || BinaryTable::detect(path) == Some(BinaryTable::Parquet);
     let rows = &split.rows[usize::from(has_name)..];
     let is_value = |field: &str| is_number(field) || parse_cell(field, false) == Cell::Missing;
     let num_values = rows

@@ -66,12 +66,12 @@ fn empty_class_folder_is_named() {
 #[test]
 fn files_that_are_only_named_like_images_are_all_reported() {
     let folder = folder_of(&["a/1.png", "b/1.png"]);
-    add_file(folder.path(), "a/2.jpg", b"RIFF\0\0\0\0WEBPVP8 ");
+    add_file(folder.path(), "a/2.jpg", b"GIF89a");
     add_file(folder.path(), "b/2.jpg", b"<html>Not found</html>");
     add_file(folder.path(), "b/3.png", b"");
     assert_eq!(
         training_error(&folder),
-        "ROOT/a/2.jpg: this is a WebP image; convert it to PNG or JPEG, or remove it. 2 other \
+        "ROOT/a/2.jpg: this is a GIF image; convert it to PNG or JPEG, or remove it. 2 other \
          images cannot be used either: \"b/2.jpg\", \"b/3.png\""
     );
 }

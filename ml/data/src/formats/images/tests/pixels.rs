@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::super::decode::Image;
+use super::super::image::Image;
 use super::super::orientation::Orientation;
 use super::{ImagePreprocessing, test_file};
 
