@@ -135,3 +135,6 @@ fn read_entry(entry: Entry) -> Option<Converted> {
         warnings,
     })
 }
+
+#[cfg(test)]
+mod tests;

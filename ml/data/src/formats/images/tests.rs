@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod pixels;
+mod version_3;
 
 use std::ffi::OsStr;
 use std::fs;

@@ -96,6 +96,15 @@ fn truncated_images_are_rejected() {
 }
 
 #[test]
+fn truncated_images_of_other_decoders_are_rejected() {
+    for name in ["lossy.webp", "rgb.bmp", "three-scans.jpg"] {
+        let bytes = fs::read(test_file(name)).expect("readable");
+        let error = error_with("b/cut.png", &bytes[..bytes.len() - 8]);
+        assert!(error.contains("(the file is truncated)"), "{error}");
+    }
+}
+
+#[test]
 fn corrupt_bytes_give_an_image_or_an_error_without_a_panic() {
     let (folder, settings) = (folder_of(&[]), ImagePreprocessing::new([3, 4, 4]));
     for name in ["palette.png", "rotated.jpg", "progressive.jpg", "cmyk.jpg"] {

@@ -54,6 +54,44 @@ fn jpeg_pixels_are_close_to_those_of_pillow_and_never_change() {
 }
 
 #[test]
+fn webp_and_bmp_pixels_equal_those_of_pillow() {
+    for name in [
+        "lossy.webp",
+        "rotated-alpha.webp",
+        "rgb.bmp",
+        "palette.bmp",
+        "1-bit.bmp",
+    ] {
+        assert_eq!(compare_with_pillow(name, [3, 6, 6]).1, 0, "{name}");
+    }
+}
+
+#[test]
+fn unusual_jpeg_layouts_are_close_to_pillow() {
+    for name in ["three-scans.jpg", "fine-chroma.jpg", "factor-3.jpg"] {
+        // As above, decoders round differently.
+        assert!(compare_with_pillow(name, [3, 9, 9]).1 <= 4, "{name}");
+    }
+}
+
+#[test]
+fn padding_between_jpeg_segments_changes_no_pixel() {
+    let (original, padded) = (
+        test_file("rotated.jpg"),
+        tempfile::NamedTempFile::new().expect("a file"),
+    );
+    let bytes = fs::read(&original).expect("readable");
+    let (before, after) =
+        bytes.split_at(memchr::memmem::find(&bytes, b"\xff\xdb").expect("a table"));
+    fs::write(padded.path(), [before, &[0; 9], after].concat()).expect("writable");
+    let settings = ImagePreprocessing::new([3, 26, 18]);
+    assert_eq!(
+        settings.load(padded.path()).expect("valid"),
+        settings.load(&original).expect("valid")
+    );
+}
+
+#[test]
 fn every_exif_orientation_is_turned_upright() {
     let stored = Image {
         channels: 1,
