@@ -1,7 +1,5 @@
 //! Formats values as CSV fields, in the spelling of pandas.
 
-use crate::error::Error;
-
 pub(crate) const NANOS_PER_DAY: i128 = 86_400_000_000_000;
 
 /// Formats a string, with quotes only if it needs them.
@@ -46,11 +44,13 @@ pub(crate) fn with_time(date: String, nanos: i128) -> String {
     }
 }
 
-/// Formats a time, given in nanoseconds since 1970.
-pub(crate) fn timestamp(nanos: i128) -> Result<String, Error> {
+/// Formats a time, given in nanoseconds since 1970. Databases store "infinity" as a time beyond the
+/// year 9999, which becomes a missing value.
+pub(crate) fn timestamp(nanos: i128) -> String {
     const JULIAN_DAY_OF_1970: i128 = 2_440_588;
     let day = i32::try_from(nanos.div_euclid(NANOS_PER_DAY) + JULIAN_DAY_OF_1970).ok();
     let date = day.and_then(|day| time::Date::from_julian_day(day).ok());
-    let date = date.ok_or_else(|| Error::damaged("a date is outside the years -9999 to 9999"))?;
-    Ok(with_time(date.to_string(), nanos.rem_euclid(NANOS_PER_DAY)))
+    date.map_or(String::new(), |date| {
+        with_time(date.to_string(), nanos.rem_euclid(NANOS_PER_DAY))
+    })
 }

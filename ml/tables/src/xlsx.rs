@@ -200,8 +200,7 @@ fn format_time(time: &ExcelDateTime) -> String {
         _ if time.is_duration() => days.to_string(),
         0.0..1.0 => text::time_of_day(nanos),
         // Excel has no dates before 1900, but other programs count backwards from 1899-12-30.
-        ..0.0 => text::timestamp(nanos - 25_569 * text::NANOS_PER_DAY)
-            .unwrap_or_else(|_| days.to_string()),
+        ..0.0 => text::timestamp(nanos - 25_569 * text::NANOS_PER_DAY),
         _ => {
             let (year, month, day, ..) = time.to_ymd_hms_milli();
             text::with_time(

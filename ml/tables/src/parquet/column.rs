@@ -61,11 +61,11 @@ impl Meaning {
     }
 
     /// Formats an integer that is stored in `num_bits`.
-    fn integer(self, value: i128, num_bits: u32) -> Result<String, Error> {
-        Ok(match self {
+    fn integer(self, value: i128, num_bits: u32) -> String {
+        match self {
             Self::Unsigned => value.rem_euclid(1 << num_bits).to_string(),
             Self::Time(nanos) => text::time_of_day(value * nanos),
-            Self::Timestamp(nanos) => text::timestamp(value * nanos)?,
+            Self::Timestamp(nanos) => text::timestamp(value * nanos),
             Self::Decimal(scale @ 1..) => {
                 let scale = usize::from(scale);
                 let digits = format!("{:01$}", value.unsigned_abs(), scale + 1);
@@ -73,7 +73,7 @@ impl Meaning {
                 format!("{}{whole}.{fraction}", if value < 0 { "-" } else { "" })
             }
             _ => value.to_string(),
-        })
+        }
     }
 
     fn bytes(self, bytes: &[u8]) -> Result<String, Error> {
@@ -95,10 +95,8 @@ impl Meaning {
                     .iter()
                     .try_fold(i128::from(first.cast_signed()), append);
                 let problem = "a decimal has more than 38 digits; convert its column to floats";
-                self.integer(
-                    value.ok_or_else(|| Error::Unsuitable(problem.to_owned()))?,
-                    i128::BITS,
-                )
+                let value = value.ok_or_else(|| Error::Unsuitable(problem.to_owned()))?;
+                Ok(self.integer(value, i128::BITS))
             }
             _ => str::from_utf8(bytes)
                 .map(text::string)
@@ -139,13 +137,13 @@ impl Column {
                 batch.append(reader, |value| Ok(text::boolean(value)))
             }
             ColumnReader::Int32ColumnReader(reader) => {
-                batch.append(reader, |value| meaning.integer(value.into(), i32::BITS))
+                batch.append(reader, |value| Ok(meaning.integer(value.into(), i32::BITS)))
             }
             ColumnReader::Int64ColumnReader(reader) => {
-                batch.append(reader, |value| meaning.integer(value.into(), i64::BITS))
+                batch.append(reader, |value| Ok(meaning.integer(value.into(), i64::BITS)))
             }
             ColumnReader::Int96ColumnReader(reader) => batch.append(reader, |value| {
-                text::timestamp(i128::from(value.to_micros()) * 1000)
+                Ok(text::timestamp(i128::from(value.to_micros()) * 1000))
             }),
             ColumnReader::FloatColumnReader(reader) => {
                 batch.append(reader, |value| Ok(float(value)))
