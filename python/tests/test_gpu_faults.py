@@ -14,6 +14,8 @@ from pathlib import Path
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
 
 NVML = Path(MUSTER or ".").parent / "deps" / "libmuster_standin_nvml.so"
+if "GPU_TEST_DIR" in os.environ:  # Set by scripts/test-gpu.sh, which runs a copy of the binary.
+    NVML = Path(os.environ["GPU_TEST_DIR"], "lib", "libnvidia-ml.so.1")
 ECC_ERROR = "CUDA error: uncorrectable ECC error encountered"
 slow = unittest.skipUnless(os.environ.get("MUSTER_TEST_ALL_GPUS"), "MUSTER_TEST_ALL_GPUS is not set")
 
