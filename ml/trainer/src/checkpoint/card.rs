@@ -72,9 +72,11 @@ impl ModelCard {
         let inputs = dataset.samples().preprocessing().cloned();
         let is_version_1 = data.objective == Objective::Classification
             && ["csv", "text", "tokens"].contains(&data.format.name);
+        let images = ImagePreprocessing::from_parse_settings(&data.parse_settings);
         let is_version_3 = inputs
             .as_ref()
-            .is_some_and(Preprocessing::needs_parser_version_3);
+            .is_some_and(Preprocessing::needs_parser_version_3)
+            || images.is_some_and(|images| images.range.is_some());
         Some(Self {
             version: match (is_version_3, is_version_1) {
                 (true, _) => 3,
@@ -96,7 +98,7 @@ impl ModelCard {
                 missing: inputs.missing.or(fill),
                 ..inputs
             }),
-            images: ImagePreprocessing::from_parse_settings(&data.parse_settings),
+            images,
             parameters: layout
                 .entries()
                 .iter()
