@@ -102,7 +102,10 @@ impl JobRecord {
             Place::Local(folder) => (read_local(name, folder)?, Some(folder.clone())),
             Place::Cluster(client) => {
                 let running = local_folder(name, locator).filter(|folder| is_in_use(folder));
-                (fetch(name, client).await?, running)
+                let job = fetch(name, client).await?;
+                // A job that was submitted with its code may only share the name of that run.
+                let has_inputs = job.spec.inputs().next().is_some();
+                (job, running.filter(|_| !has_inputs))
             }
         };
         Ok(Self {

@@ -35,5 +35,11 @@ fn ended_local_runs_are_verified_and_compared() {
         1,
         "samples of step 1\n  inputs of shard 0, inputs",
     );
+    muster(
+        "fork a b --step=3 --set=optimizer.learning_rate=0.1",
+        0,
+        "step",
+    );
+    muster("diff a b", 1, "update of step 4");
     muster("diff a missing", 2, "missing");
 }

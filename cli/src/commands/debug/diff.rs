@@ -47,6 +47,12 @@ pub(crate) struct Diff {
 
 impl Diff {
     pub(crate) async fn run(self) -> Outcome {
+        // Exit code 1 means that the runs differ.
+        let outcome = Box::pin(self.compare()).await;
+        outcome.map_err(|failure| Failure::bad_input(failure.text))
+    }
+
+    async fn compare(self) -> Outcome {
         let a = Box::pin(JobRecord::open(&self.a, &self.locator)).await?;
         let b = Box::pin(JobRecord::open(&self.b, &self.locator)).await?;
         let records = [Records::load(&a).await?, Records::load(&b).await?];
@@ -66,15 +72,16 @@ impl Diff {
             ..Report::default()
         };
         let step = report.divergence.as_ref().map_or(last, |found| found.step);
-        Box::pin(setup::compare([&a, &b], &records, step, &mut report)).await;
-        if report.divergence.is_none() && records.iter().all(|it| it.hashes.contains_key(&last)) {
-            return Ok(report.print(self.json));
-        }
-        // No digest covers the last update, so equal records need a replay too.
-        let search = match self.no_replay {
-            true => Err(Incomplete::Because("--no-replay was passed".to_owned())),
-            false => Box::pin(search::refine([&a, &b], step, &mut report)).await,
+        // No digest covers the last update, so equal records need a replay unless both have a hash.
+        let is_settled = report.divergence.is_none()
+            && records[0].has_groups == records[1].has_groups
+            && records.iter().all(|it| it.hashes.contains_key(&last));
+        let search = match (is_settled, self.no_replay) {
+            (true, _) => Ok(()),
+            (false, true) => Err(Incomplete::Because("--no-replay was passed".to_owned())),
+            (false, false) => Box::pin(search::refine([&a, &b], step, &mut report)).await,
         };
+        report.is_incomplete = search.is_err() || !report.not_reproduced.is_empty();
         match search {
             Ok(()) => {}
             Err(Incomplete::Interrupted) => return Ok(INTERRUPTED.into()),
@@ -85,6 +92,14 @@ impl Diff {
                 None => format!("the update of step {last} was not compared: {reason}"),
             }),
         }
+        let step = report.divergence.as_ref().map_or(last, |found| found.step);
+        Box::pin(setup::compare(
+            [&a, &b],
+            &records,
+            step.max(first),
+            &mut report,
+        ))
+        .await;
         Ok(report.print(self.json))
     }
 }

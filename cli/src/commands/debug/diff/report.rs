@@ -19,6 +19,9 @@ pub(super) struct Report {
     pub(super) compared_steps: [u64; 2],
     pub(super) last_steps: [u64; 2],
     pub(super) divergence: Option<Divergence>,
+    /// Whether a replay that the comparison needs is missing.
+    #[serde(rename = "incomplete")]
+    pub(super) is_incomplete: bool,
     pub(super) not_reproduced: Vec<NotReproduced>,
     pub(super) settings: Vec<Change>,
     pub(super) code: Vec<Change>,
@@ -38,10 +41,10 @@ pub(super) struct NotReproduced {
 impl Report {
     /// Prints the report, and returns the command's exit code.
     pub(super) fn print(&self, is_json: bool) -> ExitCode {
-        match is_json {
-            true => print_lines([serde_json::json!(self).to_string()]),
-            false => print_lines(self.lines()),
-        }
+        print_lines(match is_json {
+            true => vec![serde_json::json!(self).to_string()],
+            false => self.lines(),
+        });
         ExitCode::from(u8::from(self.divergence.is_some()))
     }
 
@@ -49,6 +52,9 @@ impl Report {
         let ([a, b], [first, last]) = (&self.jobs, self.compared_steps);
         let mut lines = vec![match &self.divergence {
             Some(divergence) => format!("{a} and {b} {}", describe(divergence)),
+            None if self.is_incomplete => {
+                format!("{a} and {b} have the same records in steps {first}..{last}")
+            }
             None => format!("{a} and {b} are identical in steps {first}..{last}"),
         }];
         lines.extend(self.not_reproduced.iter().map(NotReproduced::describe));

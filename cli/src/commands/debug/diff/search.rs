@@ -190,7 +190,9 @@ fn read_values(folder: &Path) -> io::Result<StepValues> {
         values.retain_mut(|(name, text)| {
             let mut texts = parts.remove(name.as_str()).unwrap_or_default();
             texts.sort();
-            texts.dedup();
+            if texts.first() == texts.last() {
+                texts.truncate(1);
+            }
             *text = texts.join(" and ");
             !texts.is_empty()
         });

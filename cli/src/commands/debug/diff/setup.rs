@@ -26,7 +26,10 @@ pub(super) async fn compare(
     report.numerics = changes(&jobs.map(|job| numerics(job, step)));
     let mut files = Vec::new();
     for (job, records) in jobs.into_iter().zip(records) {
-        let (name, record) = (&job.name, &records.steps[&step]);
+        let name = &job.name;
+        let Some((_, record)) = records.steps.range(step..).next() else {
+            continue;
+        };
         match job.code(record.history).await {
             Ok(Some(code)) => files.push(code.snapshot.index.files.clone()),
             Ok(None) if !job.spec.is_program() => {}
