@@ -36,7 +36,7 @@ pub(crate) struct JobRecord {
     pub(crate) ledger: v1::LedgerReply,
     pub(crate) view: v1::JobView,
     /// The job's directory, if it is a local run, whether or not it is running.
-    folder: Option<PathBuf>,
+    pub(crate) folder: Option<PathBuf>,
 }
 
 /// The source of a job's record.

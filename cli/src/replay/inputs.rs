@@ -13,6 +13,7 @@ use super::Request;
 use crate::failure::Failure;
 use crate::held_checkpoints::needs_download;
 use crate::job_record::{Code, JobRecord, Place, StepRecord};
+use crate::local::last_command::hid_gpus;
 
 /// Rejects a torchrun script, and another user's job.
 pub(super) async fn check_job(job: &JobRecord) -> Result<(), Failure> {
@@ -120,7 +121,7 @@ impl Devices {
     pub(super) fn choose(job: &JobRecord, step: u64) -> Result<Self, Failure> {
         let cpu = muster_rank::class(muster_models::canary_hex)?;
         let mut class = v1::NumericsClass::from(&cpu);
-        let hides_gpus = job.spec.table().get("workers.device") == Some("cpu");
+        let hides_gpus = job.folder.as_deref().is_some_and(hid_gpus);
         let mut visible = hides_gpus.then(Vec::<String>::new);
         if job.class_at(step).is_some_and(|it| !it.gpu.is_empty()) {
             let inventory = match job.spec.is_program() {
