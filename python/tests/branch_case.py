@@ -23,8 +23,6 @@ class BranchCase(ReplayCase):
     def setUp(self):
         super().setUp()
         shutil.copy(TESTS.parents[1] / "examples/digits/digits.csv.gz", self.directory)
-        # The clusters of other tests must not be found.
-        self.environment["XDG_RUNTIME_DIR"] = self.environment["XDG_CONFIG_HOME"] = str(self.folder())
         self.write_job(MODEL)
 
     def write_job(self, text):
