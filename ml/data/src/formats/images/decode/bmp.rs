@@ -1,4 +1,5 @@
-//! Decodes uncompressed BMP files.
+//! Decodes uncompressed BMP files. `zune-bmp` 0.5.2 miscomputes the row padding of 1-, 4- and 16-bit
+//! files, and the decoder of the `image` crate cannot be built without the rest of that crate.
 
 use crate::formats::images::image::{Header, Image, check_size, damaged};
 
