@@ -113,7 +113,7 @@ impl Listing {
                 }
                 Ok(found) if found.is_file() => match file_type(&path)? {
                     FileType::WebP | FileType::Bmp if self.rules.is_v1() => {
-                        self.excluded.push(name)
+                        self.excluded.push(name);
                     }
                     FileType::Unsupported(_) => self.unsupported.push(name),
                     FileType::NotAnImage => self.skipped.push(name),
