@@ -41,13 +41,8 @@ pub(crate) async fn create(
     scratch: &Path,
 ) -> Result<Description, Failure> {
     let (job, name) = (&source.job, fork.name.as_str());
-    let mut stored = job
-        .ledger
-        .manifests
-        .iter()
-        .chain([&original])
-        .flat_map(|it| &it.files);
-    let is_unshared = stored.any(|file| !file.holders.is_empty());
+    let has_holders = |it: &v1::Manifest| it.files.iter().any(|file| !file.holders.is_empty());
+    let is_unshared = has_holders(&original) || job.ledger.manifests.iter().any(has_holders);
     original.folder = folder_of(&original).display().to_string();
     // A cluster with several users keeps each job's folder private.
     let mode = fs::metadata(&original.folder).map_or(0o700, |it| it.permissions().mode());

@@ -155,6 +155,12 @@ impl FilesService {
         if caller.identity().is_some_and(|it| it.role == Role::Worker) {
             return Err(Status::permission_denied("a worker cannot fork a job"));
         }
+        // The store verifies the hash in the name. A record could be adopted by a later job.
+        if !(file.name.starts_with("step-") && file.name.ends_with(".safetensors")) {
+            return Err(Status::invalid_argument(
+                "a fork uploads only checkpoint files",
+            ));
+        }
         let name = JobName::new(&file.job);
         let name = name.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let exists = self
