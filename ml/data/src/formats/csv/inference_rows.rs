@@ -1,6 +1,7 @@
 //! Streams table rows as inputs to a trained model. The features are bitwise identical to those
 //! that training would produce from the same rows.
 
+mod notation;
 mod positions;
 mod reader;
 pub(super) mod windows;
@@ -37,6 +38,8 @@ pub struct InferenceRows<'a> {
     record: Record,
     separator: Separator,
     decimal_separators: DecimalSeparators,
+    /// See [`notation::decimal_marks`].
+    decimal_marks: Vec<char>,
     /// See [`Preprocessing::centered_means`].
     means: Vec<f64>,
     /// The warnings about the lines before the first row.
@@ -99,6 +102,7 @@ impl<'a> InferenceRows<'a> {
             record: Record::default(),
             separator,
             decimal_separators: DecimalSeparators::default(),
+            decimal_marks: notation::decimal_marks(path, preprocessing, classes)?,
             means: preprocessing.centered_means(),
             initial_notices: notices,
             references: (preprocessing.targets.iter())
@@ -240,7 +244,7 @@ impl<'a> InferenceRows<'a> {
         let mut values = Vec::new();
         for (target, position) in self.preprocessing.targets.iter().zip(positions) {
             let text = (*position < self.record.len()).then(|| self.record.field(*position));
-            let text = &*ungroup(text.unwrap_or_default(), target.thousands);
+            let text = &*ungroup(text.unwrap_or_default(), self.thousands(target));
             let value = match parse_cell(text, false) {
                 Cell::Missing => return Ok(None),
                 Cell::Number(value) => Some(value),
@@ -258,6 +262,13 @@ impl<'a> InferenceRows<'a> {
             values.push(value);
         }
         Ok(Some(values))
+    }
+
+    /// Returns the thousands separator of a column in this table.
+    fn thousands(&self, field: &Field) -> Option<char> {
+        field
+            .thousands
+            .filter(|mark| !self.decimal_marks.contains(mark))
     }
 
     /// Whether a comma in a number is a decimal comma rather than a thousands separator.
@@ -280,7 +291,7 @@ impl<'a> InferenceRows<'a> {
         for (index, (column, categories)) in columns.enumerate() {
             let text = &*ungroup(
                 record.field(self.positions.columns[index]),
-                column.thousands,
+                self.thousands(column),
             );
             let is_number = column.categories.is_empty();
             let not_a_number = || {

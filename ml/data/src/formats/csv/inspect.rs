@@ -122,8 +122,10 @@ fn detect_dialect(
             true => dialect::detect_any_width(path, encoding, max_columns)?,
             false => dialect::detect(path, encoding, max_columns)?,
         };
-    if is_v2 {
-        dialect.accept_likely_header();
+    match options.version {
+        ParserVersion::V1 => {}
+        ParserVersion::V2 => dialect.accept_likely_header(),
+        ParserVersion::V3 => dialect.accept_any_header(),
     }
     Ok(dialect)
 }

@@ -190,7 +190,7 @@ fn add_column_names(preprocessing: &mut Preprocessing, path: &Path, settings: &P
         encoding.and_then(|encoding| dialect::detect_any_width(path, encoding, MAX_FIELDS));
     let names = dialect.ok().and_then(|mut dialect| {
         if settings.first_line > dialect.first_line {
-            dialect.accept_likely_header();
+            dialect.accept_any_header();
         }
         dialect.names
     });

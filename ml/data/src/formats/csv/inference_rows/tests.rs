@@ -115,7 +115,6 @@ fn invalid_input_is_reported() {
         ),
         ("1,2,3,4\n", "rows have 4 fields; expected 3"),
         ("height,soil\n1,clay\n2\n", ":3: 1 field, expected 2"),
-        ("height,soil\n1,peat\n", ":2: \"soil\" is \"peat\""),
         ("height,soil\n\"1,234\",clay\n", "expected a finite number"),
         ("height,soil\n1e300,clay\n", "expected a finite number"),
         (

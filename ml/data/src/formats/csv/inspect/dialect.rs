@@ -6,7 +6,7 @@ use std::path::Path;
 
 use encoding_rs::{Encoding, UTF_8};
 
-use super::header::{is_header, is_likely_header, is_number, is_text};
+use super::header::{is_grouped_header, is_header, is_likely_header, is_number, is_text};
 use crate::binary_table::BinaryTable;
 use crate::decompress;
 use crate::encoding::{Lines, TextDecoder};
@@ -43,6 +43,8 @@ pub(in crate::formats::csv) struct Dialect {
     /// The fields of the first row and the line number of the second row, if the first row is a
     /// header that parser version 1 reads as data.
     pub(super) likely_header: Option<(Vec<String>, u64)>,
+    /// The same for a header above numbers with thousands separators, which versions 1 and 2 miss.
+    grouped_header: Option<(Vec<String>, u64)>,
 }
 
 impl Dialect {
@@ -51,6 +53,12 @@ impl Dialect {
         if let Some((names, first_line)) = self.likely_header.take() {
             (self.names, self.first_line) = (Some(names), first_line);
         }
+    }
+
+    /// Like [`Self::accept_likely_header`], with the additional rule of parser version 3.
+    pub(in crate::formats::csv) fn accept_any_header(&mut self) {
+        self.likely_header = self.likely_header.take().or(self.grouped_header.take());
+        self.accept_likely_header();
     }
 
     /// Returns the only column with this name, ignoring ASCII case.
@@ -170,6 +178,7 @@ pub(in crate::formats::csv) fn detect(
                 ),
                 has_title: false,
                 likely_header: None,
+                grouped_header: None,
                 ..dialect
             }
         }
@@ -231,6 +240,7 @@ fn find_title_and_header(split: &SplitRows, text_start: u64) -> Dialect {
         names,
         has_title: num_title_rows > 0,
         likely_header: None,
+        grouped_header: None,
     };
     let normalize = |names: &[String]| -> Vec<String> {
         names
@@ -244,11 +254,14 @@ fn find_title_and_header(split: &SplitRows, text_start: u64) -> Dialect {
     if let Some(names) = header_above {
         return dialect(first, Some(normalize(&names)), first - 1);
     }
-    let has_likely_header = body.len() > 1
-        && rows[first].1.len() == split.width
-        && is_likely_header(body[0], &body[1..]);
+    let header_if = |rule: fn(&[String], &[&[String]]) -> bool| {
+        let applies =
+            body.len() > 1 && rows[first].1.len() == split.width && rule(body[0], &body[1..]);
+        applies.then(|| (normalize(body[0]), rows[first + 1].0))
+    };
     Dialect {
-        likely_header: has_likely_header.then(|| (normalize(body[0]), rows[first + 1].0)),
+        likely_header: header_if(is_likely_header),
+        grouped_header: header_if(is_grouped_header),
         ..dialect(first, None, first)
     }
 }
@@ -287,6 +300,7 @@ pub(super) fn single_column(path: &Path, encoding: &'static Encoding) -> Option<
         names: has_name.then(|| vec![normalize_nfc(name).into_owned()]),
         has_title: false,
         likely_header: None,
+        grouped_header: None,
     })
 }
 
@@ -308,6 +322,7 @@ fn json_lines_dialect(path: &Path, encoding: &'static Encoding) -> Result<Dialec
         names: Some(records.keys),
         has_title: false,
         likely_header: None,
+        grouped_header: None,
     })
 }
 

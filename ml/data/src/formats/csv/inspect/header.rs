@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use crate::formats::csv::cell::{Cell, parse_any_number, parse_cell, parse_number};
+use crate::formats::csv::thousands::find_separator;
 
 /// Common names for the label column, most reliable first.
 pub(super) const LABEL_NAMES: [&str; 9] = [
@@ -149,4 +150,18 @@ pub(super) fn is_likely_header(first: &[String], data_rows: &[&[String]]) -> boo
     // A single year or ordinal is more likely to be a value than a column name.
     let are_names = numbers.len() != 1 && (are_years || are_ordinals);
     has_novel_string && (first.iter().any(is_label_name) || are_names)
+}
+
+/// Whether the first row has only names, one of which is above numbers with thousands separators.
+pub(super) fn is_grouped_header(first: &[String], data_rows: &[&[String]]) -> bool {
+    let is_amount = |field: &String| is_number(field) || find_separator(field).is_some();
+    let is_above_amounts = |(index, name): (usize, &String)| {
+        let amounts = data_rows.iter().filter(|row| is_amount(&row[index]));
+        is_text(name)
+            && amounts.count() * 2 > data_rows.len()
+            && data_rows
+                .iter()
+                .any(|row| find_separator(&row[index]).is_some())
+    };
+    !first.iter().any(is_amount) && first.iter().enumerate().any(is_above_amounts)
 }

@@ -63,7 +63,10 @@ pub(super) fn find_time_column(
         && (1000.0..3000.0).contains(&first.min)
         && first.max - first.min + 1.0 == table.num_rows as f64;
     let named = TIME_NAMES.iter().filter_map(|name| dialect.find_name(name));
-    let mut calendars: Vec<usize> = named.chain(0..dialect.width).collect();
+    // A date such as the opening of each shop has fewer values than the time.
+    let mut by_variety = Vec::from_iter(0..dialect.width);
+    by_variety.sort_by_key(|index| std::cmp::Reverse(table.columns[*index].values.len()));
+    let mut calendars: Vec<usize> = named.chain(by_variety).collect();
     calendars.retain(|index| {
         let column = &table.columns[*index];
         column.holds_dates && !column.is_constant_text()

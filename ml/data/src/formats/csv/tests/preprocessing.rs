@@ -62,6 +62,8 @@ fn thousands_separators_are_read() {
         });
         let samples = convert(&text, &in_version(ParserVersion::V3)).unwrap();
         assert_eq!(sample(&samples, 0).1, Some(vec![expected]));
+        let plain = read_new(&samples, "a,sales\n0,502.125\n").unwrap();
+        assert_eq!(plain[0].as_ref().unwrap().1, Some(vec![502.125]));
         assert_eq!(
             read_new(&samples, &text).unwrap()[0],
             Some(sample(&samples, 0))
@@ -111,5 +113,16 @@ fn duplicates_are_counted_despite_their_row_numbers() {
     assert_warns(
         &inspect_with(&text, &detecting()),
         "duplicates of an earlier row: 20 of 60 rows",
+    );
+}
+
+#[test]
+fn header_is_found_above_partly_grouped_numbers() {
+    let text = table("date,sales", |row| {
+        format!("{},\"{}5{row:02}.25\"", day(row), ["", "1,", "2,"][row % 3])
+    });
+    assert_eq!(
+        convert(&text, &detecting()).unwrap().table_stats().targets,
+        ["sales"]
     );
 }
