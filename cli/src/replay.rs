@@ -32,6 +32,8 @@ pub(crate) struct Request {
     pub(crate) step: u64,
     /// The step of the newest checkpoint that may be used. The default is the step before `step`.
     pub(crate) latest_start: Option<u64>,
+    /// Whether to fail instead of replacing a deleted checkpoint with the initial state.
+    pub(crate) needs_checkpoint: bool,
     /// Additional environment variables of the computing processes.
     pub(crate) variables: Vec<(String, String)>,
     /// An absolute folder to which those processes may write their results.
@@ -72,6 +74,9 @@ pub(crate) async fn attempt(
     Box::pin(inputs::check_job(job)).await?;
     let records = Box::pin(job.steps()).await?;
     let mut source = inputs::choose_checkpoint(job, &records, request)?;
+    if request.needs_checkpoint && source.is_none() {
+        inputs::check_start(job, &records, request.step - 1, 1)?;
+    }
     let history = records.get(&request.step).map_or(u64::MAX, |it| it.history);
     let code = Box::pin(job.code(history)).await?;
     if let Some(code) = code.as_ref().filter(|_| !request.allows_changed_code) {

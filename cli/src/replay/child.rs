@@ -85,8 +85,8 @@ pub(crate) fn run(task: &Path) -> Outcome {
     let task: Task = serde_json::from_slice(&fs::read(task)?).map_err(io::Error::from)?;
     // Job control would stop a debugger that reads the terminal of its own session.
     rustix::process::setsid().map_err(io::Error::from)?;
-    if let Some(writable) = &task.writable {
-        sandbox::restrict_writes(writable)?;
+    if let Some(writable) = task.writable.filter(|_| sandbox::is_available()) {
+        sandbox::restrict_writes(writable).map_err(io::Error::other)?;
     }
     muster_rank::exit_with_tree_root()?;
     muster_rank::replay::run(&task.plan, muster_models::build, &mut |report| {

@@ -72,6 +72,39 @@ pub(super) fn choose_checkpoint(
     }))
 }
 
+/// Rejects a start from the initial state if the job once had a checkpoint up to `step`. The command
+/// accepts the steps from `offset` after a checkpoint.
+pub(crate) fn check_start(
+    job: &JobRecord,
+    records: &BTreeMap<u64, StepRecord>,
+    step: u64,
+    offset: u64,
+) -> Result<(), Failure> {
+    // Earlier histories were discarded.
+    let history = records.get(&1).map_or(0, |record| record.history);
+    let mut commits = job.ledger.committed.iter();
+    let had_one = commits.any(|it| it.history >= history && (1..=step).contains(&it.step));
+    let Some(oldest) = job
+        .ledger
+        .manifests
+        .first()
+        .filter(|it| had_one && it.step > step)
+    else {
+        return Ok(());
+    };
+    let (first, last) = (oldest.step + offset, records.keys().next_back().copied());
+    let choice = last
+        .filter(|last| first <= *last)
+        .map(|last| format!("choose a step from {first} to {last}, or "));
+    Err(Failure::bad_input(format!(
+        "the oldest checkpoint of job {} is of step {}; {}pass --from-start to recompute from step \
+         1 (set checkpoint.keep_every to keep earlier checkpoints)",
+        job.name,
+        oldest.step,
+        choice.unwrap_or_default()
+    )))
+}
+
 /// Rejects code that has been edited since the job ran it.
 pub(super) fn check_code(job: &JobRecord, code: &Code) -> Result<(), Failure> {
     let (edited, folder) = (code.snapshot.edited(&FileKind::CODE), &code.snapshot.folder);

@@ -19,7 +19,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::{Replayed, Request, child, sandbox};
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, StepRecord};
-use crate::render::output::eprint_line;
+use crate::render::output::{
+    eprint_line, has_cursor_control, print_lines, print_transient, terminal_width,
+};
 
 /// The number of lines of a failed program's output that are shown.
 const NUM_LOG_LINES: usize = 30;
@@ -51,7 +53,7 @@ impl<'a> Session<'a> {
         plan: Plan,
         folder: &'a Path,
     ) -> io::Result<Self> {
-        if job.spec.is_program() && sandbox::deniable_rights().is_none() {
+        if job.spec.is_program() && !sandbox::is_available() {
             eprint_line(
                 "warning: this kernel has no Landlock (Linux 5.19), so the program's subprocesses \
                  and native libraries can change the job's files",
@@ -100,6 +102,7 @@ impl<'a> Session<'a> {
         let mut interrupts = signal(SignalKind::interrupt())?;
         let mut terminations = signal(SignalKind::terminate())?;
         let mut debugger = None;
+        let shows_progress = has_cursor_control() && terminal_width().is_some();
         loop {
             let line = tokio::select! {
                 biased;
@@ -113,6 +116,8 @@ impl<'a> Session<'a> {
                     if let Some(difference) = &replayed.difference {
                         eprint_line(&format!("warning: {difference}"));
                     }
+                    // This erases the progress line.
+                    print_lines([]);
                     debugger = lend_terminal(&accepted?.0)?;
                     continue;
                 }
@@ -123,6 +128,9 @@ impl<'a> Session<'a> {
             };
             match serde_json::from_str(&line)? {
                 Report::Step(result) => {
+                    if shows_progress && result.step < self.request.step {
+                        print_transient(&format!("step {}/{}", result.step, self.request.step));
+                    }
                     let record = records.get(&result.step);
                     replayed.compare(result, record);
                     if self.request.stops_at_difference && replayed.difference.is_some() {

@@ -20,9 +20,10 @@ class ReplaysTest(ReplayCase):
 
     def test_sharded_optimizer_with_phases_and_skipped_steps(self):
         skips = '--set=train.skip_steps=["4"]'
-        self.train("--nproc=2", "--shards=4", "--set=workers.redundancy=shadow", skips, has_phases=True)
+        self.train("--nproc=2", "--shards=4", "--shard-optimizer", skips, has_phases=True)
         for step in (6, 9, 12):
-            self.assert_exact(step)
+            self.assert_exact(step, "--from-start")
+        self.assertIn("pass --from-start", self.replay(6, code=2))
 
     def test_failed_step_fails_again_and_can_be_debugged(self):
         self.train("--shards=4", fails_at=5, code=1)
@@ -65,7 +66,7 @@ class ReplaysTest(ReplayCase):
                 script.write_text(source.replace("max_epochs=15", "max_epochs=2").replace("EPOCHS = 8", "EPOCHS = 2"))
                 self.train("--shards=4", script=(script,))
                 self.assertIn(f"-> {line}", self.replay(40, "--pdb", typed="c\n"))
-                self.assert_exact(25)
+                self.assert_exact(25, "--from-start")
 
     def test_built_in_model_in_each_layout(self):
         shutil.copytree(EXAMPLES / "digits", self.directory, dirs_exist_ok=True)

@@ -109,12 +109,17 @@ fn replay(plan: &Plan, build: Build, report: &mut dyn FnMut(Report)) -> Result<(
     spec.workers.redundancy = Redundancy::Full;
     spec.work.table.remove("program.state_location");
     spec.work.table.remove("train.audit_every");
+    // A running job may delete the checkpoint while the program starts.
+    let files = assignment
+        .source
+        .as_ref()
+        .map_or(Ok(Vec::new()), map_files)?;
     let job = match ProgramSpec::from_table(spec.table()).map_err(failed)? {
         Some(mut program) => {
             prepare_program(&mut program, plan, &assignment)?;
             if let Some(groups) = spec.groups() {
                 let group = group::Group::launch(&assignment, &spec, &program, groups.size)?;
-                return group.replay(plan, &assignment, &spec, report);
+                return group.replay(plan, files, &spec, report);
             }
             Job::Program(program)
         }
@@ -128,7 +133,7 @@ fn replay(plan: &Plan, build: Build, report: &mut dyn FnMut(Report)) -> Result<(
     let class = assignment.class.clone().unwrap_or_default().into();
     let _device = PreparedDevice::new(&assignment, build, &class, HOST, (&spec, &job))?;
     let (train, mut trainer) = build_trainer(&assignment, build, &spec, job, HOST)?;
-    single::restore(&mut *trainer, assignment.source.as_ref())?;
+    single::restore(&mut *trainer, assignment.source.as_ref(), files)?;
     single::replay(&mut *trainer, &train, plan, &spec, report)
 }
 
@@ -158,10 +163,17 @@ fn prepare_program(
     environment::activate(program, &folder, assignment)
 }
 
-/// Reads a file of a checkpoint, and verifies its hash.
-fn read_file(source: &v1::Manifest, file: &v1::FileRef) -> Result<Bytes, RankError> {
-    let file = FileRef::from(file.clone());
-    checkpoint::map_verified(folder_of(source), &file, &[]).map_err(failed)
+/// Maps the files of a checkpoint into memory, and verifies their hashes.
+fn map_files(source: &v1::Manifest) -> Result<Vec<Bytes>, RankError> {
+    let map =
+        |file: FileRef| checkpoint::map_verified(folder_of(source), &file, &[]).map_err(failed);
+    source
+        .files
+        .iter()
+        .cloned()
+        .map(FileRef::from)
+        .map(map)
+        .collect()
 }
 
 /// Writes the files of the checkpoint that `part` describes.

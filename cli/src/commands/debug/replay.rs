@@ -39,6 +39,9 @@ pub(crate) struct Replay {
     /// The member of a replica group to stop in [default: the first that computes the shard]
     #[arg(long, value_name = "RANK", requires = "pdb")]
     member: Option<u32>,
+    /// Recompute from step 1 if the checkpoints before the step have been deleted
+    #[arg(long)]
+    from_start: bool,
     /// Run the code that was saved with the job, if its files have been edited since
     #[arg(long)]
     saved_code: bool,
@@ -59,6 +62,7 @@ impl Replay {
         let writable = self.writable.iter().map(std::path::absolute);
         let request = Request {
             step: self.step,
+            needs_checkpoint: !self.from_start,
             allows_changed_code: self.saved_code,
             writable: writable.collect::<Result<_, _>>()?,
             breakpoint: self.pdb.then_some(Breakpoint {
@@ -98,6 +102,13 @@ impl Replay {
         }
         let is_exact = replayed.inexact_reason.is_none();
         if replayed.differing_samples_step.is_some() || is_exact && replayed.difference.is_some() {
+            let is_outdated = |it: &str| !it.is_empty() && it != job.spec.work.identity;
+            let mut manifests = job.ledger.manifests.iter();
+            if manifests.any(|it| it.step >= replayed.first_step && is_outdated(&it.identity)) {
+                eprint_line(
+                    "note: a replay uses the latest settings; `muster ledger` lists changes",
+                );
+            }
             return Err(Failure::failed(
                 "the replay does not reproduce the job; check whether its data, settings, \
                  environment variables or libraries have changed since that step, and test a \

@@ -9,11 +9,11 @@ use muster_program::jobs::ProgramSpec;
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 use muster_rank_engine::groups::checkpoint_part;
-use muster_trainer::checkpoint::{File, FileKind};
+use muster_trainer::checkpoint::{Bytes, File, FileKind};
 use muster_trainer::digest;
 use muster_trainer::group::{Command, Contact, Event, ExitKind, GroupProgram as _, ProgramStatus};
 
-use super::{HOST, Plan, Report, StepResult, ended_early, failed, read_file, write_checkpoint};
+use super::{HOST, Plan, Report, StepResult, ended_early, failed, write_checkpoint};
 use crate::prepare::build_member;
 
 /// The members of a group, all of which are waiting for a command. The vectors are by position.
@@ -58,18 +58,19 @@ impl Group {
         Ok(group)
     }
 
-    /// Loads the assignment's checkpoint, and computes the steps to the end of the plan.
+    /// Loads the checkpoint's files, if any, and computes the steps to the end of the plan.
     pub(super) fn replay(
         mut self,
         plan: &Plan,
-        assignment: &v1::Assignment,
+        files: Vec<Bytes>,
         spec: &JobSpec,
         report: &mut dyn FnMut(Report),
     ) -> Result<(), RankError> {
-        match &assignment.source {
-            Some(source) => self.load(source)?,
-            None => self.run(|_| Command::Begin)?,
+        match files.is_empty() {
+            false => self.load(&files)?,
+            true => self.run(|_| Command::Begin)?,
         }
+        drop(files);
         for step in self.statuses[0].step.unwrap_or_default()..plan.step {
             self.evaluate_if_due()?;
             if self.statuses[0].end.as_deref() == Some("") {
@@ -85,13 +86,13 @@ impl Group {
     }
 
     /// Offers each member the files of a checkpoint, starting with that of its own position.
-    fn load(&mut self, source: &v1::Manifest) -> Result<(), RankError> {
-        let (size, num_files) = (self.members.len(), source.files.len());
+    fn load(&mut self, files: &[Bytes]) -> Result<(), RankError> {
+        let (size, num_files) = (self.members.len(), files.len());
         for position in 0..size {
             for index in 0..num_files {
-                let file = &source.files[(position * num_files / size + index) % num_files];
+                let file = &files[(position * num_files / size + index) % num_files];
                 let mut buffer = self.members[position].new_buffer().map_err(failed)?;
-                buffer.write(0, &read_file(source, file)?).map_err(failed)?;
+                buffer.write(0, file).map_err(failed)?;
                 let load = Command::Load {
                     state: buffer.path(),
                     mean: None,

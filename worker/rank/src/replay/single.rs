@@ -6,25 +6,26 @@ use muster_cluster::job::JobSpec;
 use muster_collective::Pool;
 use muster_proto::v1;
 use muster_rank_engine::{PartialSums, RankError, ReducedVector, checkpoint_identity};
-use muster_trainer::checkpoint::{self, Content, FileKind, Files, Meta};
+use muster_trainer::checkpoint::{self, Bytes, Content, FileKind, Files, Meta};
 use muster_trainer::recipe::TrainSpec;
 use muster_trainer::{EarlyEnd, History, Program, ShardId, ShardMetadata, Training};
 
 use super::recorder::Recorder;
-use super::{Plan, Report, StepResult, ended_early, failed, read_file, write_checkpoint};
+use super::{Plan, Report, StepResult, ended_early, failed, write_checkpoint};
 
 /// Loads a checkpoint, or else the initial values.
 pub(super) fn restore(
     trainer: &mut dyn Training,
     source: Option<&v1::Manifest>,
+    contents: Vec<Bytes>,
 ) -> Result<(), RankError> {
     let Some(source) = source else {
         return trainer.begin().map_err(failed);
     };
     let mut files = Files::new();
-    for file in &source.files {
+    for (file, bytes) in source.files.iter().zip(contents) {
         if let Some(kind) = FileKind::from_file_name(&file.name) {
-            files.insert(kind.to_string(), Content::Bytes(read_file(source, file)?));
+            files.insert(kind.to_string(), Content::Bytes(bytes));
         }
     }
     let identity = checkpoint_identity(source, trainer).to_owned();
