@@ -8,6 +8,7 @@ class BranchTest(BranchCase):
         self.check_fork_and_rewind()
         for line, message in [
             ("rewind a --to 13", "choose a step from 0 to 12"),
+            ("rewind a --to 3", "pass --from-start"),
             ("rewind b --to 3", "choose a step from 4 to 12"),
             ("rewind a --to 5 --skip 5..6", "pass --to 4"),
             ("rewind a --to 5 --skip 9..13", "ends at step 12"),

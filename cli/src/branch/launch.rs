@@ -39,6 +39,9 @@ pub(crate) struct Options {
     /// can be repeated
     #[arg(long)]
     pub(crate) allow_changes: bool,
+    /// Recompute from step 1 if the checkpoints up to the step have been deleted
+    #[arg(long)]
+    pub(super) from_start: bool,
     /// Maximum number of ranks [default: the job's, and for a local run one per core or GPU]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     workers: Option<u32>,

@@ -15,6 +15,7 @@ use super::Options;
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, Place, StepRecord};
 use crate::render::output::eprint_line;
+use crate::replay::inputs::check_start;
 use crate::replay::{Request, replay};
 
 /// A job of the user's, and the step after which it or its fork continues.
@@ -26,6 +27,7 @@ pub(crate) struct Source {
     records: BTreeMap<u64, StepRecord>,
     is_local: bool,
     allows_changes: bool,
+    allows_start: bool,
 }
 
 impl Source {
@@ -64,6 +66,7 @@ impl Source {
             step,
             is_local,
             allows_changes: options.allow_changes,
+            allows_start: options.from_start,
         })
     }
 
@@ -103,6 +106,9 @@ impl Source {
         } else if step < first {
             "has no checkpoint at or before"
         } else {
+            if !self.allows_start {
+                check_start(&self.job, &self.records, step, 0)?;
+            }
             return Ok(ledger.manifests.iter().rfind(|it| it.step <= step));
         };
         Err(Failure::bad_input(format!(

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use muster_client::Client;
 use muster_cluster::state::FoundCheckpoints;
-use muster_proto::v1;
+use muster_proto::{convert, v1};
 
 use super::JobRequest;
 use crate::failure::Failure;
@@ -40,6 +40,29 @@ impl JobRequest {
         match client.job(self.job.spec.name.as_str()).await {
             Ok(view) if !view.manifests.is_empty() => Ok(self.with_checkpoints(None)),
             _ => Err(failure),
+        }
+    }
+
+    /// Prints a notice if a resumed job skips steps that this request does not name.
+    pub(crate) async fn report_kept_skips(&self, client: &Client, reply: &v1::SubmitReply) {
+        const KEY: &str = "train.skip_steps";
+        if self.is_fresh || reply.first_event == 0 {
+            return;
+        }
+        let ledger = Box::pin(client.ledger(&reply.job)).await.ok();
+        let table = ledger.and_then(|it| it.job_spec?.table).unwrap_or_default();
+        let mut kept = convert::table_from_proto(table)
+            .strings(KEY)
+            .unwrap_or_default();
+        let requested = self.job.spec.table().strings(KEY).unwrap_or_default();
+        kept.retain(|range| !requested.contains(range));
+        if !kept.is_empty() {
+            eprint_line(&format!(
+                "note: job {0} still skips steps {1}; to train on them, run `muster rewind {0} \
+                 --to STEP --clear-skips`",
+                reply.job,
+                kept.join(", ")
+            ));
         }
     }
 

@@ -132,6 +132,7 @@ impl Run<'_> {
             if branch.is_some_and(|branch| branch.is_held) {
                 return Ok(ExitCode::SUCCESS);
             }
+            self.request.report_kept_skips(&client, &reply).await;
             let first_event = match reply.status() {
                 v1::SubmitStatus::AlreadyFinished => {
                     if inputs.contains_key(ARCHIVE_INPUT) {

@@ -22,7 +22,7 @@ class EveryKind:
         self.assertEqual(self.finish("d", "fork", "b", "d", "--step=6", '--set=train.skip_steps=["6..8"]'), rewound)
         self.assertEqual(self.finish("e", "fork", "a", "e", "--step=8", "--abandoned"), parent)
         self.assertEqual(self.finish("f", "fork", "b", "f", "--step=12"), parent)
-        self.assertEqual(self.finish("a", "rewind", "a", "--to=2", "--clear-skips"), parent)
+        self.assertEqual(self.finish("a", "rewind", "a", "--to=2", "--from-start", "--clear-skips"), parent)
 
     def test_run(self):
         self.write_program("train.py", '{"epochs": 3}')

@@ -121,6 +121,7 @@ impl Submit {
             ..submit
         };
         let reply = client.submit_with_secrets(submit, secrets.clone()).await?;
+        request.report_kept_skips(client, &reply).await;
         if reply.status() == v1::SubmitStatus::AlreadyRunning {
             warn_if_outdated(client, &reply.job, &inputs).await;
         }
