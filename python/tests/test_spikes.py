@@ -47,3 +47,9 @@ class NormTest(unittest.TestCase):
         for norm in norms.pop():
             # The squares are added in float32.
             self.assertAlmostEqual(norm / float(exact.norm()), 1, places=3)
+
+    def test_estimate_is_close_to_the_norm(self):
+        gradient = torch.randn(1_500_000)
+        area = GradientArea([("weight", torch.nn.Parameter(gradient))], [], gradient)
+        # The standard error of this sample is 0.2 %.
+        self.assertAlmostEqual(area.estimate_norm() / float(gradient.norm()), 1, delta=0.02)

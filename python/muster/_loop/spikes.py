@@ -68,6 +68,11 @@ def shard_values(results: Sequence[Results], unit_weight: float) -> dict[str, fl
     }
 
 
+def is_unmeasured(values: dict[str, float | None]) -> bool:
+    """Return whether a shard counts in its step, but has no value in which a spike could show."""
+    return bool(values["weight"]) and values["loss"] is None and values["grad_norm"] is None
+
+
 def _for_json(value: float) -> float | None:
     # The squares of a finite gradient can overflow float32.
     return None if math.isnan(value) else max(-1e38, min(value, 1e38))

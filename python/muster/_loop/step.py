@@ -17,7 +17,7 @@ from muster._dtensor import whole
 from muster._host.rank import COMPUTE, UPDATE, Host, Reply, ShardResult
 from muster._host_reads import HostReads
 from muster._loop.identity import Identity
-from muster._loop.spikes import SpikeCheck, shard_values
+from muster._loop.spikes import SpikeCheck, is_unmeasured, shard_values
 from muster._memory import is_on_device
 from muster._probe.profiler import COMPUTING, DATA, MUSTER, PROFILER, UPDATING
 from muster._reduction.exchange import Exchange
@@ -342,6 +342,8 @@ class Step:
             for start in range(0, len(slices), width):
                 results = [result for part in slices[start : start + width] for result in part]
                 shards.append(shard_values(results, self._unit_weight() * width))
+        if self._spikes.skips_spikes and any(map(is_unmeasured, shards)):
+            context.warnings.warn("spikes", "train.on_spike needs each shard's loss here; call run.log(loss=loss)")
         # Another phase, round or set of frozen parameters has other typical values.
         is_named = isinstance(self.round, str)
         kind = context.schedule.number, self.round if is_named else self._round_number, frozen

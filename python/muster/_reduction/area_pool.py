@@ -56,8 +56,8 @@ class AreaPool:
 
     def release(self, area: Area) -> None:
         """Take back a lent area."""
-        # This refers to the area, and the cycle would delay freeing it.
-        area.on_gradient = None
+        # These refer to the area, and the cycles would delay freeing it.
+        area.on_gradient = area.pending_check = None
         if isinstance(area, GradientArea):
             self._free.append(area)
         elif self._occupied is not None:

@@ -174,6 +174,9 @@ class GroupExchange:
         except GroupError:
             self.cancel()
             raise
+        if self._leaf is not None and self._norm is not None and not math.isfinite(self._norm):
+            _, area = self._leaf
+            area.settle()
         self._backoff = max(0, self._backoff - 1)
         return [self._encoders[shard]() for start, end in holdings[self.group.rank] for shard in range(start, end)]
 

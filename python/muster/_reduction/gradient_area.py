@@ -23,6 +23,9 @@ HAS_GRADIENT_HOOK = hasattr(Tensor, "register_post_accumulate_grad_hook")
 _BLOCK_SIZE = 1 << 17
 # The number of elements on a device that are converted to float32 at a time.
 _DEVICE_BLOCK_SIZE = 1 << 23
+# An estimated norm reads the start of each stretch of elements, so it is at most four times too high.
+_SAMPLE_SIZE, _STRETCH_SIZE = 1 << 10, 1 << 14
+_MIN_ESTIMATED_SIZE = 1 << 20
 # Gradients smaller than this are copied after the backward pass, because a hook would cost more than it saves.
 _MIN_MOVED_SIZE = 1 << 14
 
@@ -47,6 +50,8 @@ class Area(ABC):
         self._loans: dict[int, Callable[[], object]] = {}
         self.on_gradient: Callable[[int], None] | None = None
         """If set, this is called when a parameter's gradient is in the area, which is from then on being read."""
+        self.pending_check: Callable[[], None] | None = None
+        """A search for non-finite gradients. It is not needed if their mean turns out to be finite."""
         self.staging: Area | None = None
         """If set, this holds each micro-batch's ``.grad`` until it is stored or added here."""
         self.pending_factor = 1.0
@@ -60,12 +65,14 @@ class Area(ABC):
 
     def reset(self) -> None:
         """Prepare the area for a new shard."""
-        self.on_gradient = self.staging = None
+        self.on_gradient = self.pending_check = self.staging = None
         self.pending_factor = 1.0
         self.flag.zero_()
 
     def settle(self) -> None:
-        """Apply the pending factor if possible, once the area is no longer being read."""
+        """Run the pending check, and apply the pending factor if possible, once the area is no longer being read."""
+        if self.pending_check:
+            self.pending_check()
         factor = self.pending_factor
         self.reset()
         self.scale(factor)
@@ -152,6 +159,16 @@ class Area(ABC):
         if is_deferred:
             self.pending_factor = factor
         return math.sqrt(squares)
+
+    def estimate_norm(self) -> float:
+        """Return the norm of gradients on the CPU, from a sample if there are many."""
+        norms = []
+        for run in self._runs:
+            values, factor = run, 1.0
+            if len(run) >= _MIN_ESTIMATED_SIZE:
+                values, factor = run.unfold(0, _SAMPLE_SIZE, _STRETCH_SIZE), math.sqrt(_STRETCH_SIZE / _SAMPLE_SIZE)
+            norms.append(factor * float(torch.linalg.vector_norm(values, dim=-1, dtype=torch.float32).norm()))
+        return math.hypot(*norms)
 
     def device_norms(self, is_exact: bool) -> Tensor:
         """Return the norms of parts of the gradients. With ``is_exact``, all kinds of area give the same bits."""

@@ -141,6 +141,11 @@ class Gradients:
             factor = 1
         if not (is_last and results.num_samples):
             area.scale(factor)
+        elif area.on_gradient and not (area.is_on_device or self._needs_exact_norms):
+            # This gradient needs no pass for scaling, and on a CPU, one only for its norm would slow the step down.
+            results.norms[0] = area.estimate_norm() * factor
+            area.scale(factor)
+            area.pending_check = partial(self._scale_and_measure, area, factor, results)
         else:
             self._scale_and_measure(area, factor, results)
 

@@ -91,6 +91,12 @@ class PlantedTest(SpikeCase):
                 self.assertEqual((skipped_steps(spiked), skipped_steps(listed)), ([21], [21]))
                 self.assertEqual(hashes(spiked)[0], hashes(listed)[0])
 
+    def test_bad_label_is_reported_from_the_second_step_on(self):
+        for step, shards in [(2, 4), (2, 1), (3, 4), (5, 1)]:
+            bad = 16 * step - 1
+            events = self.run_loop(f"--shards={shards}", bad=bad, label=250)
+            self.assertEqual(self.assert_found(events, bad)["step"], step)
+
     def test_default_reports_soon_after_a_restart(self):
         self.assertEqual(self.assert_found(self.run_loop(bad=325, kill=18), 325)["step"], 21)
 

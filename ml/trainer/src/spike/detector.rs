@@ -14,12 +14,15 @@ const SPIKE_COST: u32 = 10;
 const MAX_DEBT: u32 = 50;
 
 /// The name of each signal, and its smallest rise that is a spike, relative to its level.
-const SIGNALS: [(&str, f64); 2] = [("loss", 0.5), ("gradient norm", 9.0)];
+/// The gradient norm of a healthy recurrent network can jump by a factor of 30.
+const SIGNALS: [(&str, f64); 2] = [("loss", 0.5), ("gradient norm", 49.0)];
 
 /// The factors of a [`Baseline`]'s statistics in its margin.
 const DEVIATION_FACTOR: f64 = 20.0;
 const SPREAD_FACTOR: f64 = 12.0;
 const PEAK_FACTOR: f64 = 5.0;
+/// With this spread, as when most values are zero, the level says nothing about the highest ones.
+const MAX_SPREAD: f64 = 3.0;
 /// After `n` steps, the margin is wider by this factor divided by `n` squared.
 const WARMUP_FACTOR: f64 = 10.0;
 
@@ -92,6 +95,7 @@ impl Eq for SpikeHistory {}
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Baseline {
     num_steps: u32,
+    num_values: u32,
     /// The moving average of the median over the shards.
     level: f32,
     /// The moving average of the distance between the level and a step's highest value.
@@ -190,8 +194,10 @@ impl Baseline {
         // Near convergence, most shards have tiny values, but one with a hard sample looks like the
         // start of training. The spread reveals such a heavy tail before it is hit.
         let size = f64::from(self.level.abs());
-        let mut tail = match size > 0.0 {
-            true => size * (exp2(SPREAD_FACTOR * f64::from(self.spread)) - 1.0),
+        // A few values can be close together by chance.
+        let spread = f64::from(self.spread) + 1.0 / f64::from(self.num_values);
+        let mut tail = match size > 0.0 && spread < MAX_SPREAD {
+            true => size * (exp2(SPREAD_FACTOR * spread) - 1.0),
             false => f64::INFINITY,
         };
         if is_complete && self.peak > 0.0 {
@@ -212,6 +218,7 @@ impl Baseline {
             (self.level, self.deviation) = (median as f32, median.abs() as f32);
         }
         self.num_steps = self.num_steps.saturating_add(1);
+        self.num_values = self.num_values.saturating_add(values.len() as u32);
         let (level, num_steps) = (f64::from(self.level), f64::from(self.num_steps));
         let mut deviation = (highest - level).abs();
         if self.deviation > 0.0 {

@@ -109,6 +109,12 @@ fn hard_sample_is_no_spike_near_convergence_or_in_a_short_batch() {
         (280, 0) => values.loss = Some(9.0),
         _ => values.loss = Some(1e-6 * f64::from(1 << (3 * shard))),
     });
+    let hinge = spikes(4, |step, _, values| {
+        if step >= 20 && step != 280 {
+            values.loss = Some(0.0);
+        }
+    });
+    assert_eq!(hinge, []);
     let short = spikes(4, |step, _, values| {
         if step == 100 {
             (values.weight, values.loss) = (1.0, Some(12.0));
