@@ -29,18 +29,23 @@ class MatrixChecksum:
     Args:
         shapes: The numbers of rows and columns of each matrix.
         origins: For each matrix, a number that tells it from the others, and the index of its first row.
+        is_strict: Whether each value gets a word of its own. That takes a copy, but two flipped signs cannot cancel.
     """
 
     def __init__(
-        self, shapes: Sequence[tuple[int, int]], origins: Sequence[tuple[int, int]], device: torch.device
+        self,
+        shapes: Sequence[tuple[int, int]],
+        origins: Sequence[tuple[int, int]],
+        device: torch.device,
+        is_strict: bool = False,
     ) -> None:
         rows, columns = [], []
         for (height, width), (seed, first_row) in zip(shapes, origins, strict=True):
             rows.append(torch.arange(height, device=device) + seed + first_row)
-            columns.append(~(torch.arange(width if width % 2 else width // 2, device=device) + seed))
+            columns.append(~(torch.arange(width if is_strict or width % 2 else width // 2, device=device) + seed))
         indices = torch.cat([*rows, *columns, torch.arange(0, device=device)])
         self._keys = _fold_(_fold_(indices * _FACTOR) * _FACTOR) | 1
-        self._shapes, self._sums = shapes, torch.zeros_like(indices)
+        self._sums = torch.zeros_like(indices)
         parts = self._sums.split_with_sizes([len(part) for part in rows + columns])
         self._outputs = list(zip(parts[: len(rows)], parts[len(rows) :], strict=True))
         self._row_sums = self._sums[: sum(map(len, rows))]
@@ -53,7 +58,8 @@ class MatrixChecksum:
     def read(self, index: int, values: Tensor) -> None:
         """Sum the rows and the columns of one matrix."""
         if values.numel():
-            _sum_rows_and_columns(_as_words(values.view(-1), *self._shapes[index]), *self._outputs[index])
+            rows, columns = self._outputs[index]
+            _sum_rows_and_columns(_as_words(values.view(-1), len(rows), len(columns)), rows, columns)
 
     def finish(self) -> Tensor:
         """Return the two halves of the checksum, once all matrices are read. This does not wait for the device."""
@@ -62,14 +68,14 @@ class MatrixChecksum:
 
 
 class VectorChecksum:
-    """The checksum of a vector, which equals that of the rank's Rust module ``digest``."""
+    """The checksum of a vector. Unless it is strict, it equals that of the rank's Rust module ``digest``."""
 
-    def __init__(self, length: int, device: torch.device) -> None:
+    def __init__(self, length: int, device: torch.device, is_strict: bool = False) -> None:
         height, rest = divmod(length, _ROW_LENGTH)
         first_rows = range(0, height, _PART_HEIGHT)
         shapes = [(min(_PART_HEIGHT, height - row), _ROW_LENGTH) for row in first_rows]
         origins = [(0, row) for row in first_rows]
-        self._checksum = MatrixChecksum([*shapes, (1, _ROW_LENGTH)], [*origins, (0, height)], device)
+        self._checksum = MatrixChecksum([*shapes, (1, _ROW_LENGTH)], [*origins, (0, height)], device, is_strict)
         self._last_row = torch.zeros(_ROW_LENGTH, dtype=torch.float32, device=device)
         self._boundary, self._rest = length - rest, self._last_row[:rest]
 
@@ -97,10 +103,10 @@ def to_integer(halves: Sequence[float]) -> int:
 
 
 def _as_words(vector: Tensor, height: int, width: int) -> Tensor:
-    if width % 2:
+    if len(vector) == height * width:
         return vector.view(torch.int32).view(height, width).long()
     aligned = vector.clone() if vector.storage_offset() % 2 else vector
-    return aligned.view(torch.int64).view(height, -1)
+    return aligned.view(torch.int64).view(height, width)
 
 
 def _sum_rows_and_columns(words: Tensor, rows: Tensor, columns: Tensor) -> None:

@@ -9,8 +9,8 @@ from muster import _checksum
 from muster._checksum import MatrixChecksum, VectorChecksum, to_integer
 
 
-def checksum(vector):
-    return to_integer(VectorChecksum(len(vector), vector.device)(vector).tolist())
+def checksum(vector, is_strict=False):
+    return to_integer(VectorChecksum(len(vector), vector.device, is_strict)(vector).tolist())
 
 
 def rows_checksum(matrix, start, end):
@@ -21,6 +21,10 @@ def rows_checksum(matrix, start, end):
 class ChecksumTest(unittest.TestCase):
     def test_vector_has_the_checksum_that_the_rank_computes(self):
         self.assertEqual(checksum(torch.arange(2055.0) - 99), 0xC626F69F7C1DD3E2)
+
+    def test_flipped_signs_do_not_cancel_in_an_audit(self):
+        flipped = torch.tensor([1.0, -1.0, 1.0, -1.0])
+        self.assertNotEqual(checksum(flipped, is_strict=True), checksum(flipped.abs(), is_strict=True))
 
     def test_buckets_and_blocks_do_not_change_the_checksum(self):
         for length in 5, 7 * 1024, 9 * 1024 + 5:

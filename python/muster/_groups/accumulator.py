@@ -80,7 +80,7 @@ class Accumulator:
 
     @cached_property
     def _checksum(self) -> PartChecksum:
-        return PartChecksum(self._state, has_replicas=True)
+        return PartChecksum(self._state, is_audit=True)
 
     def _gather_sizes(self, own: list[int]) -> list[list[int]]:
         """Return the sizes of each coordinate's micro-batches."""

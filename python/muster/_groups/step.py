@@ -40,7 +40,7 @@ class GroupStep(Step):
         self.reports: list[SliceReport] = []
         self.mean: Mean | None = None
         self.update_context = ExitStack()
-        self._checksum = PartChecksum(state, has_replicas=False)
+        self._checksum = PartChecksum(state, is_audit=False)
         # The fields of the update's report that identify its gradient and its samples.
         self.digests: dict[str, Any] = {}
 

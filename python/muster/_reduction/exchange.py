@@ -42,7 +42,7 @@ class Exchange(Protocol):
         """Return the area for a shard. ``current_factor`` is given if the shard has only one micro-batch."""
 
     def shard_checksum(self) -> int:
-        """Return the checksum of the gradient in the area, in an audited step. This waits for the device."""
+        """Return the checksum of the area's gradients and buffers, in an audited step. This waits for the device."""
 
     def discard_shard(self) -> None:
         """End a shard that was computed only for its checksum."""
@@ -72,8 +72,7 @@ class HostExchange:
         return self._area
 
     def shard_checksum(self) -> int:
-        gradients = self._area.gradients
-        return to_integer(VectorChecksum(len(gradients), gradients.device)(gradients).tolist())
+        return _audit_checksum(self._area)
 
     def discard_shard(self) -> None:
         """Do nothing: the host does not read the area."""
@@ -143,7 +142,7 @@ class GroupExchange:
         self._used.update(area.used)
         converted = self._pool.to_float32(area)
         self._leaf = shard, converted
-        return to_integer(self._checksum(converted.gradients).tolist())
+        return _audit_checksum(converted)
 
     def discard_shard(self) -> None:
         assert self._leaf is not None
@@ -278,3 +277,8 @@ class GroupExchange:
         if self._result is not None:
             self._pool.release(self._result)
         self._result = self._norm = None
+
+
+def _audit_checksum(area: GradientArea) -> int:
+    values = area.flat[: len(area.flat) - len(area.flag)]
+    return to_integer(VectorChecksum(len(values), values.device, is_strict=True)(values).tolist())
