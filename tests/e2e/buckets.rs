@@ -129,6 +129,8 @@ fn checkpoint_urls_name_buckets_and_not_local_folders() {
     assert_eq!(s3.keys().len(), 2 * 2 * 3, "{:?}", s3.keys());
     let verified = cluster.run_ok(&["ledger", "digits", "--verify"]);
     assert_contains(&verified, &["verified up to step 120"]);
+    let replayed = cluster.run_ok(&["replay", "digits", "--step", "120"]);
+    assert_contains(&replayed, &["bitwise identical"]);
     let mut find = std::process::Command::new("find");
     let found = find.arg(cluster.sandbox.path()).args(["-name", "s3:"]);
     assert_eq!(String::from_utf8_lossy(&found.output().unwrap().stdout), "");

@@ -83,6 +83,12 @@ fn rolled_back_coordinator_adopts_the_checkpoints_on_the_workers() {
             "the adopted checkpoint stays"
         );
         scenario.site.run("alice", &["ledger", "a", "--verify"]);
+        let last = scenario.site.json(&["show", "a", "--json"])[0]["step"].to_string();
+        let replay = ["replay", "a", "--step", &last];
+        let replayed = scenario.site.run("alice", &replay);
+        assert!(replayed.contains("bitwise identical"), "{replayed}");
+        let refusal = scenario.site.try_run("bob", &replay).stderr;
+        assert!(String::from_utf8_lossy(&refusal).contains("belongs to user"));
     }
 }
 

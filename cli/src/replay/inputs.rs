@@ -49,7 +49,7 @@ pub(super) fn choose_checkpoint(
     let saved = || manifests.iter().map(|manifest| manifest.step);
     let completed = records.keys().copied().chain(saved()).max().unwrap_or(0);
     // The step in which a job has failed has no record.
-    let last = completed + u64::from(job.view.state == JobState::Failed.to_string());
+    let last = completed + u64::from(job.view.state == JobState::Failed);
     let has_start = records.contains_key(&1) || manifests.is_empty();
     let first = 1 + saved().min().filter(|_| !has_start).unwrap_or(0);
     let latest_start = request.latest_start.unwrap_or(step.saturating_sub(1));
