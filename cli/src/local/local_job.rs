@@ -218,6 +218,7 @@ impl LocalJob<'_> {
             previous,
             cleanup_task: None,
             sources: program.map(|it| Sources::read(it.folder, it.command, excluded)),
+            sources_task: None,
             has_completed_step: false,
             is_force_stopped: false,
         };
@@ -305,11 +306,12 @@ async fn tear_down(
         () = supervisor.shutdown() => {}
         () = signals.wait_for_immediate() => return outcome,
     }
-    if let Some(cleanup_task) = run.cleanup_task.take() {
+    let tasks = [run.sources_task.take(), run.cleanup_task.take()];
+    for task in tasks.into_iter().flatten() {
         // The task logs its own errors, and the next run removes any leftovers.
         tokio::select! {
-            _ = cleanup_task => {}
-            () = signals.wait_for_immediate() => {}
+            _ = task => {}
+            () = signals.wait_for_immediate() => break,
         }
     }
     if let Some(previous) = run

@@ -76,6 +76,7 @@ pub(super) struct Run<'a> {
     pub(super) cleanup_task: Option<JoinHandle<()>>,
     /// The program's source files, which are saved at the first step.
     pub(super) sources: Option<Sources>,
+    pub(super) sources_task: Option<JoinHandle<()>>,
     pub(super) has_completed_step: bool,
     /// Whether this run received a second stop request.
     pub(super) is_force_stopped: bool,
@@ -324,8 +325,13 @@ impl Run<'_> {
 
     fn on_first_step(&mut self, history: u64) {
         self.has_completed_step = true;
-        if let Some(Err(error)) = self.sources.take().map(|it| it.save(self.folder, history)) {
-            tracing::warn!("cannot save the program's code for `muster replay`: {error}");
+        if let Some(sources) = self.sources.take() {
+            let folder = self.folder.to_owned();
+            self.sources_task = Some(tokio::task::spawn_blocking(move || {
+                if let Err(error) = sources.save(&folder, history) {
+                    tracing::warn!("cannot save the program's code for `muster replay`: {error}");
+                }
+            }));
         }
         if let Some(node) = self.node {
             last_command::record(self.folder, &node.command);

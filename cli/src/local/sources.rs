@@ -1,6 +1,7 @@
 //! Saves the source files of a local run's program, so that its steps can be replayed after an edit.
 //! `code/HISTORY.tar` in the job's directory has the code of that history and of later ones.
 
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 use std::{fs, io};
@@ -15,6 +16,9 @@ const MAX_BYTES: u64 = 8 << 20;
 
 /// The size above which a structured text file counts as data.
 const MAX_CONFIG_BYTES: u64 = 100_000;
+
+/// The number of entries of a huge folder that are searched for code.
+const MAX_NAMES: usize = 1_000_000;
 
 /// An archive that is being packed while the program starts.
 pub(super) struct Sources(JoinHandle<io::Result<Vec<u8>>>);
@@ -34,7 +38,11 @@ impl Sources {
             return Ok(());
         }
         let folder = folder.join(CODE_DIR);
-        fs::create_dir_all(&folder)?;
+        // Configuration files may contain tokens.
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&folder)?;
         let partial = folder.join("partial");
         fs::write(&partial, bytes)?;
         fs::rename(partial, folder.join(format!("{history}.tar")))
@@ -54,7 +62,19 @@ pub(crate) fn find(folder: &Path, history: u64) -> Option<PathBuf> {
 
 fn pack(root: &Path, command: &[String], excluded: &[PathBuf]) -> io::Result<Vec<u8>> {
     let kind = |name: &Path| FileKind::of(&name.to_string_lossy());
-    let mut files = archive::select(root, excluded, MAX_BYTES)?.files;
+    let selection = archive::select(root, excluded, MAX_BYTES)?;
+    let mut files = selection.files;
+    if selection.is_partial {
+        // The script may lie among more data files than the walk has read. Names alone are cheap.
+        for entry in fs::read_dir(root)?.flatten().take(MAX_NAMES) {
+            let name = PathBuf::from(entry.file_name());
+            if kind(&name).is_code() && entry.file_type()?.is_file() {
+                files.push((name, entry.metadata()?.len()));
+            }
+        }
+        files.sort();
+        files.dedup_by(|a, b| a.0 == b.0);
+    }
     files.retain(|(name, bytes)| {
         let text = name.to_string_lossy();
         // Most JSON files are samples or outputs.
