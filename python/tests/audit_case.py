@@ -45,7 +45,8 @@ class AuditCase(LauncherTest):
     def assert_excluded(self, num_ranks, *options, fault):
         launcher = self.train(num_ranks, AUDIT, *options, FAULT=fault)
         excluded = events(launcher, "distrusted")
-        workers = {str(event["pid"]): event["worker"] for event in events(launcher, "rank")}
+        first_world = [event for event in events(launcher, "rank") if event["generation"] == 1]
+        workers = {str(event["rank"]): event["worker"] for event in first_world}
         self.assertEqual([event["worker"] for event in excluded], [workers[launcher.read("victim")]])
         self.assertIn(f"of step {fault.split()[0]} ", excluded[0]["reason"])
         self.assertEqual(events(launcher, "generation")[-1]["world_size"], num_ranks - 1)

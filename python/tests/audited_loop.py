@@ -43,8 +43,7 @@ class Fault:
         self.is_active &= mode == "lasting"
         if (step, self.counts[step]) == (fault_step, fault_count):
             with suppress(FileExistsError), open("victim", "x") as file:
-                # The socket's name ends with the id of the rank's process.
-                file.write(os.environ["MUSTER_PROGRAM"].rpartition("-")[2])
+                file.write(os.environ["MUSTER_RANK_RANK"])
                 self.is_active = True
         self.counts[step] += 1
         if mode == "noise":

@@ -71,8 +71,7 @@ class GroupTest(AuditCase):
 
     def test_corrupting_group_is_named_after_a_checkpoint(self):
         launcher = self.train(4, "--group-size=2", AUDIT, code=1, FAULT="4 1 0 once")
-        ranks = {str(event["pid"]): event["rank"] for event in events(launcher, "rank")}
-        group = ranks[launcher.read("victim")] // 2
+        group = int(launcher.read("victim")) // 2
         self.assertIn(f"step 4 was not applied: replica group {group} ", events(launcher, "finished")[0]["reason"])
         self.assertEqual(events(launcher, "checkpoint")[-1]["step"], 3)
 
