@@ -42,12 +42,14 @@ class AuditCase(LauncherTest):
             _references[key] = results(self.train(1, **variables))
         return _references[key]
 
-    def assert_excluded(self, num_ranks, *options, fault):
-        launcher = self.train(num_ranks, AUDIT, *options, FAULT=fault)
+    def assert_excluded(self, num_ranks, *options, faults):
+        launcher = self.train(num_ranks, AUDIT, *options, FAULT=",".join(faults))
         excluded = events(launcher, "distrusted")
         first_world = [event for event in events(launcher, "rank") if event["generation"] == 1]
         workers = {str(event["rank"]): event["worker"] for event in first_world}
-        self.assertEqual([event["worker"] for event in excluded], [workers[launcher.read("victim")]])
-        self.assertIn(f"of step {fault.split()[0]} ", excluded[0]["reason"])
-        self.assertEqual(events(launcher, "generation")[-1]["world_size"], num_ranks - 1)
+        for fault, event in zip(faults, excluded, strict=True):
+            step = fault.split()[0]
+            self.assertEqual(event["worker"], workers[launcher.read(f"victim-{step}")])
+            self.assertIn(f"of step {step} ", event["reason"])
+        self.assertEqual(events(launcher, "generation")[-1]["world_size"], num_ranks - len(faults))
         self.assertEqual(results(launcher), self.reference())

@@ -2,6 +2,7 @@
 
 With ``FAULT="STEP COUNT BIT MODE"``, the first process to compute COUNT other micro-batches in STEP flips a bit of its
 next gradient (``once``), of all further ones (``lasting``), or is killed (``kill``). With ``noise``, no result repeats.
+Commas separate several faults.
 """
 
 import os
@@ -18,8 +19,6 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 torch.manual_seed(0)
 dtype = getattr(torch, os.environ.get("DTYPE", "float32"))
 inputs = torch.randn(110, 9)
-*numbers, mode = os.environ.get("FAULT", "0 0 0 none").split()
-fault_step, fault_count, fault_bit = map(int, numbers)
 
 
 class Augmented(Dataset):
@@ -36,22 +35,24 @@ class Sequential(IterableDataset):
 
 
 class Fault:
-    def __init__(self):
+    def __init__(self, text):
+        *numbers, self.mode = text.split()
+        self.step, self.count, self.bit = map(int, numbers)
         self.counts, self.is_active = Counter(), False
 
     def after_backward(self, step, gradient):
-        self.is_active &= mode == "lasting"
-        if (step, self.counts[step]) == (fault_step, fault_count):
-            with suppress(FileExistsError), open("victim", "x") as file:
+        self.is_active &= self.mode == "lasting"
+        if (step, self.counts[step]) == (self.step, self.count):
+            with suppress(FileExistsError), open(f"victim-{step}", "x") as file:
                 file.write(os.environ["MUSTER_RANK_RANK"])
                 self.is_active = True
         self.counts[step] += 1
-        if mode == "noise":
+        if self.mode == "noise":
             gradient += int.from_bytes(os.urandom(2), "little") / 1e6
-        elif self.is_active and mode == "kill":
+        elif self.is_active and self.mode == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         elif self.is_active:
-            local(gradient).view(-1).view(torch.uint8)[fault_bit // 8] ^= 1 << fault_bit % 8
+            local(gradient).view(-1).view(torch.uint8)[self.bit // 8] ^= 1 << self.bit % 8
 
 
 model = nn.Sequential(nn.Linear(8, 301), nn.BatchNorm1d(301), nn.ReLU(), nn.Dropout(0.2), nn.Linear(301, 1)).to(dtype)
@@ -64,7 +65,8 @@ if "MUSTER_GROUP" in os.environ:
     mesh = torch.distributed.init_device_mesh("cpu", (int(os.environ["WORLD_SIZE"]),))
     fully_shard(model, mesh=mesh)
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
-run, fault = muster.Run(model, optimizer, data_mesh=mesh), Fault()
+run = muster.Run(model, optimizer, data_mesh=mesh)
+faults = [Fault(text) for text in os.environ.get("FAULT", "").split(",") if text]
 data, options = {
     "dataset": (Augmented(), {"batch_size": 24}),
     "loader": (DataLoader(Augmented(), 24, shuffle=True, num_workers=1), {}),
@@ -75,6 +77,7 @@ for step in run.steps(data, count=8, **options):
     for batch in step:
         loss = (model(batch[:, :8].to(dtype)) - batch[:, 8:]).square().mean()
         loss.backward()
-        fault.after_backward(run.step + 1, model[0].weight.grad)
+        for fault in faults:
+            fault.after_backward(run.step + 1, model[0].weight.grad)
         run.log(loss=loss, size=len(batch))
     optimizer.step()

@@ -52,4 +52,4 @@ class ChecksumTest(unittest.TestCase):
 
 class AuditTest(AuditCase):
     def test_corrupting_rank_is_excluded_and_the_digests_equal_those_of_one_rank(self):
-        self.assert_excluded(3, DEVICE, fault="4 1 0 once")
+        self.assert_excluded(2, DEVICE, faults=["4 1 0 once"])

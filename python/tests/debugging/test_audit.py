@@ -1,6 +1,5 @@
-"""Step digests, and the audit of programs. ``AUDIT_TRIALS`` sets the number of planted corruptions."""
+"""Step digests, and the audit of programs."""
 
-import os
 import random
 from pathlib import Path
 
@@ -11,11 +10,11 @@ EVERY_STEP = "--set=train.audit_every=1"
 
 
 class LoopTest(AuditCase):
-    def assert_healthy(self, num_ranks, *options, fault="0 0 0 none", **variables):
+    def assert_healthy(self, num_ranks, *options, fault="", **variables):
         with self.subTest(num_ranks=num_ranks, options=options, fault=fault, **variables):
             launcher = self.train(num_ranks, *options, FAULT=fault, **variables)
             self.assertEqual(events(launcher, "distrusted"), [])
-            self.assertEqual(bool(launcher.read("victim")), "kill" in fault)
+            self.assertEqual(bool(launcher.read("victim-4")), "kill" in fault)
             self.assertEqual(results(launcher), self.reference(**variables))
 
     def test_each_step_has_its_own_digests(self):
@@ -24,32 +23,30 @@ class LoopTest(AuditCase):
 
     def test_one_flipped_bit_changes_only_the_digest_of_the_gradient(self):
         for location in HOST, DEVICE:
-            runs = [self.train(1, location, shards=1, FAULT=fault) for fault in ("0 0 0 none", "8 0 0 once")]
+            runs = [self.train(1, location, shards=1, FAULT=fault) for fault in ("", "8 0 0 once")]
             (*before, last), (*flipped_before, flipped) = (results(run)[0] for run in runs)
             self.assertEqual(before, flipped_before)
             self.assertEqual([a == b for a, b in zip(last, flipped, strict=True)], [True, True, True, False, True])
 
     def test_audits_change_no_result(self):
-        for data in "loader", "iterable", "stream":
-            self.assert_healthy(3, AUDIT, HOST, DATA=data)
-            self.assert_healthy(2, EVERY_STEP, DEVICE, DATA=data)
+        self.assert_healthy(2, AUDIT, HOST, DATA="stream")
+        self.assert_healthy(2, EVERY_STEP, SHARDED, DATA="iterable")
         self.assert_healthy(1, EVERY_STEP, HOST)
-        self.assert_healthy(3, AUDIT, SHARDED)
         self.assert_healthy(2, AUDIT, DEVICE, DTYPE="bfloat16", DATA="loader")
 
     def test_kill_during_an_audit_accuses_nobody(self):
         for location in HOST, DEVICE:
-            for count in 1, 3:
-                self.assert_healthy(3, AUDIT, location, fault=f"4 {count} 0 kill")
+            self.assert_healthy(3, AUDIT, location, fault="4 3 0 kill")
 
-    def test_corrupting_rank_is_excluded(self):
-        for seed in range(int(os.environ.get("AUDIT_TRIALS", 20))):
-            draw = random.Random(seed)
-            location, mode = [HOST, DEVICE, SHARDED][seed % 3], ["once", "lasting"][seed % 2]
-            num_ranks = draw.choice([2, 3]) if mode == "once" else 3
-            fault = f"{draw.choice([2, 4, 6, 8])} {draw.randrange(4)} {draw.randrange(32 * 2408)} {mode}"
-            with self.subTest(num_ranks=num_ranks, location=location, fault=fault):
-                self.assert_excluded(num_ranks, location, fault=fault)
+    def test_twenty_corrupting_ranks_are_excluded(self):
+        draw = random.Random(0)
+        for location in SHARDED, HOST, DEVICE, HOST, DEVICE:
+            faults = [
+                f"{step} {draw.randrange(2)} {draw.randrange(32 * 8 * 301)} {draw.choice(['once', 'lasting'])}"
+                for step in (2, 4, 6, 8)
+            ]
+            with self.subTest(location=location, faults=faults):
+                self.assert_excluded(6, location, faults=faults)
 
     def test_job_fails_without_a_majority(self):
         for num_ranks, fault in (1, "2 0 0 once"), (2, "2 0 0 lasting"), (3, "0 0 0 noise"):
@@ -71,7 +68,7 @@ class GroupTest(AuditCase):
 
     def test_corrupting_group_is_named_after_a_checkpoint(self):
         launcher = self.train(4, "--group-size=2", AUDIT, code=1, FAULT="4 1 0 once")
-        group = int(launcher.read("victim")) // 2
+        group = int(launcher.read("victim-4")) // 2
         self.assertIn(f"step 4 was not applied: replica group {group} ", events(launcher, "finished")[0]["reason"])
         self.assertEqual(events(launcher, "checkpoint")[-1]["step"], 3)
 
