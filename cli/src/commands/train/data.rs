@@ -79,8 +79,10 @@ pub(crate) fn detect_format(
     let format = inspection::format_of(file)?;
     let wants_tokens = (FAMILIES.iter())
         .any(|other| Some(other.name()) == family && other.takes() == InputKind::Tokens);
-    let is_series = format.is_tokens() && !wants_tokens && csv::is_single_column(file);
-    Ok(if is_series { &csv::FORMAT } else { format })
+    let is_table = format.is_tokens()
+        && !wants_tokens
+        && (csv::is_single_column(file) || csv::is_grouped_table(file));
+    Ok(if is_table { &csv::FORMAT } else { format })
 }
 
 /// Lets the inspection detect everything that the hints of a new job leave open.

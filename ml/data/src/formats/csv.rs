@@ -34,7 +34,7 @@ use crate::series::MAX_WINDOW;
 pub use self::cell::{is_missing, parse_unambiguous_number};
 pub use self::inference_rows::InferenceRows;
 pub use self::inference_rows::windows::open_samples;
-pub use self::inspect::is_single_column;
+pub use self::inspect::{is_grouped_table, is_single_column};
 pub use self::options::{Label, ParserVersion};
 pub use self::write::count_dropped_rows;
 pub use crate::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, MissingValues, Preprocessing};

@@ -45,6 +45,15 @@ pub fn is_single_column(path: &Path) -> bool {
     detect_encoding(path).is_ok_and(|encoding| dialect::single_column(path, encoding).is_some())
 }
 
+/// Whether a file is a table whose numbers have thousands separators, and which format detection
+/// therefore reports as text.
+#[must_use]
+pub fn is_grouped_table(path: &Path) -> bool {
+    let dialect =
+        detect_encoding(path).and_then(|encoding| dialect::detect(path, encoding, MAX_COLUMNS));
+    dialect.is_ok_and(|dialect| dialect.resembles_prose)
+}
+
 /// Whether a file could be a table.
 pub(super) fn could_be_table(path: &Path, encoding: Option<&'static Encoding>) -> bool {
     let Some(encoding) = encoding else {
@@ -54,6 +63,10 @@ pub(super) fn could_be_table(path: &Path, encoding: Option<&'static Encoding>) -
     !matches!(
         dialect::detect(path, encoding, MAX_COLUMNS),
         Err(DataError::Unsuitable { .. })
+            | Ok(Dialect {
+                resembles_prose: true,
+                ..
+            })
     )
 }
 

@@ -14,6 +14,7 @@ use crate::error::{DataError, quoted};
 use crate::formats::csv::cell::{Cell, normalize_nfc, parse_cell};
 use crate::formats::csv::records::{Record, Records, text_error};
 use crate::formats::csv::settings::Separator;
+use crate::formats::csv::thousands::find_separator;
 use crate::humanize::format_integer;
 use crate::preprocessing::MAX_PREPROCESSED_FEATURES;
 
@@ -45,6 +46,8 @@ pub(in crate::formats::csv) struct Dialect {
     pub(super) likely_header: Option<(Vec<String>, u64)>,
     /// The same for a header above numbers with thousands separators, which versions 1 and 2 miss.
     grouped_header: Option<(Vec<String>, u64)>,
+    /// Whether only numbers with thousands separators distinguish the table from prose.
+    pub(super) resembles_prose: bool,
 }
 
 impl Dialect {
@@ -102,6 +105,14 @@ impl SplitRows {
         self.score > other.score + 1e-9 || are_decimals && self.score > other.score - 1e-9
     }
 
+    /// Whether most rows are complete and have a number with thousands separators.
+    fn has_grouped_numbers(&self) -> bool {
+        let rows = self.rows.iter().filter(|(_, fields)| {
+            fields.len() == self.width && fields.iter().any(|field| find_separator(field).is_some())
+        });
+        self.separator != Separator::Whitespace && rows.count() * 2 > self.rows.len()
+    }
+
     /// Whether the file is prose rather than a table. A table need not contain numbers, but its
     /// rows have equal length.
     fn is_prose(&self) -> bool {
@@ -152,7 +163,9 @@ pub(in crate::formats::csv) fn detect(
     let is_one_long_text = split.width > max_columns
         && split.separator == Separator::Whitespace
         && split.number_fraction < 0.1;
-    if split.is_prose() && binary_table.is_none() || is_one_long_text {
+    if split.is_prose() && !split.has_grouped_numbers() && binary_table.is_none()
+        || is_one_long_text
+    {
         let problem = "this looks like prose, because its lines have no common field structure; expected \
              a table, or set data.format = \"text\" to train on text";
         return Err(DataError::unsuitable(path, problem));
@@ -164,7 +177,10 @@ pub(in crate::formats::csv) fn detect(
             .find(|(_, fields)| fields.len() > max_columns);
         return Err(too_wide(row.map_or(1, |(line, _)| *line)));
     }
-    let dialect = find_title_and_header(&split, text_start);
+    let dialect = Dialect {
+        resembles_prose: split.is_prose() && binary_table.is_none(),
+        ..find_title_and_header(&split, text_start)
+    };
     Ok(match (binary_table, &split.rows[..]) {
         // A Parquet file always has names, even if they look like data.
         (Some(BinaryTable::Parquet), [(_, names), rows @ ..]) if names.len() == split.width => {
@@ -179,6 +195,7 @@ pub(in crate::formats::csv) fn detect(
                 has_title: false,
                 likely_header: None,
                 grouped_header: None,
+                resembles_prose: false,
                 ..dialect
             }
         }
@@ -241,6 +258,7 @@ fn find_title_and_header(split: &SplitRows, text_start: u64) -> Dialect {
         has_title: num_title_rows > 0,
         likely_header: None,
         grouped_header: None,
+        resembles_prose: false,
     };
     let normalize = |names: &[String]| -> Vec<String> {
         names
@@ -301,6 +319,7 @@ pub(super) fn single_column(path: &Path, encoding: &'static Encoding) -> Option<
         has_title: false,
         likely_header: None,
         grouped_header: None,
+        resembles_prose: false,
     })
 }
 
@@ -323,6 +342,7 @@ fn json_lines_dialect(path: &Path, encoding: &'static Encoding) -> Result<Dialec
         has_title: false,
         likely_header: None,
         grouped_header: None,
+        resembles_prose: false,
     })
 }
 

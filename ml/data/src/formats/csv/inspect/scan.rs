@@ -2,11 +2,13 @@
 
 use super::task::Evidence;
 use crate::error::DataError;
+use crate::formats::csv::cell::parse_any_number;
 use crate::formats::csv::options::ParserVersion;
 use crate::formats::csv::records::Record;
 use crate::formats::csv::rows::open_records;
 use crate::formats::csv::series_ids::SeriesIds;
 use crate::formats::csv::settings::ParseSettings;
+use crate::formats::csv::thousands::ungroup;
 use crate::formats::csv::time::calendar::{Spacing, simplify};
 use crate::formats::csv::time::{Steps, TimeOrder};
 
@@ -27,6 +29,8 @@ pub(super) struct Scan {
     pub(super) series_columns: Vec<usize>,
     /// The number of rows in each series.
     pub(super) lengths: Vec<u64>,
+    /// The minimum and maximum of the first target in each series.
+    pub(super) ranges: Vec<(f64, f64)>,
     pub(super) steps: Steps,
     pub(super) needs_subdivisions: bool,
     pub(super) spacing: Spacing,
@@ -42,6 +46,7 @@ pub(super) struct Scanner<'a> {
     pub(super) settings: &'a ParseSettings,
     pub(super) time: Option<usize>,
     pub(super) subdivisions: &'a [usize],
+    pub(super) targets: &'a [usize],
 }
 
 impl Scanner<'_> {
@@ -61,7 +66,7 @@ impl Scanner<'_> {
 
     /// Reads the table as one series. If its times are then out of order, looks for columns that
     /// divide it into sorted series.
-    pub(super) fn detect_series(&self, targets: &[usize]) -> Result<Scan, DataError> {
+    pub(super) fn detect_series(&self) -> Result<Scan, DataError> {
         let (whole, num_rows) = (self.scan(Vec::new())?, self.evidence.table.num_rows);
         if whole.steps.is_monotonic() {
             return Ok(whole);
@@ -71,7 +76,7 @@ impl Scanner<'_> {
         };
         // Almost any column separates the few repeated times of a single series.
         let shares_times = 3 * (whole.steps.num_forward + whole.steps.num_backward) < 2 * num_rows;
-        for columns in self.candidates(targets) {
+        for columns in self.candidates() {
             if let Some(scan) = self.scan_while(columns, is_plausible)?
                 && (shares_times || scan.num_switches < scan.lengths.len())
             {
@@ -83,7 +88,7 @@ impl Scanner<'_> {
 
     /// Returns the sets of columns that could identify a series: smaller sets first, and text
     /// before integers.
-    fn candidates(&self, targets: &[usize]) -> Vec<Vec<usize>> {
+    fn candidates(&self) -> Vec<Vec<usize>> {
         let profiles = &self.evidence.table.columns;
         let is_candidate = |index: &usize| {
             let column = &profiles[*index];
@@ -91,7 +96,11 @@ impl Scanner<'_> {
                 0 => column.is_integer && column.min < column.max,
                 _ => !column.is_constant_text() && !column.holds_dates,
             };
-            let mut taken = self.time.iter().chain(self.subdivisions).chain(targets);
+            let mut taken = self
+                .time
+                .iter()
+                .chain(self.subdivisions)
+                .chain(self.targets);
             varies && column.num_missing == 0 && !taken.any(|other| other == index)
         };
         let mut columns: Vec<usize> = (0..profiles.len()).filter(is_candidate).collect();
@@ -106,6 +115,15 @@ impl Scanner<'_> {
         }
         sets.sort_by_key(Vec::len);
         sets
+    }
+
+    fn first_target(&self, record: &Record) -> Option<f64> {
+        let index = self
+            .targets
+            .first()
+            .filter(|index| **index < record.len())?;
+        let separator = self.settings.thousands.get(index).copied();
+        parse_any_number(&ungroup(record.field(*index), separator))
     }
 
     /// Returns `None` as soon as `is_plausible` rejects the number or the order of a row's series.
@@ -138,10 +156,15 @@ impl Scanner<'_> {
             if id == orders.len() {
                 orders.push(TimeOrder::default());
                 scan.lengths.push(0);
+                scan.ranges.push((f64::INFINITY, f64::NEG_INFINITY));
             }
             scan.lengths[id] += 1;
             scan.num_switches += usize::from(id != previous_id);
             previous_id = id;
+            if let Some(value) = self.first_target(&record) {
+                let (min, max) = scan.ranges[id];
+                scan.ranges[id] = (min.min(value), max.max(value));
+            }
             let Some(index) = self.time.filter(|_| record.len() == dialect.width) else {
                 continue;
             };

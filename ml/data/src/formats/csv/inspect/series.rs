@@ -30,6 +30,9 @@ const MIN_DEFAULT_WINDOW: u64 = 8;
 /// From parser version 3 on, the default window covers a season of up to this length.
 const MAX_COVERED_SEASON: u64 = 64;
 
+/// A series whose range is this many times below the widest has almost no weight in the loss.
+const MAX_RANGE_RATIO: f64 = 20.0;
+
 /// The time axis of a table.
 pub(super) struct Timeline {
     /// The time column, followed by the columns that subdivide it. Empty if there is none.
@@ -107,6 +110,7 @@ impl Timeline {
             settings,
             time: columns.first().copied(),
             subdivisions: &subdivisions,
+            targets,
         };
         let find_series_column = |name: &String| {
             let index = find_column(dialect.names.as_deref(), dialect.width, "data.series", name)?;
@@ -124,7 +128,7 @@ impl Timeline {
                 let listed: Result<_, String> = names.iter().map(find_series_column).collect();
                 scanner.scan(listed.map_err(|problem| DataError::unsuitable(path, problem))?)?
             }
-            None if is_v3 && time.is_some() => scanner.detect_series(targets)?,
+            None if is_v3 && time.is_some() => scanner.detect_series()?,
             None => scanner.scan(Vec::new())?,
         };
         if scan.needs_subdivisions {
@@ -250,6 +254,16 @@ impl Timeline {
             warnings.push(unchecked.to_owned());
         }
         let lengths = &self.scan.lengths;
+        let ranges = self.scan.ranges.iter().map(|(min, max)| max - min);
+        let limit = ranges.clone().fold(0.0, f64::max) / MAX_RANGE_RATIO;
+        if let num_small @ 1.. = ranges.filter(|range| *range < limit).count() {
+            warnings.push(format!(
+                "the target varies over {MAX_RANGE_RATIO} times less in {num_small} of {} series \
+                 than in the largest, which dominates training and the metrics; check each series \
+                 with muster evaluate --by, or train the small ones separately",
+                lengths.len()
+            ));
+        }
         let num_short = lengths
             .iter()
             .filter(|len| series.num_samples(**len) == 0)

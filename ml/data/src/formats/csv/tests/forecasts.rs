@@ -222,3 +222,11 @@ fn window_with_a_missing_target_has_no_forecast() {
         [false, true, false, false, true]
     );
 }
+
+#[test]
+fn series_of_very_different_sizes_get_a_warning() {
+    let text = table("date,shop,sales", |row| {
+        format!("{},{},{}.5", day(row / 2), row % 2, row * [1, 100][row % 2])
+    });
+    assert_warns(&inspect_with(&text, &detecting()), "less in 1 of 2 series");
+}

@@ -117,12 +117,14 @@ fn duplicates_are_counted_despite_their_row_numbers() {
 }
 
 #[test]
-fn header_is_found_above_partly_grouped_numbers() {
-    let text = table("date,sales", |row| {
-        format!("{},\"{}5{row:02}.25\"", day(row), ["", "1,", "2,"][row % 3])
-    });
-    assert_eq!(
-        convert(&text, &detecting()).unwrap().table_stats().targets,
-        ["sales"]
-    );
+fn header_is_found_above_grouped_numbers() {
+    for prefixes in [["", "1,", "2,"], ["1,"; 3]] {
+        let text = table("date,sales", |row| {
+            format!("{},\"{}5{row:02}.25\"", day(row), prefixes[row % 3])
+        });
+        assert_eq!(
+            convert(&text, &detecting()).unwrap().table_stats().targets,
+            ["sales"]
+        );
+    }
 }
