@@ -96,7 +96,7 @@ fn last_checkpoint(lines: impl Iterator<Item = String>) -> Option<(PathBuf, u64)
                 EventKind::Checkpoint { path, step, .. } | EventKind::Finished { path, step, .. },
             ) if !path.is_empty() => checkpoints.push((PathBuf::from(path), step)),
             Ok(EventKind::Submitted { from_step, .. }) => {
-                checkpoints.retain(|(_, step)| *step <= from_step)
+                checkpoints.retain(|(_, step)| *step <= from_step);
             }
             _ => {}
         }
