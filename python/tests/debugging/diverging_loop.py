@@ -41,7 +41,7 @@ elif KIND == "order":
 
 run = muster.Run(model, optimizer, shards=4)
 loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(inputs, labels), 16, sampler=order)
-for step in run.steps(loader, steps=STEP if KIND == "length" else 20):
+for step in run.steps(loader, count=STEP if KIND == "length" else 20):
     for x, y in step:
         loss = F.cross_entropy(model(x), y)
         run.log(loss=loss)
