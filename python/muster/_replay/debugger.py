@@ -34,7 +34,7 @@ def stop_in_user_code(folder: Path, header: str) -> None:
     def trace(frame: FrameType, event: str, argument: Any) -> Any:
         file = frame.f_code.co_filename
         is_library = file.startswith(_LIBRARY_PREFIXES) or "-packages/" in file
-        if is_library and frame.f_code.co_name not in ("forward", "training_step"):
+        if is_library and frame.f_code.co_name != "forward":
             return None
         if event != "line":
             return trace

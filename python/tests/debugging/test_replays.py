@@ -65,7 +65,7 @@ class ReplaysTest(ReplayCase):
                 source = (EXAMPLES / name / "digits.py").read_text()
                 script.write_text(source.replace("max_epochs=15", "max_epochs=2").replace("EPOCHS = 8", "EPOCHS = 2"))
                 self.train("--shards=4", script=(script,))
-                self.assertIn(f"-> {line}", self.replay(40, "--pdb", typed="c\n"))
+                self.assertIn(f"-> {line}", self.replay(40, "--from-start", "--pdb", typed="c\n"))
                 self.assert_exact(25, "--from-start")
 
     def test_built_in_model_in_each_layout(self):
