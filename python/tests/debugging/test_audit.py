@@ -1,11 +1,13 @@
 """Step digests, and the audit of programs."""
 
 import random
+import re
 from pathlib import Path
 
 from audit_case import AUDIT, DEVICE, HOST, SHARDED, AuditCase, events, results
 
 ADAPTERS = Path(__file__).resolve().parents[1] / "adapters"
+TIMING = re.compile(r'(time|per_second)": [\d.e-]+')
 EVERY_STEP = "--set=train.audit_every=1"
 
 
@@ -82,7 +84,7 @@ class AdapterTest(AuditCase):
         audited = self.train(2, EVERY_STEP, shards=shards, script=script)
         self.assertEqual(events(audited, "distrusted"), [])
         self.assertEqual(results(audited), results(plain))
-        self.assertEqual(audited.read("result.json"), plain.read("result.json"))
+        self.assertEqual(*(TIMING.sub("", run.read("result.json")) for run in (audited, plain)))
 
     def test_transformers(self):
         self.assert_unchanged("transformers", '{"dropout": 0.1}')
