@@ -23,7 +23,7 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 const MAX_GAP: Duration = Duration::from_secs(3);
 
 /// The shortest time for which a script may import modules before it is reported as unobserved.
-const MIN_START_MS: u64 = 60_000;
+const MIN_START_MS: u64 = 300_000;
 
 /// The exit code of a script that hung, the same as that of `timeout(1)`.
 const EXIT_CODE: u8 = 124;
