@@ -74,7 +74,9 @@ pub(crate) async fn attempt(
     Box::pin(inputs::check_job(job)).await?;
     let records = Box::pin(job.steps()).await?;
     let mut source = inputs::choose_checkpoint(job, &records, request)?;
-    if request.needs_checkpoint && source.is_none() {
+    // The initial state serves as the first of the periodic checkpoints.
+    let is_in_first_period = Some(request.step) <= job.spec.checkpoint.keep_every;
+    if request.needs_checkpoint && source.is_none() && !is_in_first_period {
         inputs::check_start(job, &records, request.step - 1, 1)?;
     }
     let history = records.get(&request.step).map_or(u64::MAX, |it| it.history);

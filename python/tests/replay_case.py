@@ -19,7 +19,7 @@ class ReplayCase(LauncherTest):
     def setUp(self):
         self.directory = self.folder(train=(TESTS / "replayed_loop.py").read_text())
         self.environment = os.environ | {
-            "PYTHONPATH": f"{TESTS.parent}:{TESTS / 'groups'}",
+            "PYTHONPATH": f"{TESTS.parent}:{TESTS}",
             "MUSTER_STATE": str(self.directory / "state"),
         }
 

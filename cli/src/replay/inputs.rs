@@ -80,10 +80,6 @@ pub(crate) fn check_start(
     step: u64,
     offset: u64,
 ) -> Result<(), Failure> {
-    // The initial state is the first of the periodic checkpoints.
-    if Some(step) < job.spec.checkpoint.keep_every {
-        return Ok(());
-    }
     // Earlier histories were discarded.
     let history = records.get(&1).map_or(0, |record| record.history);
     let mut commits = job.ledger.committed.iter();

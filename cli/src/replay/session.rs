@@ -141,7 +141,8 @@ impl<'a> Session<'a> {
                 Report::Checkpoint(bytes) => replayed.checkpoint = frame::read(&mut &bytes[..])?,
                 Report::Done if self.terminal.is_some() && debugger.is_none() => {
                     eprint_line(
-                        "warning: pdb did not stop, because the shard has no samples there",
+                        "warning: pdb did not stop: the shard has no samples there, or the \
+                         program imports an older muster package",
                     );
                     return Ok(End::Done);
                 }

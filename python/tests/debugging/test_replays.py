@@ -53,7 +53,8 @@ class ReplaysTest(ReplayCase):
     def test_trainers_in_a_group(self):
         for name in ("fsdp_lightning.py", "fsdp_transformers.py"):
             with self.subTest(name):
-                self.train("--nproc=2", "--group-size=2", script=(TESTS / "groups" / name, "muster"), dropout=0.1)
+                script = TESTS / "groups" / name, "muster"
+                self.train("--nproc=2", "--group-size=2", "--shards=2", script=script, dropout=0.1)
                 self.assertIn("training_step()", self.replay(3, "--pdb", typed="c\n"))
                 self.assert_exact(6)
 
