@@ -27,7 +27,16 @@ impl Records {
         }
         let saved = (job.ledger.manifests.iter()).map(|it| (it.step, it.arena_hash.clone()));
         let last = (job.ledger.outcome.iter()).map(|it| (it.step, it.arena_hash.clone()));
-        let hashes = saved.chain(last).filter(|(_, hash)| !hash.is_empty());
+        // The hash of a program's checkpoint also covers its settings and a description of its data.
+        // A failed run reports that hash as its own.
+        let covers_more = |hash: &str| {
+            job.spec.is_program()
+                && job.spec.groups().is_none()
+                && job.ledger.manifests.iter().any(|it| it.arena_hash == hash)
+        };
+        let hashes = saved
+            .chain(last)
+            .filter(|(_, hash)| !hash.is_empty() && !covers_more(hash));
         Ok(Self {
             hashes: hashes.collect(),
             steps: Box::pin(job.steps()).await?,
