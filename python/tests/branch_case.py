@@ -59,6 +59,8 @@ class BranchCase(ReplayCase):
         self.assertEqual(self.finish("b", "fork", "a", "b", "--step=6", "--same-outputs"), parent)
         self.assertEqual(contents(folder), files)
         rewound = self.finish("a", "rewind", "a", "--to=5", "--skip=7..8")
+        # Lightning's state includes the names of the files that it finds in its output folder.
+        shutil.rmtree(self.directory / "out", ignore_errors=True)
         self.assertEqual(rewound, self.start("c", *settings, 'train.skip_steps=["7..8"]'))
         self.assertNotEqual(rewound[1], parent[1])
         self.assertLessEqual(files.items(), contents(folder).items())
