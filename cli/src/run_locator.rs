@@ -116,6 +116,9 @@ impl RunLocator {
                 {
                     abandoned::check_newest(job, folder, newest.step)?;
                 }
+                if let Some((folder, newest)) = folder.as_ref().zip(newest) {
+                    abandoned::check_unmarked(job, folder, newest.step)?;
+                }
                 (folder, ledger.outcome.is_none())
             }
             (_, Some(events)) => {

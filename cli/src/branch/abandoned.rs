@@ -44,6 +44,25 @@ pub(crate) fn check_newest(job: &str, folder: &Path, step: u64) -> Result<(), Fa
     }
 }
 
+/// Rejects a job's newest checkpoint if it was abandoned after the backup that its log comes from.
+pub(crate) fn check_unmarked(job: &str, folder: &Path, step: u64) -> Result<(), Failure> {
+    let location = folder.to_string_lossy();
+    let store = muster_storage::open(&location).ok();
+    let listing = store.and_then(|it| it.children().ok()).unwrap_or_default();
+    let prefix = format!("step-{step:08}-manifest-");
+    let names = listing.objects.iter().map(|it| it.name.as_str());
+    let (marks, descriptions): (Vec<&str>, Vec<&str>) = names
+        .filter(|name| name.starts_with(&prefix))
+        .partition(|name| name.ends_with(".abandoned"));
+    if marks.is_empty() || descriptions.len() > marks.len() {
+        return Ok(());
+    }
+    Err(Failure::bad_input(format!(
+        "the checkpoint of step {step} was abandoned by a rewind that job {job} has no record of; \
+         use the job's newer folder beside {location}, or delete the .abandoned files there"
+    )))
+}
+
 /// Returns the lines that tell the user where the checkpoints are.
 pub(crate) fn lines<'a>(abandoned: impl IntoIterator<Item = &'a v1::Manifest>) -> Vec<String> {
     let locations = abandoned.into_iter().flat_map(locations);

@@ -86,3 +86,9 @@ class ClusterTest(EveryKind, BranchCase):
         cluster = self.enterContext(subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE))
         self.addCleanup(cluster.terminate)
         self.assertIn(b"coordinator", cluster.stdout.readline())
+
+    def test_export_refuses_a_checkpoint_whose_rewind_the_log_has_lost(self):
+        self.start("a")
+        [description] = self.directory.glob("**/step-00000012-manifest-*")
+        description.with_suffix(".json.abandoned").touch()
+        self.assert_refused("export a a.safetensors", "abandoned by a rewind")
