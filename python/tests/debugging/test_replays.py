@@ -55,7 +55,7 @@ class ReplaysTest(ReplayCase):
             with self.subTest(name):
                 script = TESTS / "groups" / name, "muster"
                 self.train("--nproc=2", "--group-size=2", "--shards=2", script=script, dropout=0.1)
-                self.assertIn("training_step()", self.replay(3, "--pdb", typed="c\n"))
+                self.assertIn("training_step()", self.replay(3, "--pdb", "--shard=1", typed="c\n"))
                 self.assert_exact(6)
 
     def test_adapters_stop_in_the_users_code(self):

@@ -144,7 +144,7 @@ impl Replay {
 fn describe_shard(shard: u32, rows: &[u64]) -> String {
     let rows: Vec<String> = rows.iter().map(u64::to_string).collect();
     match rows.is_empty() {
-        true => format!("shard {shard}: no samples with an index; --pdb shows those of a stream"),
+        true => format!("shard {shard}: empty, or read from a stream (inspect that with --pdb)"),
         false => format!("shard {shard}: samples {}", rows.join(", ")),
     }
 }
