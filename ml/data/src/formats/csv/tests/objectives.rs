@@ -333,13 +333,20 @@ fn unusable_targets_are_rejected_with_advice() {
             with_target(&|_| "7".to_owned()),
             "the target \"y\" is 7 in all rows",
         ),
-        (
-            with_target(&|row| format!("1.{row:012}")),
-            "is 1 in all training rows as a 32-bit",
-        ),
     ] {
         assert_rejected(&text, &labelled, expected);
     }
+    let tiny_differences = with_target(&|row| format!("1.{row:012}"));
+    let rounding = DataHints {
+        parser_version: Some(ParserVersion::V2),
+        ..labelled.clone()
+    };
+    assert_rejected(
+        &tiny_differences,
+        &rounding,
+        "is 1 in all training rows as a 32-bit",
+    );
+    assert!(convert(&tiny_differences, &labelled).is_ok());
     let holdout = crate::holdout::Holdout::new(60, 0.2);
     let text = with_target(&|row| u8::from(holdout.is_held_out(row as u64)).to_string());
     assert_rejected(
