@@ -3,14 +3,15 @@
 PYTHONPATH=python python3 benches/reduction.py
 
 The all-reduce runs on meta tensors, with a group that only counts. Operations include views, the scaling of the
-gradient and each exchange, but not the overlap's checksums. They are counted in the second step, because the first
-creates the buffers and views. Traffic is that of the second machine, in multiples of the gradient's size.
+gradient, its digest and each exchange, but not the overlap's checksums. They are counted in the second step, because
+the first creates the buffers and views. Traffic is that of the second machine, in multiples of the gradient's size.
 """
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
+from muster._checksum import VectorChecksum
 from muster._host.tree import Node, children
 from muster._reduction.all_reduce import AllReduce, Term, Worker
 from muster._reduction.gradient_area import GradientArea
@@ -72,8 +73,9 @@ def count(machines: list[str], num_shards: int, rank: int) -> tuple[float, float
     group.machines = machines
     worker, result = InlineWorker(META), new_area()
     terms = [Term(new_area(), factor=0.5) for _ in holdings[rank]]
+    checksum = VectorChecksum(NUM_PARAMETERS, META)
     for _ in range(2):
-        all_reduce = AllReduce(group, worker, holdings, terms, result, is_fast=False)
+        all_reduce = AllReduce(group, worker, holdings, terms, result, is_fast=False, checksum=checksum)
         group.num_exchanges = group.num_remote_elements = 0
         counter = OperationCounter()
         with counter:

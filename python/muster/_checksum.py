@@ -59,7 +59,7 @@ class MatrixChecksum:
         """Sum the rows and the columns of one matrix."""
         if values.numel():
             rows, columns = self._outputs[index]
-            _sum_rows_and_columns(_as_words(values.view(-1), len(rows), len(columns)), rows, columns)
+            _sum_rows_and_columns(_as_words(values, len(rows), len(columns)), rows, columns)
 
     def finish(self) -> Tensor:
         """Return the two halves of the checksum, once all matrices are read. This does not wait for the device."""
@@ -80,14 +80,14 @@ class VectorChecksum:
         self._boundary, self._rest = length - rest, self._last_row[:rest]
 
     def __call__(self, vector: Tensor) -> Tensor:
-        self.read(vector, 0, len(vector))
+        self.read(split_into_parts(vector), 0, len(vector))
         return self.finish(vector)
 
-    def read(self, vector: Tensor, start: int, end: int) -> None:
+    def read(self, parts: Sequence[Tensor], start: int, end: int) -> None:
         """Read the parts that begin in a range of the vector. All values from ``start`` on must be final."""
         length = _PART_HEIGHT * _ROW_LENGTH
         for index in range(math.ceil(start / length), math.ceil(min(end, self._boundary) / length)):
-            self._checksum.read(index, vector[index * length : min((index + 1) * length, self._boundary)])
+            self._checksum.read(index, parts[index])
 
     def finish(self, vector: Tensor) -> Tensor:
         """Return the two halves of the checksum, once all ranges are read."""
@@ -96,15 +96,24 @@ class VectorChecksum:
         return self._checksum.finish()
 
 
+def split_into_parts(vector: Tensor) -> Sequence[Tensor]:
+    """Return views of a vector's complete rows, for :meth:`VectorChecksum.read`. It must be aligned to a word."""
+    height = len(vector) // _ROW_LENGTH
+    return vector[: height * _ROW_LENGTH].view(torch.int64).view(height, _ROW_LENGTH // 2).split(_PART_HEIGHT)
+
+
 def to_integer(halves: Sequence[float]) -> int:
     """Join the halves of a checksum. Unlike the whole, they can be read from a device together with other floats."""
     low, high = (int(half) & _LOW_HALF for half in halves)
     return high << 32 | low
 
 
-def _as_words(vector: Tensor, height: int, width: int) -> Tensor:
+def _as_words(values: Tensor, height: int, width: int) -> Tensor:
+    if values.dtype == torch.int64 and values.shape == (height, width):
+        return values
+    vector = values.view(-1).view(torch.int32)
     if len(vector) == height * width:
-        return vector.view(torch.int32).view(height, width).long()
+        return vector.view(height, width).long()
     aligned = vector.clone() if vector.storage_offset() % 2 else vector
     return aligned.view(torch.int64).view(height, width)
 

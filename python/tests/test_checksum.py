@@ -6,7 +6,7 @@ from unittest import mock
 import torch
 from audit_case import DEVICE, AuditCase
 from muster import _checksum
-from muster._checksum import MatrixChecksum, VectorChecksum, to_integer
+from muster._checksum import MatrixChecksum, VectorChecksum, split_into_parts, to_integer
 
 
 def checksum(vector, is_strict=False):
@@ -34,7 +34,7 @@ class ChecksumTest(unittest.TestCase):
                 in_parts = VectorChecksum(length, vector.device)
                 for start in reversed(range(0, length, 1000)):
                     arrived[start:] = vector[start:]
-                    in_parts.read(arrived, start, start + 1000)
+                    in_parts.read(split_into_parts(arrived), start, start + 1000)
                 self.assertEqual(to_integer(in_parts.finish(arrived).tolist()), expected)
 
     def test_terms_of_rows_add_up_and_every_bit_counts(self):

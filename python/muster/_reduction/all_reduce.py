@@ -168,7 +168,7 @@ class AllReduce:
         if bucket.has_gradients:
             torch.linalg.vector_norm(mean.whole, out=self._norms[number])
             if self._checksum:
-                self._checksum.read(self.result.gradients, bucket.start, bucket.end)
+                self._checksum.read(self.result.checksum_parts, bucket.start, bucket.end)
 
     def _reduce_in_any_order(self, bucket: Bucket, mean: Views) -> None:
         if self._terms:

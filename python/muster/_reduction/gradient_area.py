@@ -8,12 +8,13 @@ import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
+from functools import cached_property, partial
 
 import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from muster._checksum import split_into_parts
 from muster._memory import is_on_device, like
 
 # This hook requires PyTorch 2.1 or later.
@@ -251,6 +252,11 @@ class GradientArea(Area):
         super().__init__(named, buffers, tail=flat[sum(sizes) :])
         self.flat, self.gradients = flat, flat[: sum(sizes)]
         self._place_gradients(flat, [self.gradients], [sizes])
+
+    @cached_property
+    def checksum_parts(self) -> Sequence[Tensor]:
+        """The views through which the checksum reads the gradients."""
+        return split_into_parts(self.gradients)
 
     def pieces(self, start: int, end: int) -> list[Tensor]:
         return [self.flat[start:end]]

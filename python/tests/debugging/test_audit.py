@@ -96,7 +96,7 @@ class AdapterTest(AuditCase):
         self.assert_unchanged("accelerate", shards=3)
 
     def test_trl(self):
-        self.assert_unchanged("trl", "{}")
+        self.assert_unchanged("trl", '{"with": []}')
 
     def test_grpo(self):
-        self.assert_unchanged("grpo", "{}")
+        self.assert_unchanged("grpo", '{"with": []}')
