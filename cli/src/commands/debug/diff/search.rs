@@ -95,6 +95,10 @@ pub(super) fn merge(found: Option<Divergence>, report: &mut Report) {
                 (recorded.tensors, recorded.num_tensors) = (found.tensors, found.num_tensors);
             }
         }
+        // Only one run skipped the update, and a program sees no gradient in a skipped step.
+        (Some(recorded), Some(found))
+            if (recorded.step, recorded.kind, found.kind)
+                == (found.step, Kind::Update, Kind::Gradient) => {}
         (divergence, Some(found)) => *divergence = Some(found),
         (Some(_), None) => {
             let note = "the replays agree in all tensors that have the same name in both runs";

@@ -90,3 +90,13 @@ fn recorded_indices_explain_different_batches() {
     assert_eq!(merged.kind, Kind::SampleIndices);
     assert_eq!(merged.tensors, ["batch[1] of shard 2"]);
 }
+
+#[test]
+fn skipped_update_is_not_reported_as_a_different_gradient() {
+    let mut report = Report {
+        divergence: Some(Divergence::new(6, Kind::Update)),
+        ..Report::default()
+    };
+    merge(compare(&[(6, Stage::Gradient, "weight")]), &mut report);
+    assert_eq!(report.divergence.unwrap().kind, Kind::Update);
+}
