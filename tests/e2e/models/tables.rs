@@ -199,10 +199,8 @@ fn forecasts_of_several_series_agree_in_every_command() {
     let [_, init] = run(&sandbox, "init rows.csv", 0);
     assert_contains(&init, "2 series by \"shop\"");
     assert_contains(&init, "guessed that the table is a time series");
-    for warning in run_json(&sandbox, "data rows.csv --set data.label=sales")[0]["warnings"]
-        .as_array()
-        .unwrap()
-    {
+    let data = "data rows.csv --set data.label=sales --set data.standardize=true";
+    for warning in run_json(&sandbox, data)[0]["warnings"].as_array().unwrap() {
         assert_contains(&init, warning.as_str().unwrap());
     }
     let training = train(&sandbox, "rows.toml", 1, "train.steps=2");

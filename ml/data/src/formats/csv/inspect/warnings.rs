@@ -171,7 +171,7 @@ pub(super) fn precision_loss(
     let column = &table.columns[index];
     Some(format!(
         "{} ranges from {} to {}, so 32-bit floats lose most of its differences; set \
-         data.standardize = true and data.parser_version = 2 to keep them",
+         data.standardize = true and data.parser_version = 3 to keep them",
         dialect.column_name(index),
         column.min,
         column.max
