@@ -130,7 +130,9 @@ class Overlay:
             return self._scandir(path)
         os.stat(folder)
         originals = self._scandir(path) if self._for_reading(folder) == folder else ()
-        entries: dict[str, Any] = {entry.name: entry for entry in originals if not f"{folder}/{entry.name!s}/".startswith(self._removed)}
+        entries: dict[str, Any] = {
+            entry.name: entry for entry in originals if not f"{folder}/{entry.name!s}/".startswith(self._removed)
+        }
         for entry in self._scandir(self._root + folder):
             if not (entry.is_dir() and entry.name in entries):
                 entries[entry.name] = _Entry(entry, "" if isinstance(path, int) else os.fsdecode(path or "."))
