@@ -52,7 +52,7 @@ if [ -d "$tools-mypy" ]; then
         --no-site-packages --ignore-missing-imports --allow-subclassing-any --allow-untyped-decorators \
         --no-warn-return-any --no-warn-unused-ignores python/muster benches/kill_curve.py benches/buckets.py benches/trainers.py \
         benches/batches.py benches/checkpoints.py benches/checkpoints_script.py benches/device_memory.py benches/reduction.py benches/report \
-        benches/groups.py benches/groups_script.py benches/frameworks.py benches/frameworks_script.py \
+        benches/groups.py benches/groups_script.py benches/frameworks.py benches/frameworks_script.py benches/recording.py benches/models/forecasts.py \
         worker/program/src/hang worker/program/src/snapshot/sitecustomize.py scripts/docs scripts/test-summary.py examples tests/kubernetes
 else
     skip "mypy is not installed; $install"

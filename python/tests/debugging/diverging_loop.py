@@ -5,11 +5,10 @@ import os
 import sys
 from pathlib import Path
 
+import muster
 import torch
 import torch.nn.functional as F
 from torch import nn
-
-import muster
 
 KIND, STEP, TENSOR = json.loads(sys.argv[1])
 
