@@ -48,6 +48,7 @@ class Case:
     batch_size: int
     num_steps: int
     state_location: str
+    python_path: str = os.environ.get("PYTHONPATH", "")
 
 
 @dataclass(frozen=True)
@@ -125,11 +126,8 @@ def run(
         command += [f"--turns={turns}"] if turns else []
         command += ["--baseline"] if is_baseline else []
         command += ["--one-shard-per-rank"] if case.state_location == "device" else []
-        paths = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
+        paths = [os.path.abspath(path) for path in case.python_path.split(os.pathsep) if path]
         variables = {"MUSTER_STATE": f"{folder}/state", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
-        if is_baseline and system == "muster":
-            # An earlier build runs the package that it contains.
-            variables["PYTHONPATH"] = ""
         variables |= allocator_variables()
         if not sampled_steps:
             # The trainer measures split batches in its first step, which is not timed.

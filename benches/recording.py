@@ -1,6 +1,6 @@
 """Measure the cost of the default recording (step digests and spike detection) when fine-tuning distilgpt2.
 
-BASELINE=EARLIER_MUSTER PYTHONPATH=python python benches/recording.py MUSTER [--steps N] [--state-location device]
+BASELINE=OLD_MUSTER BASELINE_PYTHONPATH=OLD/python PYTHONPATH=python python benches/recording.py MUSTER [--steps N]
 
 The recording cannot be turned off, so BASELINE names a release build from before it, such as that of commit 14809c2e.
 Both builds run the job of finetuning.py on two ranks, and take turns after every step. Each step is compared with the
@@ -21,7 +21,7 @@ from report.tables import format_header, format_row
 def measure(case: Case, baseline: str) -> dict[str, str]:
     options = [f"--checkpoint-every={case.num_steps}"]
     with tempfile.TemporaryDirectory() as turns, ThreadPoolExecutor() as pool:
-        earlier = replace(case, muster=baseline)
+        earlier = replace(case, muster=baseline, python_path=os.environ["BASELINE_PYTHONPATH"])
         pending = pool.submit(run, earlier, "muster", options=options, turns=turns, is_baseline=True)
         new, old = run(case, "muster", options=options, turns=turns), pending.result()
     # The baseline's final checkpoint overlaps with the last step.
@@ -43,8 +43,8 @@ def main() -> None:
     parser.add_argument("--state-location", choices=["host", "device"], default="host")
     parser.add_argument("--steps", type=int, default=30)
     options = parser.parse_args()
-    if not os.path.isfile(baseline := os.environ.get("BASELINE", "")):
-        parser.error("set BASELINE to the path of a muster binary without the recording")
+    if not os.path.isfile(baseline := os.environ.get("BASELINE", "")) or "BASELINE_PYTHONPATH" not in os.environ:
+        parser.error("set BASELINE to a muster binary without the recording, and BASELINE_PYTHONPATH to its package")
     if options.steps < WARM_UP_STEPS + 3:
         parser.error(f"--steps must be at least {WARM_UP_STEPS + 3}")
     batch_size = BATCH_SIZES[options.api]
