@@ -12,10 +12,12 @@ mod launch;
 mod source;
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::Path;
 
 use muster_client::{Client, Error};
 use muster_cluster::error_chain;
+use muster_cluster::state::{FoundCheckpoints, Manifest};
 use muster_job::checkpoint::{self, Description};
 use muster_proto::v1;
 use serde_json::json;
@@ -48,21 +50,17 @@ impl Branch {
         let submit = v1::Submit {
             branch: Some(self.request.clone()),
             fresh: false,
-            found: self.copy.as_ref().map(copy::to_found),
+            found: self.copy.as_ref().map(to_found),
             ..submit
         };
         let reply = Box::pin(client.submit_with_secrets(submit, secrets)).await;
         // Without an answer, the job may exist and need the copy.
         if let (Err(Error::Refused { .. }), Some(copy)) = (&reply, &self.copy) {
-            copy::remove(&copy.manifest);
+            remove_copy(&copy.manifest);
         }
         let reply = reply?;
         // Only now may another job of this name find the copy.
-        if let Some(mut copy) = self
-            .copy
-            .clone()
-            .filter(|it| !copy::is_uploaded(&it.manifest))
-        {
+        if let Some(mut copy) = self.copy.clone().filter(|it| !is_uploaded(&it.manifest)) {
             copy.settings = copy.settings.with_digested_variables();
             if let Err(error) = checkpoint::describe(Path::new(&copy.manifest.folder), &copy) {
                 eprint_line(&format!("warning: {}", error_chain(&error)));
@@ -122,4 +120,23 @@ impl Branch {
         }
         print_lines([line].into_iter().chain(abandoned::lines(abandoned)));
     }
+}
+
+/// Whether a copy is on the coordinators, instead of in its folder.
+fn is_uploaded(copy: &Manifest) -> bool {
+    copy.files.iter().any(|file| !file.holders.is_empty())
+}
+
+/// Removes a copy that no job has received. Leftovers are harmless, because nothing describes them.
+pub(crate) fn remove_copy(copy: &Manifest) {
+    let _ = checkpoint::remove_replaced(copy);
+    let _ = fs::remove_dir(&copy.folder);
+}
+
+fn to_found(copy: &Description) -> v1::Found {
+    v1::Found::from(&FoundCheckpoints {
+        settings: copy.settings.clone(),
+        manifests: vec![copy.manifest.clone()],
+        provenance: copy.provenance.clone(),
+    })
 }

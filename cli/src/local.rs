@@ -6,6 +6,7 @@ pub(crate) mod access;
 pub(crate) mod allocation;
 pub(crate) mod child_run;
 mod console;
+mod followed_job;
 mod gpu_faults;
 pub(crate) mod gpu_pool;
 pub(crate) mod last_command;

@@ -9,12 +9,12 @@ use muster_cluster::copies::COORDINATORS;
 use muster_cluster::error_chain;
 use muster_cluster::ids::{FolderId, Generation};
 use muster_cluster::job::JobSpec;
-use muster_cluster::state::{FoundCheckpoints, Manifest, Provenance};
+use muster_cluster::state::{Manifest, Provenance};
 use muster_job::checkpoint::{self, Description};
 use muster_proto::v1;
 use muster_rank::folder_of;
 
-use super::Source;
+use super::{Source, remove_copy};
 use crate::failure::Failure;
 use crate::local::lock;
 use crate::replay::inputs::download;
@@ -98,7 +98,7 @@ pub(crate) async fn create(
             fs::File::open(&root)?.sync_all()?;
         }
         copy_to(&folder)
-            .inspect_err(|_| remove(&manifest))
+            .inspect_err(|_| remove_copy(&manifest))
             .map_err(|error| unusable(&error))?;
     }
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -111,24 +111,5 @@ pub(crate) async fn create(
             owner: job.spec.owner.clone(),
             stamp_ms: u64::try_from(now.as_millis()).unwrap_or_default(),
         },
-    })
-}
-
-/// Whether a copy is on the coordinators, instead of in its folder.
-pub(super) fn is_uploaded(copy: &Manifest) -> bool {
-    copy.files.iter().any(|file| !file.holders.is_empty())
-}
-
-/// Removes a copy that no job has received. Leftovers are harmless, because nothing describes them.
-pub(crate) fn remove(copy: &Manifest) {
-    let _ = checkpoint::remove_replaced(copy);
-    let _ = fs::remove_dir(&copy.folder);
-}
-
-pub(super) fn to_found(copy: &Description) -> v1::Found {
-    v1::Found::from(&FoundCheckpoints {
-        settings: copy.settings.clone(),
-        manifests: vec![copy.manifest.clone()],
-        provenance: copy.provenance.clone(),
     })
 }

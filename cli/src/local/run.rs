@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use muster_client::local_clusters::announce_for;
-use muster_client::{Client, Events, Options, json};
+use muster_client::{Client, Options, json};
 use muster_program::node::Node;
 use muster_program::snapshot::ARCHIVE_INPUT;
 use muster_proto::event::{Event, EventKind};
@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::access::worker_token;
+use super::followed_job::FollowedJob;
 use super::gpu_faults::wait_for_gpu_shortage;
 use super::gpu_pool::GpusByTask;
 use super::last_command;
@@ -486,28 +487,6 @@ const GATHER_TIMEOUT: Duration = Duration::from_secs(30);
 /// worker is left over from an earlier run that had more workers. The worker exited with that run,
 /// and any orphaned ranks exit after 30 s.
 const FALLBACK_AFTER_MS: &str = "40000";
-
-/// A job whose events are being followed.
-struct FollowedJob<'a> {
-    job: &'a str,
-    events: Events,
-    client: &'a Client,
-    /// Whether this run has asked the coordinator to stop the job.
-    stop_requested: bool,
-}
-
-impl FollowedJob<'_> {
-    /// Asks the coordinator to stop the job, without waiting. The events report its final state.
-    fn request_stop(&mut self, reason: v1::StopReason) {
-        self.stop_requested = true;
-        let (client, job) = (self.client.clone(), self.job.to_owned());
-        tokio::spawn(async move {
-            if let Err(error) = client.stop(&job, reason).await {
-                tracing::warn!("{error}");
-            }
-        });
-    }
-}
 
 /// Downloads the job's outputs from the hosts. If a signal arrives first, prints where they are.
 async fn download_unless_interrupted(client: &Client, job: &str, signals: &mut Signals) {

@@ -106,9 +106,11 @@ fn isolated_dependencies_are_imported_only_where_allowed() {
         known,
         [
             "burn",
+            "calamine",
             "cudarc",
             "object_store",
             "opentelemetry",
+            "parquet",
             "raft",
             "raft-engine",
             "rcgen",

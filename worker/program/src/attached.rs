@@ -176,7 +176,7 @@ impl ProgramTrainer {
             process,
             memory,
             resident: Resident::new(spec, &hello, host)?,
-            skip_policy: spikes::policy(spec, &hello)?,
+            skip_policy: Self::read_skip_policy(spec, &hello)?,
             layout,
             hello,
             identity: spec.work.identity.clone(),

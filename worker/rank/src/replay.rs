@@ -4,6 +4,7 @@
 //! A program runs as a rank other than the first, so that it skips the job's side effects. It is
 //! killed after the last step, so the code after its loop does not run.
 
+mod error;
 mod group;
 mod recorder;
 mod single;
@@ -11,7 +12,6 @@ mod single;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
-use muster_cluster::error_chain;
 use muster_cluster::job::JobSpec;
 use muster_cluster::job::spec::{Partition, Redundancy};
 use muster_cluster::job::variables::is_digest;
@@ -29,6 +29,7 @@ use crate::checkpoints::folder_of;
 use crate::devices::PreparedDevice;
 use crate::prepare::{Build, Job, build_trainer};
 use crate::{code, environment};
+use error::failed;
 pub use recorder::DIFF_PLAN_ENV_VAR;
 
 const HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -200,14 +201,4 @@ fn write_checkpoint<'a>(
         identity: spec.work.identity.clone(),
         ..v1::Manifest::default()
     })))
-}
-
-fn failed(error: impl std::error::Error) -> RankError {
-    RankError::Failed(error_chain(&error))
-}
-
-fn ended_early(step: u64) -> RankError {
-    RankError::Failed(format!(
-        "training ended after step {step}, unlike in the job; restore the job's data and settings"
-    ))
 }

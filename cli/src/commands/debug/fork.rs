@@ -16,7 +16,7 @@ use muster_proto::v1;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-use crate::branch::{Options, Source, copy};
+use crate::branch::{Options, Source, copy, remove_copy};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::{is_in_use, past_runs};
 use crate::render::output::eprint_line;
@@ -113,7 +113,7 @@ impl Fork {
         drop(scratch);
         tokio::task::yield_now().await;
         if timeout(Duration::ZERO, interrupts.recv()).await.is_ok() {
-            copy.iter().for_each(|it| copy::remove(&it.manifest));
+            copy.iter().for_each(|it| remove_copy(&it.manifest));
             eprint_line("stopped before the fork; nothing was changed");
             return Ok(ExitCode::from(INTERRUPTED));
         }

@@ -205,7 +205,7 @@ fn omitted_keys_get_defaults() {
                 folder: None,
                 every: None,
                 keep: 3,
-keep_every: None,
+                keep_every: None,
             },
         )
     "#]]

@@ -9,19 +9,19 @@ use muster_trainer::spike::SkipPolicy;
 use super::ProgramTrainer;
 use super::wire::{Hello, Reply, Request};
 
-/// Returns the job's policy, or an error if the program would ignore it.
-pub(super) fn policy(spec: &JobSpec, hello: &Hello) -> Result<SkipPolicy, Error> {
-    let policy = SkipPolicy::from_table(&spec.work.table);
-    let policy = policy.map_err(|error| Error::Incompatible(error.to_string()))?;
-    if !hello.can_skip && policy != SkipPolicy::default() {
-        let message = "the Python package is too old for train.on_spike and train.skip_steps; \
-                       install the same version as the muster command";
-        return Err(Error::Incompatible(message.to_owned()));
-    }
-    Ok(policy)
-}
-
 impl ProgramTrainer {
+    /// Returns the job's policy, or an error if the program would ignore it.
+    pub(super) fn read_skip_policy(spec: &JobSpec, hello: &Hello) -> Result<SkipPolicy, Error> {
+        let policy = SkipPolicy::from_table(&spec.work.table);
+        let policy = policy.map_err(|error| Error::Incompatible(error.to_string()))?;
+        if !hello.can_skip && policy != SkipPolicy::default() {
+            let message = "the Python package is too old for train.on_spike and train.skip_steps; \
+                           install the same version as the muster command";
+            return Err(Error::Incompatible(message.to_owned()));
+        }
+        Ok(policy)
+    }
+
     /// Reads the program's next request, and answers any query that precedes it.
     pub(super) fn read_request(&mut self) -> io::Result<Request> {
         let (stream, version) = (self.process.stream(), self.hello.version);

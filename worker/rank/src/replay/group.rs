@@ -13,7 +13,8 @@ use muster_trainer::checkpoint::{Bytes, File, FileKind};
 use muster_trainer::digest;
 use muster_trainer::group::{Command, Contact, Event, ExitKind, GroupProgram as _, ProgramStatus};
 
-use super::{HOST, Plan, Report, StepResult, ended_early, failed, write_checkpoint};
+use super::error::{ended_early, failed};
+use super::{HOST, Plan, Report, StepResult, write_checkpoint};
 use crate::prepare::build_member;
 
 /// The members of a group, all of which are waiting for a command. The vectors are by position.

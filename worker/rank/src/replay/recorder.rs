@@ -10,7 +10,7 @@ use muster_trainer::{Inputs, ShardId, StepReport, Trainer, Training, View};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::failed;
+use super::error::failed;
 
 /// The environment variable with the steps to record and the folder for the records, as JSON.
 pub const DIFF_PLAN_ENV_VAR: &str = "MUSTER_DIFF_PLAN";

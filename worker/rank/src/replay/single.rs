@@ -10,8 +10,9 @@ use muster_trainer::checkpoint::{self, Bytes, Content, FileKind, Files, Meta};
 use muster_trainer::recipe::TrainSpec;
 use muster_trainer::{EarlyEnd, History, Program, ShardId, ShardMetadata, Training};
 
+use super::error::{ended_early, failed};
 use super::recorder::Recorder;
-use super::{Plan, Report, StepResult, ended_early, failed, write_checkpoint};
+use super::{Plan, Report, StepResult, write_checkpoint};
 
 /// Loads a checkpoint, or else the initial values.
 pub(super) fn restore(

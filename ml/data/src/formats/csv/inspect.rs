@@ -4,6 +4,7 @@
 mod columns;
 pub(super) mod dialect;
 mod duplicates;
+mod evidence;
 mod features;
 mod guess;
 mod header;
@@ -24,10 +25,10 @@ use encoding_rs::Encoding;
 
 use self::columns::Table;
 use self::dialect::{Dialect, MAX_COLUMNS};
+use self::evidence::Evidence;
 use self::interpretation::Interpretation;
 use self::label::Candidates;
 use self::problems::width_problem;
-use self::task::Evidence;
 use super::options::{Options, ParserVersion};
 use super::records::MAX_FIELDS;
 use super::settings::ParseSettings;

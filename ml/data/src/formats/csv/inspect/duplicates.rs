@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use super::task::Evidence;
+use super::evidence::Evidence;
 use crate::error::DataError;
 use crate::formats::csv::records::Record;
 use crate::formats::csv::rows::open_records;

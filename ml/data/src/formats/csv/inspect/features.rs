@@ -5,10 +5,11 @@ use std::path::Path;
 
 use super::columns::{ColumnProfile, Table};
 use super::dialect::Dialect;
+use super::evidence::Evidence;
 use super::label::find_column;
 use super::problems::{feature_problem, is_index};
 use super::series::Timeline;
-use super::task::{Evidence, Task};
+use super::task::Task;
 use crate::error::DataError;
 use crate::formats::csv::options::Options;
 use crate::objective::Objective;

@@ -2,10 +2,11 @@
 //! warnings.
 
 use super::columns::{ColumnProfile, Table};
+use super::evidence::Evidence;
 use super::features::{self, Selection};
 use super::problems::{feature_count_problem, feature_problem, label_problem};
 use super::series::Timeline;
-use super::task::{Evidence, Task};
+use super::task::Task;
 use super::{duplicates, summary, targets, warnings};
 use crate::conversion::Conversion;
 use crate::error::DataError;

@@ -1,6 +1,6 @@
 //! Reads the times of a table's rows, and finds the columns that divide it into several series.
 
-use super::task::Evidence;
+use super::evidence::Evidence;
 use crate::error::DataError;
 use crate::formats::csv::cell::parse_any_number;
 use crate::formats::csv::options::ParserVersion;

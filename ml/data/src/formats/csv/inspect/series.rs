@@ -2,10 +2,10 @@
 
 use super::columns::{MAX_DISTINCT_STRINGS, Table};
 use super::dialect::Dialect;
+use super::evidence::Evidence;
 use super::label::find_column;
 use super::problems::is_index;
 use super::scan::{Scan, Scanner};
-use super::task::Evidence;
 use crate::error::DataError;
 use crate::forecast::Forecast;
 use crate::formats::csv::options::{Options, ParserVersion};

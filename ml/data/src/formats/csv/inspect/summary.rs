@@ -2,8 +2,9 @@
 
 use super::columns::Table;
 use super::dialect::Dialect;
+use super::evidence::Evidence;
 use super::guess;
-use super::task::{Evidence, Task};
+use super::task::Task;
 use crate::findings::{Column, Role};
 use crate::formats::csv::settings::{ParseSettings, Separator};
 use crate::humanize::{format_count, format_integer, format_rounded, notes_suffix, printable};

@@ -1,15 +1,12 @@
 //! Chooses a table's objective, and the columns that a model learns to predict.
 
-use std::path::Path;
-
-use super::columns::Table;
-use super::dialect::Dialect;
+use super::evidence::Evidence;
 use super::guess::{self, ColumnKind, MIN_IMAGE_COLUMNS};
-use super::label::{self, Candidates, Classes, WEAK_LABEL_NAMES};
+use super::label::{self, Classes, WEAK_LABEL_NAMES};
 use super::series::{Timeline, find_time_column};
 use super::targets;
 use crate::error::DataError;
-use crate::formats::csv::options::{Options, ParserVersion, RegressionRule};
+use crate::formats::csv::options::{ParserVersion, RegressionRule};
 use crate::formats::csv::settings::ParseSettings;
 use crate::objective::Objective;
 
@@ -53,15 +50,6 @@ impl Task {
             _ => &self.labels,
         }
     }
-}
-
-/// The evidence from which a [`Task`] is chosen.
-pub(super) struct Evidence<'a> {
-    pub(super) path: &'a Path,
-    pub(super) dialect: &'a Dialect,
-    pub(super) table: &'a Table,
-    pub(super) candidates: &'a Candidates,
-    pub(super) options: &'a Options<'a>,
 }
 
 impl Evidence<'_> {

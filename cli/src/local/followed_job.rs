@@ -1,0 +1,26 @@
+//! The event stream of a local run's job, and the request to stop it.
+
+use muster_client::{Client, Events};
+use muster_proto::v1;
+
+/// A job whose events are being followed.
+pub(super) struct FollowedJob<'a> {
+    pub(super) job: &'a str,
+    pub(super) events: Events,
+    pub(super) client: &'a Client,
+    /// Whether this run has asked the coordinator to stop the job.
+    pub(super) stop_requested: bool,
+}
+
+impl FollowedJob<'_> {
+    /// Asks the coordinator to stop the job, without waiting. The events report its final state.
+    pub(super) fn request_stop(&mut self, reason: v1::StopReason) {
+        self.stop_requested = true;
+        let (client, job) = (self.client.clone(), self.job.to_owned());
+        tokio::spawn(async move {
+            if let Err(error) = client.stop(&job, reason).await {
+                tracing::warn!("{error}");
+            }
+        });
+    }
+}
