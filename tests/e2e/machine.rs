@@ -305,7 +305,7 @@ fn workers_detect_their_addresses_and_reach_each_other() {
 }
 
 #[test]
-fn failed_allocation_is_reported_as_lack_of_memory_without_a_retry() {
+fn failed_allocation_is_reported_once_as_lack_of_memory() {
     for backtrace in ["0", "1"] {
         let sandbox = Sandbox::new(BINARY);
         let mut train = sandbox.muster();
@@ -315,9 +315,8 @@ fn failed_allocation_is_reported_as_lack_of_memory_without_a_retry() {
         let output = with_shell_prelude(&train, &limit).output().unwrap();
         let message = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(!output.status.success(), "{message}");
-        let cause = "failed at step 0: out of memory: an allocation of ";
-        assert!(message.contains(cause), "{message}");
-        assert_eq!(message.matches("lost rank").count(), 1, "{message}");
+        let reports = message.matches("out of memory: an allocation of ");
+        assert_eq!(reports.count(), 1, "{message}");
         assert!(!message.contains("signal 6"), "{message}");
     }
 }
