@@ -7,7 +7,7 @@ use muster_client::json;
 
 use crate::failure::Outcome;
 use crate::job_record::Place;
-use crate::render::output::{print_colored, print_lines};
+use crate::render::output::{eprint_line, print_colored, print_lines};
 use crate::render::{plot, queue, show};
 use crate::run_locator::RunLocator;
 use crate::steps::Steps;
@@ -40,6 +40,10 @@ impl Show {
         }
         let place = Place::find(&self.job, &self.locator).await?;
         let job = place.view(&self.job).await?;
+        if matches!(place, Place::Local(_)) {
+            // Released versions of `muster.client` recognize the start of this notice.
+            eprint_line("this is a past run on this machine; use --plot to see its curves");
+        }
         print_lines([if self.json {
             json::job(&job).to_string()
         } else {
