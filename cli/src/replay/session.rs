@@ -1,4 +1,4 @@
-//! Follows the process that computes a replay, and lends the terminal to a program's debugger.
+//! Follows the process that computes a replay, and passes the terminal to a program's debugger.
 
 use std::collections::BTreeMap;
 use std::fs;

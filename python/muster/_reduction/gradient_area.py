@@ -150,7 +150,7 @@ class Area(ABC):
                 run.mul_(factor)
 
     def measure_and_scale(self, factor: float) -> float:
-        """Return the norm of gradients on the CPU, and :meth:`scale` them. All kinds of area give the same bits."""
+        """Return the norm of gradients on the CPU, and :meth:`scale` them. The norm does not depend on the layout."""
         squares, is_deferred = 0.0, self._defers_scaling()
         blocks = self._float32_blocks(_BLOCK_SIZE) if is_deferred else self._blocks
         for block in blocks:
@@ -172,7 +172,7 @@ class Area(ABC):
         return math.hypot(*norms)
 
     def device_norms(self, is_exact: bool) -> Tensor:
-        """Return the norms of parts of the gradients. With ``is_exact``, all kinds of area give the same bits."""
+        """Return the norms of parts of the gradients. With ``is_exact``, they do not depend on the layout."""
         blocks = self._float32_blocks(_DEVICE_BLOCK_SIZE) if is_exact else self._runs
         return torch.stack([torch.linalg.vector_norm(block, dtype=torch.float32) for block in blocks])
 
