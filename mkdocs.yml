@@ -80,10 +80,12 @@ nav:
           - Model parallelism: guides/partitions.md
       - Running jobs:
           - Submit a program: guides/submit.md
+          - Shells and notebooks: guides/interactive.md
           - Resume a job: guides/resume.md
           - Monitor jobs: guides/monitoring.md
           - Debug a run: guides/debugging.md
           - Queue jobs: guides/queue.md
+          - CPUs, memory and GPUs: guides/resources.md
           - Python client: guides/python-client.md
           - Slurm and SSH: guides/slurm.md
           - Spot instances: guides/spot-instances.md
@@ -95,10 +97,12 @@ nav:
           - Kubernetes: guides/kubernetes.md
           - High availability: guides/high-availability.md
           - Scale and drain: guides/scaling.md
+          - Health checks: guides/health.md
           - Teams and quotas: guides/teams.md
           - Prometheus: guides/prometheus.md
           - Webhooks: guides/webhooks.md
           - Retention: guides/retention.md
+          - Disk space: guides/disk-space.md
           - Upgrade: guides/upgrading.md
           - Disaster recovery: guides/disaster-recovery.md
   - Concepts:
@@ -137,6 +141,7 @@ nav:
           - Checkpoints: reference/checkpoints.md
           - Checkpoints of replica groups: reference/group-checkpoints.md
           - Failures and signals: reference/failures.md
+          - A coordinator's disk: reference/coordinator-disk.md
           - Debugging tools: reference/debugging.md
           - Cluster options: reference/cluster.md
           - Code snapshots: reference/code.md

@@ -4,9 +4,11 @@ mod access;
 mod cluster;
 mod debug;
 mod help;
+mod interactive;
 mod jobs;
 mod model;
 mod observe;
+mod pack_outputs;
 mod train;
 
 use std::process::ExitCode;
@@ -63,13 +65,23 @@ pub(crate) enum Command {
     /// Copy a rank's output to its log, with the job's secrets masked (started by workers)
     #[command(hide = true)]
     Mask,
+    /// Serve one request of exec or port-forward (started by workers)
+    #[command(hide = true)]
+    Enter {
+        /// Wait for the rank's program, and use its environment
+        #[arg(long)]
+        program: bool,
+        /// The rank's process id
+        rank: i32,
+        /// The processes whose descendants belong to the job
+        job: Vec<i32>,
+    },
     /// Pack the files that a job wrote on this machine (started by workers)
     #[command(hide = true)]
-    Outputs {
-        job: String,
-        /// The id that ends the names of the job's folders, in hex
-        cluster: String,
-    },
+    Outputs(pack_outputs::PackOutputs),
+    /// Measure or delete the files of jobs on this machine (started by workers)
+    #[command(hide = true)]
+    JobFiles,
     /// Compute the steps of a replay (started by replay, diff and fork)
     #[command(hide = true)]
     Recompute {
@@ -85,6 +97,9 @@ pub(crate) enum Command {
     Whoami(login::Whoami),
     Audit(audit::Audit),
     Submit(submit::Submit),
+    Shell(interactive::shell::Shell),
+    Exec(interactive::exec::Exec),
+    PortForward(interactive::port_forward::PortForward),
     Ps(ps::Ps),
     Show(show::Show),
     Logs(logs::Logs),
@@ -94,6 +109,8 @@ pub(crate) enum Command {
     Compare(compare::Compare),
     Plot(plot::Plot),
     Cancel(cancel::Cancel),
+    Rm(jobs::rm::Rm),
+    Du(jobs::du::Du),
     Hold(update::Hold),
     Release(update::Release),
     Update(update::Update),
@@ -141,10 +158,12 @@ pub(crate) fn run(command: Command) -> Outcome {
     match command {
         Command::Rank(rank) => return Ok(rank.run()),
         Command::Keep => return Ok(muster_program::keeper::keep()),
-        Command::Mask => return Ok(muster_worker::mask_output()),
-        Command::Outputs { job, cluster } => {
-            muster_rank::write_outputs(&job, &cluster, std::io::stdout().lock())?;
+        Command::Enter { program, rank, job } => {
+            return Ok(muster_rank::enter(rank, &job, program));
         }
+        Command::Mask => return Ok(muster_worker::mask_output()),
+        Command::Outputs(outputs) => outputs.run()?,
+        Command::JobFiles => muster_rank::handle_job_files(std::io::stdin(), std::io::stdout())?,
         Command::Recompute { task } => return crate::replay::child::run(&task),
         Command::Init(init) => return init.run(),
         Command::Predict(predict) => return predict.run(),
@@ -183,6 +202,9 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Whoami(whoami) => return block_on(whoami.run()),
         Command::Audit(audit) => return block_on(audit.run()),
         Command::Submit(submit) => return block_on(submit.run()),
+        Command::Shell(shell) => return block_on(Box::pin(shell.run())),
+        Command::Exec(exec) => return block_on(exec.run()),
+        Command::PortForward(forward) => return block_on(forward.run()),
         Command::Ps(ps) => return block_on(ps.run()),
         Command::Show(show) => return block_on(show.run()),
         Command::Logs(logs) => return block_on(logs.run()),
@@ -192,6 +214,8 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Plot(plot) => return block_on(plot.run()),
         Command::Compare(compare) => return block_on(compare.run()),
         Command::Cancel(cancel) => return block_on(cancel.run()),
+        Command::Rm(rm) => return block_on(Box::pin(rm.run())),
+        Command::Du(du) => return block_on(du.run()),
         Command::Hold(hold) => return block_on(hold.run()),
         Command::Release(release) => return block_on(release.run()),
         Command::Update(update) => return block_on(update.run()),

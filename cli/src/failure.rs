@@ -49,6 +49,14 @@ impl Failure {
         }
     }
 
+    /// Creates a failure with exit code 255, as in ssh: a remote command's own code is unknown.
+    pub(crate) fn disconnected(text: impl Into<String>) -> Self {
+        Self {
+            code: 255,
+            text: text.into(),
+        }
+    }
+
     /// Prints the message and returns the exit code.
     pub(crate) fn exit(self) -> ExitCode {
         for line in self.text.lines() {

@@ -28,7 +28,8 @@ pub(crate) fn model(
     job: &str,
     manifest: &v1::Manifest,
 ) -> Result<PathBuf, Failure> {
-    let name = JobName::new(job).map_err(|error| Failure::bad_input(error.to_string()))?;
+    let name = JobName::from_reference(job)
+        .ok_or_else(|| Failure::bad_input(format!("invalid job name {job:?}")))?;
     with_downloads(cluster, job, |download| {
         let fetch = |file: &str, into: &mut File| download(manifest, file, into);
         Ok(muster_job::cache_checkpoint(

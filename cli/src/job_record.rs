@@ -109,7 +109,7 @@ impl JobRecord {
             }
         };
         Ok(Self {
-            name: name.to_owned(),
+            name: job.view.job.clone(),
             place,
             spec: job.spec,
             ledger: job.ledger,
@@ -184,7 +184,9 @@ impl JobRecord {
     pub(crate) async fn code(&self, history: u64) -> Result<Option<Code>, Failure> {
         let code = match (&self.folder, &self.place) {
             (Some(folder), _) => Code::read(&self.spec, folder, history),
-            (None, Place::Cluster(client)) => Box::pin(Code::download(&self.spec, client)).await,
+            (None, Place::Cluster(client)) => {
+                Box::pin(Code::download(&self.name, &self.spec, client)).await
+            }
             (None, Place::Local(_)) => Ok(None),
         };
         code.map_err(|error| {

@@ -56,6 +56,37 @@ pub(crate) struct JobArguments {
     /// Whether the job runs on a cluster of its own, where it has no queue to wait in.
     #[arg(skip)]
     pub(crate) is_standalone: bool,
+    /// The text of a job that has no file.
+    #[arg(skip)]
+    pub(crate) generated: Option<String>,
+}
+
+/// The location that error messages give for a generated job.
+const COMMAND_LINE: &str = "the command line";
+
+impl JobArguments {
+    /// Replaces the job file with `text`, whose paths are relative to the current directory.
+    pub(crate) fn use_generated(&mut self, text: String) {
+        self.file = COMMAND_LINE.into();
+        self.generated = Some(text);
+    }
+
+    /// Returns the text of the job.
+    pub(crate) fn text(&self) -> Result<String, Failure> {
+        match &self.generated {
+            Some(text) => Ok(text.clone()),
+            None => Ok(read_text(&self.file)?),
+        }
+    }
+
+    /// Returns the name of the job with these `--set` values.
+    pub(crate) fn name(&self, set: &[String], runs_dir: &Path) -> Result<String, Failure> {
+        let Some(text) = &self.generated else {
+            return job_name_from_file(&self.file, set, runs_dir);
+        };
+        let file = JobFile::parse(text, COMMAND_LINE, Path::new("/"), "", &overrides(set)?)?;
+        Ok(file.name().to_owned())
+    }
 }
 
 /// A prepared job, together with its submission options.
@@ -113,7 +144,7 @@ pub(crate) fn prepare_local(
     runs_dir: &Path,
     workers: impl FnOnce(&WorkersSpec, bool) -> Result<Option<u32>, Failure>,
 ) -> Result<JobRequest, Failure> {
-    let text = read_text(&arguments.file)?;
+    let text = arguments.text()?;
     let is_program = muster_program::jobs::is_program(&text);
     let request = prepare_text(&text, arguments, runs_dir, |spec| workers(spec, is_program))?;
     for notice in &request.job.notices {
@@ -181,7 +212,7 @@ pub(crate) fn prepare_program(
     is_fresh: bool,
     set: &[String],
 ) -> Result<JobRequest, Failure> {
-    let file = JobFile::parse(text, "the command line", &folder, name, &overrides(set)?)?;
+    let file = JobFile::parse(text, COMMAND_LINE, &folder, name, &overrides(set)?)?;
     let job = file.check(model_at_path)?.prepare()?;
     job.notices.iter().for_each(|notice| eprint_line(notice));
     Ok(JobRequest {

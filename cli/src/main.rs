@@ -16,6 +16,7 @@ mod job_record;
 mod jobfile;
 mod local;
 mod logging;
+mod name_use;
 mod outputs;
 mod reaper;
 mod render;

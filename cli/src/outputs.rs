@@ -9,19 +9,22 @@ use std::path::{Path, PathBuf};
 use muster_client::Client;
 use muster_cluster::text::format_count;
 use muster_program::snapshot::{hash_file, name_some};
-use muster_proto::convert;
+use muster_proto::{convert, v1};
 use muster_rank::{OutputsSummary, ProgramFolder};
 use muster_storage::{archive, durable, is_network_file_system};
 
 use crate::failure::Failure;
 use crate::render::output::eprint_line;
+use crate::render::stored_outputs;
 
 /// The directory for files that differ between workers, with one subdirectory per worker.
 const BY_WORKER_DIR: &str = "by-worker";
 
 /// Returns the default destination of a job's outputs. Snapshots leave it out.
 pub(crate) fn default_folder(job: &str) -> PathBuf {
-    Path::new("muster-outputs").join(job)
+    // `USER/NAME` must not end up inside the folder of a job named `USER`.
+    let name = muster_cluster::JobName::from_reference(job);
+    Path::new("muster-outputs").join(name.as_ref().map_or(job, muster_cluster::JobName::as_str))
 }
 
 /// The result of collecting a job's outputs.
@@ -114,7 +117,7 @@ pub(crate) async fn collect(
         }
         return Ok(collected);
     }
-    let nodes = client.nodes().await?.nodes;
+    let (nodes, view) = (client.nodes().await?.nodes, client.job(job).await?);
     let failed = |error| Failure::failed(format!("{}: {error}", destination.display()));
     // Stage the files on the destination's disk, without creating a folder that may stay empty.
     let absolute = std::path::absolute(destination).map_err(failed)?;
@@ -136,16 +139,22 @@ pub(crate) async fn collect(
                 false => eprint_line(&format!("warning: {problem}; it had left the job earlier")),
             }
         };
-        if !nodes
-            .iter()
-            .any(|node| node.worker == worker && node.connected)
-        {
-            let problem = format!("worker {worker} is offline, so any files on it are missing");
-            report_missing(problem, &mut collected.problems);
-            continue;
-        }
+        let is_online = nodes.iter().any(|it| it.worker == worker && it.connected);
         let into = staging.path().join(number.to_string());
-        match fetch(client, job, worker, &into, &mut collected.problems).await {
+        let source = Source {
+            client,
+            job,
+            view: &view,
+            worker,
+        };
+        match source
+            .fetch(is_online, &into, &mut collected.problems)
+            .await
+        {
+            Ok(Fetched::Offline) => {
+                let problem = format!("worker {worker} is offline, so any files on it are missing");
+                report_missing(problem, &mut collected.problems);
+            }
             Ok(Fetched::NoWorkFolder(summary)) => match check_shared(&summary, worker, folder) {
                 Ok(()) => collected.shared_workers.push(worker.to_owned()),
                 Err(problem) => report_missing(problem, &mut collected.problems),
@@ -210,23 +219,78 @@ enum Fetched {
     /// The names of the files that were unpacked and verified.
     Files(Vec<PathBuf>),
     NoWorkFolder(OutputsSummary),
+    /// The worker is offline, and has stored nothing.
+    Offline,
 }
 
 /// The workers that have each file, with the path of their copy.
 type Versions<'a> = BTreeMap<PathBuf, Vec<(&'a str, PathBuf)>>;
 
+/// The outputs of a job on one of its workers.
+struct Source<'a> {
+    client: &'a Client,
+    job: &'a str,
+    view: &'a v1::JobView,
+    worker: &'a str,
+}
+
+impl Source<'_> {
+    /// Unpacks the files from the worker, which has all of them, or else from their stored copy.
+    async fn fetch(
+        &self,
+        is_online: bool,
+        into: &Path,
+        problems: &mut Vec<String>,
+    ) -> io::Result<Fetched> {
+        let Self {
+            client,
+            job,
+            view,
+            worker,
+        } = *self;
+        let new_file = || tempfile::tempfile_in(into.parent().unwrap_or(into));
+        let mut direct = Ok(Fetched::Offline);
+        if is_online {
+            let mut file = new_file()?;
+            let downloaded = client.download_outputs(job, worker, &mut file).await;
+            direct = (downloaded.map_err(io::Error::other))
+                .and_then(|()| unpack(file, worker, into, problems));
+        }
+        let stored = view.outputs.iter().find(|it| it.worker == worker);
+        let stored = stored.and_then(|it| Some((it, it.file.as_ref()?)));
+        let Some((stored, archive)) = stored.filter(|_| !matches!(direct, Ok(Fetched::Files(_))))
+        else {
+            return direct;
+        };
+        let mut file = new_file()?;
+        if archive.holders.is_empty() {
+            muster_storage::open(&stored.folder)?.get(&archive.name, &mut file)?;
+        } else {
+            let downloaded = client.download_checkpoint_file(job, &archive.name, &mut file);
+            downloaded.await.map_err(io::Error::other)?;
+        }
+        muster_rank::verify_outputs(&file, archive)?;
+        if !stored.problem.is_empty() {
+            problems.push(stored_outputs::problem(stored));
+        } else if view.outcome.is_none() || view.is_storing_outputs {
+            problems.push(format!(
+                "the files of worker {worker} are from an earlier run"
+            ));
+        }
+        // The first attempt may have left files.
+        let _ = fs::remove_dir_all(into);
+        unpack(file, worker, into, problems)
+    }
+}
+
 /// Unpacks a worker's outputs. Adds a message to `problems` for each file that the worker could not
 /// read.
-async fn fetch(
-    client: &Client,
-    job: &str,
+fn unpack(
+    mut file: fs::File,
     worker: &str,
     into: &Path,
     problems: &mut Vec<String>,
 ) -> io::Result<Fetched> {
-    let mut file = tempfile::tempfile_in(into.parent().unwrap_or(into))?;
-    let downloaded = client.download_outputs(job, worker, &mut file).await;
-    downloaded.map_err(io::Error::other)?;
     let summary = OutputsSummary::split_from(&mut file)?;
     if let Some(error) = summary.error {
         return Err(io::Error::other(error));

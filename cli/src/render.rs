@@ -4,6 +4,8 @@ pub(crate) mod output;
 pub(crate) mod plot;
 pub(crate) mod queue;
 pub(crate) mod report;
+pub(crate) mod resources;
 pub(crate) mod run_table;
 pub(crate) mod show;
+pub(crate) mod stored_outputs;
 pub(crate) mod usage;

@@ -67,7 +67,14 @@ impl RunLocator {
             path: path.to_owned(),
             is_running: false,
         };
-        if path.is_file() || JobName::new(name).is_err() || has_extension(path, "safetensors") {
+        let Some(job) = JobName::from_reference(name) else {
+            return Ok(literal_path);
+        };
+        if path.is_file() || has_extension(path, "safetensors") {
+            return Ok(literal_path);
+        }
+        // `USER/NAME` is also a relative path, which comes first.
+        if job.user().is_some() && (path.exists() || self.cluster.has_no_cluster()) {
             return Ok(literal_path);
         }
         self.locate_job(name).or_else(|failure| {

@@ -6,8 +6,10 @@
 //! The messages in [`v1`] keep the field names of the released protocol.
 
 mod access;
+mod exec;
 mod files;
 mod queue;
+mod removal;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -24,6 +26,7 @@ use crate::error::Error;
 use crate::json;
 use crate::streams::{Events, Logs};
 
+pub use exec::{ExecCall, ExecOutputs};
 pub use files::Upload;
 
 /// The page size for listing jobs.
@@ -200,7 +203,18 @@ impl Client {
 
     /// Drains a worker of ranks, or returns it to service if `should_drain` is false.
     pub async fn drain(&self, worker: &str, should_drain: bool) -> Result<v1::DrainReply, Error> {
+        self.drain_with_reason(worker, should_drain, "").await
+    }
+
+    /// Like [`Client::drain`], and records a reason that the list of nodes shows.
+    pub async fn drain_with_reason(
+        &self,
+        worker: &str,
+        should_drain: bool,
+        reason: &str,
+    ) -> Result<v1::DrainReply, Error> {
         let drain = v1::Drain {
+            reason: reason.to_owned(),
             worker: worker.to_owned(),
             drains: should_drain,
         };

@@ -177,12 +177,15 @@ impl Coordinators {
 
     /// Returns a client of the coordinator that last responded, for a transfer of any duration.
     pub(crate) fn transfer_client(&self) -> Result<FilesClient<Channel>, Error> {
+        Ok(FilesClient::new(self.dedicated_channel()?))
+    }
+
+    /// Returns a new connection to the coordinator that last responded.
+    pub(crate) fn dedicated_channel(&self) -> Result<Channel, Error> {
         let connection = self.connection();
         let endpoint = address::endpoint(connection.resolver.current());
         let endpoint = endpoint.map_err(Error::BadAddress)?;
-        Ok(FilesClient::new(
-            connection.connector.connect_lazy(&endpoint),
-        ))
+        Ok(connection.connector.connect_lazy(&endpoint))
     }
 
     async fn call_with_retries<T, F: Future<Output = Result<T, Status>>>(
@@ -304,7 +307,7 @@ fn rejection_message(address: &str, status: &Status) -> String {
 
 /// Returns the message of a status. For connection failures, returns the innermost error, which is
 /// the only one that explains the failure.
-fn root_cause(status: &Status) -> String {
+pub(crate) fn root_cause(status: &Status) -> String {
     let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
     causes
         .last()

@@ -60,6 +60,8 @@ fn gpu(view: &v1::GpuView) -> Value {
 pub fn node(node: &v1::NodeView) -> Value {
     let class = node.class.clone().unwrap_or_default();
     let v1::Version { number, commit } = node.version.clone().unwrap_or_default();
+    let reasons = [&node.drain_reason, &node.operator_reason];
+    let failure = node.health.as_ref().map(|health| &health.failure);
     json!({
         "worker": node.worker,
         "version": (!number.is_empty()).then_some(number),
@@ -68,17 +70,62 @@ pub fn node(node: &v1::NodeView) -> Value {
         "devices": node.num_devices,
         "busy": node.num_busy,
         "host": node.host,
+        "capacity": node.capacity.map(capacity),
+        "allocated": capacity(node.allocated.unwrap_or_default()),
         "labels": node.labels,
         "incarnation": node.incarnation,
         "last_seen_ms_ago": node.last_seen_ms_ago,
         "draining": node.draining,
-        "drain_reason": (!node.drain_reason.is_empty()).then_some(&node.drain_reason),
+        "drain_reason": reasons.into_iter().find(|reason| !reason.is_empty()),
+        "health": health(node),
+        "health_reason": failure.filter(|failure| !failure.is_empty()),
         "jobs": node.jobs,
         "unknown_files": node.unknown_files,
         "drains": (!node.drains.is_empty()).then_some(&node.drains),
         "class": { "build": class.build, "canary": class.canary, "libc": class.libc, "cpu": class.cpu },
         "gpus": node.gpus.iter().map(gpu).collect::<Vec<_>>(),
         "machine": node.machine.as_ref().map(machine),
+    })
+}
+
+fn capacity(capacity: v1::Capacity) -> Value {
+    json!({ "cpus": cpus(capacity.millicpus), "memory_bytes": capacity.memory_bytes })
+}
+
+fn resources(resources: &v1::Resources) -> Value {
+    json!({
+        "cpus": resources.millicpus.map(cpus),
+        "memory_bytes": resources.memory_bytes,
+        "gpus": resources.gpus,
+        "single_machine": resources.single_machine,
+        "exclude": resources.exclude,
+    })
+}
+
+fn cpus(millicpus: u64) -> f64 {
+    millicpus as f64 / 1000.0
+}
+
+/// Returns `healthy`, `checking` or `unhealthy`, or `None` if the worker reports no health check.
+#[must_use]
+pub fn health(node: &v1::NodeView) -> Option<&'static str> {
+    let health = node.health.as_ref()?;
+    Some(match (health.failure.is_empty(), health.is_checking) {
+        (false, _) => "unhealthy",
+        (true, true) => "checking",
+        (true, false) => "healthy",
+    })
+}
+
+fn stored_outputs(stored: &v1::StoredOutputs) -> Value {
+    let file = stored.file.clone().unwrap_or_default();
+    json!({
+        "worker": stored.worker,
+        "folder": stored.folder,
+        "file": (!file.name.is_empty()).then_some(&file.name),
+        "bytes": file.bytes,
+        "holders": file.holders,
+        "problem": (!stored.problem.is_empty()).then_some(&stored.problem),
     })
 }
 
@@ -126,6 +173,7 @@ pub fn job_summary(job: &v1::JobView) -> Value {
         "position": queue.and_then(|queue| queue.position),
         "estimated_start": queue.and_then(|queue| queue.estimated_start_ms).map(|ms| ms / 1000),
         "held": queue.map(|queue| queue.held),
+        "resources": queue.and_then(|queue| queue.resources.as_ref()).map(resources),
         "time_limit_s": queue.and_then(|queue| queue.time_limit_ms).map(seconds),
         "run_time_s": queue.map(|queue| seconds(queue.run_ms)),
         "array": queue.and_then(|queue| text(&queue.array)),
@@ -214,6 +262,8 @@ pub fn job(job: &v1::JobView) -> Value {
         "rank_time": rank_time,
         "peak_memory_bytes": peaks,
         "distrusted": job.distrusted.iter().map(distrusted).collect::<Vec<_>>(),
+        "storing_outputs": job.is_storing_outputs,
+        "outputs": job.outputs.iter().map(stored_outputs).collect::<Vec<_>>(),
         "spikes": job.spikes.iter().map(spike).collect::<Vec<_>>(),
         "ranks": job.ranks.iter().map(rank).collect::<Vec<_>>(),
         "partition": job.arrangement.as_ref().map(arrangement),

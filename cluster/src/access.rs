@@ -196,7 +196,7 @@ impl Access {
     }
 }
 
-/// The private part of a submission. It is erased when the job ends.
+/// The private part of a submission. It is erased once the job has ended and stored its outputs.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct JobSecrets {
     /// The random key from which the ranks' tokens are derived; `None` for jobs that an older build

@@ -10,8 +10,10 @@
 mod actors;
 mod admission;
 mod drain;
+mod outputs;
 mod queue;
 mod recovery;
+mod removal;
 mod stored_text;
 mod submit;
 
@@ -174,7 +176,8 @@ impl ClusterState {
             Command::Drain {
                 worker,
                 is_draining,
-            } => self.drain(worker, is_draining),
+                reason,
+            } => self.drain(worker, is_draining, reason),
             Command::AutoDrain { worker, drain } => self.auto_drain(worker, drain),
             Command::SetClock(step) => {
                 if let Some(Shift { since_ms, by_ms }) = self.wall_clock.shift(step) {
@@ -213,6 +216,7 @@ impl ClusterState {
                     .retain(|manifest| !is_rejected(manifest));
                 Ok(Effect::ManifestRejected { job, step })
             }
+            Command::RecordOutputs { job, record } => self.record_outputs(&job, record),
             Command::RecordHolders { job, holders } => {
                 self.job_mut(&job)?.record_holders(&holders);
                 Ok(Effect::Registered)

@@ -12,7 +12,8 @@ use crate::ids::{Generation, History, JobId, JobName, ProcessId, Step, WorkerNam
 use crate::job::{Error, JobSpec};
 use crate::policy::Policy;
 use crate::state::{
-    AutoDrain, ClockStep, DeviceLocation, Eviction, Manifest, SuspectShards, World,
+    AutoDrain, ClockStep, DeviceLocation, Eviction, JobFiles, Manifest, OutputsRecord,
+    SuspectShards, World,
 };
 
 pub use crate::device::NumericsClass;
@@ -108,6 +109,8 @@ pub enum Command {
         worker: WorkerName,
         /// Whether the node's ranks must leave; `false` returns it to service.
         is_draining: bool,
+        /// The operator's reason. If it is empty, a draining node keeps its reason.
+        reason: String,
     },
     /// Takes a worker on which jobs keep failing out of service, or revises that decision. Neither
     /// changes an operator's drain.
@@ -162,6 +165,13 @@ pub enum Command {
         job: JobName,
         /// The new holders, by file name.
         holders: BTreeMap<String, Vec<String>>,
+    },
+    /// Records where the outputs of a finished program are stored, or why they are not.
+    RecordOutputs {
+        /// The job that ran the program. It may have been submitted again since.
+        job: JobName,
+        /// The result for each of its workers.
+        record: OutputsRecord,
     },
     /// Ends a job.
     Finish {
@@ -235,6 +245,29 @@ pub enum QueueCommand {
         /// The end time of each job. A job that has been submitted again since is kept.
         jobs: BTreeMap<JobName, u64>,
     },
+    /// Removes jobs with their files, or a worker.
+    Remove(RemovalCommand),
+}
+
+/// A step in reclaiming disk space; see ADR 52.
+#[derive(Clone, Debug, PartialEq)]
+pub enum RemovalCommand {
+    /// Replaces finished jobs with the records that allow the deletion of their files.
+    Jobs {
+        /// The jobs. If one cannot be removed, none is.
+        jobs: Vec<JobFiles>,
+        /// Whether the policy has chosen them. It must then still allow the deletion of files.
+        is_retention: bool,
+    },
+    /// Records that a machine has deleted its files of removed jobs.
+    Deleted {
+        /// One of [`JobFiles::machines`].
+        machine: String,
+        /// The [keys](JobFiles::key) of the jobs.
+        keys: Vec<String>,
+    },
+    /// Removes a worker on which no job has a process, and stops waiting for its deletions.
+    Worker(WorkerName),
 }
 
 /// A change to a job's scheduling settings. `None` keeps the current value.
@@ -272,6 +305,7 @@ impl Command {
             | Command::CommitManifest { job, .. }
             | Command::RejectManifest { job, .. }
             | Command::RecordHolders { job, .. }
+            | Command::RecordOutputs { job, .. }
             | Command::Finish { job, .. }
             | Command::Recovery(
                 RecoveryCommand::AdoptCheckpoints { job, .. }
@@ -288,15 +322,23 @@ impl Command {
             | Command::SetClock(_)
             | Command::Access(_)
             | Command::Recovery(RecoveryCommand::IdentifyCluster(_))
-            | Command::Queue(QueueCommand::SetPolicy(_) | QueueCommand::Forget { .. }) => None,
+            | Command::Queue(
+                QueueCommand::SetPolicy(_) | QueueCommand::Forget { .. } | QueueCommand::Remove(_),
+            ) => None,
         }
     }
 
     /// Returns every job that must be in the state when the command is applied, even if it has
-    /// ended: the command's own job, and the parent and dependencies of a submission.
+    /// ended: the command's own jobs, and the parent and dependencies of a submission.
     #[must_use]
     pub fn required_jobs(&self) -> Vec<JobName> {
         let mut jobs = Vec::from_iter(self.job());
+        if let Command::Queue(QueueCommand::Remove(RemovalCommand::Jobs {
+            jobs: removed, ..
+        })) = self
+        {
+            jobs.extend(removed.iter().map(|files| files.job.clone()));
+        }
         if let Command::Submit {
             spec: Some(spec),
             submission,
@@ -312,7 +354,7 @@ impl Command {
 /// The current version of the rules by which a submission is accepted or refused. Each log entry
 /// records the version that it was proposed with, so that the log replays to the same state in
 /// every later build.
-pub const SUBMISSION_RULES_VERSION: u32 = 3;
+pub const SUBMISSION_RULES_VERSION: u32 = 4;
 
 /// A job as a client submits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -57,9 +57,10 @@ pub fn checkpoints(job: &Job) -> impl Iterator<Item = &Manifest> {
     manifests.chain(&job.manifests)
 }
 
-/// Returns the files of those checkpoints.
+/// Returns the files of those checkpoints, and the archives of outputs, which are kept like them.
 pub fn checkpoint_files(job: &Job) -> impl Iterator<Item = &FileRef> {
-    checkpoints(job).flat_map(|manifest| &manifest.files)
+    let files = checkpoints(job).flat_map(|manifest| &manifest.files);
+    files.chain(job.outputs.files())
 }
 
 /// Whether the coordinators must keep a checkpoint file that they have, or that one of them has.
@@ -95,6 +96,7 @@ pub fn plan(job: &Job, folder: FolderId, holders: &[Holder]) -> Plan {
     let mut plan = Plan::default();
     let manifests = checkpoints(job).filter(|it| FolderId::of_folder(&it.folder) == Some(folder));
     let files = manifests.flat_map(|manifest| &manifest.files);
+    let files = files.chain(job.outputs.files_in(folder));
     for file in files.filter(|file| !file.holders.is_empty()) {
         let has_file = |holder: &&Holder| holder.files.contains(&file.name);
         let mut sources: Vec<&Holder> = holders.iter().filter(has_file).collect();

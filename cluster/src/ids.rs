@@ -140,6 +140,20 @@ fn is_valid_name(text: &str) -> bool {
     starts_alphanumeric && all_are_safe && text.len() <= 63
 }
 
+fn is_valid_job_name(text: &str) -> bool {
+    match text.split_once('@') {
+        Some((base, user)) => is_valid_name(base) && is_valid_user_name(user),
+        None => is_valid_name(text),
+    }
+}
+
+pub(crate) fn is_valid_user_name(name: &str) -> bool {
+    let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    name.len() <= 63
+        && name.starts_with(is_word)
+        && name.chars().all(|c| is_word(c) || "-.@".contains(c))
+}
+
 /// The text of a name, ordered like a string. Clones share the text. Names are the keys of the
 /// planner's maps, so their first bytes are also stored inline, where they are faster to compare.
 #[derive(Clone)]
@@ -203,7 +217,7 @@ impl fmt::Debug for NameText {
 }
 
 macro_rules! name {
-    ($(#[$doc:meta])* $name:ident) => {
+    ($(#[$doc:meta])* $name:ident, $is_valid:ident) => {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(NameText);
@@ -215,7 +229,7 @@ macro_rules! name {
             /// # Errors
             /// Returns [`BadName`] if `text` breaks this rule.
             pub fn new(text: &str) -> Result<Self, BadName> {
-                if is_valid_name(text) { Ok(Self(NameText::new(text))) } else { Err(BadName { name: text.to_owned() }) }
+                if $is_valid(text) { Ok(Self(NameText::new(text))) } else { Err(BadName { name: text.to_owned() }) }
             }
 
             /// Returns the name as a string.
@@ -234,13 +248,61 @@ macro_rules! name {
 }
 
 name!(
-    /// The name that a user gives a job; unique in a cluster.
-    JobName
+    /// A job's name; unique in a cluster. It ends with `@USER` if another user's job had the name
+    /// first (ADR 54), and [`JobName::new`] accepts that suffix.
+    JobName,
+    is_valid_job_name
 );
 name!(
     /// The name that a worker registers under; unique in a cluster.
-    WorkerName
+    WorkerName,
+    is_valid_name
 );
+
+impl JobName {
+    /// Parses a name that a user chooses, which cannot end with `@USER`.
+    ///
+    /// # Errors
+    /// Returns [`BadName`] for an invalid name.
+    pub fn unqualified(text: &str) -> Result<Self, BadName> {
+        match text.contains('@') {
+            true => Err(BadName {
+                name: text.to_owned(),
+            }),
+            false => Self::new(text),
+        }
+    }
+
+    /// Parses a reference to a job: `NAME`, `NAME@USER`, or its synonym `USER/NAME`.
+    #[must_use]
+    pub fn from_reference(text: &str) -> Option<Self> {
+        match text.split_once('/') {
+            Some((user, name)) => Self::unqualified(name).ok()?.with_user(user),
+            None => Self::new(text).ok(),
+        }
+    }
+
+    /// Returns the name without `@USER`.
+    #[must_use]
+    pub fn base(&self) -> Self {
+        match self.as_str().split_once('@') {
+            Some((base, _)) => Self(NameText::new(base)),
+            None => self.clone(),
+        }
+    }
+
+    /// Returns the user in `NAME@USER`.
+    #[must_use]
+    pub fn user(&self) -> Option<&str> {
+        self.as_str().split_once('@').map(|(_, user)| user)
+    }
+
+    /// Returns `NAME@USER`, or `None` if no login can have that user name.
+    #[must_use]
+    pub fn with_user(&self, user: &str) -> Option<Self> {
+        Self::new(&format!("{}@{user}", self.base())).ok()
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -254,6 +316,21 @@ mod tests {
         for (a, b) in texts.iter().flat_map(|a| texts.iter().map(move |b| (a, b))) {
             let (first, second) = (JobName::new(a).unwrap(), JobName::new(b).unwrap());
             assert_eq!((first.cmp(&second), first == second), (a.cmp(b), a == b));
+        }
+    }
+
+    #[test]
+    fn reference_names_one_user_and_one_job() {
+        for text in ["bob@x.org/train", "train@bob@x.org"] {
+            let name = JobName::from_reference(text).unwrap();
+            assert_eq!(name.base().as_str(), "train");
+            assert_eq!(name.user(), Some("bob@x.org"));
+            assert!(JobName::unqualified(text).is_err() && WorkerName::new(text).is_err());
+        }
+        for bad in [
+            "a@", "@a", "/a", "a/", "../a", "a/b/c", "a/b@c", "a@..", "a@b+1",
+        ] {
+            assert_eq!(JobName::from_reference(bad), None, "{bad}");
         }
     }
 

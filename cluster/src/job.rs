@@ -21,11 +21,13 @@ mod inputs;
 pub mod key;
 pub mod queue;
 pub mod resolve;
+pub mod resources;
 pub mod schema;
 pub mod spec;
 pub mod table;
 #[cfg(test)]
 mod tests;
+mod values;
 pub mod variables;
 
 pub use draft::{JobDraft, Override, is_url};
@@ -35,6 +37,7 @@ pub use key::{Affects, Key, Kind};
 #[expect(deprecated, reason = "keeps the former name available")]
 pub use key::{Decides, Work};
 pub use resolve::Resolved;
+pub use resources::{Capacity, Resources};
 pub use schema::{Alternative, Choice, Schema, Section};
 pub use spec::{JobSpec, TrainingSettings};
 pub use table::{Change, Table, TableError};

@@ -8,9 +8,11 @@
 //! The next world gets the next generation number.
 
 mod balance;
+mod candidates;
 mod connectivity;
 mod devices;
 mod exclusion;
+mod footprint;
 mod groups;
 mod interrupted_step;
 mod isolation;

@@ -28,12 +28,22 @@ pub struct Policy {
     pub max_priority: Option<i32>,
     /// The maximum number of a user's jobs that are queued or running.
     pub max_jobs_per_user: u32,
+    /// The time limit of a job that is submitted without one.
+    pub default_time_limit_ms: Option<u64>,
+    /// The longest time limit that a user other than an admin may set.
+    pub max_time_limit_ms: Option<u64>,
     /// The teams by name.
     pub teams: BTreeMap<String, Team>,
     /// The highest priority of individual users.
     pub user_priorities: BTreeMap<String, i32>,
     /// The limits on the records of finished jobs.
     pub retention: Retention,
+    /// The CPUs per rank of a job that requests none, in thousandths.
+    pub default_millicpus: Option<u64>,
+    /// The memory per rank of a job that requests none.
+    pub default_memory_bytes: Option<u64>,
+    /// Whether processes on CPU slots see no GPUs.
+    pub hide_gpus: bool,
 }
 
 /// A group of users who share a quota. CPU slots and GPUs each count as one device.
@@ -56,6 +66,8 @@ pub struct Retention {
     pub max_age_ms: Option<u64>,
     /// The total size above which the jobs that ended first are removed.
     pub max_bytes: Option<u64>,
+    /// Whether a removed job's checkpoints, outputs and working directories are deleted too.
+    pub deletes_files: bool,
 }
 
 impl Default for Policy {
@@ -68,9 +80,14 @@ impl Default for Policy {
             grace_ms: 600_000,
             max_priority: None,
             max_jobs_per_user: 5_000,
+            default_time_limit_ms: None,
+            max_time_limit_ms: None,
             teams: BTreeMap::new(),
             user_priorities: BTreeMap::new(),
             retention: Retention::default(),
+            default_millicpus: None,
+            default_memory_bytes: None,
+            hide_gpus: false,
         }
     }
 }
@@ -107,6 +124,16 @@ impl Policy {
             let own = teams.find(|(_, team)| team.members.contains(&spec.owner));
             own.map_or(DEFAULT_TEAM, |(name, _)| name)
         })
+    }
+
+    /// Fills in the requests that a submitted job omits.
+    pub(crate) fn add_default_requests(&self, spec: &mut JobSpec) {
+        let resources = &mut spec.queue.resources;
+        resources.millicpus = resources.millicpus.or(self.default_millicpus);
+        resources.memory_bytes = resources.memory_bytes.or(self.default_memory_bytes);
+        if self.hide_gpus && resources.gpus.is_none() {
+            resources.gpus = Some(if spec.workers.device.is_cpu() { 0 } else { 1 });
+        }
     }
 
     /// Returns the highest priority that the policy gives a user, if it sets one.

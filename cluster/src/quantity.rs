@@ -81,6 +81,45 @@ pub fn parse_bytes(text: &str) -> Result<u64, &'static str> {
     bytes.ok_or("expected a size such as \"500MB\" or \"20GiB\"")
 }
 
+/// Parses the memory of a rank or a worker.
+///
+/// # Errors
+/// Returns the expected format.
+pub fn parse_memory_bytes(text: &str) -> Result<u64, &'static str> {
+    let bytes = parse_bytes(text).ok();
+    (bytes.filter(|bytes| ((1 << 20)..=(1 << 50)).contains(bytes)))
+        .ok_or("expected a size from 1MiB to 1024TiB, such as \"500MB\" or \"4GiB\"")
+}
+
+/// Formats a size with a binary unit, such as `1.5GiB`. Rounds down to two decimals, so that a
+/// request for the result fits in `bytes`.
+#[must_use]
+pub fn format_memory(bytes: u64) -> String {
+    let (unit, shift) = match bytes >> 30 {
+        0 => ("MiB", 20),
+        _ => ("GiB", 30),
+    };
+    let hundredths: u128 = (u128::from(bytes) * 100) >> shift;
+    format!("{}{unit}", hundredths as f64 / 100.0)
+}
+
+/// Parses a number of CPUs, and returns it in thousandths.
+///
+/// # Errors
+/// Returns the expected format.
+pub fn parse_millicpus(text: &str) -> Result<u64, &'static str> {
+    match text.trim_matches('"').parse::<f64>() {
+        Ok(cpus) if (0.01..=100_000.0).contains(&cpus) => Ok((cpus * 1000.0).round() as u64),
+        _ => Err("expected a number from 0.01 to 100000, such as 0.5 or 4"),
+    }
+}
+
+/// Formats thousandths of a CPU in the form that [`parse_millicpus`] accepts.
+#[must_use]
+pub fn format_cpus(millicpus: u64) -> String {
+    (millicpus as f64 / 1000.0).to_string()
+}
+
 fn split_number(text: &str) -> Option<(f64, &str)> {
     let (number, rest) = text.split_at(text.find(|c| !is_numeric(c))?);
     Some((number.parse().ok()?, rest))
@@ -110,6 +149,21 @@ mod tests {
         }
         for text in ["", "90", "h", "-1h", "1:30", "1e9s", "1x", "1h5", "40000d"] {
             assert!(parse_duration_ms(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn requests_are_bounded_and_formatted_without_rounding_up() {
+        assert_eq!(
+            parse_millicpus("0.25").map(format_cpus),
+            Ok("0.25".to_owned())
+        );
+        assert_eq!(format_memory((2 << 30) - 1), "1.99GiB");
+        for text in ["", "0", "-1", "nan", "inf", "1e9", "1kB", "2000TiB"] {
+            assert!(
+                parse_millicpus(text).is_err() && parse_memory_bytes(text).is_err(),
+                "{text}"
+            );
         }
     }
 

@@ -111,10 +111,7 @@ pub enum Refusal {
     #[error("no job named {0:?}; run `muster ps` to list jobs")]
     UnknownJob(String),
     /// A submitter referred to another user's job.
-    #[error(
-        "job {0} belongs to another user: submitters can access only their own jobs, and a new job \
-         needs another name"
-    )]
+    #[error("job {0} belongs to another user: submitters can access only their own jobs")]
     ForeignJob(String),
     /// A token or a credential cannot be used or changed. The string explains why.
     #[error("{0}")]

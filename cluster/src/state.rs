@@ -4,9 +4,11 @@
 
 mod branch;
 mod hash;
+mod job_files;
 mod ledger;
 mod manifest;
 mod outcome;
+mod outputs;
 mod queue;
 mod usage;
 mod wall_clock;
@@ -21,15 +23,17 @@ use crate::ids::{
     Generation, History, Incarnation, JobName, ProcessId, RankId, Step, StorageIds, WorkerName,
 };
 use crate::job::queue::Labels;
-use crate::job::{JobSpec, Table};
+use crate::job::{Capacity, JobSpec, Table};
 use crate::policy::Policy;
 use crate::response_cache::ResponseCache;
 use crate::segments::NUM_SEGMENTS;
 
 pub use branch::{Branch, BranchRecord};
+pub use job_files::{EarlierFolders, JobFiles, folder_name, is_folder_of};
 pub use ledger::LedgerEntry;
 pub use manifest::{FileRef, FoundCheckpoints, Manifest, Provenance};
 pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
+pub use outputs::{JobOutputs, OUTPUTS_PREFIX, OutputsRecord, StoredOutputs};
 pub use queue::{Eviction, QueueState};
 pub(crate) use usage::Charge;
 pub use usage::{Account, Usage};
@@ -50,13 +54,15 @@ pub struct ClusterState {
     pub(crate) open: BTreeSet<JobName>,
     /// The jobs that may have unmet dependencies.
     pub(crate) dependents: BTreeSet<JobName>,
-    /// Every worker that ever registered, by name.
+    /// Every worker that has registered and was not removed, by name.
     pub nodes: BTreeMap<WorkerName, Node>,
     /// The workers that get no new ranks. If an operator is draining one, its current ranks leave
     /// at a step boundary.
     pub draining: BTreeSet<WorkerName>,
     /// The draining workers that the leader took out of service. Their current ranks stay.
     pub auto_drains: BTreeMap<WorkerName, AutoDrain>,
+    /// The reasons that operators gave for their drains.
+    pub drain_reasons: BTreeMap<WorkerName, String>,
     /// The latest timestamp of a log entry, in milliseconds. It never decreases.
     pub stamp_ms: u64,
     /// The conversion of timestamps to wall-clock time.
@@ -71,6 +77,25 @@ pub struct ClusterState {
     pub policy: Arc<Policy>,
     /// The device time of each user and team.
     pub usage: Usage,
+    /// The removed jobs whose files have not all been deleted, by [`JobFiles::key`].
+    pub deletions: Arc<BTreeMap<String, Arc<JobFiles>>>,
+}
+
+impl ClusterState {
+    /// Returns the sum of the requests of each worker's processes.
+    #[must_use]
+    pub fn allocated(&self) -> BTreeMap<&WorkerName, Capacity> {
+        let mut allocated: BTreeMap<&WorkerName, Capacity> = BTreeMap::new();
+        for (_, job) in self.open_jobs() {
+            let request = job.spec.resources().per_process();
+            for location in job.locations().filter(|_| request != Capacity::default()) {
+                let sum = allocated.entry(&location.worker).or_default();
+                sum.millicpus = sum.millicpus.saturating_add(request.millicpus);
+                sum.memory_bytes = sum.memory_bytes.saturating_add(request.memory_bytes);
+            }
+        }
+        allocated
+    }
 }
 
 /// The cause of a drain that no operator requested.
@@ -100,6 +125,8 @@ pub struct Node {
     pub only_owner: Option<String>,
     /// The labels by which jobs select the worker.
     pub labels: Labels,
+    /// The CPUs and memory that the worker offers; `None` if its build would ignore requests.
+    pub capacity: Option<Capacity>,
 }
 
 impl Node {
@@ -137,6 +164,8 @@ pub struct Job {
     pub spec: JobSpec,
     /// The job's ids. `None` for a job of an earlier build, whose ids follow from the cluster's.
     pub ids: Option<StorageIds>,
+    /// The folders that the job has used before its current one.
+    pub earlier_folders: EarlierFolders,
     /// The job's lifecycle phase.
     pub phase: Phase,
     /// An id that increases at each rollback to a checkpoint and at each resubmission.
@@ -160,6 +189,8 @@ pub struct Job {
     pub manifests: Vec<Manifest>,
     /// The job's fork and rewinds, oldest first.
     pub branches: Vec<BranchRecord>,
+    /// The stored outputs of the job's program.
+    pub outputs: JobOutputs,
     /// The checkpoints from before a fresh start, kept until the job commits a new checkpoint.
     pub previous_checkpoints: Option<FoundCheckpoints>,
     /// The job's own checkpoints from before a fresh start, once a commit has retired them.
@@ -180,7 +211,8 @@ pub struct Job {
     pub num_submissions: u64,
     /// The log timestamp of the latest submission.
     pub submitted_ms: u64,
-    /// The key and the encrypted secrets of the latest submission, until the job ends.
+    /// The key and the encrypted secrets of the latest submission, until the job has ended and
+    /// stored its outputs.
     pub secrets: JobSecrets,
     /// The queue's record of the latest submission.
     pub queue: QueueState,
@@ -223,12 +255,32 @@ impl Phase {
 }
 
 impl Job {
-    /// Whether the job may start processes on a worker: the worker accepts its owner and has its
-    /// labels, and the job has not excluded the worker.
+    /// Whether the job may start processes on a worker: it is allowed there, and the worker's total
+    /// capacity meets the requests of one process.
     pub(crate) fn can_run_on(&self, worker: &WorkerName, node: &Node) -> bool {
+        let resources = self.spec.resources();
+        let is_enough = |capacity: Capacity| {
+            let request = resources.per_process();
+            request.millicpus <= capacity.millicpus && request.memory_bytes <= capacity.memory_bytes
+        };
+        self.is_allowed_on(worker, node)
+            && node
+                .capacity
+                .map_or_else(|| self.runs_on_older_workers(), is_enough)
+    }
+
+    /// Whether the job can use a worker that registers no capacity. Such a build would ignore
+    /// requests, and reject a name that includes a user.
+    pub(crate) fn runs_on_older_workers(&self) -> bool {
+        !self.spec.resources().has_requests() && self.spec.name.user().is_none()
+    }
+
+    /// Whether a worker accepts the job's owner and has its labels, and the job has not excluded it.
+    pub(crate) fn is_allowed_on(&self, worker: &WorkerName, node: &Node) -> bool {
         let mut labels = self.spec.queue.labels.iter();
         node.accepts_jobs_of(&self.spec.owner)
             && !self.excluded_workers.contains_key(worker)
+            && !self.spec.resources().exclude.contains(worker)
             && labels.all(|(key, value)| node.labels.get(key) == Some(value))
     }
 
@@ -297,20 +349,34 @@ impl Job {
         matches!(self.phase, Phase::Ended(_))
     }
 
+    /// Returns whether the job has ended, and the outputs of its last run are not recorded yet.
+    #[must_use]
+    pub fn is_storing_outputs(&self) -> bool {
+        self.outputs.is_enabled && self.has_ended() && self.outputs.generation < self.generation
+    }
+
     /// Returns whether the job has run to completion.
     #[must_use]
     pub fn has_completed(&self) -> bool {
         matches!(&self.phase, Phase::Ended(outcome) if outcome.kind == OutcomeKind::Completed)
     }
 
-    /// Iterates over the worker and device of each of the job's processes. Until the next world, a
+    /// Iterates over the devices of the job's processes, with their workers. Until the next world, a
     /// replacement process is listed with the same device as the process that exited.
     pub fn occupied_devices(&self) -> impl Iterator<Item = (&WorkerName, Device)> {
+        self.locations().flat_map(|location| {
+            location
+                .devices()
+                .map(move |device| (&location.worker, device))
+        })
+    }
+
+    /// Iterates over the locations of the job's ranks, and then of its standbys.
+    pub fn locations(&self) -> impl Iterator<Item = &DeviceLocation> {
         let ranks = self.world.iter().flat_map(|world| &world.ranks);
-        let locations = ranks
+        ranks
             .map(|rank| &rank.location)
-            .chain(self.standbys.values());
-        locations.map(|location| (&location.worker, location.device))
+            .chain(self.standbys.values())
     }
 
     /// Returns whether a process is a rank or a standby of the job.
@@ -325,7 +391,9 @@ impl Job {
         let previous = self.previous_checkpoints.iter_mut();
         let manifests = previous.flat_map(|previous| &mut previous.manifests);
         let manifests = manifests.chain(&mut self.manifests);
-        for file in manifests.flat_map(|manifest| &mut manifest.files) {
+        let files = manifests.flat_map(|manifest| &mut manifest.files);
+        let outputs = self.outputs.stored.iter_mut();
+        for file in files.chain(outputs.filter_map(|it| it.file.as_mut())) {
             if let Some(holders) = holders.get(&file.name) {
                 file.holders.clone_from(holders);
             }
@@ -337,7 +405,10 @@ impl Job {
         self.phase = Phase::Ended(outcome);
         self.world = None;
         self.standbys.clear();
-        self.secrets = JobSecrets::default();
+        // The workers may need the secrets to store the outputs in a bucket.
+        if !self.is_storing_outputs() {
+            self.secrets = JobSecrets::default();
+        }
         self.queue.eviction = None;
     }
 

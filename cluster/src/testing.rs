@@ -11,6 +11,7 @@ use crate::job::spec::{
 };
 use crate::job::table::identity;
 use crate::job::{Affects, JobSpec, Table, TrainingSettings};
+use crate::quantity::{parse_memory_bytes, parse_millicpus};
 use crate::state::{DeviceLocation, Manifest, Node, Outcome, OutcomeKind, Placement};
 use crate::tree::IndexRange;
 
@@ -69,6 +70,16 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             "after_any" => spec.queue.after.extend([(job(value), Condition::Any)]),
             "label" => spec.queue.labels.extend([parse_label(value).unwrap()]),
             "gpu_model" => spec.queue.gpu_model = Some(value.to_owned()),
+            "cpus" => spec.queue.resources.millicpus = Some(parse_millicpus(value).unwrap()),
+            "memory" => {
+                spec.queue.resources.memory_bytes = Some(parse_memory_bytes(value).unwrap())
+            }
+            "gpus" => {
+                spec.queue.resources.gpus = Some(value.parse().unwrap());
+                spec.workers.device = DeviceSpec::Cuda(None);
+            }
+            "single_machine" => spec.queue.resources.single_machine = value.parse().unwrap(),
+            "exclude" => spec.queue.resources.exclude.extend([worker(value)]),
             "hold" => spec.queue.starts_held = value.parse().unwrap(),
             "array" => spec.queue.array = Some(job(value)),
             "array_limit" => spec.queue.array_limit = Some(value.parse().unwrap()),
@@ -142,6 +153,7 @@ pub(crate) fn location(worker_name: &str) -> DeviceLocation {
         worker: worker(worker_name),
         incarnation: Incarnation(1),
         device: Device::Cpu,
+        extra_gpus: Vec::new(),
     }
 }
 
@@ -150,6 +162,7 @@ pub(crate) fn node(incarnation: u64, num_devices: u32, build: &str) -> Node {
     Node {
         incarnation: Incarnation(incarnation),
         num_devices,
+        capacity: None,
         gpus: Vec::new(),
         class: NumericsClass {
             build: build.to_owned(),

@@ -24,6 +24,7 @@ use tonic::{Status, Streaming};
 use v1::snapshot_piece::Piece;
 
 use crate::bootstrap::{BootstrapError, initial_identity};
+use crate::disk::Disk;
 use crate::event_files::{self, EventFileLengths, EventFiles, event_lengths};
 use crate::identity::{IdentityError, write_durably};
 use crate::options::Group;
@@ -273,7 +274,7 @@ pub fn restore(
     identity.cluster_id = restored_cluster_id(identity.cluster_id, hash);
     let initial_members: Vec<ReplicaId> = identity.initial_members.keys().copied().collect();
     let snapshot = snapshot.for_new_group(identity.cluster_id, &identity.initial_members);
-    snapshots::write(&snapshots, info.index, &snapshot)?;
+    snapshots::write(&snapshots, info.index, &snapshot, &Disk::default())?;
     let snapshot_meta = SnapshotMeta {
         index: info.index,
         term: info.term,

@@ -103,7 +103,8 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let (events, log_folder) = (data.path().join("events"), data.path().join("logs"));
         let on_failure = |error| panic!("{error}");
-        let event_files = EventFiles::open(&events, 1, [].into(), on_failure).unwrap();
+        let event_files =
+            EventFiles::open(&events, 1, [].into(), Default::default(), on_failure).unwrap();
         let logs = Logs::open(&log_folder).unwrap();
         for key in ["a", "a+1", "b", "c", "c.1"] {
             event_files.append(key.to_owned(), "event\n".to_owned());

@@ -7,6 +7,7 @@ mod curves;
 mod follow;
 mod lists;
 mod logs;
+mod names;
 mod queue;
 
 use std::pin::Pin;
@@ -14,6 +15,7 @@ use std::pin::Pin;
 use muster_cluster::apply::{Effect, Refusal};
 use muster_cluster::command::{Command, ResolveJob, SUBMISSION_RULES_VERSION, Submission};
 use muster_cluster::ids::JobId;
+use muster_coordinator_core::JobKey;
 use muster_proto::v1::clients_server::Clients;
 use muster_proto::{convert, v1};
 use tokio::sync::mpsc;
@@ -21,6 +23,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+pub(crate) use self::names::NameLocks;
 use crate::access::{Gate, Principal, secrets};
 use crate::driver_handle::{Call, Consistency, Handle};
 use crate::event_files::EventFiles;
@@ -33,6 +36,9 @@ use crate::replies;
 /// Maximum number of events or log lines queued for one client.
 const MAX_QUEUED_RECORDS: usize = 256;
 
+/// The maximum length of a drain's reason.
+const MAX_REASON_CHARS: usize = 200;
+
 type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// The implementation of the `Clients` service.
@@ -41,6 +47,7 @@ pub(crate) struct ClientsService {
     pub(crate) event_files: EventFiles,
     pub(crate) logs: Logs,
     pub(crate) records: Records,
+    pub(crate) name_locks: NameLocks,
     pub(crate) resolve_job: ResolveJob,
     pub(crate) metrics_store: LazyMetricsStore,
     pub(crate) delivered: DeliveredUntil,
@@ -70,24 +77,29 @@ impl ClientsService {
         Ok(self.find_job(caller, consistency, job).await?.0)
     }
 
-    /// Like [`Self::existing_job`], and also returns the key of the job's files.
+    /// Like [`Self::existing_job`], and also returns the job's key, which has its stored name.
     async fn find_job(
         &self,
         caller: &Principal,
         consistency: Consistency,
         job: &str,
-    ) -> Result<(v1::JobView, String), Status> {
-        let name = job.to_owned();
+    ) -> Result<(v1::JobView, JobKey), Status> {
+        let (text, reader) = (job.to_owned(), caller.clone());
         let found = self.driver.read(consistency, move |coordinator, _| {
-            let key = coordinator.job_key(&convert::job_name(&name).ok()?)?;
-            Some((coordinator.job_view(&name)?, key.to_string()))
+            reader.resolve_job_in(coordinator, &text).map(|name| {
+                let key = coordinator.job_key(&convert::job_name(&name).ok()?)?;
+                Some((reader.job_view(coordinator, &name)?, key))
+            })
         });
-        let (view, key) = found.await?.ok_or_else(|| {
+        let (view, key) = found.await??.ok_or_else(|| {
             Status::not_found(format!(
                 "no job named {job:?}; run `muster ps` to list jobs"
             ))
         })?;
         caller.check_job(job, &view.owner)?;
+        if view.is_storing_outputs {
+            self.records.hasten_outputs();
+        }
         Ok((view, key))
     }
 }
@@ -106,6 +118,10 @@ impl Clients for ClientsService {
         let Some(submit) = request.submit else {
             return Err(Status::invalid_argument("the request contains no job"));
         };
+        if let Err(shortage) = self.driver.disk.check().await {
+            self.driver.leadership().borrow().require_leader()?;
+            return Err(shortage);
+        }
         let new_id = muster_security::random().map_err(|it| Status::internal(it.to_string()))?;
         let mut submission = Submission {
             rules_version: SUBMISSION_RULES_VERSION,
@@ -117,9 +133,12 @@ impl Clients for ClientsService {
             submission.owner.clone_from(&actor.name);
         }
         // Parse the job here, so that parsing does not block the task that runs the state machine.
-        let spec = (self.resolve_job)(&submission, None).map_err(|error| {
+        let mut spec = (self.resolve_job)(&submission, None).map_err(|error| {
             Status::failed_precondition(Refusal::BadJob(error.to_string()).to_string())
         })?;
+        let _name_lock = self
+            .assign_names(&caller, &mut submission, &mut spec)
+            .await?;
         if !submission.fresh && submission.branch.is_none() {
             self.records.add_to(&mut submission, &spec).await?;
         }
@@ -165,7 +184,7 @@ impl Clients for ClientsService {
         let stop = request
             .stop
             .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
-        let job = convert::job_name(&stop.job).map_err(invalid_argument)?;
+        let job = self.stored_name(&caller, &stop.job).await?;
         let stop_reason = convert::stop_reason(stop.why).map_err(invalid_argument)?;
         let (effect, _) = self
             .apply(
@@ -199,7 +218,7 @@ impl Clients for ClientsService {
         let scale = request
             .scale
             .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
-        let name = convert::job_name(&scale.job).map_err(invalid_argument)?;
+        let name = self.stored_name(&caller, &scale.job).await?;
         let max = scale.max;
         self.apply(
             &caller,
@@ -229,9 +248,17 @@ impl Clients for ClientsService {
             .ok_or_else(|| Status::invalid_argument("the request does not specify a node"))?;
         let worker = convert::worker_name(&drain.worker).map_err(invalid_argument)?;
         let is_draining = drain.drains;
+        if drain.reason.chars().count() > MAX_REASON_CHARS
+            || drain.reason.contains(char::is_control)
+        {
+            return Err(Status::invalid_argument(format!(
+                "--reason: expected one line of at most {MAX_REASON_CHARS} characters"
+            )));
+        }
         let command = Command::Drain {
             worker: worker.clone(),
             is_draining,
+            reason: drain.reason.clone(),
         };
         self.apply(&caller, &request.request_id, command).await?;
         let reply = self
@@ -242,6 +269,7 @@ impl Clients for ClientsService {
                 let views: Vec<v1::JobView> = views.collect();
                 v1::DrainReply {
                     message: replies::drain_reply(&drain.worker, is_draining, &views),
+                    reason: drain.reason,
                     jobs,
                 }
             })
@@ -258,7 +286,7 @@ impl Clients for ClientsService {
         let abandon = request
             .abandon
             .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
-        let job = convert::job_name(&abandon.job).map_err(invalid_argument)?;
+        let job = self.stored_name(&caller, &abandon.job).await?;
         let view_before = self
             .existing_job(&caller, Consistency::Linearizable, &abandon.job)
             .await?;
@@ -279,10 +307,10 @@ impl Clients for ClientsService {
         let caller = Principal::of(&request)?;
         let consistency = Consistency::of(&request);
         let job = request.into_inner().job;
-        self.existing_job(&caller, consistency, &job).await?;
+        let (_, key) = self.find_job(&caller, consistency, &job).await?;
         let ledger = self
             .driver
-            .read_local(move |coordinator, _| coordinator.ledger(&job))
+            .read_local(move |coordinator, _| coordinator.ledger(key.name.as_str()))
             .await?;
         let ledger = ledger.ok_or_else(|| Status::internal("the job has no ledger"))?;
         Ok(Response::new(ledger))
@@ -318,7 +346,7 @@ impl Clients for ClientsService {
     ) -> Result<Response<v1::ListNodesReply>, Status> {
         let caller = Principal::of(&request)?;
         let sees_all_jobs = caller.can_access_job_of("");
-        let (mut nodes, bucket) = self
+        let (mut nodes, bucket, all_jobs) = self
             .driver
             .read(Consistency::of(&request), move |coordinator, now| {
                 let mut nodes = coordinator.node_views(now);
@@ -332,7 +360,13 @@ impl Clients for ClientsService {
                 if !sees_all_jobs {
                     lists::hide_other_jobs(&mut nodes, coordinator, &caller);
                 }
-                (nodes, coordinator.checkpoint_bucket().map(str::to_owned))
+                lists::qualify_jobs(&mut nodes, coordinator, &caller);
+                let all_jobs = (!sees_all_jobs).then(|| lists::count_jobs(coordinator));
+                (
+                    nodes,
+                    coordinator.checkpoint_bucket().map(str::to_owned),
+                    all_jobs,
+                )
             })
             .await?;
         if sees_all_jobs {
@@ -340,6 +374,7 @@ impl Clients for ClientsService {
         }
         Ok(Response::new(v1::ListNodesReply {
             nodes,
+            all_jobs,
             coordinator_pid: std::process::id(),
             now_ms: crate::system::wall_ms(),
             hooks_told_ms: self.delivered.get(),
@@ -354,8 +389,10 @@ impl Clients for ClientsService {
     ) -> Result<Response<v1::DumpStacksReply>, Status> {
         let caller = Principal::of(&request)?;
         let job = request.into_inner().job;
-        self.existing_job(&caller, Consistency::Linearizable, &job)
+        let (_, key) = self
+            .find_job(&caller, Consistency::Linearizable, &job)
             .await?;
+        let job = key.name.to_string();
         caller.audit(&self.driver, "stacks", job.clone()).await?;
         let call = |responder| Call::DumpStacks {
             job: job.clone(),
@@ -419,6 +456,7 @@ impl Clients for ClientsService {
         let epoch = self.driver.leadership().borrow().epoch;
         let request = request.into_inner();
         let (_, key) = self.find_job(&caller, consistency, &request.job).await?;
+        let key = key.to_string();
         // Wait until the file contains the events of all applied entries.
         self.event_files.wait_written().await;
         let (path, length) = self.event_files.stream(&key);

@@ -16,13 +16,15 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
+use self::held_records::HeldRecords;
 use crate::background_report::{BackgroundReport, PeerRefusal};
 use crate::cleanup::Cleanup;
+use crate::disk::Disk;
 use crate::driver_handle::{
     AccessView, Call, CallResult, Consistency, DirectiveSender, Handle, Leadership, PeerCall,
     StateRead,
 };
-use crate::event_files::{EventFiles, EventFilesError};
+use crate::event_files::{Compression, EventFiles, EventFilesError};
 use crate::leader_change::LeaderChange;
 use crate::logs::Logs;
 use crate::peers::Peers;
@@ -32,6 +34,7 @@ use crate::store::thread::{StoreReport, StoreThread};
 use crate::system::{millis, wall_ms};
 
 mod execute;
+mod held_records;
 mod publish;
 
 /// Maximum number of calls that the state machine handles in one batch.
@@ -85,6 +88,8 @@ pub(crate) struct Components {
     pub(crate) event_files: EventFiles,
     pub(crate) logs: Logs,
     pub(crate) cleanup: Cleanup,
+    pub(crate) compression: Compression,
+    pub(crate) disk: Disk,
     pub(crate) snapshotter: Snapshotter,
     pub(crate) peers: Peers,
     /// `None` on an open cluster.
@@ -127,6 +132,7 @@ pub(crate) struct Driver {
     incompatible_peers: BTreeSet<ReplicaId>,
     /// Inputs that the state machine has not handled yet.
     inputs: Vec<Input>,
+    held_records: HeldRecords,
 }
 
 impl Driver {
@@ -135,7 +141,8 @@ impl Driver {
         components: Components,
         hook_events: mpsc::UnboundedSender<Event>,
     ) -> (Self, Handle) {
-        let (handle, calls, peer_calls, leadership, access) = Handle::new(MAX_ACK_LAG);
+        let (handle, calls, peer_calls, leadership, access) =
+            Handle::new(MAX_ACK_LAG, components.disk.clone());
         let driver = Self {
             components,
             hook_events,
@@ -159,6 +166,7 @@ impl Driver {
             refused_by: BTreeSet::new(),
             incompatible_peers: BTreeSet::new(),
             inputs: Vec::new(),
+            held_records: HeldRecords::default(),
         };
         driver.publish_access();
         (driver, handle)
@@ -215,6 +223,9 @@ impl Driver {
                     }
                 }
             }
+            let (coordinator, disk) = (&self.components.coordinator, &self.components.disk);
+            let released = self.held_records.release(coordinator, disk.pressure());
+            self.inputs.extend(released);
             self.step()?;
         }
         self.components.store.shutdown();
@@ -244,6 +255,7 @@ impl Driver {
                     .snapshotter
                     .remove_below(snapshot_meta.index);
                 (self.components.cleanup).on_snapshot_durable(snapshot_meta.index);
+                (self.components.compression).on_snapshot_durable(snapshot_meta.index);
                 let num_bytes = self
                     .snapshots
                     .remove(&snapshot_meta.index)
@@ -368,7 +380,9 @@ impl Driver {
                 // Drop a record from an earlier leadership epoch; the worker resends it on a new
                 // stream.
                 if epoch == self.leadership.borrow().epoch {
-                    self.inputs.push(Input::Record(record));
+                    let pressure = self.components.disk.pressure();
+                    self.inputs
+                        .extend(self.held_records.admit(record, pressure));
                 }
             }
             Call::Hello {
@@ -427,6 +441,19 @@ impl Driver {
                 });
                 // The caller may have stopped waiting.
                 let _ = responder.send(reply);
+            }
+            Call::OpenExec {
+                order,
+                rank,
+                target,
+                responder,
+            } => {
+                let current = self.components.coordinator.exec_target(&order.job, rank);
+                let is_current = current.as_ref() == Ok(&target);
+                if is_current {
+                    self.send_directive(target.session, v1::to_worker::Message::OpenExec(order));
+                }
+                let _ = responder.send(is_current);
             }
             Call::LastLeaderChange(responder) => {
                 let _ = responder.send(self.last_leader_change.clone());

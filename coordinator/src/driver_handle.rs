@@ -10,12 +10,15 @@ use muster_cluster::command::{Command, RequestId};
 use muster_cluster::ids::WorkerName;
 use muster_coordinator_core::consensus::{Change, ReplicaId};
 use muster_coordinator_core::coordinator::AdmissionError;
-use muster_coordinator_core::{Coordinator, Input, Members, Now, Reply, Session, Snapshot};
+use muster_coordinator_core::{
+    Coordinator, ExecTarget, Input, Members, Now, Reply, Session, Snapshot,
+};
 use muster_proto::{leader, v1};
 use muster_security::Digest;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tonic::{Request, Status};
 
+use crate::disk::Disk;
 use crate::leader_change::LeaderChange;
 use crate::system::wall_ms;
 
@@ -104,6 +107,13 @@ pub(crate) enum Call {
         job: String,
         responder: oneshot::Sender<Option<v1::DumpStacksReply>>,
     },
+    /// Sends `order` to a worker, and returns true, if `rank` is still the authorized `target`.
+    OpenExec {
+        order: v1::OpenExec,
+        rank: u32,
+        target: ExecTarget,
+        responder: oneshot::Sender<bool>,
+    },
     /// Returns the time and reason of the last leader change.
     LastLeaderChange(oneshot::Sender<LeaderChange>),
 }
@@ -179,6 +189,7 @@ pub(crate) struct Handle {
     pub(crate) acks: broadcast::Sender<v1::RecordAck>,
     /// The cluster's wall-clock time at the driver's last step.
     pub(crate) wall_ms: Arc<AtomicU64>,
+    pub(crate) disk: Disk,
 }
 
 /// The error returned once the driver has stopped.
@@ -202,7 +213,7 @@ type HandleAndChannels = (
 
 impl Handle {
     /// Creates the channels. A slow stream may lag by up to `max_ack_lag` acknowledgements.
-    pub(crate) fn new(max_ack_lag: usize) -> HandleAndChannels {
+    pub(crate) fn new(max_ack_lag: usize, disk: Disk) -> HandleAndChannels {
         let (calls, call_receiver) = mpsc::channel(MAX_QUEUED_CALLS);
         let (peers, peer_receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
@@ -216,6 +227,7 @@ impl Handle {
             revoked: watch::Sender::default(),
             acks,
             wall_ms: Arc::new(AtomicU64::new(wall_ms())),
+            disk,
         };
         (
             handle,

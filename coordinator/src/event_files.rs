@@ -1,4 +1,4 @@
-//! Job event streams on disk: one JSON Lines file per job, written by a dedicated thread.
+//! Job event streams on disk: one [`EventFile`] per job, written by a dedicated thread.
 //!
 //! Events are derived from the replicated log. Replaying the log rewrites every event that is newer
 //! than the latest snapshot, so losing those events in a crash is harmless. Readers never read past
@@ -8,19 +8,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use muster_coordinator_core::{RemovedJobs, Snapshot};
+use muster_history::EventFile;
 use tokio::sync::{oneshot, watch};
 
+use crate::disk::Disk;
 use crate::store::RECOVERY_HINT;
 
+mod compression;
 mod staging;
 
+pub(crate) use compression::Compression;
 pub(crate) use staging::{StagedFile, staging_folder};
 
 /// Maximum number of files open at once.
@@ -76,6 +79,12 @@ enum WriteRequest {
         index: u64,
         lengths: EventFileLengths,
     },
+    /// Drop the uncompressed copy of the bytes before `end`, whose blocks are stored.
+    Compressed {
+        job: String,
+        end: u64,
+        done: oneshot::Sender<io::Result<()>>,
+    },
     /// Delete the files of these jobs, and reply with the first error.
     Delete(Vec<String>, oneshot::Sender<io::Result<()>>),
     /// Reply once all earlier events are written.
@@ -99,6 +108,8 @@ pub(crate) struct EventFiles {
     requests: Sender<WriteRequest>,
     /// Has one receiver for each reader that needs the files of an earlier state.
     pins: watch::Sender<()>,
+    /// Keeps the compression of a block from recreating a deleted job's folder.
+    deletion: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl EventFiles {
@@ -109,10 +120,11 @@ impl EventFiles {
         folder: &Path,
         index: u64,
         lengths: EventFileLengths,
+        disk: Disk,
         on_failure: impl FnOnce(EventFilesError) + Send + 'static,
     ) -> Result<Self, EventFilesError> {
         fs::create_dir_all(folder).map_err(|source| io_error(folder, source))?;
-        staging::install(folder, index, &lengths)?;
+        staging::install(folder, index, &lengths, &Disk::default())?;
         let streams = Arc::new(Mutex::new(Streams {
             lengths,
             subscribers: BTreeMap::new(),
@@ -121,6 +133,7 @@ impl EventFiles {
         let writer = Writer {
             folder: folder.to_owned(),
             streams: Arc::clone(&streams),
+            disk,
             files: BTreeMap::new(),
             unsynced: BTreeSet::new(),
         };
@@ -134,6 +147,7 @@ impl EventFiles {
             streams,
             requests,
             pins: watch::Sender::default(),
+            deletion: Arc::default(),
         })
     }
 
@@ -192,7 +206,8 @@ impl EventFiles {
     pub(crate) async fn delete(&self, removed: Arc<RemovedJobs>) -> io::Result<()> {
         self.wait_written().await;
         let folder = self.folder.clone();
-        let list = move || list_jsonl(&folder, |job| removed.contains(job));
+        let _guard = self.deletion.lock().await;
+        let list = move || list_jobs(&folder, |job| removed.contains(job));
         let mut result = Ok(());
         for jobs in tokio::task::spawn_blocking(list)
             .await??
@@ -211,6 +226,11 @@ impl EventFiles {
         lock(&self.streams).lengths.clone()
     }
 
+    /// Returns the size of a job's events on disk. Blocks on the disk.
+    pub(crate) fn stored_bytes(&self, job: &str) -> u64 {
+        EventFile::stored_bytes(&file_path(&self.folder, job))
+    }
+
     /// Returns the directory that contains the files.
     pub(crate) fn folder(&self) -> &Path {
         &self.folder
@@ -225,6 +245,17 @@ pub(crate) fn file_path(folder: &Path, job: &str) -> PathBuf {
     folder.join(format!("{job}.jsonl"))
 }
 
+/// Returns the selected jobs among those that have events in a folder.
+pub(crate) fn list_jobs(folder: &Path, select: impl Fn(&str) -> bool) -> io::Result<Vec<String>> {
+    let mut jobs = BTreeSet::new();
+    for file in fs::read_dir(folder)? {
+        let name = file?.file_name();
+        let job = name.to_str().and_then(EventFile::job_of);
+        jobs.extend(job.filter(|job| select(job)).map(str::to_owned));
+    }
+    Ok(jobs.into_iter().collect())
+}
+
 /// Returns the selected names among the JSON Lines files in a folder, without their extension.
 pub(crate) fn list_jsonl(folder: &Path, select: impl Fn(&str) -> bool) -> io::Result<Vec<String>> {
     let mut stems = Vec::new();
@@ -236,11 +267,12 @@ pub(crate) fn list_jsonl(folder: &Path, select: impl Fn(&str) -> bool) -> io::Re
     Ok(stems)
 }
 
-/// Deletes the JSON Lines files with these names. Continues after an error, and returns the first.
+/// Deletes the JSON Lines files with these names, compressed or not. Continues after an error, and
+/// returns the first.
 pub(crate) fn delete_jsonl(folder: &Path, stems: &[String]) -> io::Result<()> {
     let mut result = Ok(());
     for path in stems.iter().map(|stem| file_path(folder, stem)) {
-        if let Err(error) = fs::remove_file(&path) {
+        if let Err(error) = EventFile::delete(&path) {
             result = result.and(Err(io::Error::other(format!(
                 "{}: {error}",
                 path.display()
@@ -261,7 +293,8 @@ fn io_error(path: &Path, source: io::Error) -> EventFilesError {
 struct Writer {
     folder: PathBuf,
     streams: Arc<Mutex<Streams>>,
-    files: BTreeMap<String, File>,
+    disk: Disk,
+    files: BTreeMap<String, EventFile>,
     /// Jobs whose files are not durable yet.
     unsynced: BTreeSet<String>,
 }
@@ -290,12 +323,19 @@ impl Writer {
                     self.write(&mut pending_text)?;
                     self.files.clear();
                     self.unsynced.clear();
-                    staging::install(&self.folder, index, &lengths)?;
+                    staging::install(&self.folder, index, &lengths, &self.disk)?;
                     let mut streams = lock(&self.streams);
                     for (job, stream) in &streams.subscribers {
                         stream.send_replace(lengths.get(job).copied().unwrap_or_default());
                     }
                     streams.lengths = lengths;
+                }
+                WriteRequest::Compressed { job, end, done } => {
+                    self.files.remove(&job);
+                    let length = lock(&self.streams).lengths.get(&job).copied();
+                    let _ = done.send(length.map_or(Ok(()), |length| {
+                        EventFile::open(&file_path(&self.folder, &job))?.commit_blocks(end..length)
+                    }));
                 }
                 WriteRequest::Delete(jobs, done) => {
                     for job in &jobs {
@@ -327,7 +367,8 @@ impl Writer {
         pending_text: &mut BTreeMap<String, String>,
     ) -> Result<(), EventFilesError> {
         for (job, text) in std::mem::take(pending_text) {
-            self.append(&job, &text)
+            let disk = self.disk.clone();
+            disk.retry(|| self.append(&job, &text))
                 .map_err(|source| io_error(&file_path(&self.folder, &job), source))?;
         }
         Ok(())
@@ -339,21 +380,20 @@ impl Writer {
         }
         if !self.files.contains_key(job) {
             let path = file_path(&self.folder, job);
-            let options = muster_security::files::private_options();
-            let file = options.open(&path).or_else(|error| {
+            let file = EventFile::create(&path).or_else(|error| {
                 // The process may be out of file descriptors. Close the cached files and retry.
                 if self.files.is_empty() {
                     return Err(error);
                 }
                 self.files.clear();
-                options.open(&path)
+                EventFile::create(&path)
             });
             self.files.insert(job.to_owned(), file?);
         }
         let file = self.files.get(job);
         let file = file.ok_or_else(|| io::Error::other("the file was not opened"))?;
         let length = lock(&self.streams).lengths.get(job).copied();
-        file.write_all_at(text.as_bytes(), length.unwrap_or_default())?;
+        file.write_at(text.as_bytes(), length.unwrap_or_default())?;
         if !self.unsynced.contains(job) {
             self.unsynced.insert(job.to_owned());
         }
@@ -379,7 +419,7 @@ impl Writer {
         } else {
             for job in &self.unsynced {
                 let path = file_path(&self.folder, job);
-                let result = File::open(&path).and_then(|file| file.sync_all());
+                let result = EventFile::open(&path).and_then(|file| file.sync());
                 result.map_err(|source| io_error(&path, source))?;
             }
             let result = folder.sync_all();

@@ -7,21 +7,32 @@
 //! 4. `repair`: the leader's task that keeps each checkpoint file on two machines; `plans`: its
 //!    answer to whether a job's checkpoint folder is shared.
 //! 5. `records`: the manifests that workers keep beside the files, for a log that has lost them.
+//! 6. `outputs`: the leader's task that has the outputs of finished programs stored.
+//!
+//! `disk_use` measures and removes jobs, and `deletions` has each machine delete their files.
 
+mod deletions;
 mod directory;
+mod disk_use;
 mod mirror;
+mod outputs;
 mod plans;
 mod records;
 mod repair;
 mod service;
 
 use std::path::Path;
+use std::sync::Arc;
 
 use muster_security::Connector;
 
+use crate::access::Gate;
 use crate::driver_handle::Handle;
+use crate::event_files::EventFiles;
 use crate::logs::Logs;
+use deletions::Deletions;
 use directory::Directory;
+use disk_use::DiskUse;
 use mirror::Mirror;
 pub(crate) use records::Records;
 pub(crate) use service::FilesService;
@@ -32,17 +43,35 @@ pub(crate) fn open(
     driver: Handle,
     connector: Connector,
     logs: Logs,
+    gate: Option<Gate>,
+    event_files: EventFiles,
 ) -> (FilesService, impl Future<Output = ()> + use<>) {
     let mirror = Mirror::open(data, driver.clone(), connector);
     let directory = Directory::default();
+    let deletions = Deletions {
+        driver: driver.clone(),
+        directory: directory.clone(),
+        mirror: mirror.clone(),
+        changed: Arc::default(),
+        failures: Arc::default(),
+    };
+    let deletion = Box::pin(deletions.clone().run());
+    let disk_use = DiskUse {
+        deletions,
+        event_files,
+        logs: logs.clone(),
+    };
+    let outputs = outputs::run(driver.clone(), directory.clone(), logs.clone());
     let repair = repair::run(driver.clone(), directory.clone(), mirror.clone(), logs);
     let maintenance = mirror.clone().maintain();
     let service = FilesService {
+        disk_use,
         driver,
         mirror,
         directory,
+        gate,
     };
     (service, async {
-        tokio::join!(repair, maintenance);
+        tokio::join!(outputs, repair, maintenance, deletion);
     })
 }

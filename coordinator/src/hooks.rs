@@ -9,13 +9,13 @@ mod deliver;
 mod hook;
 
 use std::fs;
-use std::io::Write as _;
-use std::io::{Read as _, Seek as _, SeekFrom};
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use muster_history::EventFile;
 use muster_proto::event::Event;
 use muster_proto::v1;
 use tokio::sync::mpsc;
@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use crate::driver_handle::Handle;
-use crate::event_files::EventFiles;
+use crate::event_files::{EventFiles, file_path, list_jobs};
 use crate::system::{free_bytes, wall_ms};
 use conditions::Conditions;
 use deliver::{Queue, deliver_once};
@@ -169,17 +169,18 @@ pub(crate) async fn watch(
 
 /// Returns the messages about job events that may not have been delivered, oldest first.
 fn undelivered_messages(folder: &Path, until_ms: u64) -> Vec<Message> {
-    let files = fs::read_dir(folder).into_iter().flatten().flatten();
+    let jobs = list_jobs(folder, |_| true).unwrap_or_default();
+    let files = jobs.iter().map(|job| file_path(folder, job));
     // Allow for clock skew between this leader and the previous one.
     let since = Duration::from_millis(until_ms.saturating_sub(MAX_CLOCK_SKEW_MS));
-    let is_new = |entry: &fs::DirEntry| {
-        let modified = entry.metadata().and_then(|metadata| metadata.modified());
+    let is_new = |path: &PathBuf| {
+        let modified = EventFile::open(path).and_then(|file| file.modified());
         let modified = modified.map(|modified| modified.duration_since(std::time::UNIX_EPOCH));
         modified.is_ok_and(|modified| modified.is_ok_and(|modified| modified >= since))
     };
     let files = files.filter(is_new);
     let mut undelivered: Vec<Message> = files
-        .flat_map(|entry| messages_after(&entry.path(), until_ms))
+        .flat_map(|path| messages_after(&path, until_ms))
         .collect();
     undelivered.sort_by_key(|message| message.time_ms);
     undelivered
@@ -188,11 +189,10 @@ fn undelivered_messages(folder: &Path, until_ms: u64) -> Vec<Message> {
 /// Reads an event file and returns the messages for its events after `until_ms`.
 fn messages_after(path: &Path, until_ms: u64) -> Vec<Message> {
     let read = |num_bytes: u64| {
-        let mut file = fs::File::open(path)?;
-        let offset = file.metadata()?.len().saturating_sub(num_bytes);
-        file.seek(SeekFrom::Start(offset))?;
+        let file = EventFile::open(path)?;
+        let offset = file.end()?.saturating_sub(num_bytes);
         let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes)?;
+        file.reader(offset..u64::MAX).read_to_end(&mut bytes)?;
         std::io::Result::Ok((offset, String::from_utf8_lossy(&bytes).into_owned()))
     };
     let mut num_bytes = TAIL_BYTES;

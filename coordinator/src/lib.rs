@@ -16,6 +16,8 @@
 //! - `access` identifies and authorizes the callers of a secure cluster, and issues certificates.
 //! - `event_files` stores job events, `snapshots` stores the state, and `logs` stores rank output.
 //! - `retention` removes finished jobs that exceed the limits, and `cleanup` deletes their files.
+//!   `removal` commits the removals that also delete checkpoints and outputs.
+//! - `disk` and `disk_monitor` keep the coordinator running when its disk is full.
 //! - `machines` samples the workers' resource usage into the metrics store.
 //! - `traces` exports job traces to an OpenTelemetry collector, and `hooks` sends notifications.
 //!
@@ -31,10 +33,13 @@ mod backup;
 mod bootstrap;
 mod cleanup;
 mod clients;
+mod disk;
+mod disk_monitor;
 mod driver;
 mod driver_handle;
 mod error;
 mod event_files;
+mod exec;
 mod files;
 mod hooks;
 mod http2_guard;
@@ -49,6 +54,7 @@ mod options;
 mod other_members;
 mod peers;
 mod permissions;
+mod removal;
 mod replies;
 mod retention;
 mod serve;
@@ -68,9 +74,9 @@ pub use hooks::{Hook, Trigger};
 pub use http2_guard::{AllowedUsers, check_user};
 pub use identity::IdentityError;
 pub use offline::{StoredJob, read_stored_job};
-pub use options::{Group, Options};
+pub use options::{DiskOptions, Group, Options};
 pub use permissions::allow_traversal;
-pub use serve::{serve, serve_users, serve_with};
+pub use serve::{serve, serve_users, serve_with, serve_with_disk};
 pub use snapshots::SnapshotError;
 
 /// Deprecated name of [`Trigger`].

@@ -13,6 +13,7 @@ use muster_security::Channel;
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
 
+use crate::disk::Pressure;
 use crate::hooks::DeliveredUntil;
 use crate::lazy_metrics_store::LazyMetricsStore;
 use crate::other_members::{OtherMembers, Reach, stale_request};
@@ -40,6 +41,10 @@ pub(crate) async fn sample(
         let Ok(metrics_store) = metrics_store.get() else {
             continue;
         };
+        // A write to a full disk would disable the store.
+        if members.driver.disk.pressure() >= Pressure::Full {
+            continue;
+        }
         // There is nothing to sample without a leader; the next sample backfills the gap.
         if let Err(status) = sample_once(&metrics_store, &members, &delivered).await {
             tracing::debug!("cannot sample the worker machines: {}", status.message());

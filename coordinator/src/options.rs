@@ -58,6 +58,15 @@ impl fmt::Debug for Options {
     }
 }
 
+/// The options for a coordinator's use of its disk. Both are off by default.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskOptions {
+    /// The space to set aside, so that the coordinator keeps running when its disk is full.
+    pub reserve_bytes: u64,
+    /// Whether to compress old events, which replaces a long job's `events/JOB.jsonl`.
+    pub compresses_events: bool,
+}
+
 /// The options that determine a coordinator's Raft group and member id.
 #[derive(Clone, Debug, Default)]
 pub struct Group {

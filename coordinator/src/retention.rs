@@ -1,10 +1,12 @@
 //! The leader's task that enforces the retention limits: it measures the finished jobs, and commits
 //! the removals that [`muster_coordinator_core::retention`] plans. `cleanup` deletes their files.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use muster_cluster::policy::Retention;
 use muster_coordinator_core::Coordinator;
+use muster_coordinator_core::catalog::Catalog;
 use muster_coordinator_core::retention::{self, FinishedJob, MIN_AGE_MS, Removal};
 use tonic::Status;
 
@@ -12,6 +14,7 @@ use crate::driver_handle::Handle;
 use crate::event_files::EventFiles;
 use crate::hooks::DeliveredUntil;
 use crate::logs::Logs;
+use crate::removal;
 
 /// The bounds of the time between two passes.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,6 +22,9 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Within those bounds, the pause after a pass is this many times as long as planning took.
 const PAUSE_FACTOR: u32 = 100;
+
+/// A limit on the size that a job's ranks report, which keeps sums from overflowing.
+const MAX_JOB_BYTES: u64 = 1 << 44;
 
 /// The sources of the leader's retention decisions.
 #[derive(Clone)]
@@ -58,14 +64,23 @@ impl Enforcer {
             let start = Instant::now();
             let removals = self.plan(&mut num_exempt).await;
             pause = (start.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL);
-            if let Err(status) = async { self.remove(&removals?).await }.await {
+            let removed = match removals {
+                Ok((removals, None)) => self.remove(&removals).await,
+                Ok((removals, Some(catalog))) => self.remove_with_files(&removals, &catalog).await,
+                Err(status) => Err(status),
+            };
+            if let Err(status) = removed {
                 tracing::debug!("cannot remove finished jobs: {}", status.message());
             }
         }
     }
 
-    /// Returns the jobs to remove. `num_exempt` is the last logged number of exempt jobs.
-    async fn plan(&self, num_exempt: &mut usize) -> Result<Vec<Removal>, Status> {
+    /// Returns the jobs to remove, and the files of all jobs if the policy deletes files.
+    /// `num_exempt` is the last logged number of exempt jobs.
+    async fn plan(
+        &self,
+        num_exempt: &mut usize,
+    ) -> Result<(Vec<Removal>, Option<Catalog>), Status> {
         let notified_ms = self.delivered.as_ref().map(DeliveredUntil::get);
         let read = self.driver.read_local(move |coordinator, now| {
             let state = coordinator.state();
@@ -75,10 +90,17 @@ impl Enforcer {
             (limits != Retention::default()).then(|| (limits, coordinator.finished_jobs(), times))
         });
         let Some((limits, mut jobs, (now_ms, notified_ms))) = read.await? else {
-            return Ok(Vec::new());
+            return Ok((Vec::new(), None));
         };
+        let mut catalog = None;
+        if limits.deletes_files {
+            include_files(
+                catalog.insert(removal::catalog(&self.driver).await?),
+                &mut jobs,
+            );
+        }
         let count = jobs.iter().filter(|job| job.has_copies).count();
-        if std::mem::replace(num_exempt, count) < count {
+        if std::mem::replace(num_exempt, count) < count && catalog.is_none() {
             tracing::info!(
                 jobs = count,
                 "retention keeps jobs whose checkpoints are in the cluster's file stores"
@@ -87,7 +109,7 @@ impl Enforcer {
         let enforcer = self.clone();
         let planned = tokio::task::spawn_blocking(move || {
             enforcer.measure(limits, &mut jobs);
-            retention::plan(limits, jobs, now_ms, notified_ms)
+            (retention::plan(limits, jobs, now_ms, notified_ms), catalog)
         });
         (planned.await).map_err(|error| Status::internal(error.to_string()))
     }
@@ -101,6 +123,23 @@ impl Enforcer {
                 job.num_bytes += self.logs.num_bytes(&key);
             }
         }
+    }
+
+    async fn remove_with_files(
+        &self,
+        removals: &[Removal],
+        catalog: &Catalog,
+    ) -> Result<(), Status> {
+        let online = self.driver.read_local(|it, _| it.online_workers()).await?;
+        let names = Vec::from_iter(removals.iter().map(|it| it.job.key.name.clone()));
+        removal::commit(&self.driver, None, catalog.plan(&names, &online), true).await?;
+        for Removal { job, reason } in removals {
+            tracing::info!(
+                "job {}: removed with its files, because {reason}",
+                job.key.name
+            );
+        }
+        Ok(())
     }
 
     /// Commits the removals one batch at a time, and logs those that took effect.
@@ -130,5 +169,19 @@ impl Enforcer {
             }
         }
         Ok(())
+    }
+}
+
+/// Counts the jobs' files in the file stores, and exempts only the jobs whose files must stay.
+fn include_files(catalog: &Catalog, jobs: &mut [FinishedJob]) {
+    for job in jobs {
+        // The catalog is newer than the list, so the job may have run again.
+        let entry = catalog.jobs.get(&job.key.name).filter(|entry| {
+            entry.files.submitted_ms <= job.ended_ms
+                && entry.obstacle.is_none()
+                && catalog.reader_of(entry, &BTreeSet::new()).is_none()
+        });
+        job.has_copies = entry.is_none();
+        job.num_bytes += entry.map_or(0, |it| it.store_bytes.min(MAX_JOB_BYTES));
     }
 }

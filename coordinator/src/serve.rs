@@ -5,6 +5,7 @@ mod resources;
 mod services;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,11 +21,12 @@ use tonic::transport::Server;
 use self::resources::Resources;
 use self::services::Services;
 use crate::access::{self, FoundingToken, Gate, Security, WithPath};
+use crate::disk::Disk;
 use crate::driver::Driver;
 use crate::error::Error;
 use crate::hooks::DeliveredUntil;
 use crate::http2_guard::{self, AllowedUsers, RefusalCounter};
-use crate::options::Options;
+use crate::options::{DiskOptions, Options};
 
 /// Keepalive ping interval and timeout for idle clients. Pings are needed because a client whose
 /// machine disappears never closes its connection.
@@ -66,6 +68,25 @@ pub async fn serve_users(
 pub async fn serve_with(
     users: AllowedUsers,
     security: Security,
+    options: Options,
+    shutdown: CancellationToken,
+    ready: impl FnOnce(SocketAddr, Option<Arc<Keyring>>),
+) -> Result<(), Error> {
+    let disk = DiskOptions::default();
+    Box::pin(serve_with_disk(
+        users, security, disk, options, shutdown, ready,
+    ))
+    .await
+}
+
+/// Like [`serve_with`], with options for the use of the disk.
+///
+/// # Errors
+/// Returns an error in the same cases as [`serve_with`].
+pub async fn serve_with_disk(
+    users: AllowedUsers,
+    security: Security,
+    disk: DiskOptions,
     mut options: Options,
     shutdown: CancellationToken,
     ready: impl FnOnce(SocketAddr, Option<Arc<Keyring>>),
@@ -98,17 +119,21 @@ pub async fn serve_with(
         _ => users,
     };
 
+    let open_disk = |data: &Path| Disk::open(data, disk.reserve_bytes, shutdown.clone());
     let Resources {
         components,
         storage,
         metrics_store,
         initial_outputs,
-    } = resources::open(&options, address, keyring.clone(), &connector).await?;
+    } = resources::open(&options, address, keyring.clone(), &connector, open_disk).await?;
     // Dropping this set aborts its tasks.
     let mut tasks = JoinSet::new();
     let (event_files, logs) = (components.event_files.clone(), components.logs.clone());
     let cleanup = &components.cleanup;
     tasks.spawn(cleanup.task(event_files.clone(), logs.clone(), metrics_store.clone()));
+    if disk.compresses_events {
+        tasks.spawn(components.compression.task(event_files.clone()));
+    }
     let (finished_sender, finished_receiver) = mpsc::unbounded_channel();
     let (driver, handle) = Driver::new(components, finished_sender);
     let refusals = RefusalCounter::default();

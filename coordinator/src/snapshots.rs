@@ -15,6 +15,7 @@ use muster_cluster::command::ResolveJob;
 use muster_coordinator_core::consensus::SnapshotMeta;
 use muster_coordinator_core::{Snapshot, SnapshotWithMeta};
 
+use crate::disk::Disk;
 use crate::event_files::EventFiles;
 use crate::identity::write_parts_durably;
 use crate::store::RECOVERY_HINT;
@@ -97,13 +98,20 @@ fn write_to(writer: &mut impl Write, snapshot: &Snapshot) -> io::Result<u64> {
 }
 
 /// Writes the snapshot at log index `index`, and returns its file size.
-pub(crate) fn write(folder: &Path, index: u64, snapshot: &Snapshot) -> Result<u64, SnapshotError> {
+pub(crate) fn write(
+    folder: &Path,
+    index: u64,
+    snapshot: &Snapshot,
+    disk: &Disk,
+) -> Result<u64, SnapshotError> {
     let path = file_path(folder, index);
-    let result = write_parts_durably(&path, |file| {
-        let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
-        let num_bytes = write_to(&mut file, snapshot)?;
-        file.flush()?;
-        Ok(num_bytes)
+    let result = disk.retry(|| {
+        write_parts_durably(&path, |file| {
+            let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
+            let num_bytes = write_to(&mut file, snapshot)?;
+            file.flush()?;
+            Ok(num_bytes)
+        })
     });
     result.map_err(|source| SnapshotError::Io { path, source })
 }
@@ -157,12 +165,13 @@ impl Snapshotter {
     pub(crate) fn spawn(
         folder: PathBuf,
         event_files: EventFiles,
+        disk: Disk,
         on_written: impl Fn(Result<(SnapshotMeta, u64), SnapshotError>) + Send + 'static,
     ) -> io::Result<Self> {
         let (sender, receiver) = channel();
         thread::Builder::new()
             .name("snapshots".to_owned())
-            .spawn(move || run(&folder, &event_files, &receiver, on_written))?;
+            .spawn(move || run(&folder, &event_files, &disk, &receiver, on_written))?;
         Ok(Self(sender))
     }
 
@@ -181,6 +190,7 @@ impl Snapshotter {
 fn run(
     folder: &Path,
     event_files: &EventFiles,
+    disk: &Disk,
     requests: &Receiver<SnapshotRequest>,
     on_written: impl Fn(Result<(SnapshotMeta, u64), SnapshotError>),
 ) {
@@ -205,7 +215,7 @@ fn run(
         if !event_files.sync() {
             return;
         }
-        let result = write(folder, snapshot_meta.index, &snapshot);
+        let result = write(folder, snapshot_meta.index, &snapshot, disk);
         drop(snapshot);
         on_written(result.map(|num_bytes| (snapshot_meta, num_bytes)));
     }

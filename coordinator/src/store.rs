@@ -37,6 +37,8 @@ use file_system::CheckedFileSystem;
 use format::{EntryCodec, Head};
 use watermark::Watermark;
 
+use crate::disk::Disk;
+
 type Engine = raft_engine::Engine<CheckedFileSystem>;
 
 /// The Raft group id. The engine supports many groups, but this store uses only one.
@@ -54,8 +56,8 @@ struct SizeLimits {
 }
 
 const DEFAULT_LIMITS: SizeLimits = SizeLimits {
-    file_bytes: 8 << 20,
-    total_bytes: 32 << 20,
+    file_bytes: 2 << 20,
+    total_bytes: 6 << 20,
 };
 
 /// Maximum number of bytes buffered for [`Store::sync`]. Exceeding it triggers a sync.
@@ -156,6 +158,11 @@ impl Store {
         };
         let cluster_id = store.head.cluster_id;
         Ok((store, recovered, Meta { cluster_id }))
+    }
+
+    /// Makes all later writes use the reserve of `disk` if they find it full.
+    pub(crate) fn use_reserve(&self, disk: &Disk) {
+        self.file_system.use_reserve(disk);
     }
 
     /// Buffers one batch. The new entries replace any existing entries at or after their indexes.

@@ -9,9 +9,12 @@ mod clock;
 mod error;
 mod layout;
 mod legacy;
+mod outputs;
 mod peers;
 mod queue;
 mod recovery;
+mod removal;
+mod resources;
 mod spec;
 mod state;
 mod values;
@@ -37,6 +40,7 @@ pub use layout::{decode_layout, encode_layout};
 pub use peers::{addresses, peers};
 pub use queue::{job_update, usage_from_proto, usage_to_proto};
 pub use recovery::{commits, job_id};
+pub use resources::{resources_from_proto, resources_to_proto};
 pub use spec::{job_from_proto, job_to_proto, table_from_proto, table_to_proto};
 pub use state::{
     decode_job_state, decode_member, decode_snapshot, encode_job_state, encode_member,
@@ -101,6 +105,9 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
             new_job_id = recovery::job_id_to_proto(submission.new_id);
             let keep_every = spec.as_ref().and_then(|spec| spec.checkpoint.keep_every);
             match &job_spec {
+                Some(job) if job.resources().is_some() => {
+                    Wire::SubmitWithResources(without_text(submission))
+                }
                 Some(_) if submission.branch.is_some() || keep_every.is_some() => {
                     Wire::SubmitWithBranch(without_text(submission))
                 }
@@ -144,6 +151,7 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
             worker: location.worker.to_string(),
             incarnation: location.incarnation.0,
             cuda: location.device.cuda(),
+            extra_gpus: location.extra_gpus.clone(),
         }),
         Command::EndStandby {
             job,
@@ -161,15 +169,18 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
         Command::Drain {
             worker,
             is_draining,
+            reason,
         } => Wire::Drain(v1::Drain {
             worker: worker.to_string(),
             drains: *is_draining,
+            reason: reason.clone(),
         }),
         Command::AutoDrain { worker, drain } => {
             auto_drain = Some(drain.as_ref().map(Into::into).unwrap_or_default());
             Wire::Drain(v1::Drain {
                 worker: worker.to_string(),
                 drains: drain.is_some(),
+                reason: String::new(),
             })
         }
         Command::SetClock(step) => Wire::SetClock((*step).into()),
@@ -203,6 +214,9 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
             step: step.0,
             reason: reason.clone(),
         }),
+        Command::RecordOutputs { job, record } => {
+            Wire::RecordOutputs(outputs::to_proto(job, record))
+        }
         Command::RecordHolders { job, holders } => {
             let files = holders.iter().map(|(name, holders)| v1::FileRef {
                 name: name.clone(),
@@ -245,7 +259,10 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
     let request = request_id(&message.request_id)?;
     let digests_variables = matches!(message.command, Some(Wire::StartWorldWithDigests(_)));
     let command = match message.command.ok_or(BadMessage::Missing("command"))? {
-        Wire::Submit(submit) | Wire::SubmitWithQueue(submit) | Wire::SubmitWithBranch(submit) => {
+        Wire::Submit(submit)
+        | Wire::SubmitWithQueue(submit)
+        | Wire::SubmitWithBranch(submit)
+        | Wire::SubmitWithResources(submit) => {
             let submission = Submission {
                 secrets: access::secrets_from_proto(message.secrets),
                 new_id: job_id(&message.new_job_id),
@@ -286,6 +303,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
                 worker: worker_name(&start.worker)?,
                 incarnation: Incarnation(start.incarnation),
                 device: Device::from_cuda_index(start.cuda),
+                extra_gpus: start.extra_gpus.clone(),
             },
         },
         Wire::EndStandby(end) => Command::EndStandby {
@@ -305,6 +323,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
             None => Command::Drain {
                 worker: worker_name(&drain.worker)?,
                 is_draining: drain.drains,
+                reason: drain.reason,
             },
         },
         Wire::SetClock(step) => Command::SetClock(step.into()),
@@ -334,6 +353,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
             job: job_name(&job)?,
             holders: (files.into_iter().map(|file| (file.name, file.holders))).collect(),
         },
+        Wire::RecordOutputs(record) => outputs::from_proto(record)?,
         Wire::Finish(finish) => Command::Finish {
             job: job_name(&finish.job)?,
             generation: Generation(finish.generation),

@@ -18,6 +18,7 @@ use rustix::fs::statvfs;
 use rustix::process::geteuid;
 
 use self::slot::Slot;
+pub use self::slot::{remove_tree, used_bytes};
 use crate::error::is_out_of_space;
 
 /// Unused entries are evicted while the cache exceeds `1 / DISK_SHARE_DIVISOR` of its file system.
@@ -154,6 +155,13 @@ impl Cache {
                 self.entry(kind, key, fill)
             }
             result => result,
+        }
+    }
+
+    /// Evicts an entry, unless a process is using it.
+    pub fn remove_if_unused(&self, kind: &str, key: &str) {
+        if let Ok(slot) = Slot::new(&self.folder, kind, key) {
+            slot.remove_if_unused();
         }
     }
 

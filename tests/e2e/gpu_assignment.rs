@@ -260,3 +260,28 @@ fn impossible_gpu_requests_are_explained() {
         );
     }
 }
+
+#[test]
+fn process_sees_as_many_gpus_as_its_job_requests() {
+    let mut cluster = muster_tests::Cluster::with(BINARY, &["--gather-ms", "0"]);
+    let arguments = format!("worker --name a --devices 2 --join {}", cluster.address);
+    let mut worker = Machine::new(&cluster.sandbox, 4).muster(&arguments);
+    cluster.spawn("a", &mut worker);
+    let root = cluster.sandbox.path();
+    let script = "echo ${CUDA_VISIBLE_DEVICES-unset} | sed 's/GPU[^,]*-0*//g' >seen-$RANK";
+    fs::write(root.join("show.sh"), script).unwrap();
+    let job = "program.command = ['sh', 'show.sh']\nworkers = { min = 2, max = 2 }";
+    fs::write(root.join("show.toml"), job).unwrap();
+    for (name, setting, expected) in [
+        ("two", "workers.gpus=2", ["1,2\n", "3,4\n"]),
+        ("none", "workers.gpus=0", ["\n", "\n"]),
+        ("cpu", "workers.device=cpu", ["unset\n", "unset\n"]),
+    ] {
+        cluster.submit("show.toml", &[&format!("name={name}"), setting]);
+        assert!(cluster.run_ok(&["wait", name]).contains("completed"));
+        let mut seen =
+            ["seen-0", "seen-1"].map(|file| fs::read_to_string(root.join(file)).unwrap());
+        seen.sort();
+        assert_eq!(seen, expected, "{setting}");
+    }
+}

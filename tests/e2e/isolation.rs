@@ -14,7 +14,7 @@ use muster_tests::{Cluster, Signal, eventually};
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-const ANN: u32 = 42_001;
+pub(crate) const ANN: u32 = 42_001;
 const BEN: u32 = 42_002;
 
 /// A secret with two lines, both of which contain [`MARK`].

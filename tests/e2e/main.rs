@@ -16,6 +16,7 @@ mod determinism;
 #[cfg(feature = "cube-cpu")]
 mod devices;
 mod diff;
+mod disk_space; // compressed events and full disks on coordinators
 mod elastic;
 mod failure_detection;
 mod families;
@@ -28,9 +29,11 @@ mod group_partitions;
 mod hooks;
 mod image_folders;
 mod inputs; // data and models that are uploaded, or in a bucket
+mod interactive; // `muster exec`, `shell` and `port-forward`
 mod isolation; // Unix accounts and secrets on secure clusters
 mod kills;
 mod ledger; // `muster ledger --verify`
+mod limits;
 mod linearizable;
 mod logs; // the output of ranks on every coordinator
 mod machine; // host conditions: replaced binaries, resource limits

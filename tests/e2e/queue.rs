@@ -5,10 +5,14 @@
 
 mod dependencies;
 mod drains;
+mod health;
+mod logs;
 mod long;
+mod names;
 mod options;
 mod policy;
 mod preemption;
+mod requests;
 
 use std::fs;
 use std::process::Output;

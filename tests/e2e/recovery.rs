@@ -6,6 +6,7 @@
 
 mod guide;
 mod random;
+mod removal;
 mod scenario;
 mod site;
 

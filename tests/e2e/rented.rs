@@ -5,6 +5,7 @@
 
 mod failing_stores;
 mod fleet;
+mod outputs;
 mod replacement;
 
 use std::fs;

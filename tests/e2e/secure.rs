@@ -5,6 +5,7 @@
 
 mod bad_input;
 mod capture;
+mod exec;
 mod lifecycle;
 mod preshared;
 mod roles;

@@ -58,12 +58,16 @@ fn submit(cluster: &Cluster, arguments: &[&str]) -> String {
 
 /// Starts a worker that has its own cache and working directories, and returns its process id.
 fn start_worker(cluster: &mut Cluster, name: &str) -> u32 {
+    start_worker_with(cluster, name, &[])
+}
+
+fn start_worker_with(cluster: &mut Cluster, name: &str, arguments: &[&str]) -> u32 {
     let disk = cluster.sandbox.path().join(format!("disk-{name}"));
     let variables = ["MUSTER_CACHE", "MUSTER_WORK"];
     cluster.environment = (variables.iter())
         .map(|name| ((*name).to_owned(), disk.display().to_string()))
         .collect();
-    cluster.start_worker(name, 1)
+    cluster.start_worker_as(name, name, arguments)
 }
 
 /// Waits until a command prints `text`, and returns its output.

@@ -225,7 +225,7 @@ impl Cluster {
     /// # Panics
     /// Panics if the coordinator does not become ready.
     #[track_caller]
-    pub(crate) fn spawn_coordinator(&mut self, name: &str, command: &mut Command) -> (u32, String) {
+    pub fn spawn_coordinator(&mut self, name: &str, command: &mut Command) -> (u32, String) {
         let child = self.spawn(name, command.stdout(Stdio::piped()));
         let pid = child.id();
         let mut line = String::new();

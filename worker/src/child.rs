@@ -118,7 +118,7 @@ impl RankProcess {
 pub(crate) async fn run(
     supervisor: Supervisor,
     token: String,
-    gpu_index: Option<u32>,
+    gpus: Vec<u32>,
     job: JobInputs,
     launch: LaunchOptions,
 ) -> Exit {
@@ -131,7 +131,9 @@ pub(crate) async fn run(
         let request = Request {
             key: &key,
             token: &token,
-            gpu_index,
+            gpus: &gpus,
+            hides_gpus: job.hides_gpus,
+            limits: job.limits,
             account: account.as_ref(),
             secrets: &job.secrets,
         };
@@ -145,7 +147,7 @@ pub(crate) async fn run(
             }
             let mask = mask.map(RankProcess::Child);
             let process = RankProcess::Child(rank);
-            let exit = supervisor.supervise(process, mask, tail).await;
+            let exit = supervisor.supervise(process, mask, tail, &launch).await;
             if exit.exit_code != Some(0) {
                 kill_leftovers(&key, token, &launch);
             }
@@ -214,7 +216,7 @@ pub(crate) async fn adopt(
             let mask = ProcessIdentity::find_by_env_var(MASK_ENV_VAR, &token);
             let mask = mask.and_then(|mask| mask.open().ok().flatten());
             let (process, mask) = (RankProcess::Adopted(handle), mask.map(RankProcess::Adopted));
-            supervisor.supervise(process, mask, tail).await
+            supervisor.supervise(process, mask, tail, &launch).await
         }
         (None, Some(handle), Err(error)) => {
             handle.kill_and_wait().await;
@@ -243,13 +245,15 @@ impl Supervisor {
         mut process: RankProcess,
         mut mask: Option<RankProcess>,
         tail: LogTail,
+        launch: &LaunchOptions,
     ) -> Exit {
         let mut log = self.forwarder(tail);
         let (mut changed_at, mut next_poll) = (Instant::now(), Instant::now());
         let max_interval = self
             .heartbeat_interval
             .clamp(MAX_POLL_INTERVAL, MAX_RELAXED_POLL_INTERVAL);
-        let mut detector = OomDetector::new();
+        let group = launch.registry.group(&process_key(&self.key.borrow()));
+        let mut detector = OomDetector::new(group.and_then(|group| group.oom_kill_file()));
         let (mut is_kill_sent, mut is_leaving) = (false, false);
         let wait_result = loop {
             tokio::select! {

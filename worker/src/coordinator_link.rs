@@ -157,6 +157,8 @@ async fn connect(
             .send(TaskEvent::HostAddress(address))
             .map_err(|_| shutting_down())?;
     }
+    let connecting = TaskEvent::Connecting(resolver.current().to_owned(), connector.clone());
+    events.send(connecting).map_err(|_| shutting_down())?;
     let (control, control_receiver) = mpsc::unbounded_channel();
     let (records, records_receiver) = mpsc::unbounded_channel();
     let control_sender = control.downgrade();

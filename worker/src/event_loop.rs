@@ -19,18 +19,22 @@ use v1::to_worker::Message as FromCoordinator;
 
 use crate::child::{self, LaunchOptions, Supervisor};
 use crate::error::Error;
+use crate::exec::ExecServer;
 use crate::host;
 use crate::log_retention::LogSweeper;
 use crate::machine::UsageReporter;
 use crate::masking::Masker;
 use crate::process_handle::ProcessHandle;
-use crate::registry::{Entry, Exit, is_same_token};
+use crate::registry::{Entry, is_same_token};
 use crate::secrets::{JobInputs, Secrets};
 use crate::shutdown::{GracefulShutdown, Shutdown};
 use crate::state_folder::set_ready;
 use crate::task_event::{EventSender, LogSender, TaskEvent};
 
+mod exec;
+mod exits;
 mod gpu_faults;
+mod health;
 mod job_output;
 mod registration;
 mod shutdown;
@@ -58,8 +62,7 @@ struct Process {
     /// Whether an earlier daemon started the process and it has not reconnected yet.
     is_awaiting_reconnect: bool,
     pid: Option<u32>,
-    /// The indices of the process's GPUs. A process has at most one. If that GPU is unknown, all of
-    /// the worker's GPUs are listed.
+    /// The indices of the process's GPUs. If they are unknown, all of the worker's GPUs are listed.
     gpus: Vec<u32>,
     /// Masks the secrets of the process's job.
     masker: Masker,
@@ -116,6 +119,8 @@ pub(crate) struct EventLoop {
     graceful_shutdown: Option<GracefulShutdown>,
     machine: UsageReporter,
     log_sweeper: LogSweeper,
+    health: Option<health::Health>,
+    pub(crate) exec: ExecServer,
     /// The OpenTelemetry trace for each job's local ranks.
     traces: BTreeMap<String, Trace>,
 }
@@ -151,6 +156,8 @@ impl EventLoop {
             graceful_shutdown: None,
             machine,
             log_sweeper: LogSweeper::default(),
+            health: None,
+            exec: ExecServer::default(),
             traces: BTreeMap::new(),
         }
     }
@@ -227,6 +234,8 @@ impl EventLoop {
                 _ = heartbeat_timer.tick() => {
                     self.send_heartbeat();
                     self.check_libraries();
+                    self.poll_health();
+                    self.check_memory_limits();
                     self.move_to_next_host();
                     self.log_sweeper.poll(&self.launch.logs, self.processes.keys());
                 }
@@ -249,6 +258,7 @@ impl EventLoop {
             self.handle_while_exiting(event);
         }
         self.close_streams(&mut events, &shutdown.immediate).await;
+        self.launch.limiter.finish().await;
         self.rejection_reason
             .map_or(Ok(()), |reason| Err(Error::Refused(reason)))
     }
@@ -261,6 +271,7 @@ impl EventLoop {
     }
 
     fn handle(&mut self, event: TaskEvent) {
+        self.observe_for_health(&event);
         match event {
             TaskEvent::Connected { control, records } => {
                 for record in self.unacked.iter() {
@@ -271,6 +282,7 @@ impl EventLoop {
                 self.handle_input(Input::Connected);
                 self.announce_shutdown();
             }
+            TaskEvent::Connecting(address, connector) => self.exec.set_leader(address, connector),
             TaskEvent::HostAddress(host) => {
                 // A machine may have several addresses, and its name may resolve to any of them.
                 let is_unchanged = host == self.launch.host || host::is_local(self.launch.host);
@@ -290,6 +302,7 @@ impl EventLoop {
                 self.handle_input(Input::Disconnected);
             }
             TaskEvent::ProbeFinished(probe_result) => self.on_probe_finished(*probe_result),
+            TaskEvent::HealthChecked(result) => self.on_health_checked(result),
             TaskEvent::Revoked(reason) => self.rejection_reason = Some(reason),
             TaskEvent::PermissionDenied(reason) => {
                 if self.processes.is_empty() {
@@ -350,6 +363,7 @@ impl EventLoop {
                 // The stream closes next, and the worker opens a new one.
             }
             FromCoordinator::Stacks(directive) => self.send_stacks(&directive.job),
+            FromCoordinator::OpenExec(order) => self.open_exec(order),
             FromCoordinator::ClearGpuFaults(_) => self.clear_gpu_faults(),
             FromCoordinator::LogRetention(limits) => self.log_sweeper.set_limits(limits),
             message => {
@@ -366,31 +380,6 @@ impl EventLoop {
                 self.handle_input(Input::FromCoordinator(message));
             }
         }
-    }
-
-    fn on_exited(&mut self, mut exited: v1::RankExited) {
-        self.attribute_to_gpu(&mut exited);
-        let exited_key = exited.key.as_ref().map(process_key);
-        if let Some(process) = exited_key.and_then(|key| self.processes.remove(&key)) {
-            let key = process.key.borrow();
-            let v1::RankKey { job, process, .. } = &*key;
-            tracing::info!(
-                "process {process} of job {job}, {}, exited: {}",
-                describe_role(&key),
-                exited.reason
-            );
-            let exit = Exit {
-                signal: Some(exited.signal).filter(|signal| *signal > 0),
-                exit_code: Some(exited.exit_code).filter(|code| *code > 0),
-                reason: exited.reason.clone(),
-                log_tail: exited.log_tail.clone(),
-                permanent_failure_reason: exited.permanent_failure_reason.clone(),
-            };
-            self.launch
-                .registry
-                .record_exit(&(key.job.clone(), key.process), exit);
-        }
-        self.handle_input(Input::Exited(exited));
     }
 
     fn handle_input(&mut self, mut input: Input) {
@@ -447,6 +436,7 @@ impl EventLoop {
                 {
                     // The agent's copy of the registration was made at startup and may be outdated.
                     self.registration.update(worker);
+                    hello.health = self.health.as_ref().map(health::Health::report);
                 }
                 if let Some(control) = &self.control {
                     let _ = control.send(message);
@@ -499,14 +489,6 @@ impl EventLoop {
                 let _ = bulk.send(v1::to_rank::Message::Ack(ack.clone()));
             }
         }
-    }
-}
-
-/// Describes a process's role in its job, as a sentence fragment.
-fn describe_role(key: &v1::RankKey) -> String {
-    match key.generation {
-        0 => "a standby".to_owned(),
-        generation => format!("rank {} of world {generation}", key.rank),
     }
 }
 

@@ -5,12 +5,16 @@
 //! 2. `transfers`: fetching a file, and giving it a second copy.
 //! 3. `ranks`: the requests of this worker's ranks.
 //! 4. `holder`: the stream on which the worker lists its files and receives orders.
+//! 5. `outputs`: reading the files that a program wrote; `stored_outputs`: keeping them.
+//!    `job_files`: the orders to measure or delete a job's files.
 
 mod holder;
+mod job_files;
 mod leader;
 mod outputs;
 mod peers;
 mod ranks;
+mod stored_outputs;
 mod transfers;
 mod wire;
 
@@ -47,6 +51,7 @@ pub(crate) struct Files {
     members: Arc<Members>,
     launch: LaunchOptions,
     status: Arc<Status>,
+    max_output_bytes: u64,
 }
 
 impl Files {
@@ -63,6 +68,7 @@ impl Files {
             members,
             launch,
             status: Arc::new(Status::new(options.trusts_checkpoint_folders)),
+            max_output_bytes: options.max_output_bytes,
         })
     }
 
@@ -75,7 +81,12 @@ impl Files {
     ) {
         let leader =
             leader::Leader::new(self.resolver.clone(), Arc::clone(&self.members), connector);
-        let transfers = Arc::new(Transfers::new(&self.worker, self.store.clone(), leader));
+        let transfers = Arc::new(Transfers::new(
+            &self.worker,
+            self.store.clone(),
+            leader,
+            self.max_output_bytes,
+        ));
         let serving_ranks = async {
             while let Some((hello, stream)) = requests.recv().await {
                 if let Some(job) = ranks::authenticate(&self.launch.registry, &hello) {

@@ -11,16 +11,13 @@ use muster_proto::v1;
 use rustix::param::clock_ticks_per_second;
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::process_handle::ProcessIdentity;
+use crate::process_handle::{ProcessIdentity, is_keeper};
 use crate::registry::TOKEN_ENV_VAR;
 use crate::tail::log_path;
 
 /// The time for which killed processes are waited for. One may be blocked on a disk or a device.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// The command line of a keeper, as `/proc` shows it.
-const KEEPER_COMMAND: &[u8] = b"muster\0keep\0";
 
 /// The marks of the processes that a rank has left.
 #[derive(Debug)]
@@ -81,9 +78,7 @@ impl Leftovers {
             };
             generation.extend(others.extract_if(.., is_child));
         }
-        found.retain(|process| {
-            !fs::read(file(process, "cmdline")).is_ok_and(|command| command == KEEPER_COMMAND)
-        });
+        found.retain(|process| !is_keeper(process.pid));
         found
     }
 }

@@ -11,8 +11,10 @@
 //!    from ranks; `child` supervises a rank's process, `tail` reads its log, `log_forwarder`
 //!    sends the lines, `stacks` dumps its stacks, and `leftovers` kills what outlives it.
 //! 3. [`devices`]: the machine's GPUs, and which of them the worker offers.
+//!    [`HealthCheck`]: the operator's test of the machine.
 //! 4. [`memory`]: memory limits; `machine`: resource utilization; both read with `kernel_file`.
-//!    `host`: the address at which other machines reach the ranks.
+//!    `host`: the address at which other machines reach the ranks. `limits`: the control groups that
+//!    enforce the requests of jobs.
 //! 5. Daemon restarts: `state_folder` is the worker's directory, `registry` keeps one file per
 //!    process, `process_handle` checks whether a process is still running, and `takeover` decides
 //!    whether to adopt it.
@@ -20,6 +22,7 @@
 //!    environment, and `masking` removes them from its output. `shared_work` prepares the folder
 //!    for their working directories.
 //! 7. `files`: the inputs of jobs, and copies of checkpoints whose folder is not shared.
+//!    `exec`: commands in running jobs, and connections to their ports.
 //!
 //! Guarantees:
 //!
@@ -39,12 +42,15 @@ mod coordinator_link;
 pub mod devices;
 mod error;
 mod event_loop;
+mod exec;
 mod files;
+mod health_check;
 mod host;
 mod identity;
 mod isolation;
 mod kernel_file;
 mod leftovers;
+mod limits;
 mod log_forwarder;
 mod log_retention;
 mod machine;
@@ -69,6 +75,7 @@ mod task_event;
 
 pub use error::Error;
 pub use files::ONE_MACHINE_ENV_VAR;
+pub use health_check::HealthCheck;
 pub use identity::unique_name;
 pub use masking::mask_output;
 pub use options::{Options, RunAs};

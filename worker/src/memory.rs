@@ -2,7 +2,7 @@
 //! process's control groups. `cgroups` reads those limits, and `oom` detects whether a process ran
 //! out of memory.
 
-mod cgroups;
+pub(crate) mod cgroups;
 mod oom;
 #[cfg(test)]
 mod tests;

@@ -9,6 +9,7 @@ use muster_security::JoinToken;
 use tokio::sync::watch;
 
 use crate::devices;
+use crate::health_check::HealthCheck;
 
 /// The configuration of a worker.
 #[derive(Clone, Debug)]
@@ -20,10 +21,16 @@ pub struct Options {
     /// The account that runs the jobs. `None` selects [`RunAs::Owner`] on a secure cluster, and
     /// [`RunAs::Worker`] on an open one.
     pub run_as: Option<RunAs>,
+    /// Whether clients without a login may run commands in jobs and connect to their ports.
+    pub allows_exec: bool,
     /// The worker's name, unique in the cluster.
     pub name: String,
     /// The number of ranks that the worker can run concurrently on its CPUs.
     pub devices: u32,
+    /// The thousandths of a CPU that jobs can request in total. `None` selects all usable cores.
+    pub millicpus: Option<u64>,
+    /// The memory that jobs can request in total. `None` selects all usable memory.
+    pub memory_bytes: Option<u64>,
     /// The GPUs that the worker offers in addition to its CPUs.
     pub gpus: devices::GpuChoice,
     /// Whether other workers on this machine offer the same GPUs.
@@ -40,7 +47,12 @@ pub struct Options {
     pub state: PathBuf,
     /// Whether ranks treat every checkpoint folder as shared, and never make copies.
     pub trusts_checkpoint_folders: bool,
-    /// The number of compute threads per rank. `None` divides the cores evenly among the ranks.
+    /// The size limit of one job's stored outputs; 0 stores none.
+    pub max_output_bytes: u64,
+    /// The check that must pass before the worker gets new processes.
+    pub health_check: Option<HealthCheck>,
+    /// The number of compute threads of a rank without a CPU request. `None` divides the cores
+    /// evenly among the ranks.
     pub threads: Option<usize>,
     /// The executable that ranks run.
     pub program: PathBuf,

@@ -130,6 +130,11 @@ impl ProcessHandle {
     }
 }
 
+/// Whether a process is a keeper, which supervises a user's program.
+pub(crate) fn is_keeper(pid: u32) -> bool {
+    fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|command| command == b"muster\0keep\0")
+}
+
 /// Splits `/proc/PID/stat`, from the third field on. The second field is the process name in
 /// parentheses. It may contain any bytes, even a partial UTF-8 character, because the kernel
 /// truncates it to 15 bytes; see proc(5).

@@ -13,6 +13,7 @@ use muster_proto::{convert, v1};
 use muster_worker_core::agent::{ProcessKey, process_key};
 use serde::{Deserialize, Serialize};
 
+use crate::limits::RankGroup;
 use crate::process_handle::{ProcessHandle, ProcessIdentity};
 use crate::state_folder::replace_file;
 
@@ -35,6 +36,8 @@ pub(crate) struct Entry {
     pub(crate) process: Option<ProcessIdentity>,
     /// The boot of the machine in which the process started; `None` in files from older releases.
     pub(crate) boot_id: Option<String>,
+    /// The control group that limits the process, if any.
+    pub(crate) group: Option<RankGroup>,
     /// The exit status, once the process has exited.
     pub(crate) exit: Option<Exit>,
 }
@@ -58,6 +61,8 @@ pub(crate) struct Exit {
 #[derive(Serialize, Deserialize)]
 struct Record {
     boot_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cgroup: Option<RankGroup>,
     exit_code: Option<u32>,
     exited: Option<String>,
     generation: u64,
@@ -113,6 +118,7 @@ impl Entry {
             pid: self.process.map(|process| process.pid),
             started: self.process.map(|process| process.start_time),
             boot_id: self.boot_id.clone(),
+            cgroup: self.group.clone(),
             exited: exit.map(|exit| exit.reason.clone()),
             signal: exit.and_then(|exit| exit.signal),
             exit_code: exit.and_then(|exit| exit.exit_code),
@@ -144,6 +150,7 @@ impl Entry {
             token: record.token,
             process: process.map(|(pid, start_time)| ProcessIdentity { pid, start_time }),
             boot_id: record.boot_id,
+            group: record.cgroup,
             exit,
         })
     }
@@ -223,6 +230,7 @@ impl ProcessRegistry {
             token: token.to_owned(),
             process: None,
             boot_id: boot_id(),
+            group: None,
             exit: None,
         };
         let process_key = process_key(key);
@@ -246,6 +254,16 @@ impl ProcessRegistry {
             let (job, process) = process_key;
             tracing::warn!("cannot update the file for process {process} of job {job}: {error}");
         }
+    }
+
+    /// Records the control group in which a process is about to start.
+    pub(crate) fn record_group(&self, process_key: &ProcessKey, group: Option<RankGroup>) {
+        self.update(process_key, |entry| entry.group = group);
+    }
+
+    /// Returns the control group that limits a process, if any.
+    pub(crate) fn group(&self, process_key: &ProcessKey) -> Option<RankGroup> {
+        self.lock().get(process_key)?.group.clone()
     }
 
     /// Records that a process has started.
@@ -340,6 +358,7 @@ mod tests {
             token: "secret".to_owned(),
             process: Some(identity),
             boot_id: boot_id(),
+            group: None,
             exit: None,
         };
         let exited_entry = Entry {
@@ -347,6 +366,7 @@ mod tests {
             token: "other".to_owned(),
             process: None,
             boot_id: boot_id(),
+            group: None,
             exit: Some(exit),
         };
         assert_eq!(reloaded.entries(), [running_entry.clone(), exited_entry]);
@@ -384,6 +404,7 @@ mod tests {
                 token: "not in the environment".to_owned(),
                 process: ProcessIdentity::from_pid(std::process::id()),
                 boot_id,
+                group: None,
                 exit: None,
             };
             entry.open().unwrap().is_some()

@@ -73,6 +73,8 @@ async fn run_tasks(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     );
     let (file_requests, file_request_receiver) = mpsc::unbounded_channel();
     let mut event_loop = EventLoop::new(worker, launch, machine, events.clone());
+    event_loop.exec.allows_unauthenticated = options.allows_exec;
+    event_loop.set_health_check(options.health_check.clone());
     for (entry, handle) in adopted {
         event_loop.adopt(entry, handle);
     }

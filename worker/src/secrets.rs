@@ -9,6 +9,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use muster_proto::v1;
 use tokio::process::Command;
 
+use crate::limits::Limits;
+
 /// The variable that lists the names of the secret variables, separated by commas.
 const NAMES_ENV_VAR: &str = "MUSTER_RANK_SECRETS";
 
@@ -19,6 +21,11 @@ pub(crate) struct JobInputs {
     pub(crate) secrets: Secrets,
     /// The reason why the coordinator could not deliver the secrets.
     pub(crate) secrets_error: Option<String>,
+    pub(crate) limits: Limits,
+    /// The indices of the process's GPUs after the first.
+    pub(crate) extra_gpus: Vec<u32>,
+    /// Whether the job must see no GPU.
+    pub(crate) hides_gpus: bool,
 }
 
 impl JobInputs {
@@ -26,10 +33,21 @@ impl JobInputs {
     pub(crate) fn take_from(assignment: &mut v1::Assignment) -> Self {
         let owner = assignment.job_spec.as_ref().map(|job| job.owner.clone());
         let error = std::mem::take(&mut assignment.secrets_error);
+        let resources = assignment
+            .job_spec
+            .as_ref()
+            .and_then(|job| job.resources().cloned());
+        let resources = resources.unwrap_or_default();
         Self {
             owner: owner.unwrap_or_default(),
             secrets: Secrets(std::mem::take(&mut assignment.secrets)),
             secrets_error: Some(error).filter(|error| !error.is_empty()),
+            limits: Limits {
+                millicpus: resources.millicpus,
+                memory_bytes: resources.memory_bytes,
+            },
+            extra_gpus: assignment.extra_gpus.clone(),
+            hides_gpus: resources.gpus.is_some() && assignment.cuda.is_none(),
         }
     }
 }

@@ -17,7 +17,9 @@ use crate::host::{self, HostOptions};
 use crate::identity::IdentitySource;
 use crate::isolation::Isolation;
 use crate::leftovers::Leftovers;
+use crate::limits::{self, Limiter};
 use crate::members::Members;
+use crate::memory::Memory;
 use crate::options::Options;
 use crate::probe::{ProbeResult, probe};
 use crate::process_handle::ProcessHandle;
@@ -60,7 +62,10 @@ pub(crate) async fn prepare(
     let listening = listen_for_ranks().await;
     let (listener, listener_address) = listening.map_err(Error::io("cannot listen for ranks"))?;
     let state_error = || Error::state_folder(&options.state);
-    let inherited = take_over(&folder, &class).await.map_err(state_error())?;
+    let limiter = Limiter::default();
+    let inherited = take_over(&folder, &class, &limiter)
+        .await
+        .map_err(state_error())?;
     let incarnation = inherited.incarnation.as_ref();
     let previous = incarnation.and_then(|incarnation| incarnation.host);
     let host_options = HostOptions {
@@ -91,6 +96,7 @@ pub(crate) async fn prepare(
         worker: options.name.clone(),
         incarnation: incarnation.number,
         num_devices: options.devices,
+        capacity: Some(capacity(options)),
         gpus: devices::gpus_to_proto(&offer.gpus, offer.driver.as_ref(), &class.build),
         class: Some(class),
         host: host.to_string(),
@@ -111,6 +117,7 @@ pub(crate) async fn prepare(
         shares_gpus: options.shares_gpus,
         logs: folder.logs(),
         registry: inherited.registry,
+        limiter,
         state_folder: folder.path().to_owned(),
         libraries,
         cluster_id: tokio::sync::watch::Sender::default(),
@@ -241,13 +248,21 @@ struct Inherited {
 /// properties that affect results) of new ranks. If possible, continues its incarnation and adopts
 /// its processes. Otherwise kills the processes, waits for them to exit and starts a new
 /// incarnation.
-async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Result<Inherited> {
+async fn take_over(
+    folder: &StateFolder,
+    class: &v1::NumericsClass,
+    limiter: &Limiter,
+) -> io::Result<Inherited> {
     let registry = Arc::new(ProcessRegistry::load(&folder.ranks())?);
     let entries = registry.entries().into_iter().map(|entry| {
         let handle = entry.open()?;
         Ok((entry, handle))
     });
     let adopted: Vec<(Entry, Option<ProcessHandle>)> = entries.collect::<io::Result<_>>()?;
+    limits::remove_abandoned(|folder| {
+        let mut groups = adopted.iter().filter_map(|(entry, _)| entry.group.as_ref());
+        groups.any(|group| group.folders().contains(folder))
+    });
     let running = || adopted.iter().filter_map(|(_, handle)| handle.as_ref());
     let incarnation = folder.incarnation();
     let inputs = TakeoverInputs {
@@ -284,10 +299,17 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
             return Err(io::Error::other(message));
         }
     }
-    for Entry { key, token, .. } in registry.entries() {
+    for Entry {
+        key, token, group, ..
+    } in registry.entries()
+    {
+        if let Some(group) = group {
+            limiter.remove(group);
+        }
         let leftovers = Leftovers::new(&key, token, &folder.logs());
         tokio::task::spawn_blocking(move || leftovers.kill()).await?;
     }
+    limiter.finish().await;
     registry.retain(|_| false);
     Ok(Inherited {
         registry,
@@ -295,6 +317,15 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
         next_incarnation,
         adopted: Vec::new(),
     })
+}
+
+/// Returns the CPUs and memory that jobs can request on this worker.
+fn capacity(options: &Options) -> v1::Capacity {
+    let total_bytes = Memory::of_this_process().total_bytes.unwrap_or_default();
+    v1::Capacity {
+        millicpus: options.millicpus.unwrap_or(cores_per_rank(1) as u64 * 1000),
+        memory_bytes: options.memory_bytes.unwrap_or(total_bytes),
+    }
 }
 
 /// Returns the number of cores that each of `devices` ranks may use.

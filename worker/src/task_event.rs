@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use muster_proto::v1;
+use muster_security::Connector;
 use tokio::sync::{mpsc, oneshot};
 use v1::from_worker::Message as ToCoordinator;
 use v1::to_worker::Message as FromCoordinator;
@@ -26,6 +27,8 @@ pub(crate) enum TaskEvent {
         control: mpsc::UnboundedSender<ToCoordinator>,
         records: mpsc::UnboundedSender<v1::StepRecord>,
     },
+    /// The address of the coordinator that the worker is connecting to, and its credentials.
+    Connecting(String, Connector),
     /// The current address at which other machines reach this machine's ranks.
     HostAddress(IpAddr),
     /// The coordinator is ready to accept rank log lines.
@@ -60,6 +63,8 @@ pub(crate) enum TaskEvent {
         pid: u32,
     },
     Exited(v1::RankExited),
+    /// A health check has passed, or has failed for the given reason.
+    HealthChecked(Result<(), String>),
     /// The driver reports a hardware error on one of the offered GPUs.
     GpuFault {
         index: u32,

@@ -287,11 +287,13 @@ impl Worker {
         let (sender, receiver) = mpsc::channel(4);
         let hello = From::Hello(v1::WorkerHello {
             reads_job_spec: true,
+            health: None,
             version: None,
             worker: Some(v1::RegisterWorker {
                 worker: self.name.clone(),
                 incarnation: 1,
                 num_devices: 1,
+                capacity: None,
                 class: Some(v1::NumericsClass {
                     build: "b".repeat(64),
                     canary: "c".repeat(64),
@@ -350,6 +352,7 @@ impl Worker {
                     | To::End(_)
                     | To::Stacks(_)
                     | To::ClearGpuFaults(_)
+                    | To::OpenExec(_)
                     | To::LogRetention(_),
                 )
                 | None => {}

@@ -59,6 +59,7 @@ impl ControlPlane {
             let node = Node {
                 incarnation,
                 num_devices: u32::from(kind.is_cpu()),
+                capacity: Some(Default::default()),
                 gpus: devices.clone().filter_map(Device::cuda).map(gpu).collect(),
                 class: class(""),
                 host,
@@ -69,6 +70,7 @@ impl ControlPlane {
                 worker: worker.clone(),
                 incarnation,
                 device,
+                extra_gpus: Vec::new(),
             }));
             plane.observed.connected.insert(worker.clone(), incarnation);
             plane.apply(Command::RegisterWorker { worker, node })?;

@@ -129,7 +129,8 @@ impl Options {
         from_step: u64,
         copy: Option<Description>,
     ) -> Outcome {
-        let parent = (job.spec.name != source.job.spec.name).then(|| source.job.name.clone());
+        let parent =
+            (job.spec.name != source.job.spec.name.base()).then(|| source.job.name.clone());
         let branch = Branch {
             request: v1::Branch {
                 parent: parent.unwrap_or_default(),

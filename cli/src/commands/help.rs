@@ -4,7 +4,7 @@
 use clap::Command;
 
 /// The headings of the list, each with its commands in display order.
-const GROUPS: [(&str, &[&str]); 8] = [
+const GROUPS: [(&str, &[&str]); 9] = [
     (
         "Train",
         &[
@@ -22,10 +22,11 @@ const GROUPS: [(&str, &[&str]); 8] = [
     (
         "Jobs",
         &[
-            "submit", "ps", "show", "wait", "download", "cancel", "hold", "release", "update",
-            "scale", "job", "ledger",
+            "submit", "ps", "show", "wait", "download", "cancel", "rm", "hold", "release",
+            "update", "scale", "job", "ledger",
         ],
     ),
+    ("Interactive", &["shell", "exec", "port-forward"]),
     (
         "Observe",
         &[
@@ -33,6 +34,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "top",
             "dashboard",
             "usage",
+            "du",
             "runs",
             "compare",
             "plot",

@@ -2,10 +2,12 @@
 
 pub(crate) mod cancel;
 pub(crate) mod download;
+pub(crate) mod du;
 pub(crate) mod job;
 pub(crate) mod ledger;
-mod names;
+pub(crate) mod names;
 pub(crate) mod ps;
+pub(crate) mod rm;
 pub(crate) mod scale;
 pub(crate) mod show;
 pub(crate) mod submit;

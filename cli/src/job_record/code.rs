@@ -29,12 +29,16 @@ impl Code {
     }
 
     /// Downloads the snapshot that was submitted with a job.
-    pub(super) async fn download(spec: &JobSpec, client: &Client) -> io::Result<Option<Self>> {
+    pub(super) async fn download(
+        job: &str,
+        spec: &JobSpec,
+        client: &Client,
+    ) -> io::Result<Option<Self>> {
         let Some(digest) = spec.input(ARCHIVE_INPUT).or(spec.input(INDEX_INPUT)) else {
             return Ok(None);
         };
         let mut file = tempfile::tempfile()?;
-        let download = client.download_checkpoint_file(spec.name.as_str(), digest, &mut file);
+        let download = client.download_checkpoint_file(job, digest, &mut file);
         Box::pin(download).await.map_err(io::Error::other)?;
         file.rewind()?;
         if spec.input(ARCHIVE_INPUT).is_some() {

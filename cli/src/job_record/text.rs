@@ -4,6 +4,7 @@ use muster_cluster::command::Submission;
 use muster_cluster::job::key::Default as KeyDefault;
 use muster_cluster::job::spec::{CheckpointInterval, Partition};
 use muster_cluster::job::{Affects, JobSpec, Key, Kind};
+use muster_cluster::quantity::format_cpus;
 use muster_program::jobs::{self, quoted};
 
 /// Returns a job file that resolves to the settings of `spec`. Dependencies, holds and arrays are
@@ -51,11 +52,13 @@ fn control_keys<'a>(spec: &JobSpec) -> impl Iterator<Item = (&'a str, String)> {
     let folder = checkpoint.folder.as_ref();
     let labels = (queue.labels.iter()).map(|(key, value)| format!("{key}={value}"));
     let labels: Vec<String> = labels.collect();
+    let resources = spec.resources();
+    let exclude: Vec<String> = resources.exclude.iter().map(ToString::to_string).collect();
     let priority = Some(queue.priority).filter(|priority| *priority != 0);
     // Without this, the state of a program on several GPUs would move to the device.
     let is_on_host = spec.is_program() && spec.groups().is_none() && !spec.has_resident_state();
     let keys = [
-        ("name", Some(spec.name.to_string())),
+        ("name", Some(spec.name.base().to_string())),
         ("program.state_location", is_on_host.then(|| "host".into())),
         ("workers.min", Some(workers.min.to_string())),
         ("workers.max", Some(workers.max.to_string())),
@@ -64,6 +67,20 @@ fn control_keys<'a>(spec: &JobSpec) -> impl Iterator<Item = (&'a str, String)> {
         ("workers.partition", Some(workers.partition.name().into())),
         ("workers.stages", stages.map(|stages| stages.to_string())),
         ("workers.device", Some(workers.device.to_string())),
+        ("workers.cpus", resources.millicpus.map(format_cpus)),
+        (
+            "workers.memory",
+            resources.memory_bytes.map(|bytes| format!("{bytes}B")),
+        ),
+        ("workers.gpus", resources.gpus.map(|gpus| gpus.to_string())),
+        (
+            "workers.single_machine",
+            resources.single_machine.then(|| "true".into()),
+        ),
+        (
+            "workers.exclude",
+            exclude.first().map(|_| format!("{exclude:?}")),
+        ),
         (
             "checkpoint.folder",
             folder.map(|it| it.display().to_string()),

@@ -8,6 +8,7 @@ use muster_proto::{convert, v1};
 
 use super::JobRequest;
 use crate::failure::Failure;
+use crate::name_use::NameUse;
 use crate::render::output::eprint_line;
 
 impl JobRequest {
@@ -16,6 +17,7 @@ impl JobRequest {
         let folder = self.job.spec.checkpoint.folder.as_deref();
         let owner = muster_client::user_name();
         let found = self.find_checkpoints(&owner, folder)?;
+        self.report_foreign(found.as_ref(), &owner, folder);
         Ok(self.with_checkpoints(found))
     }
 
@@ -32,15 +34,21 @@ impl JobRequest {
         // A coordinator of release 2 does not know this call, and has no logins.
         let login = client.who_am_i().await.ok().and_then(|reply| reply.actor);
         let owner = login.map_or_else(muster_client::user_name, |actor| actor.name);
-        let failure = match self.find_checkpoints(&owner, folder.as_deref()) {
-            Ok(found) => return Ok(self.with_checkpoints(found)),
-            Err(failure) => failure,
+        let name_use = Box::pin(NameUse::find(client, self.job.spec.name.as_str())).await;
+        let (is_name_shared, has_checkpoint) = match name_use {
+            Ok(NameUse::Own(job)) => (job.job.contains('@'), !job.manifests.is_empty()),
+            Ok(NameUse::Taken) => (true, false),
+            // The submission reports the error.
+            Ok(NameUse::Free) | Err(_) => (false, false),
         };
-        // A cluster that knows a checkpoint of the job does not need the listing.
-        match client.job(self.job.spec.name.as_str()).await {
-            Ok(view) if !view.manifests.is_empty() => Ok(self.with_checkpoints(None)),
-            _ => Err(failure),
-        }
+        let mut found = match self.find_checkpoints(&owner, folder.as_deref()) {
+            // A cluster that knows a checkpoint of the job does not need the listing.
+            Err(_) if has_checkpoint => None,
+            found => found?,
+        };
+        found.take_if(|it| is_name_shared && !it.owner.is_empty() && it.owner != owner);
+        self.report_foreign(found.as_ref(), &owner, folder.as_deref());
+        Ok(self.with_checkpoints(found))
     }
 
     /// Prints a notice if a resumed job skips steps that this request does not name.
@@ -66,7 +74,7 @@ impl JobRequest {
         }
     }
 
-    /// Searches a folder for the job's checkpoints, and says so if they are another user's.
+    /// Searches a folder for the job's checkpoints.
     fn find_checkpoints(
         &self,
         owner: &str,
@@ -75,17 +83,22 @@ impl JobRequest {
         let Some(folder) = folder.filter(|_| !self.is_fresh) else {
             return Ok(None);
         };
-        let found = self.job.find_checkpoints_of(owner, folder).map_err(|error| {
+        self.job.find_checkpoints_of(owner, folder).map_err(|error| {
             Failure::failed(format!(
                 "{error}\nthe job may have a checkpoint there; fix this to resume from it, or pass \
                  --fresh to start from step 0"
             ))
-        })?;
+        })
+    }
+
+    /// Prints a notice if the checkpoints in `folder` are another user's.
+    fn report_foreign(&self, found: Option<&v1::Found>, owner: &str, folder: Option<&Path>) {
         if let Some(FoundCheckpoints {
             provenance,
             manifests,
             ..
-        }) = found.clone().map(Into::into)
+        }) = found.cloned().map(Into::into)
+            && let Some(folder) = folder
             && let Some(newest) = manifests.last()
             && provenance.is_foreign_to(owner)
         {
@@ -102,7 +115,6 @@ impl JobRequest {
                 ),
             });
         }
-        Ok(found)
     }
 
     fn with_checkpoints(&self, found: Option<v1::Found>) -> v1::Submit {

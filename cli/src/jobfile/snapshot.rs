@@ -34,6 +34,33 @@ pub(crate) struct SnapshotOptions {
     /// larger folder must already exist on each of them
     #[arg(long, value_name = "SIZE", default_value = "100MB", env = "MUSTER_MAX_SNAPSHOT", value_parser = parse_size)]
     max_snapshot: u64,
+    /// Whether the snapshot has no files. It still identifies the folder to a machine that has it.
+    #[arg(skip)]
+    is_empty: bool,
+}
+
+impl SnapshotOptions {
+    pub(crate) fn without_files(self) -> Self {
+        Self {
+            is_empty: true,
+            ..self
+        }
+    }
+
+    /// Returns the options for a job without a job file. Such a job may be started anywhere, and
+    /// must not upload a home directory with its credentials.
+    pub(crate) fn for_current_directory(self) -> Self {
+        let home = env::home_dir().and_then(|home| home.canonicalize().ok());
+        let home = home.unwrap_or_else(|| PathBuf::from("/"));
+        if !env::current_dir().is_ok_and(|folder| home.starts_with(folder)) {
+            return self;
+        }
+        eprint_line(
+            "note: no files are sent from your home directory or a directory above it; to send a \
+             project, run this command in its folder",
+        );
+        self.without_files()
+    }
 }
 
 /// The digests of uploaded files, by job key.
@@ -75,7 +102,11 @@ async fn take(
         ));
     };
     let root = Path::new(folder);
-    let selection = match archive::select(root, &own_paths(request), options.max_snapshot) {
+    let selection = match options.is_empty {
+        true => Ok(Selection::default()),
+        false => archive::select(root, &own_paths(request), options.max_snapshot),
+    };
+    let selection = match selection {
         Ok(selection) => selection,
         Err(error) => {
             unsent(&error.to_string());
@@ -102,10 +133,12 @@ async fn take(
     let upload = client.upload(file.path()).await?;
     let count = format_count(selection.files.len() as u64, "file");
     let (size, id) = (format_bytes(upload.bytes), &upload.digest[..12]);
-    eprint_line(&match upload.was_sent {
-        true => format!("sent snapshot {id} of {folder}: {count}, {size}"),
-        false => format!("sent nothing: the cluster has snapshot {id} of {folder} ({count})"),
-    });
+    if !options.is_empty {
+        eprint_line(&match upload.was_sent {
+            true => format!("sent snapshot {id} of {folder}: {count}, {size}"),
+            false => format!("sent nothing: the cluster has snapshot {id} of {folder} ({count})"),
+        });
+    }
     inputs.insert(ARCHIVE_INPUT.to_owned(), upload.digest);
     if request.is_fresh {
         let id: [u8; 16] = muster_security::random()?;

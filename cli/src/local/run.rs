@@ -446,6 +446,7 @@ impl Run<'_> {
             &gather_ms,
             "--fallback-after-ms",
             FALLBACK_AFTER_MS,
+            "--disk-reserve-mib=0",
             "--dashboard",
             "none",
         ];

@@ -210,6 +210,11 @@ fn listen_to_parent_only() -> Result<tokio::signal::unix::Signal, Failure> {
     Ok(signal(to_signal_kind(PARENT_SIGNAL))?)
 }
 
+/// Whether this process inherited `signal` as ignored, as under `nohup`.
+pub(crate) fn is_ignored(signal: Signal) -> bool {
+    IgnoredSignals::current().contains(signal)
+}
+
 fn to_signal_kind(signal: Signal) -> SignalKind {
     SignalKind::from_raw(signal.as_raw())
 }

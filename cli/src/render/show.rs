@@ -6,7 +6,7 @@ use muster_proto::event::RankTime;
 use muster_proto::v1;
 
 use crate::render::output::escape_control_chars;
-use crate::render::queue;
+use crate::render::{queue, resources};
 
 /// Formats rows as a table whose columns are as wide as their widest cell. Control characters are
 /// escaped, and cells beyond the last title are omitted.
@@ -182,7 +182,11 @@ pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
     for line in queue::details(&json::job_summary(job), now_s) {
         text += &format!("\n{line}");
     }
+    text.extend(resources::requests(job).map(|line| format!("\n{line}")));
     if let Some(line) = checkpoint_status(job, now_s) {
+        text += &format!("\n{line}");
+    }
+    for line in super::stored_outputs::lines(job) {
         text += &format!("\n{line}");
     }
     if let Some(time) = job.rank_time {
@@ -419,6 +423,11 @@ pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
         } else {
             format!("silent for {seconds:.1} s")
         };
+        match json::health(node) {
+            Some("unhealthy") => state += ", unhealthy",
+            Some("checking") => state += ", checking health",
+            _ => {}
+        }
         if node.draining {
             state += if node.jobs.is_empty() {
                 ", drained"
@@ -453,7 +462,12 @@ pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
         header.push("LABELS");
     }
     let mut text = table(&header, &rows);
-    let gpus: Vec<Vec<String>> = nodes.iter().flat_map(gpus).collect();
+    let allocation = resources::allocation_rows(nodes);
+    if !allocation.is_empty() {
+        text += "\n\n";
+        text += &table(&resources::ALLOCATION_HEADER, &allocation);
+    }
+    let gpus: Vec<Vec<String>> = nodes.iter().flat_map(resources::gpu_rows).collect();
     if !gpus.is_empty() {
         text += "\n\n";
         text += &table(&["WORKER", "DEVICE", "NAME", "MEMORY", "JOB"], &gpus);
@@ -472,28 +486,6 @@ pub(crate) fn gpu_fault_notes(node: &v1::NodeView) -> impl Iterator<Item = Strin
             index, uuid, fault, ..
         } = gpu;
         format!("{}/cuda:{index} ({uuid}) is faulty: {fault}", node.worker)
-    })
-}
-
-/// Returns one row for each GPU of a worker.
-fn gpus(node: &v1::NodeView) -> impl Iterator<Item = Vec<String>> {
-    node.gpus.iter().map(|view| {
-        let gpu = view.gpu.clone().unwrap_or_default();
-        #[expect(clippy::cast_precision_loss, reason = "one digit is shown")]
-        let gigabytes = gpu.memory_bytes as f64 / 1e9;
-        let job = match view.job.as_str() {
-            _ if !gpu.fault.is_empty() => "faulty",
-            "" if gpu.programs_only => "free (programs only)",
-            "" => "free",
-            job => job,
-        };
-        vec![
-            node.worker.clone(),
-            format!("cuda:{}", gpu.index),
-            gpu.name,
-            format!("{gigabytes:.1} GB"),
-            job.to_owned(),
-        ]
     })
 }
 

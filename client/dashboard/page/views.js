@@ -6,8 +6,13 @@ const LINK = (kind, name) => el("a", { href: `#${path(kind, name)}` }, name);
 
 function stateOf(worker) {
   if (!worker.connected) return ["gone", `offline for ${since(Date.now() - worker.last_seen_ms_ago)}`];
-  return worker.draining ? ["draining", "draining"] : ["connected", "connected"];
+  if (worker.health === "unhealthy") return ["gone", worker.draining ? "unhealthy, draining" : "unhealthy"];
+  if (worker.draining) return ["draining", "draining"];
+  return ["connected", worker.health === "checking" ? "checking health" : "connected"];
 }
+
+// The reasons why a worker takes no work, as elements.
+const reasonsOf = (worker, tag) => [worker.health_reason, worker.drain_reason].filter(Boolean).map((text) => el(tag, { class: "why" }, text));
 
 function drain({ worker, draining }) {
   const question = draining ? `Return ${worker} to service?` : `Move all ranks off ${worker}? Its jobs continue on other workers.`;
@@ -112,14 +117,14 @@ class Cluster {
     replace(this.jobs, [table("Jobs", ["Job", "State", "#Steps", "#Ranks", "#Loss", "Owner", ...fields.map(([title]) => title), "#Submitted", "Reason"], rows,
       "No jobs. Submit one with: muster submit JOB.toml"), more(found.length)]);
     // Those that need somebody first.
-    const place = (worker) => (worker.connected ? (worker.draining ? 1 : 2) : 0);
+    const place = (worker) => (worker.connected ? (worker.draining || worker.health_reason ? 1 : 2) : 0);
     const wanted = workers.filter((worker) => has(worker.worker, stateOf(worker)[1], worker.host, labelsOf(worker), ...worker.jobs));
     const shown = wanted.sort((a, b) => place(a) - place(b) || b.busy - a.busy || a.worker.localeCompare(b.worker)).slice(0, MAX_ROWS);
     const hasLabels = shown.some(labelsOf);
     const machines = shown.map((worker) => {
       const [kind, text] = stateOf(worker);
       const { machine } = worker;
-      return [LINK("worker", worker.worker), el("td", { class: kind }, text), `${worker.busy} of ${worker.devices}`,
+      return [LINK("worker", worker.worker), el("td", { class: kind }, text, ...reasonsOf(worker, "div")), `${worker.busy} of ${worker.devices}`,
         machine ? percent(machine.processors) : "", machine?.memory_total_bytes ? percent(machine.memory_bytes / machine.memory_total_bytes) : "",
         worker.gpus.map((gpu) => gpu.fault ? `${gpu.name} (faulty)` : gpu.name).join(", ") || "CPU", worker.jobs.join(", "), worker.host,
         ...(hasLabels ? [el("td", { class: "why" }, labelsOf(worker))] : []), ...(key ? [drain(worker)] : [])];
@@ -185,6 +190,7 @@ class Worker {
       ]),
       jobs.length ? el("p", {}, "Jobs: ", ...jobs) : undefined,
       labelsOf(worker) ? el("p", {}, `Labels: ${labelsOf(worker)}`) : undefined,
+      ...reasonsOf(worker, "p"),
       worker.drains ? el("p", { class: "why" }, worker.drains) : undefined,
       el("p", { class: "actions", hidden: !key }, drain(worker)),
       gpus.length ? table("GPUs", ["GPU", "Name", "Job", "#Utilization", "#Memory", "#Power", "#Temperature"], gpus, "") : undefined,

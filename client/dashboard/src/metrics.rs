@@ -183,6 +183,18 @@ fn add_workers(gauges: &mut Gauges, nodes: &[v1::NodeView]) {
     });
     let help = "Whether a hardware error has taken the GPU out of service.";
     gauges.add("muster_worker_gpu_faulty", help, &["worker", "gpu"], gpus);
+    let checks = nodes.iter().filter_map(|(worker, node)| {
+        let failure = &node.health.as_ref()?.failure;
+        let labels = vec![worker.clone(), failure.clone()];
+        Some((labels, f64::from(u8::from(!failure.is_empty()))))
+    });
+    let help = "Whether the worker's last health check failed.";
+    gauges.add(
+        "muster_worker_unhealthy",
+        help,
+        &["worker", "reason"],
+        checks,
+    );
     let online = nodes.iter().filter(|(_, node)| node.connected);
     let machines =
         online.filter_map(|(worker, node)| Some((worker.clone(), node.machine.as_ref()?)));

@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{self, Seek as _};
 use std::path::Path;
+use std::time::Duration;
 
 use muster_filestore::{chunks, on_thread};
 use muster_proto::v1;
@@ -17,6 +18,10 @@ use crate::error::Error;
 
 /// The number of times that a transfer is started.
 const MAX_ATTEMPTS: u32 = 4;
+
+/// The bounds of the polling interval while a job's outputs are being stored.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A file that the cluster stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,6 +133,20 @@ impl Client {
             ..request(job, "")
         };
         self.download(request, into).await
+    }
+
+    /// Waits until the outputs of a job that has ended are stored, or have failed to be, and returns
+    /// the job. The leader limits the time that this takes.
+    pub async fn wait_for_outputs(&self, job: &str) -> Result<v1::JobView, Error> {
+        let mut interval = MIN_POLL_INTERVAL;
+        loop {
+            let view = self.job(job).await?;
+            if !view.is_storing_outputs {
+                return Ok(view);
+            }
+            tokio::time::sleep(interval).await;
+            interval = (interval * 3 / 2).min(MAX_POLL_INTERVAL);
+        }
     }
 
     async fn download(&self, request: v1::FileRequest, into: &File) -> Result<(), Error> {

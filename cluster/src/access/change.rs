@@ -51,6 +51,13 @@ pub enum AccessCommand {
         /// The subject of the request. May be empty.
         target: String,
     },
+    /// Like `Record`, for a request that a service has refused.
+    RecordRefusal {
+        /// The kind of request.
+        action: String,
+        /// The subject of the request.
+        target: String,
+    },
 }
 
 /// The tokens and credentials that a revocation selects.
@@ -96,7 +103,9 @@ impl AccessCommand {
             Self::Revoke { target, .. } => ("revoke", target.describe()),
             Self::AddRoot(root) => ("add-ca", short_id(root)),
             Self::ActivateRoot(root) => ("activate-ca", short_id(root)),
-            Self::Record { action, target } => (action, target.clone()),
+            Self::Record { action, target } | Self::RecordRefusal { action, target } => {
+                (action, target.clone())
+            }
         }
     }
 }
@@ -250,7 +259,7 @@ impl Access {
                 let index = index.filter(|index| *index >= self.active_root);
                 self.active_root = index.ok_or("a later rotation has replaced this CA")?;
             }
-            AccessCommand::Record { .. } => {}
+            AccessCommand::Record { .. } | AccessCommand::RecordRefusal { .. } => {}
         }
         Ok(())
     }

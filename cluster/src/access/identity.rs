@@ -102,11 +102,7 @@ impl fmt::Display for Actor {
 /// # Errors
 /// Returns a message that states the rule.
 pub fn check_name(name: &str) -> Result<(), String> {
-    let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let is_valid = name.len() <= 63
-        && name.starts_with(is_word)
-        && name.chars().all(|c| is_word(c) || "-.@".contains(c));
-    if is_valid {
+    if crate::ids::is_valid_user_name(name) {
         return Ok(());
     }
     let shown: String = name.chars().take(80).collect();

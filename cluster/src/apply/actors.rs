@@ -1,9 +1,9 @@
 //! Applies a command on behalf of a client of a secure cluster: checks that a submitter owns the
 //! job, and records the command in the audit log.
 
-use super::{CommandResult, Refusal};
-use crate::access::{Actor, AuditRecord, check_name};
-use crate::command::{Command, QueueCommand};
+use super::{CommandResult, Effect, Refusal};
+use crate::access::{AccessCommand, Actor, AuditRecord, check_name};
+use crate::command::{Command, QueueCommand, RemovalCommand};
 use crate::state::{ClusterState, StopReason};
 
 impl ClusterState {
@@ -16,6 +16,10 @@ impl ClusterState {
         entry_ms: u64,
     ) -> CommandResult {
         let (action, target) = describe(&command);
+        let is_refusal = matches!(
+            command,
+            Command::Access(AccessCommand::RecordRefusal { .. })
+        );
         // Not even an admin's submission may continue another user's job: the job would get the
         // admin's secrets, or its checkpoint would be loaded under the admin's account. The
         // exception is the launcher of a run, whose private cluster has only one user.
@@ -38,6 +42,7 @@ impl ClusterState {
         };
         let response = match command.job().filter(is_foreign) {
             Some(job) => Err(Refusal::ForeignJob(job.to_string())),
+            None if is_refusal => Ok(Effect::Registered),
             None => self.apply_command(Some(&actor), command, entry_ms),
         };
         self.audit.push(AuditRecord {
@@ -46,7 +51,7 @@ impl ClusterState {
             actor,
             action,
             target,
-            is_refused: response.is_err(),
+            is_refused: is_refusal || response.is_err(),
         });
         response
     }
@@ -78,6 +83,7 @@ fn describe(command: &Command) -> (String, String) {
         Command::Drain {
             worker,
             is_draining,
+            ..
         } => {
             let action = if *is_draining { "drain" } else { "undo-drain" };
             (action, worker.to_string())
@@ -100,6 +106,13 @@ fn describe(command: &Command) -> (String, String) {
             Some(_) => ("set-policy", job),
             None => ("clear-policy", job),
         },
+        Command::Queue(QueueCommand::Remove(RemovalCommand::Jobs { jobs, .. })) => (
+            "remove",
+            Vec::from_iter(jobs.iter().map(|it| it.job.as_str())).join(" "),
+        ),
+        Command::Queue(QueueCommand::Remove(RemovalCommand::Worker(worker))) => {
+            ("remove-worker", worker.to_string())
+        }
         // The leader proposes these itself, without an actor.
         Command::RegisterWorker { .. }
         | Command::AutoDrain { .. }
@@ -111,6 +124,7 @@ fn describe(command: &Command) -> (String, String) {
         | Command::CommitManifest { .. }
         | Command::RejectManifest { .. }
         | Command::RecordHolders { .. }
+        | Command::RecordOutputs { .. }
         | Command::Queue(_)
         | Command::Recovery(_)
         | Command::Finish { .. } => ("internal", job),

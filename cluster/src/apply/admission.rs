@@ -9,6 +9,7 @@ use crate::ids::JobName;
 use crate::job::JobSpec;
 use crate::job::queue::Condition;
 use crate::policy::DEFAULT_TEAM;
+use crate::quantity::format_duration_ms;
 use crate::state::{ClusterState, Job, Phase, QueueState};
 
 /// The number of team names that one user may introduce if the policy defines no teams.
@@ -42,6 +43,7 @@ impl ClusterState {
         spec: &JobSpec,
     ) -> Result<QueueState, Refusal> {
         self.check_priority(actor, &spec.owner, spec.queue.priority)?;
+        self.check_time_limit(actor, spec.queue.time_limit_ms)?;
         self.check_team(spec)?;
         self.check_cycle(spec)?;
         let mut pending = BTreeMap::new();
@@ -102,7 +104,22 @@ impl ClusterState {
             && (removed.iter()).all(|(name, condition)| self.has_seen_end(job, name, **condition))
             && (listed.iter()).all(|(name, condition)| old.after.get(*name) == Some(condition));
         let has_other_dependencies = differs(&old.after, &new.after) && !repeats_removed_arrays;
+        let (had, wants) = (&old.resources, &new.resources);
         let changes = [
+            ("CPU request", differs(&had.millicpus, &wants.millicpus)),
+            (
+                "memory request",
+                differs(&had.memory_bytes, &wants.memory_bytes),
+            ),
+            ("GPU request", differs(&had.gpus, &wants.gpus)),
+            (
+                "value of single_machine",
+                wants.single_machine && !had.single_machine,
+            ),
+            (
+                "list of excluded workers",
+                differs(&had.exclude, &wants.exclude),
+            ),
             ("team", differs(&old.team, &new.team)),
             ("list of dependencies", has_other_dependencies),
             ("list of labels", differs(&old.labels, &new.labels)),
@@ -151,6 +168,8 @@ impl ClusterState {
         if let Some(priority) = update.priority.filter(|new| *new > old.priority) {
             self.check_priority(actor, &job.spec.owner, priority)?;
         }
+        let is_raised = |new: &u64| old.time_limit_ms.is_none_or(|old| *new > old);
+        self.check_time_limit(actor, update.time_limit_ms.filter(is_raised))?;
         // Otherwise a user could jump the queue by backfill with a short limit, and then raise it.
         let limits = old.time_limit_ms.zip(update.time_limit_ms);
         if limits.is_some_and(|(old, new)| new > old)
@@ -183,6 +202,20 @@ impl ClusterState {
         }
     }
 
+    fn check_time_limit(&self, actor: Option<&Actor>, ms: Option<u64>) -> Result<(), Refusal> {
+        match ms.zip(self.policy.max_time_limit_ms) {
+            Some((ms, max)) if ms > max && !has_role(actor, Role::Admin) => {
+                Err(Refusal::Queue(format!(
+                    "the time limit {} is above the maximum of {}; choose a shorter one, or ask an \
+                     admin to raise max_time_limit in the queue policy",
+                    format_duration_ms(ms),
+                    format_duration_ms(max)
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn check_team(&self, spec: &JobSpec) -> Result<(), Refusal> {
         let (teams, owner) = (&self.policy.teams, &spec.owner);
         let name = self.policy.team_of(spec);
@@ -190,6 +223,7 @@ impl ClusterState {
             format!("user {owner:?} is not a member of team {team}; ask an admin to be added")
         };
         let is_team = |named: &str| named == DEFAULT_TEAM || teams.contains_key(named);
+        let num_devices = spec.workers.min * spec.resources().devices_per_process();
         let problem = match (&spec.queue.team, teams.get(name)) {
             (Some(named), _) if named != name && is_team(named) => not_member(named),
             (Some(named), _) if named != name => {
@@ -198,11 +232,11 @@ impl ClusterState {
             (_, Some(team)) if !team.members.is_empty() && !team.members.contains(owner) => {
                 not_member(name)
             }
-            (_, Some(team)) if team.cap.is_some_and(|cap| cap < spec.workers.min) => format!(
+            (_, Some(team)) if team.cap.is_some_and(|cap| cap < num_devices) => format!(
                 "job {} needs {} devices, but team {name} has a cap of {}; lower workers.min, or \
                  ask an admin to raise the cap",
                 spec.name,
-                spec.workers.min,
+                num_devices,
                 team.cap.unwrap_or_default()
             ),
             (Some(_), None) if teams.is_empty() && self.has_too_many_teams(owner, name) => format!(
@@ -225,7 +259,8 @@ impl ClusterState {
     /// been submitted again.
     fn has_seen_end(&self, job: &Job, name: &JobName, condition: Condition) -> bool {
         let is_match = |other: &JobName| {
-            let member = other.as_str().rsplit_once('-');
+            let base = other.base();
+            let member = base.as_str().rsplit_once('-');
             let member = member.filter(|(_, index)| index.parse::<u32>().is_ok());
             other == name || member.is_some_and(|(array, _)| array == name.as_str())
         };

@@ -6,15 +6,24 @@ use crate::state::{AutoDrain, ClusterState};
 
 impl ClusterState {
     /// Applies an operator's decision, which replaces the leader's.
-    pub(super) fn drain(&mut self, worker: WorkerName, is_draining: bool) -> CommandResult {
+    pub(super) fn drain(
+        &mut self,
+        worker: WorkerName,
+        is_draining: bool,
+        reason: String,
+    ) -> CommandResult {
         if !self.nodes.contains_key(&worker) {
             return Err(Refusal::UnknownWorker(worker));
         }
         self.auto_drains.remove(&worker);
         if is_draining {
             self.draining.insert(worker.clone());
+            if !reason.is_empty() {
+                self.drain_reasons.insert(worker.clone(), reason);
+            }
         } else {
             self.draining.remove(&worker);
+            self.drain_reasons.remove(&worker);
         }
         Ok(Effect::Drained {
             worker,
@@ -30,7 +39,7 @@ impl ClusterState {
         if self.draining.contains(&worker) && !self.auto_drains.contains_key(&worker) {
             return Ok(Effect::Registered);
         }
-        let effect = self.drain(worker.clone(), drain.is_some())?;
+        let effect = self.drain(worker.clone(), drain.is_some(), String::new())?;
         self.auto_drains.extend(drain.map(|drain| (worker, drain)));
         Ok(effect)
     }

@@ -42,6 +42,7 @@ impl ClusterState {
                     is_stopped: true,
                 })
             }
+            QueueCommand::Remove(command) => self.apply_removal(actor, command),
             // The caller stores the ended jobs, and removes them.
             QueueCommand::Forget { .. } => Ok(Effect::Registered),
         }

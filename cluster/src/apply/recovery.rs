@@ -191,6 +191,7 @@ impl Job {
 
     /// Makes one of the job's earlier folders its current one, unless a rewind has left it.
     pub(super) fn return_to_folder(&mut self, folder: &str) {
+        self.remember_folders();
         if !self.has_left(folder)
             && let Some((ids, id)) = self.ids.as_mut().zip(FolderId::of_folder(folder))
         {

@@ -17,7 +17,9 @@ use crate::ids::{Generation, History, ProcessId, Step};
 use crate::job::JobSpec;
 use crate::job::spec::{CheckpointInterval, ENCRYPT_PATH, StopSpec, WorkersSpec};
 use crate::job::table::{Change, Table};
-use crate::state::{ClusterState, FoundCheckpoints, Job, OutcomeKind, Phase, QueueState};
+use crate::state::{
+    ClusterState, EarlierFolders, FoundCheckpoints, Job, JobOutputs, OutcomeKind, Phase, QueueState,
+};
 
 impl ClusterState {
     pub(super) fn submit(
@@ -26,7 +28,7 @@ impl ClusterState {
         mut submission: Submission,
         spec: Option<Box<JobSpec>>,
     ) -> CommandResult {
-        let Some(spec) = spec.map(|spec| *spec) else {
+        let Some(mut spec) = spec.map(|spec| *spec) else {
             let message = "no coordinator has parsed the submitted job; submit it again";
             return Err(Refusal::BadJob(message.to_owned()));
         };
@@ -45,6 +47,8 @@ impl ClusterState {
                 Err(refusal) => return self.already_finished(submission, spec).ok_or(refusal),
             },
         };
+        self.policy.add_default_requests(&mut spec);
+        let stores_outputs = super::outputs::are_stored(&submission, &spec);
         let secrets = std::mem::take(&mut submission.secrets);
         let effect = match submission.branch.take() {
             Some(branch) if branch.parent.is_some() => self.fork(*branch, submission, spec),
@@ -56,8 +60,11 @@ impl ClusterState {
                 if !queue.pending.is_empty() {
                     self.dependents.insert(job.clone());
                 }
+                let default_limit_ms = self.policy.default_time_limit_ms;
                 let job = self.job_mut(job)?;
                 (job.secrets, job.queue) = (secrets, queue);
+                job.outputs.is_enabled = stores_outputs;
+                job.spec.queue.time_limit_ms = job.spec.queue.time_limit_ms.or(default_limit_ms);
             }
             Effect::AlreadyRunning { job } => {
                 let job = self.job_mut(job)?;
@@ -98,7 +105,9 @@ impl ClusterState {
         }
         let name = spec.name.clone();
         let is_available = |found: &FoundCheckpoints| {
-            !is_fresh && found.provenance.is_available_to(&spec, &spec.owner)
+            !is_fresh
+                && found.provenance.is_available_to(&spec, &spec.owner)
+                && !self.is_being_deleted(found)
         };
         let found = submission.found.map(|found| *found).filter(is_available);
         let has_no_processes = submission.has_no_processes;
@@ -215,6 +224,7 @@ fn new_job(spec: JobSpec, submitted_ms: u64) -> Job {
     Job {
         spec,
         ids: None,
+        earlier_folders: EarlierFolders::default(),
         phase: Phase::Queued,
         history: History(1),
         generation: Generation(0),
@@ -226,6 +236,7 @@ fn new_job(spec: JobSpec, submitted_ms: u64) -> Job {
         abandoned: None,
         manifests: Vec::new(),
         branches: Vec::new(),
+        outputs: JobOutputs::default(),
         previous_checkpoints: None,
         replaced_checkpoints: Vec::new(),
         imported_stamp_ms: 0,
@@ -276,6 +287,7 @@ fn has_enough_steps(old: StopSpec, new: StopSpec, step: Step) -> bool {
 impl Job {
     /// Queues the job again with a newly submitted spec.
     fn queue(&mut self, spec: JobSpec, submitted_ms: u64) {
+        self.remember_folders();
         // A new history invalidates the steps applied after the last checkpoint.
         self.history = self.history.next();
         self.spec = spec;

@@ -11,7 +11,7 @@ use std::fmt;
 use super::checkpoint_files;
 use crate::ids::{FolderId, History, Step};
 use crate::retirement::{Commits, RecentFiles, Retirement, Verdict};
-use crate::state::{Job, Manifest};
+use crate::state::{Job, Manifest, OUTPUTS_PREFIX};
 
 const RECORD_PREFIX: &str = "record-";
 
@@ -120,6 +120,9 @@ impl StoreFolder<'_> {
                 .collect(),
         };
         let replaced = job.replaced_checkpoints.iter().filter(|it| self.has(it));
+        let old_outputs = job.outputs.replaced.iter().filter(|it| it.is_in(self.id));
+        let old_outputs = old_outputs.filter_map(|it| Some(&it.file.as_ref()?.name));
+        let old_outputs: BTreeSet<&String> = old_outputs.collect();
         let replaced: BTreeSet<&String> = replaced
             .flat_map(|it| &it.files)
             .map(|it| &it.name)
@@ -129,12 +132,13 @@ impl StoreFolder<'_> {
         for name in files.iter().filter(|it| RecordName::parse(it).is_none()) {
             let verdict = match step_of(name) {
                 _ if retirement.kept.contains(name.as_str()) => Verdict::Kept,
-                _ if replaced.contains(name) => Verdict::Retired,
+                _ if replaced.contains(name) || old_outputs.contains(name) => Verdict::Retired,
+                _ if name.starts_with(OUTPUTS_PREFIX) && job.is_storing_outputs() => continue,
                 Some(step) if self.is_current => retirement.verdict(name, step),
                 _ => Verdict::Unknown,
             };
             match verdict {
-                Verdict::Kept => has_kept_file = true,
+                Verdict::Kept => has_kept_file |= !name.starts_with(OUTPUTS_PREFIX),
                 Verdict::Retired => cleanup.removals.push(name.clone()),
                 Verdict::Pending if !job.has_ended() => {}
                 Verdict::Pending | Verdict::Unknown => cleanup.unknown.push(name.clone()),

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use super::key::{Key, Kind};
-use super::queue::parse;
 use super::resolve::Resolved;
 use super::spec::MAX_STEPS;
 use super::table::TableError;
+use super::values::parse;
 use crate::ids::Step;
 use crate::quantity::parse_duration_ms;
 

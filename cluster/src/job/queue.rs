@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use super::error::quoted;
 use super::key::{Key, Kind};
 use super::resolve::Resolved;
+use super::resources::Resources;
+use super::values::{parse, parse_list};
 use crate::ids::JobName;
 use crate::quantity::parse_duration_ms;
 
@@ -43,6 +44,8 @@ pub struct QueueSpec {
     pub array: Option<JobName>,
     /// The maximum number of the array's jobs that run at the same time.
     pub array_limit: Option<u32>,
+    /// The requests and restrictions in `[workers]`.
+    pub resources: Resources,
 }
 
 /// The outcome that a job requires of a job that it depends on.
@@ -125,6 +128,7 @@ impl QueueSpec {
             starts_held: resolved.table.get("queue.hold") == Some("true"),
             array: parse(resolved, "queue.array", parse_name),
             array_limit: resolved.table.value("queue.array_limit").ok(),
+            resources: Resources::read(resolved),
             ..Self::default()
         };
         for (path, condition) in [
@@ -132,7 +136,7 @@ impl QueueSpec {
             ("queue.after_failure", Condition::Failure),
             ("queue.after_any", Condition::Any),
         ] {
-            for job in parse_list(resolved, path, MAX_ARRAY_SIZE as usize, parse_name) {
+            for job in parse_list(resolved, path, MAX_ARRAY_SIZE as usize, parse_reference) {
                 let other = spec.after.insert(job.clone(), condition);
                 if other.is_some_and(|other| other != condition) {
                     let message = format!("job {job} is listed with two conditions; keep one");
@@ -197,9 +201,13 @@ pub fn parse_label(text: &str) -> Result<(String, String), &'static str> {
 
 /// Parses the name of a job, an array or a team, which all follow the same rule.
 pub(crate) fn parse_name(text: &str) -> Result<JobName, &'static str> {
-    JobName::new(text).map_err(
+    JobName::unqualified(text).map_err(
         |_| "expected 1 to 63 letters, digits, '-', '_' or '.', starting with a letter or digit",
     )
+}
+
+fn parse_reference(text: &str) -> Result<JobName, &'static str> {
+    JobName::from_reference(text).map_or_else(|| parse_name(text), Ok)
 }
 
 fn parse_gpu_model(text: &str) -> Result<String, &'static str> {
@@ -208,34 +216,4 @@ fn parse_gpu_model(text: &str) -> Result<String, &'static str> {
     is_valid
         .then(|| text.trim().to_owned())
         .ok_or("expected 1 to 63 printable ASCII characters, such as \"H100\"")
-}
-
-/// Parses an optional key, and records an error if it is invalid.
-pub(super) fn parse<T>(
-    resolved: &mut Resolved<'_>,
-    path: &str,
-    parse: fn(&str) -> Result<T, &'static str>,
-) -> Option<T> {
-    let text = resolved.table.get(path)?;
-    let value = parse(text).map_err(|expected| format!("{path} is {}; {expected}", quoted(text)));
-    value.map_err(|error| resolved.refuse(path, error)).ok()
-}
-
-fn parse_list<T>(
-    resolved: &mut Resolved<'_>,
-    path: &str,
-    max_len: usize,
-    parse: fn(&str) -> Result<T, &'static str>,
-) -> Vec<T> {
-    let texts = resolved.table.strings(path).unwrap_or_default();
-    let parse = |text: &String| {
-        parse(text).map_err(|expected| format!("{path} contains {}; {expected}", quoted(text)))
-    };
-    let values = match texts.len() {
-        len if len > max_len => Err(format!("{path} has {len} items; the limit is {max_len}")),
-        _ => texts.iter().map(parse).collect(),
-    };
-    values
-        .map_err(|error| resolved.refuse(path, error))
-        .unwrap_or_default()
 }

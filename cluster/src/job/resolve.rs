@@ -41,6 +41,7 @@ impl JobDraft {
         for section in &schema.sections {
             resolver.section(section);
         }
+        resolver.derive_device();
         resolver.resolved
     }
 }
@@ -78,6 +79,18 @@ struct Resolver<'a, 'b> {
 }
 
 impl Resolver<'_, '_> {
+    /// Derives `workers.device` from `workers.gpus`, before any other setting depends on it.
+    fn derive_device(&mut self) {
+        let is_omitted = self.resolved.draft.value("workers.device").is_none();
+        let table = &mut self.resolved.table;
+        let device = match (table.get("workers.gpus"), table.get("workers.device")) {
+            (Some("0"), Some("auto")) => "cpu",
+            (Some(gpus), _) if gpus != "0" && is_omitted => "cuda",
+            _ => return,
+        };
+        table.set("workers.device", device, Affects::Nothing);
+    }
+
     fn section(&mut self, section: &Section) {
         for key in &section.keys {
             self.key(section, key, &[]);

@@ -8,6 +8,7 @@ use super::groups::GroupSpec;
 use super::key::{Affects, Key, Kind};
 use super::queue::{self, QueueSpec};
 use super::resolve::Resolved;
+use super::resources::{self, Resources};
 use super::schema::Section;
 use super::table::{Table, TableError};
 use crate::ids::JobName;
@@ -54,6 +55,12 @@ impl JobSpec {
     #[must_use]
     pub fn table(&self) -> &Table {
         &self.work.table
+    }
+
+    /// Returns the requests of each process, and the restrictions on machines.
+    #[must_use]
+    pub fn resources(&self) -> &Resources {
+        &self.queue.resources
     }
 
     /// Returns whether the job runs a user's program, which brings its own GPU kernels.
@@ -208,7 +215,10 @@ pub fn sections() -> [Section; 3] {
         choice: None,
     };
     [
-        section("workers", &WORKERS_KEYS),
+        section(
+            "workers",
+            &[&WORKERS_KEYS[..], &resources::KEYS[..]].concat(),
+        ),
         section("checkpoint", &checkpoint::KEYS),
         section("queue", &queue::KEYS),
     ]
@@ -229,7 +239,7 @@ impl JobSpec {
     ) -> Result<Self, Error> {
         // One character over the limit is enough to fail validation, and keeps the message short.
         let name: String = resolved.draft().name().chars().take(64).collect();
-        let name = JobName::new(&name);
+        let name = JobName::unqualified(&name);
         if let Err(error) = &name {
             resolved.refuse(
                 "name",

@@ -6,6 +6,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
+use super::footprint::{Amount, Footprint, machine_for};
 use super::observed::Observed;
 use super::timeouts::Timeouts;
 use super::workers::{Pool, Resource, Worker, Workers};
@@ -21,6 +22,8 @@ pub(super) struct Devices<'a> {
     /// The number of free devices of each resource. Negative if a worker restarted with fewer slots
     /// than worlds still occupy, so that a released slot is not mistaken for a free one.
     counts: Vec<i64>,
+    /// The CPUs and memory in use on each worker; empty while no process has requested any.
+    used: Vec<Amount>,
     /// Whether any CPU slot is free, and whether any GPU is. Computed on first use.
     has_any: OnceCell<(bool, bool)>,
 }
@@ -31,6 +34,7 @@ impl<'a> Devices<'a> {
         let mut free = Self {
             workers,
             counts: vec![0; workers.resources().len()],
+            used: Vec::new(),
             has_any: OnceCell::new(),
         };
         for worker in workers.all().iter().filter(|worker| worker.is_usable) {
@@ -38,8 +42,9 @@ impl<'a> Devices<'a> {
                 free.counts[resource.id] = resource.capacity.into();
             }
         }
-        for (worker, device) in jobs.flat_map(Job::occupied_devices) {
-            free.add(worker, device, -1);
+        for job in jobs {
+            job.locations()
+                .for_each(|location| free.take(job, location));
         }
         free
     }
@@ -60,13 +65,13 @@ impl<'a> Devices<'a> {
         }
     }
 
-    /// Returns the free devices for which `keep` is true.
-    pub(super) fn filtered(&self, keep: impl Fn(&Resource<'_>) -> bool) -> Self {
+    /// Returns some of the free devices. `keep` maps a resource's free count to the number to keep.
+    pub(super) fn filtered(&self, mut keep: impl FnMut(&Resource<'_>, u32) -> u32) -> Self {
         let mut kept = self.clone();
         kept.has_any.take();
         for (resource, count) in self.workers.resources().iter().zip(&mut kept.counts) {
-            if *count > 0 && !keep(resource) {
-                *count = 0;
+            if *count > 0 {
+                *count = keep(resource, self.count(resource)).into();
             }
         }
         kept
@@ -82,15 +87,35 @@ impl<'a> Devices<'a> {
         u32::try_from(self.balance(resource)).unwrap_or_default()
     }
 
-    /// Marks a device as in use.
-    pub(super) fn take(&mut self, location: &DeviceLocation) {
-        self.add(&location.worker, location.device, -1);
+    /// Returns a worker's free CPUs and memory.
+    pub(super) fn room(&self, worker: &Worker<'_>) -> Amount {
+        let used = self.used.get(worker.id).copied().unwrap_or_default();
+        Amount::offered_by(worker.node).plus(-1, used)
+    }
+
+    /// Marks the devices, CPUs and memory of one of a job's processes as in use.
+    pub(super) fn take(&mut self, job: &Job, location: &DeviceLocation) {
+        self.add_process(job, location, -1);
     }
 
     /// Marks a job's devices as free before all its processes are replaced.
     pub(super) fn release(&mut self, job: &Job) {
-        for (worker, device) in job.occupied_devices() {
-            self.add(worker, device, 1);
+        for location in job.locations() {
+            self.add_process(job, location, 1);
+        }
+    }
+
+    fn add_process(&mut self, job: &Job, location: &DeviceLocation, change: i64) {
+        self.add(&location.worker, location.device, change);
+        for index in &location.extra_gpus {
+            self.add(&location.worker, Device::Cuda(*index), change);
+        }
+        let (workers, amount) = (self.workers, Footprint::of(&job.spec).amount);
+        if !amount.is_zero()
+            && let Some(worker) = workers.get(&location.worker)
+        {
+            self.used.resize(workers.all().len(), Amount::default());
+            self.used[worker.id] = self.used[worker.id].plus(-change, amount);
         }
     }
 
@@ -113,6 +138,11 @@ impl<'a> Devices<'a> {
         self.has_any.take();
         for (count, other) in self.counts.iter_mut().zip(&other.counts) {
             *count = (*count).min(*other);
+        }
+        let len = self.used.len().max(other.used.len());
+        self.used.resize(len, Amount::default());
+        for (used, other) in self.used.iter_mut().zip(&other.used) {
+            *used = used.max_each(*other);
         }
     }
 
@@ -233,26 +263,32 @@ pub(super) fn choose_kind<'a>(
             silent_ms <= timeouts.fallback_after_ms
         }
     };
-    let mut slots: BTreeMap<&NumericsClass, u32> = BTreeMap::new();
-    let mut gpus: BTreeMap<&NumericsClass, u32> = BTreeMap::new();
+    type Counts<'c> = BTreeMap<(&'c NumericsClass, Option<&'c str>), u32>;
+    let (mut slots, mut gpus) = (Counts::new(), Counts::new());
+    let footprint = Footprint::of(&job.spec);
     for worker in workers.all() {
         let is_excluded =
             state.draining.contains(worker.name) || !job.can_run_on(worker.name, worker.node);
-        if is_excluded || !is_present(worker) {
+        if is_excluded || !is_present(worker) || observed.unhealthy.contains(worker.name) {
             continue;
         }
+        let num_fitting = footprint.num_fitting(u32::MAX, Amount::offered_by(worker.node));
+        let mut num_gpus = 0;
         for resource in workers.resources_of(worker) {
             let counts = match resource.gpu {
                 None => &mut slots,
-                Some(_) if on_gpus.allows(resource) => &mut gpus,
+                Some(_) if num_gpus < num_fitting && on_gpus.allows(resource) => {
+                    num_gpus += 1;
+                    &mut gpus
+                }
                 Some(_) => continue,
             };
-            let count = counts.entry(resource.pool.class).or_default();
-            *count = count.saturating_add(resource.capacity);
+            let key = (resource.pool.class, machine_for(&job.spec, worker.node));
+            let count = counts.entry(key).or_default();
+            *count = count.saturating_add(resource.capacity.min(num_fitting));
         }
     }
-    let largest_class =
-        |counts: &BTreeMap<&NumericsClass, u32>| counts.values().copied().max().unwrap_or(0);
+    let largest_class = |counts: &Counts<'_>| counts.values().copied().max().unwrap_or(0);
     let min = job.spec.workers.min;
     // Resuming on the numerics class that wrote the checkpoint gives the same results as an
     // uninterrupted run.

@@ -17,6 +17,11 @@ pub struct Observed {
     /// The workers that get no new processes, because they are waiting for their ranks to leave,
     /// are registering again, or are suspected of failing every job.
     pub leaving: BTreeSet<WorkerName>,
+    /// The workers whose health check has failed. They get no new processes.
+    pub unhealthy: BTreeSet<WorkerName>,
+    /// The workers that wait for the result of a health check. They get no new processes either,
+    /// but still count as capacity.
+    pub checking: BTreeSet<WorkerName>,
     /// The observations of each job's newest world.
     pub worlds: BTreeMap<JobName, ObservedWorld>,
     /// The current log timestamp, for time limits and usage.

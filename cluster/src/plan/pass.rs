@@ -330,9 +330,9 @@ impl<'a> Pass<'a> {
             Ok(command) => {
                 if is_new {
                     self.num_searches_left -= 1;
-                    self.reservations.take(&command);
+                    self.reservations.take(job, &command);
                 } else {
-                    self.reservations.replace_world(&command, &available);
+                    self.reservations.replace_world(job, &command, &available);
                 }
                 self.plan.commands.push(command);
             }
@@ -370,14 +370,13 @@ impl<'a> Pass<'a> {
         });
         if let Some(command @ Command::StartStandby { .. }) = &command {
             self.num_searches_left = self.num_searches_left.saturating_sub(1);
-            self.reservations.take(command);
+            self.reservations.take(running.job, command);
         }
         self.plan.commands.extend(command);
     }
 
     fn allotted_devices(&self, allotment: &Allotment) -> devices::Devices<'a> {
-        let free = self.reservations.free();
-        free.filtered(|resource| self.schedule.permits(allotment, resource))
+        self.schedule.permitted(allotment, self.reservations.free())
     }
 }
 

@@ -8,7 +8,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::candidates::{Candidate, Drawbacks, FreeWorker, candidates};
 use super::devices::{self, Devices, Kind};
+use super::footprint::{self, Footprint};
 use super::groups::packing;
 use super::locality;
 use super::observed_world::ObservedWorld;
@@ -17,12 +19,12 @@ use super::reservations::QueuePosition;
 use super::segments;
 use super::timeouts::Timeouts;
 use super::verdict::Wait;
-use super::workers::{Pool, Resource};
+use super::workers::Resource;
 use crate::command::Command;
-use crate::device::NumericsClass;
+use crate::device::{Device, NumericsClass};
 use crate::ids::{JobName, ProcessId, WorkerName};
 use crate::job::variables;
-use crate::state::{ClusterState, DeviceLocation, Job, Node, Placement, SuspectShards, World};
+use crate::state::{ClusterState, DeviceLocation, Job, Placement, SuspectShards, World};
 use crate::tree::{self, IndexRange};
 
 /// A request to start all ranks of a job as new processes.
@@ -47,50 +49,16 @@ pub(super) struct WorldRequest<'a> {
     pub(super) position: QueuePosition<'a>,
 }
 
-/// A worker with its free devices of one class.
-struct FreeWorker<'a> {
-    name: &'a WorkerName,
-    node: &'a Node,
-    num_devices: u32,
-    /// All resources of the worker, of which the world may use only some.
-    resources: &'a [Resource<'a>],
-}
-
-/// The free devices of one pool, from which a world can be formed.
-struct Candidate<'a> {
-    class: &'a NumericsClass,
-    /// Whether the workers are reachable only from their own machine.
-    is_local: bool,
-    /// The workers, ordered by their number of startup failures for this job and then by name.
-    workers: Vec<FreeWorker<'a>>,
-    num_devices: u32,
-    /// The number of devices on workers that are in backoff, which `num_devices` excludes.
-    num_backing_off: u32,
-}
-
-impl Candidate<'_> {
-    /// Removes the workers that are in backoff, provided that at least `min` devices remain.
-    fn exclude_backing_off(&mut self, min: u32, is_backing_off: impl Fn(&WorkerName) -> bool) {
-        let workers = self.workers.iter();
-        let excluded = workers.filter(|worker| is_backing_off(worker.name));
-        let num_excluded =
-            excluded.fold(0u32, |sum, worker| sum.saturating_add(worker.num_devices));
-        if self.num_devices.saturating_sub(num_excluded) >= min {
-            self.workers.retain(|worker| !is_backing_off(worker.name));
-            self.num_devices -= num_excluded;
-            self.num_backing_off = num_excluded;
-        }
-    }
-}
-
 /// The score of a candidate. Fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct CandidateScore<'a> {
     /// Whether the job resumes on the numerics class that wrote its checkpoint, which keeps the
     /// results bitwise identical.
     keeps_class: bool,
+    drawbacks: Option<Reverse<Drawbacks>>,
     num_ranks: u32,
     class: Reverse<&'a NumericsClass>,
+    machine: Reverse<Option<&'a str>>,
 }
 
 /// Explains why a job waits when no suitable device is available. `kind_reason` is the reason for
@@ -106,6 +74,7 @@ pub(super) fn no_free_devices(
 ) -> Wait {
     let details = devices::unusable_gpus(state, kind)
         + &clause(kind_reason)
+        + &footprint::describe(&job.spec)
         + &excluded_workers(job)
         + &restricted_workers(state, job);
     let explanation = match position.reserved_for {
@@ -155,7 +124,9 @@ pub(super) fn place_world(
     let best = pools.iter().max_by_key(|candidate| CandidateScore {
         keeps_class: candidate.num_devices >= min && Some(candidate.class) == last_class,
         num_ranks: candidate.num_devices.min(max),
+        drawbacks: candidate.drawbacks.map(Reverse),
         class: Reverse(candidate.class),
+        machine: Reverse(candidate.machine),
     });
     let Some(best) = best else {
         let (kind_reason, position) = (request.kind_reason.as_deref(), request.position);
@@ -168,7 +139,7 @@ pub(super) fn place_world(
     let reason = request.reason_to_start(&pools, best);
     let ranks = request.place_ranks(best, free, state);
     for placement in &ranks {
-        free.take(&placement.location);
+        free.take(job, &placement.location);
     }
     Ok(Command::StartWorld {
         job: request.name.clone(),
@@ -229,22 +200,23 @@ impl WorldRequest<'_> {
         let previous_ranks = previous.iter().flat_map(|world| &world.ranks);
         let previous_workers: BTreeSet<_> =
             previous_ranks.map(|rank| &rank.location.worker).collect();
+        let drawbacks = |worker: &FreeWorker<'_>| Drawbacks {
+            is_host_unusable: is_host_unusable(worker.name),
+            was_isolated: observed_world
+                .is_some_and(|world| world.isolations.contains(worker.name)),
+            num_failures: failures(worker.name).map_or(0, |failures| failures.count),
+            is_new: !previous_workers.contains(worker.name),
+        };
         for candidate in pools {
             locality::pack(
                 &mut candidate.workers,
                 job.spec.usable_ranks(candidate.num_devices.min(self.max)),
                 |worker| (worker.node, worker.num_devices),
             );
-            let num_failures = |worker| failures(worker).map_or(0, |failures| failures.count);
-            candidate.workers.sort_by_key(|worker| {
-                let is_new = !previous_workers.contains(worker.name);
-                (
-                    is_host_unusable(worker.name),
-                    observed_world.is_some_and(|world| world.isolations.contains(worker.name)),
-                    num_failures(worker.name),
-                    is_new,
-                )
-            });
+            candidate.workers.sort_by_key(drawbacks);
+            if candidate.machine.is_some() && candidate.num_devices >= job.spec.workers.min {
+                candidate.drawbacks = candidate.workers.first().map(drawbacks);
+            }
             candidate.exclude_backing_off(job.spec.workers.min, |worker| {
                 let failures = failures(worker);
                 is_host_unusable(worker)
@@ -268,6 +240,7 @@ impl WorldRequest<'_> {
                 + &devices::unusable_gpus(state, kind)
                 + &clause(self.kind_reason.as_deref())
                 + &unused_workers(pools, best)
+                + &footprint::describe(&job.spec)
                 + &excluded_workers(job)
                 + &restricted_workers(state, job);
             // A job that already has a world may use all free devices, even reserved ones.
@@ -326,16 +299,30 @@ impl WorldRequest<'_> {
     ) -> Vec<Placement> {
         let Self { job, kind, max, .. } = *self;
         let num_ranks = job.spec.usable_ranks(best.num_devices.min(max));
-        let resources = (best.workers.iter()).flat_map(|worker| {
-            let resources = worker.resources.iter();
-            resources.map(|resource| (worker.name, resource))
-        });
-        let devices = resources
-            .filter(|(_, resource)| kind.allows(resource) && resource.pool.class == best.class)
-            .flat_map(|(worker, resource)| {
+        let size = Footprint::of(&job.spec).num_devices as usize;
+        let is_usable = |resource: &&Resource<'_>| {
+            free.count(resource) > 0 && kind.allows(resource) && resource.pool.class == best.class
+        };
+        // Each rank is represented by its first device.
+        let devices = best.workers.iter().flat_map(|worker| {
+            let resources = worker.resources.iter().filter(is_usable).step_by(size);
+            let devices = resources.flat_map(move |resource| {
                 let count = free.count(resource).min(num_ranks);
-                std::iter::repeat_n((worker, resource.device), count as usize)
+                std::iter::repeat_n((worker.name, resource.device), count as usize)
             });
+            devices.take(worker.num_devices as usize)
+        });
+        let extra_gpus = |name: &WorkerName, first: Device| -> Vec<u32> {
+            let workers = best.workers.iter().filter(|worker| worker.name == name);
+            let resources = workers
+                .flat_map(|worker| worker.resources)
+                .filter(is_usable);
+            let later = resources.filter(|resource| resource.device > first);
+            later
+                .filter_map(|resource| resource.device.cuda())
+                .take(size - 1)
+                .collect()
+        };
         let (mut devices, ranges) = match job.spec.groups() {
             Some(groups) => (
                 packing::pack(devices.collect(), groups.size_in(num_ranks) as usize, state),
@@ -360,46 +347,12 @@ impl WorldRequest<'_> {
                     worker: worker.clone(),
                     incarnation: state.nodes[worker].incarnation,
                     device,
+                    extra_gpus: extra_gpus(worker, device),
                 },
                 shards,
             })
             .collect()
     }
-}
-
-/// Returns one candidate for each pool that has free devices.
-fn candidates<'a>(free: &Devices<'a>, job: &Job, kind: Kind<'_>) -> Vec<Candidate<'a>> {
-    let mut by_pool: BTreeMap<Pool<'a>, Vec<FreeWorker<'a>>> = BTreeMap::new();
-    for worker in free.workers.all() {
-        let resources = free.workers.resources_of(worker);
-        let is_free = |resource: &&Resource<'_>| free.count(resource) > 0 && kind.allows(resource);
-        let mut usable = resources.iter().filter(is_free).peekable();
-        if usable.peek().is_none() || !job.can_run_on(worker.name, worker.node) {
-            continue;
-        }
-        for resource in usable {
-            let pool = by_pool.entry(resource.pool).or_default();
-            match pool.last_mut().filter(|last| last.name == worker.name) {
-                Some(last) => last.num_devices += free.count(resource),
-                None => pool.push(FreeWorker {
-                    name: worker.name,
-                    node: worker.node,
-                    num_devices: free.count(resource),
-                    resources,
-                }),
-            }
-        }
-    }
-    let candidate = |(pool, workers): (Pool<'a>, Vec<FreeWorker<'a>>)| Candidate {
-        class: pool.class,
-        is_local: pool.is_local,
-        num_devices: workers
-            .iter()
-            .fold(0u32, |sum, worker| sum.saturating_add(worker.num_devices)),
-        workers,
-        num_backing_off: 0,
-    };
-    by_pool.into_iter().map(candidate).collect()
 }
 
 /// Lists the workers that the job has excluded, as a trailing clause; empty if there are none.

@@ -22,9 +22,10 @@
 //! 2. `inventory` groups interchangeable devices, and `claimants` describes the remaining jobs.
 //! 3. `service` serves their requests in order, and records the result in an `allocation`. It asks
 //!    `preemption` to make room for a `claim`, and `backfill` which devices are reserved.
+//!    If jobs request CPUs or memory, `packing` fits each process on a worker.
 //! 4. `estimate` predicts start times, and `verdicts` turns the allocation into decisions.
 //!
-//! Step 3 is skipped unless a policy, a priority or a time limit makes a difference. Jobs are then
+//! Step 3 is skipped unless a policy, a priority, a time limit or a request matters. Jobs are then
 //! served in submission order, and each may take up to `workers.max` devices. Devices for a waiting
 //! job are then set aside by `plan::reservations`, after its placement has failed. That also covers
 //! waits that counting cannot predict, such as a brief wait for more workers.
@@ -42,6 +43,8 @@ mod decision;
 mod estimate;
 mod gates;
 mod inventory;
+mod oversized;
+mod packing;
 mod preemption;
 mod replica_groups;
 mod service;
@@ -50,9 +53,10 @@ mod verdicts;
 pub use decision::{Action, Allotment, Decision, QueueStatus};
 
 use super::devices::Devices;
+use super::footprint::needs_counts_per_worker;
 use super::observed::Observed;
 use super::timeouts::Timeouts;
-use super::workers::{Resource, Workers};
+use super::workers::Workers;
 use crate::state::ClusterState;
 use allocation::Allocation;
 use inventory::{GroupId, Inventory};
@@ -68,9 +72,20 @@ pub(super) struct Schedule<'a> {
 }
 
 impl Schedule<'_> {
-    /// Whether a free device is of a kind that an allotment adds to its job.
-    pub(super) fn permits(&self, allotment: &Allotment, resource: &Resource<'_>) -> bool {
-        self.groups[resource.id].is_some_and(|group| allotment.groups.contains(&group))
+    /// Returns the free devices from which an allotment adds to its job.
+    pub(super) fn permitted<'w>(&self, allotment: &Allotment, free: &Devices<'w>) -> Devices<'w> {
+        let mut limits = allotment.group_limits.clone();
+        free.filtered(|resource, count| {
+            let is_allotted = |group: &GroupId| allotment.groups.binary_search(group).is_ok();
+            let Some(group) = self.groups[resource.id].filter(is_allotted) else {
+                return 0;
+            };
+            limits.get_mut(&group).map_or(count, |limit| {
+                let num_kept = count.min(*limit);
+                *limit -= num_kept;
+                num_kept
+            })
+        })
     }
 }
 
@@ -105,7 +120,7 @@ pub(super) fn schedule_on<'a: 'w, 'w>(
     let mut groups = Vec::new();
     if is_allotted || active(&decisions).any(|decision| !decision.has_world) {
         let mut inventory = Inventory::new((state, observed), &free, clock);
-        let mut allocation = Allocation::new(&state.policy, &inventory, wall_ms);
+        let mut allocation = Allocation::new(&state.policy, &inventory, &free, wall_ms);
         claimants::add_all(&mut allocation, &mut inventory, &mut decisions);
         let queue = match is_allotted {
             true => service::serve(&mut allocation),
@@ -148,6 +163,7 @@ fn needs_allotment(state: &ClusterState, decisions: &[Decision<'_>]) -> bool {
             let job = decision.job;
             let may_backfill = is_any_running && job.spec.queue.time_limit_ms.is_some();
             Some(priority(decision)) != first_priority
+                || needs_counts_per_worker(&job.spec)
                 || (!decision.has_world && (may_backfill || job.queue.eviction.is_some()))
         })
 }

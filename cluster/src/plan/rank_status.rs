@@ -231,9 +231,13 @@ impl<'a> RunningJob<'a> {
             }
         };
         let faulty = worker.filter(|worker| worker.has_faulty_gpu);
-        let fault = faulty.and_then(|worker| worker.node.fault(location.device));
-        let describe = |fault| format!("{} is faulty: {fault}", location.device);
-        (presence, fault.map(describe))
+        let fault = faulty.and_then(|worker| {
+            location.devices().find_map(|device| {
+                let fault = worker.node.fault(device)?;
+                Some(format!("{device} is faulty: {fault}"))
+            })
+        });
+        (presence, fault)
     }
 
     /// Returns whether the worker of a process is connected, and can therefore kill it.

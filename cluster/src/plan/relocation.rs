@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::devices::{Devices, Kind};
+use super::footprint::{Amount, Footprint, machine_for};
 use super::placement::summarize_workers;
 use super::rank_status::{RankStatus, RunningJob};
 use super::workers::Pool;
@@ -22,14 +23,18 @@ pub(super) fn move_only_rank(running: &RunningJob<'_>) -> Option<Command> {
     suspend(running, &drain_purpose(running)?)
 }
 
-/// The free devices that a job cannot use only because of their numerics class.
+/// A pool, and one of its machines if the job must stay on one.
+type Target<'a> = (Pool<'a>, Option<&'a str>);
+
+/// The free devices that a job cannot use only because of their numerics class, or because it must
+/// stay on one machine. Devices are counted as the number of the job's processes that fit on them.
 pub(super) struct OtherClasses<'a> {
     running: &'a RunningJob<'a>,
     class: &'a NumericsClass,
     /// The number of devices of the job's own class, including busy ones.
     own_capacity: usize,
     /// The number of free devices on each worker.
-    pools: BTreeMap<Pool<'a>, BTreeMap<&'a WorkerName, usize>>,
+    pools: BTreeMap<Target<'a>, BTreeMap<&'a WorkerName, usize>>,
 }
 
 impl<'a> OtherClasses<'a> {
@@ -45,6 +50,8 @@ impl<'a> OtherClasses<'a> {
         let first = &job.world.as_ref()?.ranks.first()?.location;
         let kind = Kind::of(first.device, &job.spec);
         let is_local = workers.get(&first.worker)?.is_local;
+        let own_machine = machine_for(&job.spec, workers.get(&first.worker)?.node);
+        let footprint = Footprint::of(&job.spec);
         let mut found = Self {
             running,
             class: job.ledger.last()?.class.as_ref()?,
@@ -61,14 +68,24 @@ impl<'a> OtherClasses<'a> {
             {
                 continue;
             }
-            let resources = workers.resources_of(worker).iter();
-            for resource in resources.filter(|resource| kind.allows(resource)) {
-                let num_free = free.count(resource) as usize;
-                if resource.pool.class != found.class && num_free > 0 {
-                    let pool = found.pools.entry(resource.pool).or_default();
-                    *pool.entry(worker.name).or_default() += num_free;
-                } else if resource.pool.class == found.class && worker.is_local == is_local {
-                    found.own_capacity += resource.capacity as usize;
+            let machine = machine_for(&job.spec, worker.node);
+            for resources in workers
+                .resources_of(worker)
+                .chunk_by(|a, b| a.pool.cmp(&b.pool).is_eq())
+            {
+                let pool = resources[0].pool;
+                let allowed = resources.iter().filter(|resource| kind.allows(resource));
+                if pool.class != found.class || machine != own_machine {
+                    let num_devices: u32 = allowed.map(|resource| free.count(resource)).sum();
+                    let num_free = footprint.num_fitting(num_devices, free.room(worker));
+                    if num_free > 0 {
+                        let target = found.pools.entry((pool, machine)).or_default();
+                        *target.entry(worker.name).or_default() += num_free as usize;
+                    }
+                } else if worker.is_local == is_local {
+                    let num_devices: u32 = allowed.map(|resource| resource.capacity).sum();
+                    let offered = Amount::offered_by(worker.node);
+                    found.own_capacity += footprint.num_fitting(num_devices, offered) as usize;
                 }
             }
         }
@@ -85,6 +102,12 @@ impl<'a> OtherClasses<'a> {
     /// would change a job's results while a failed machine may yet return, so only a script, whose
     /// results Muster does not guarantee, moves there.
     pub(super) fn move_stalled(&self) -> Option<Command> {
+        if self.targets().any(|class| class == self.class) {
+            return suspend(
+                self.running,
+                "to another machine, because its own has too few devices left",
+            );
+        }
         let is_script = self.running.job.spec.restarts.is_some();
         let mut targets = self.targets();
         let target = targets.find(|class| is_script || class.build != self.class.build)?;
@@ -95,7 +118,11 @@ impl<'a> OtherClasses<'a> {
 
     /// Lists the workers, as a trailing clause.
     pub(super) fn describe(&self) -> String {
-        let names = self.pools.iter().flat_map(|(pool, workers)| {
+        let others = self
+            .pools
+            .iter()
+            .filter(|((pool, _), _)| pool.class != self.class);
+        let names = others.flat_map(|((pool, _), workers)| {
             let difference = self.class.difference(pool.class).unwrap_or_default();
             (workers.keys()).map(move |worker| format!("{worker} ({difference})"))
         });
@@ -108,7 +135,7 @@ impl<'a> OtherClasses<'a> {
         let pools = self.pools.iter().filter(move |(_, workers)| {
             self.own_capacity < min && workers.values().sum::<usize>() >= min
         });
-        pools.map(|(pool, _)| pool.class)
+        pools.map(|((pool, _), _)| pool.class)
     }
 }
 

@@ -7,6 +7,7 @@ use super::devices::Kind;
 use super::workers::Workers;
 use crate::device::{DeviceSpec, NumericsClass};
 use crate::ids::WorkerName;
+use crate::job::Resources;
 use crate::job::queue::Labels;
 use crate::state::Job;
 
@@ -16,7 +17,10 @@ pub(super) struct Requirements<'a> {
     kind: Kind<'a>,
     /// The job's owner, if some worker accepts only that user.
     owner: Option<&'a str>,
+    avoids_older_builds: bool,
     labels: &'a Labels,
+    /// `None` for the default, which is then faster to compare.
+    resources: Option<&'a Resources>,
     excluded_workers: &'a BTreeMap<WorkerName, String>,
 }
 
@@ -34,7 +38,9 @@ impl<'a> Requirements<'a> {
         Self {
             kind,
             owner: workers.only_owners.get(job.spec.owner.as_str()).copied(),
+            avoids_older_builds: workers.has_older_builds && !job.runs_on_older_workers(),
             labels: &job.spec.queue.labels,
+            resources: Some(job.spec.resources()).filter(|resources| !resources.is_empty()),
             excluded_workers: &job.excluded_workers,
         }
     }

@@ -120,25 +120,25 @@ impl<'a> Reservations<'a> {
     }
 
     /// Allocates the devices of a queued job's new world, or of a new standby.
-    pub(super) fn take(&mut self, command: &Command) {
+    pub(super) fn take(&mut self, job: &Job, command: &Command) {
         for location in locations_in(command) {
             self.waits.clear();
-            self.free.take(location);
+            self.free.take(job, location);
             if let Some(unreserved) = &mut self.unreserved {
-                unreserved.take(location);
+                unreserved.take(job, location);
             }
         }
     }
 
     /// Allocates the devices of a world that replaces a lost one. `remaining` are the devices that
     /// remain free.
-    pub(super) fn replace_world(&mut self, command: &Command, remaining: &Devices<'_>) {
+    pub(super) fn replace_world(&mut self, job: &Job, command: &Command, remaining: &Devices<'_>) {
         // The leader may defer this command and still propose those of later jobs, so the devices
         // that the job releases become free only in the next pass.
         self.free.intersect(remaining);
         self.waits.clear();
         if let Some(unreserved) = &mut self.unreserved {
-            locations_in(command).for_each(|location| unreserved.take(location));
+            locations_in(command).for_each(|location| unreserved.take(job, location));
         }
     }
 

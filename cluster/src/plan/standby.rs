@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::devices::{Devices, Kind};
+use super::footprint::{Footprint, machine_for};
 use super::groups::capacity;
 use super::locality;
 use super::observed_world::{ObservedWorld, Standby};
@@ -16,6 +17,9 @@ use crate::command::Command;
 use crate::device::{Device, DeviceSpec, NumericsClass};
 use crate::ids::{ProcessId, RankId, WorkerName};
 use crate::state::{DeviceLocation, Phase, Placement, World};
+
+/// The first device of a process, and the indices of its other GPUs.
+type ProcessDevices = (Device, Vec<u32>);
 
 /// The score of a worker as the host of a new standby. Fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -150,14 +154,15 @@ pub(super) fn best_location(
 ) -> Option<DeviceLocation> {
     let scores = score_workers(running, free)?.into_iter();
     let best = scores.max_by(|(score, _), (other, _)| score.cmp(other));
-    best.map(|(best, device)| DeviceLocation {
+    best.map(|(best, (device, extra_gpus))| DeviceLocation {
         worker: best.worker.0.clone(),
         incarnation: running.state.nodes[best.worker.0].incarnation,
         device,
+        extra_gpus,
     })
 }
 
-/// Counts the devices on which the job could start standbys.
+/// Counts the standbys that the job could start.
 pub(super) fn num_available(running: &RunningJob<'_>, free: &Devices<'_>) -> u32 {
     let scores = score_workers(running, free).into_iter().flatten();
     u32::try_from(scores.map(|(score, _)| score.num_free).sum::<i64>()).unwrap_or(u32::MAX)
@@ -169,13 +174,13 @@ pub(super) fn num_available(running: &RunningJob<'_>, free: &Devices<'_>) -> u32
 fn score_workers<'a>(
     running: &RunningJob<'a>,
     free: &Devices<'_>,
-) -> Option<Vec<(LocationScore<'a>, Device)>> {
+) -> Option<Vec<(LocationScore<'a>, ProcessDevices)>> {
     let (job, world) = (running.job, running.job.world.as_ref()?);
     let class = job.ledger.last()?.class.as_ref()?;
     let first = &world.ranks.first()?.location;
     let kind = Kind::of(first.device, &job.spec);
     let freed = FreedDevices::new(running, world);
-    if !has_free_device(running, free) && freed.num_slots.is_empty() && freed.gpus.is_empty() {
+    if !has_free_device(running, free) && freed.num_ranks.is_empty() {
         return None;
     }
     let (nodes, workers) = (&running.state.nodes, running.workers);
@@ -194,6 +199,8 @@ fn score_workers<'a>(
     let racks: BTreeSet<&str> = neighbors.filter_map(locality::rack).collect();
     let usable = workers.all().iter();
     let usable = usable.filter(|worker| worker.is_usable && worker.is_local == is_world_local);
+    let machine = machine_for(&job.spec, workers.get(&first.worker)?.node);
+    let usable = usable.filter(|worker| machine_for(&job.spec, worker.node) == machine);
     let scores = usable.filter_map(|entry| {
         let (worker, node) = (entry.name, entry.node);
         let available = freed.available_on(free, entry, class, kind);
@@ -223,9 +230,9 @@ fn score_workers<'a>(
 
 /// Returns whether any device of the kind that the job runs on is free.
 fn has_free_device(running: &RunningJob<'_>, free: &Devices<'_>) -> bool {
-    let mut devices = running.job.occupied_devices();
+    let mut devices = running.job.locations().map(|location| location.device);
     free.can_serve(match devices.next() {
-        Some((_, Device::Cuda(_))) => DeviceSpec::Cuda(None),
+        Some(Device::Cuda(_)) => DeviceSpec::Cuda(None),
         _ => DeviceSpec::Cpu,
     })
 }
@@ -233,7 +240,8 @@ fn has_free_device(running: &RunningJob<'_>, free: &Devices<'_>) -> bool {
 /// The devices of ranks that have exited. They belong to the job until its next world, so only its
 /// standbys may use them.
 struct FreedDevices<'a> {
-    num_slots: BTreeMap<&'a WorkerName, i64>,
+    footprint: Footprint,
+    num_ranks: BTreeMap<&'a WorkerName, i64>,
     /// The GPUs by worker and index, except those that a standby already occupies.
     gpus: BTreeSet<(&'a WorkerName, u32)>,
 }
@@ -242,40 +250,41 @@ impl<'a> FreedDevices<'a> {
     fn new(running: &RunningJob<'a>, world: &'a World) -> Self {
         let ranks = (0u32..).map(RankId).zip(&world.ranks);
         let exited = ranks.filter(|(rank, placement)| running.has_exited(*rank, placement));
-        let mut num_slots = BTreeMap::new();
+        let mut num_ranks = BTreeMap::new();
         let mut gpus = BTreeSet::new();
         for (_, placement) in exited {
             let location = &placement.location;
-            match location.device {
-                Device::Cpu => *num_slots.entry(&location.worker).or_default() += 1,
-                Device::Cuda(index) => {
-                    gpus.insert((&location.worker, index));
-                }
+            *num_ranks.entry(&location.worker).or_default() += 1;
+            for index in location.devices().filter_map(Device::cuda) {
+                gpus.insert((&location.worker, index));
             }
         }
         for location in running.job.standbys.values() {
-            if let Device::Cuda(index) = location.device {
+            for index in location.devices().filter_map(Device::cuda) {
                 gpus.remove(&(&location.worker, index));
             }
         }
-        Self { num_slots, gpus }
+        Self {
+            footprint: Footprint::of(&running.job.spec),
+            num_ranks,
+            gpus,
+        }
     }
 
-    /// Counts a worker's free or freed devices of this numerics class and kind. Returns the count
-    /// and the first such device.
+    /// Counts the processes that fit on a worker's free or freed devices of this numerics class and
+    /// kind. Returns the count and the devices of the first process.
     fn available_on(
         &self,
         free: &Devices<'_>,
         worker: &Worker<'_>,
         class: &NumericsClass,
         kind: Kind<'_>,
-    ) -> Option<(i64, Device)> {
+    ) -> Option<(i64, ProcessDevices)> {
+        let num_exited = self.num_ranks.get(worker.name).copied().unwrap_or(0);
         let resources = free.workers.resources_of(worker).iter();
         let available = resources.filter_map(|resource| {
             let count = match resource.device {
-                Device::Cpu => {
-                    free.balance(resource) + self.num_slots.get(worker.name).unwrap_or(&0)
-                }
+                Device::Cpu => free.balance(resource) + num_exited,
                 Device::Cuda(index) => {
                     (free.count(resource) > 0 || self.gpus.contains(&(worker.name, index))).into()
                 }
@@ -283,6 +292,18 @@ impl<'a> FreedDevices<'a> {
             let is_match = count > 0 && kind.allows(resource) && resource.pool.class == class;
             is_match.then_some((count, resource.device))
         });
-        available.reduce(|(sum, first), (count, _)| (sum + count, first))
+        let (count, first) = available
+            .clone()
+            .reduce(|(sum, first), (count, _)| (sum + count, first))?;
+        if self.footprint.is_one_device() {
+            return Some((count, (first, Vec::new())));
+        }
+        let room = free.room(worker).plus(num_exited, self.footprint.amount);
+        let count = self
+            .footprint
+            .num_fitting(u32::try_from(count).unwrap_or(u32::MAX), room);
+        let others = available.take(self.footprint.num_devices as usize).skip(1);
+        let extra_gpus: Vec<u32> = others.filter_map(|(_, device)| device.cuda()).collect();
+        (count > 0).then_some((i64::from(count), (first, extra_gpus)))
     }
 }

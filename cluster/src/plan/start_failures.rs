@@ -311,6 +311,7 @@ impl<'a> Pool<'a> {
             is_online(worker)
                 && !state.draining.contains(*worker)
                 && !observed.leaving.contains(*worker)
+                && !observed.unhealthy.contains(*worker)
         });
         let drains = (state.auto_drains.iter()).filter(|(worker, _)| is_online(worker));
         Self {

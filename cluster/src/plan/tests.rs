@@ -135,4 +135,11 @@ scenarios! {
     groups_drain
     groups_in_the_queue
     groups_fair_share
+    requests
+    requests_do_not_starve
+    requests_preempt
+    requests_and_standbys
+    gpus_per_process
+    gpus_per_process_shrink
+    single_machine
 }

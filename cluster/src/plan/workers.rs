@@ -25,11 +25,15 @@ pub(super) struct Workers<'a> {
     resources: Vec<Resource<'a>>,
     /// The users who have a worker that accepts only their jobs.
     pub(super) only_owners: BTreeSet<&'a str>,
+    /// Whether some worker's build registers no capacity.
+    pub(super) has_older_builds: bool,
 }
 
 /// A registered worker.
 #[derive(Debug)]
 pub(super) struct Worker<'a> {
+    /// The index among all workers.
+    pub(super) id: usize,
     pub(super) name: &'a WorkerName,
     pub(super) node: &'a Node,
     /// The incarnation that is connected to the leader, if any.
@@ -96,6 +100,7 @@ impl<'a> Workers<'a> {
             all: Vec::with_capacity(state.nodes.len()),
             resources: Vec::with_capacity(state.nodes.len()),
             only_owners: BTreeSet::new(),
+            has_older_builds: false,
         };
         let mut classes: BTreeSet<&NumericsClass> = BTreeSet::new();
         let mut connections = observed.connected.iter().peekable();
@@ -103,9 +108,11 @@ impl<'a> Workers<'a> {
             while connections.next_if(|(other, _)| *other < name).is_some() {}
             let connection = connections.next_if(|(other, _)| *other == name);
             let connected = connection.map(|(_, incarnation)| *incarnation);
-            let accepts_processes =
-                !state.draining.contains(name) && !observed.leaving.contains(name);
-            let is_usable = accepts_processes && connected == Some(node.incarnation);
+            let accepts_processes = !state.draining.contains(name)
+                && !observed.leaving.contains(name)
+                && !observed.unhealthy.contains(name);
+            let is_present = accepts_processes && connected == Some(node.incarnation);
+            let is_usable = is_present && !observed.checking.contains(name);
             let may_reconnect = || {
                 let since_ms = observed.silent_since_ms.get(name);
                 since_ms.is_some_and(|since_ms| now_ms.saturating_sub(*since_ms) <= grace_ms)
@@ -128,13 +135,15 @@ impl<'a> Workers<'a> {
                 });
             }
             table.only_owners.extend(node.only_owner.as_deref());
+            table.has_older_builds |= node.capacity.is_none();
             table.names.push(name.clone());
             table.all.push(Worker {
+                id: table.all.len(),
                 name,
                 node,
                 connected,
                 is_usable,
-                counts_as_capacity: is_usable
+                counts_as_capacity: is_present
                     || (accepts_processes && connected.is_none() && may_reconnect()),
                 is_local,
                 has_faulty_gpu: node.gpus.iter().any(|gpu| gpu.fault.is_some()),

@@ -8,8 +8,8 @@ use super::{Policy, Team};
 use crate::job::Error;
 use crate::job::closest_match::closest_match;
 use crate::job::error::{escaped, quoted};
-use crate::job::queue::{MAX_PRIORITY, parse_name};
-use crate::quantity::{parse_bytes, parse_duration_ms};
+use crate::job::queue::{MAX_PRIORITY, parse_name, parse_time_limit_ms};
+use crate::quantity::{parse_bytes, parse_duration_ms, parse_memory_bytes, parse_millicpus};
 
 const MAX_BYTES: usize = 1 << 20;
 const MAX_TEAMS: usize = 1_000;
@@ -56,6 +56,10 @@ struct Reader<'a> {
     error: Error,
 }
 
+fn flag(item: &Item) -> Result<bool, String> {
+    item.as_bool().ok_or("expected true or false".to_owned())
+}
+
 impl Reader<'_> {
     fn policy(&mut self, root: &Entry<'_>) -> Policy {
         let mut policy = Policy {
@@ -69,9 +73,12 @@ impl Reader<'_> {
             "grace_period",
             "max_priority",
             "max_jobs_per_user",
+            "default_time_limit",
+            "max_time_limit",
             "teams",
             "users",
             "retention",
+            "resources",
         ];
         let [
             fair_share,
@@ -80,9 +87,12 @@ impl Reader<'_> {
             grace,
             priority,
             max_jobs,
+            default_limit,
+            max_limit,
             teams,
             users,
             retention,
+            resources,
         ] = self.fields(root, keys);
         let teams = teams.map(|teams| self.entries(&teams)).unwrap_or_default();
         for (index, entry) in teams.iter().enumerate() {
@@ -100,11 +110,18 @@ impl Reader<'_> {
             }
         }
         if let Some(retention) = retention {
-            let [max_age, max_size] = self.fields(&retention, ["max_age", "max_size"]);
+            let [max_age, max_size, delete_files] =
+                self.fields(&retention, ["max_age", "max_size", "delete_files"]);
+            policy.retention.deletes_files = self.value(delete_files, flag).unwrap_or_default();
             policy.retention.max_age_ms = self.quantity(max_age, parse_duration_ms);
             policy.retention.max_bytes = self.quantity(max_size, parse_bytes);
         }
-        let flag = |item: &Item| item.as_bool().ok_or("expected true or false".to_owned());
+        if let Some(resources) = resources {
+            self.default_requests(&resources, &mut policy);
+        }
+        let max = self.quantity(max_limit, parse_time_limit_ms);
+        policy.max_time_limit_ms = max;
+        policy.default_time_limit_ms = self.default_time_limit_ms(default_limit, max);
         let nonzero = |text: &str| match parse_duration_ms(text)? {
             0 => Err("expected a duration above zero"),
             ms => Ok(ms),
@@ -119,6 +136,30 @@ impl Reader<'_> {
                 .unwrap_or(policy.max_jobs_per_user),
             ..policy
         }
+    }
+
+    fn default_requests(&mut self, entry: &Entry<'_>, policy: &mut Policy) {
+        let [cpus, memory, hide_gpus] =
+            self.fields(entry, ["default_cpus", "default_memory", "hide_gpus"]);
+        policy.default_millicpus = self.value(cpus, |item| {
+            let cpus = item.as_float().or(item.as_integer().map(|int| int as f64));
+            parse_millicpus(&cpus.unwrap_or_default().to_string()).map_err(str::to_owned)
+        });
+        policy.default_memory_bytes = self.quantity(memory, parse_memory_bytes);
+        policy.hide_gpus = self.value(hide_gpus, flag).unwrap_or(false);
+    }
+
+    /// Falls back to the maximum, which a job could otherwise escape by setting no limit.
+    fn default_time_limit_ms(&mut self, entry: Option<Entry<'_>>, max: Option<u64>) -> Option<u64> {
+        let default = self.value(entry, |item| {
+            match parse_time_limit_ms(item.as_str().unwrap_or_default()) {
+                Ok(ms) if max.is_some_and(|max| ms > max) => {
+                    Err("longer than max_time_limit; lower it, or raise the maximum".to_owned())
+                }
+                result => result.map_err(str::to_owned),
+            }
+        });
+        default.or(max)
     }
 
     fn team(&mut self, entry: &Entry<'_>) -> Team {
@@ -255,6 +296,7 @@ mod tests {
         assert_eq!((policy.fair_share, &policy.teams["a"]), (true, &team));
         let policy = Policy::parse("retention = { max_age = '1s' }", "policy.toml").unwrap();
         let retention = Retention {
+            deletes_files: false,
             max_age_ms: Some(1_000),
             max_bytes: None,
         };

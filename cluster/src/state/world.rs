@@ -56,6 +56,15 @@ pub struct DeviceLocation {
     pub incarnation: Incarnation,
     /// The worker's device that the process computes on.
     pub device: Device,
+    /// The indices of the process's other GPUs, if it has several.
+    pub extra_gpus: Vec<u32>,
+}
+
+impl DeviceLocation {
+    /// Iterates over all devices of the process.
+    pub fn devices(&self) -> impl Iterator<Item = Device> {
+        std::iter::once(self.device).chain(self.extra_gpus.iter().copied().map(Device::Cuda))
+    }
 }
 
 /// The plan by which a world finishes the step that the previous world started.

@@ -21,6 +21,8 @@ use crate::retention::FinishedJob;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Archive {
     jobs: BTreeMap<JobName, ArchivedJob>,
+    /// The jobs whose outputs are being stored.
+    pub(crate) storing_outputs: BTreeSet<JobName>,
     /// The cluster's removal round; see [`JobKey`]. No removed job had a higher process id.
     pub(crate) removal_round: u64,
 }
@@ -35,7 +37,7 @@ struct ArchivedJob {
     ended_ms: u64,
     /// The removal round in which the job was created.
     removal_round: u64,
-    /// Whether the cluster's file stores hold the job's checkpoints.
+    /// Whether the cluster's file stores hold the job's checkpoints or outputs, or are about to.
     has_copies: bool,
     /// Whether the job has checkpoints and has not completed.
     is_resumable: bool,
@@ -53,10 +55,13 @@ impl Archive {
             event_bytes: progress.num_bytes,
             ended_ms: ended_ms(&state),
             removal_round: progress.removal_round,
-            has_copies: has_copies(&state),
+            has_copies: has_copies(&state) || job.is_storing_outputs(),
             is_resumable: is_resumable(&state),
             array: job.spec.queue.array.clone(),
         };
+        if job.is_storing_outputs() {
+            self.storing_outputs.insert(name.clone());
+        }
         self.jobs.insert(name, archived);
     }
 
@@ -86,6 +91,7 @@ impl Archive {
     ) -> Result<Option<JobAndProgress>, BadMessage> {
         let job = self.get(name, resolve_job)?;
         self.jobs.remove(name);
+        self.storing_outputs.remove(name);
         Ok(job)
     }
 
@@ -156,6 +162,7 @@ impl Archive {
         self.jobs.iter().map(|(name, job)| v1::EndedJob {
             name: name.to_string(),
             state: job.state.to_vec(),
+            is_storing_outputs: self.storing_outputs.contains(name),
             event_bytes: job.event_bytes,
             ended_ms: job.ended_ms,
             removal_round: job.removal_round,
@@ -168,6 +175,9 @@ impl Archive {
     /// Adds a job from a snapshot. Decoding can wait until the job is accessed, because the
     /// snapshot file was already verified against its hash.
     pub(crate) fn insert_encoded(&mut self, mut job: v1::EndedJob) -> Result<(), BadMessage> {
+        if job.is_storing_outputs {
+            self.storing_outputs.insert(convert::job_name(&job.name)?);
+        }
         // Earlier builds stored no summary. An undecodable job is kept forever.
         if job.ended_ms == 0 {
             let state = convert::decode_job_state(&job.state);
@@ -221,7 +231,9 @@ fn ended_ms(job: &v1::JobState) -> u64 {
 fn has_copies(job: &v1::JobState) -> bool {
     let previous = job.previous_checkpoints.iter();
     let manifests = (previous.flat_map(|found| &found.manifests)).chain(&job.manifests);
-    let mut files = manifests.flat_map(|manifest| &manifest.files);
+    let outputs = job.outputs.iter().flat_map(|outputs| &outputs.stored);
+    let outputs = outputs.filter_map(|stored| stored.file.as_ref());
+    let mut files = manifests.flat_map(|it| &it.files).chain(outputs);
     files.any(|file| !file.holders.is_empty())
 }
 

@@ -37,6 +37,7 @@ mod entries;
 mod group;
 mod io;
 mod job_events;
+mod names;
 mod options;
 mod output_counts;
 mod pending;

@@ -27,8 +27,9 @@
 //! A rollback to a checkpoint discards the later steps, including any interrupted step. They count
 //! as *recovery* because they must be run again.
 //!
-//! The result is approximate in three ways:
+//! The result is approximate in four ways:
 //!
+//! - A rollback to a checkpoint that was committed very late may count a few earlier steps too.
 //! - Rank 0 times the steps and the leader times the worlds, so clock skew affects the result.
 //! - All ranks are assumed to be in the same phase as rank 0.
 //! - If a world closes without losing a rank, its closing time is known only to the leader at that
@@ -41,6 +42,12 @@ use muster_proto::event::{Event, EventKind, RankTime};
 
 mod proto;
 
+/// The number of recent steps whose times are kept apart, because a checkpoint may yet cover them.
+const NUM_EXACT_STEPS: u64 = 4096;
+
+/// The number of older steps that share one entry.
+const NUM_MERGED_STEPS: u64 = 256;
+
 /// The rank-seconds of one submission, by world and step.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Goodput {
@@ -48,6 +55,9 @@ pub(crate) struct Goodput {
     worlds: Vec<WorldTime>,
     /// The time of each step since the last checkpoint.
     steps: BTreeMap<u64, RankTime>,
+    /// Whether old entries of `steps` are merged, which keeps snapshots small. It changes rounding,
+    /// so it is off for the submissions of earlier builds, whose events must replay unchanged.
+    pub(crate) merges_steps: bool,
     /// The total time of the steps between consecutive checkpoints, keyed by the later checkpoint's
     /// step.
     checkpointed: BTreeMap<u64, RankTime>,
@@ -255,6 +265,13 @@ impl Goodput {
         world.last_s = world.last_s.max(event.time);
         world.step = step;
         self.steps.insert(step, time);
+        let old = step.saturating_sub(NUM_EXACT_STEPS);
+        if self.merges_steps
+            && !old.is_multiple_of(NUM_MERGED_STEPS)
+            && let Some(time) = self.steps.remove(&old)
+        {
+            add(self.steps.entry(old + 1).or_default(), time);
+        }
     }
 
     fn discard_after(&mut self, step: u64) {

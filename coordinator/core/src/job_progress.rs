@@ -43,7 +43,7 @@ pub(crate) struct JobProgress {
     /// The number of lines that the ranks are known to have printed, in all submissions.
     pub(crate) num_output_lines: u64,
     /// The number of events in the job's stream. `num_bytes` is their total size.
-    num_events: u64,
+    pub(crate) num_events: u64,
     pub(crate) num_bytes: u64,
     /// The stream position of the latest submission's event.
     pub(crate) first_event: u64,

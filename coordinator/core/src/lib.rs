@@ -12,6 +12,7 @@
 //! 7. [`members`]: Raft group membership; `archive`: ended jobs; [`snapshot`]: the serialized
 //!    replicated state.
 //! 8. [`retention`]: the choice of finished jobs to remove; `job_key`: the names of jobs' files.
+//!    [`catalog`]: the files of each job, and the plan for deleting them.
 //! 9. `steady_clock`: the log's timestamps; `stranded`: workers that cannot reach the leader.
 //!
 //! This crate uses no clocks, sockets, disks or threads. The IO layer (`muster-coordinator`) owns
@@ -32,14 +33,17 @@
 //! - A job restarts from scratch only on explicit request.
 
 mod archive;
+pub mod catalog;
 mod checkpoint_health;
 pub mod coordinator;
+mod exec_target;
 mod goodput;
 mod group_view;
 mod job_key;
 mod job_progress;
 pub mod links;
 pub mod members;
+mod name_conflict;
 mod queue_view;
 pub mod ranks;
 pub mod retention;
@@ -52,9 +56,10 @@ mod timings;
 pub mod view;
 
 pub use coordinator::{Coordinator, Input, Now, Output, Reply, ReplyTo};
+pub use exec_target::ExecTarget;
 pub use job_key::{JobKey, RemovedJobs};
 pub use links::Session;
 pub use members::{Member, Members};
 pub use muster_consensus as consensus;
+pub use name_conflict::NameConflict;
 pub use snapshot::{Snapshot, SnapshotWithMeta};
-pub use view::NameConflict;

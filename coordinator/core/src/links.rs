@@ -49,6 +49,8 @@ pub(crate) struct Link {
     pub version: Option<v1::Version>,
     /// The machine utilization that the worker last reported.
     pub machine: Option<v1::MachineUse>,
+    /// The state of the worker's health check, which it repeats to each new leader.
+    pub health: Option<v1::WorkerHealth>,
     pub sent: BTreeMap<ProcessKey, SentDirectives>,
 }
 
@@ -68,6 +70,7 @@ impl Link {
             supports_job_spec,
             version,
             machine: None,
+            health: None,
             sent: BTreeMap::new(),
         }
     }

@@ -23,6 +23,7 @@ impl Coordinator {
         let start_ms = waiting.and_then(|status| status.estimated_start_ms);
         v1::QueueView {
             priority: spec.priority,
+            resources: muster_proto::convert::resources_to_proto(&spec.resources),
             team: self.state().policy.team_of(&job.spec).to_owned(),
             position: waiting.and_then(|status| status.position),
             estimated_start_ms: start_ms.map(|ms| self.state().wall_clock.to_wall_ms(ms)),

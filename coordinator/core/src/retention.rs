@@ -28,7 +28,7 @@ pub struct FinishedJob {
     /// The size of the job's record and events. The IO layer adds the size of its logs.
     pub num_bytes: u64,
     /// Whether the cluster's file stores hold its checkpoints. Only the job's record locates those
-    /// files and keeps them on two machines, so the job is never removed.
+    /// files and keeps them on two machines, so the job is not removed without them.
     pub has_copies: bool,
     /// Whether it has checkpoints and has not completed. Its next submission would start over if it
     /// were removed, so only the age limit applies, which its owner can predict.
@@ -187,6 +187,7 @@ mod tests {
 
     fn limits(max_age_s: Option<u64>, max_bytes: Option<u64>) -> Retention {
         Retention {
+            deletes_files: false,
             max_age_ms: max_age_s.map(|seconds| seconds * 1000),
             max_bytes,
         }

@@ -9,7 +9,7 @@ use muster_cluster::access::Access;
 use muster_cluster::command::ResolveJob;
 use muster_cluster::ids::JobName;
 use muster_cluster::job::queue::QueueSpec;
-use muster_cluster::state::ClusterState;
+use muster_cluster::state::{ClusterState, JobFiles};
 use muster_consensus::{ReplicaId, SnapshotMeta};
 use muster_proto::{convert, v1};
 
@@ -110,6 +110,9 @@ impl Snapshot {
                 .map(|(worker, node)| convert::register(worker, node))
                 .collect(),
             draining: draining.map(ToString::to_string).collect(),
+            drain_reasons: (self.state.drain_reasons.iter())
+                .map(|(worker, reason)| (worker.to_string(), reason.clone()))
+                .collect(),
             auto_drains: (self.state.auto_drains.iter())
                 .map(|(worker, drain)| (worker.to_string(), drain.into()))
                 .collect(),
@@ -123,6 +126,12 @@ impl Snapshot {
             access: self.is_secure().then(|| self.state.access.as_ref().into()),
             audit: Vec::new(),
             removal_round: self.archive.removal_round,
+            deletions: (self
+                .state
+                .deletions
+                .values()
+                .map(|it| v1::JobFiles::from(&**it)))
+            .collect(),
             policy: (self.state.policy.text.is_some()).then(|| self.state.policy.as_ref().into()),
             usage: convert::usage_to_proto(&self.state.usage),
         }
@@ -163,8 +172,15 @@ impl Snapshot {
         for worker in message.draining {
             state.draining.insert(convert::worker_name(&worker)?);
         }
+        for (worker, reason) in message.drain_reasons {
+            (state.drain_reasons).insert(convert::worker_name(&worker)?, reason);
+        }
         for (worker, drain) in message.auto_drains {
             (state.auto_drains).insert(convert::worker_name(&worker)?, drain.into());
+        }
+        for files in message.deletions {
+            let files = JobFiles::try_from(files)?;
+            Arc::make_mut(&mut state.deletions).insert(files.key(), Arc::new(files));
         }
         for response in message.responses {
             let (stamp_ms, request, response) = convert::response_from_proto(response)?;

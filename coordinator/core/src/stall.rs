@@ -117,6 +117,7 @@ mod tests {
                 worker: WorkerName::new(&format!("w{process}")).expect("the name is valid"),
                 incarnation: Incarnation(1),
                 device: muster_cluster::device::Device::Cpu,
+                extra_gpus: Vec::new(),
             },
             shards: IndexRange { start: 0, end: 1 },
         };

@@ -193,6 +193,7 @@ mod tests {
                     worker: WorkerName::new("w").unwrap(),
                     incarnation: Incarnation(1),
                     device: muster_cluster::Device::Cpu,
+                    extra_gpus: Vec::new(),
                 },
                 shards,
             });

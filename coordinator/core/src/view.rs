@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::access::Access;
-use muster_cluster::command::Node;
 use muster_cluster::device::Gpu;
 use muster_cluster::ids::{JobName, ProcessId, RankId, WorkerName};
 use muster_cluster::job::variables::mask_reason;
@@ -20,34 +19,6 @@ use crate::job_progress::JobProgress;
 use crate::links::{Link, Session};
 use crate::ranks::WorldTracker;
 use crate::stall;
-
-/// How long after its last message a worker may still reconnect. This allows for the old connection
-/// to time out, and for the pauses between connection attempts.
-const RECONNECT_WINDOW_MS: u64 = 10_000;
-
-/// An existing worker whose name a new worker is trying to register.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NameConflict {
-    /// The host that the existing worker registered with.
-    pub host: String,
-    /// The time of the worker's last message, on the leader's monotonic clock. If the worker's
-    /// stream has closed, this is the time at which the leader lost contact.
-    pub last_seen_ms: u64,
-    /// Whether the worker's stream is open.
-    pub is_connected: bool,
-}
-
-impl NameConflict {
-    /// Returns the error message for the worker that is refused.
-    #[must_use]
-    pub fn error_message(&self, name: &str) -> String {
-        format!(
-            "a worker named {name} is already running at {}, and worker names must be \
-             unique: choose another name with --name, or stop that worker first",
-            self.host
-        )
-    }
-}
 
 impl Coordinator {
     /// Returns the view of the job with this name, if any.
@@ -145,60 +116,6 @@ impl Coordinator {
         (page.collect(), names.next().is_some())
     }
 
-    /// Returns another worker that has the same name as the connecting one and may still be
-    /// running. Returns `None` if there is no such worker, or if its last message is older than the
-    /// reconnect window.
-    #[must_use]
-    pub fn find_name_conflict(&self, hello: &v1::RegisterWorker, now: Now) -> Option<NameConflict> {
-        let name = WorkerName::new(&hello.worker).ok()?;
-        let is_other =
-            |node: &Node| (node.incarnation.0, &node.host) != (hello.incarnation, &hello.host);
-        let link = self.worker_link(&name);
-        let (host, last_seen_ms) = if let Some(link) = link {
-            is_other(&link.node).then(|| (link.node.host.clone(), link.last_seen_ms))?
-        } else {
-            // The registered worker may still be connecting to this leader. If it is on the same
-            // machine, however, the new worker is the same daemon after a restart.
-            let node = self
-                .state()
-                .nodes
-                .get(&name)
-                .filter(|node| is_other(node))?;
-            let since = self.silent_since_ms(&name)?;
-            (node.host != hello.host).then(|| (node.host.clone(), since))?
-        };
-        self.may_reconnect(last_seen_ms, now)
-            .then_some(NameConflict {
-                host,
-                last_seen_ms,
-                is_connected: link.is_some(),
-            })
-    }
-
-    /// Returns the worker on another machine that has just registered this name, if any. This
-    /// happens if two workers connect at the same time.
-    pub(crate) fn concurrent_name_conflict(
-        &self,
-        name: &WorkerName,
-        node: &Node,
-        now: Now,
-    ) -> Option<NameConflict> {
-        let link = self.worker_link(name);
-        let link = link.filter(|link| link.node.host != node.host)?;
-        self.may_reconnect(link.last_seen_ms, now)
-            .then(|| NameConflict {
-                host: link.node.host.clone(),
-                last_seen_ms: link.last_seen_ms,
-                is_connected: true,
-            })
-    }
-
-    /// Whether a worker whose last message arrived at `last_seen_ms` may still reconnect.
-    fn may_reconnect(&self, last_seen_ms: u64, now: Now) -> bool {
-        let silent_ms = now.monotonic_ms.saturating_sub(last_seen_ms);
-        silent_ms <= self.detect_ms().max(RECONNECT_WINDOW_MS)
-    }
-
     /// Returns every worker that ever registered, sorted by name. The human-readable `drains` field
     /// is left empty.
     #[must_use]
@@ -206,6 +123,7 @@ impl Coordinator {
         let nodes = self.state().nodes.iter();
         let (busy, busy_gpus) = (self.state().busy_slots(), self.state().busy_gpus());
         let mut jobs = self.jobs_by_worker();
+        let allocated = self.state().allocated();
         nodes
             .map(|(worker, node)| {
                 let link: Option<&Link> = self.worker_link(worker);
@@ -217,6 +135,8 @@ impl Coordinator {
                     worker: worker.to_string(),
                     connected: link.is_some() && self.silent_since_ms(worker).is_none(),
                     num_devices: node.num_devices,
+                    capacity: node.capacity.map(Into::into),
+                    allocated: allocated.get(worker).copied().map(Into::into),
                     num_busy: busy.get(worker).copied().unwrap_or_default(),
                     host: node.host.clone(),
                     class: Some((&node.class).into()),
@@ -227,6 +147,8 @@ impl Coordinator {
                     jobs: jobs.remove(worker).unwrap_or_default(),
                     drains: String::new(),
                     drain_reason: self.drain_reason(worker),
+                    operator_reason: self.operator_reason(worker),
+                    health: link.and_then(|link| link.health.clone()),
                     gpus: node
                         .gpus
                         .iter()
@@ -310,7 +232,9 @@ impl Coordinator {
                 let stall = || self.stall_reason(name, job, progress);
                 let eviction = job.queue.eviction.iter();
                 let reasons = eviction.map(|eviction| eviction.reason.clone());
-                let reasons = reasons.chain(self.wait_reason(name).or_else(stall));
+                let waiting = self.wait_reason(name);
+                let health = waiting.as_ref().and_then(|_| self.health_note());
+                let reasons = reasons.chain(waiting.or_else(stall)).chain(health);
                 reasons.collect::<Vec<_>>().join("; ")
             }
         };
@@ -350,6 +274,10 @@ impl Coordinator {
             queue: Some(self.queue_view(name, job)),
             last_checkpoint: progress.checkpoints.last_checkpoint(job),
             spikes: progress.spikes.0.clone(),
+            is_storing_outputs: job.is_storing_outputs(),
+            outputs: self.current_outputs(job),
+            num_events: progress.num_events,
+            num_output_lines: progress.num_output_lines,
             checkpoint_failure: progress.checkpoints.failure_view(job, self.now.wall_ms),
             step_us: self
                 .current_tracker(name, job)

@@ -3,8 +3,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
+use std::io::BufRead as _;
 use std::path::Path;
 
 use muster_proto::event::{Event, EventKind};
@@ -13,6 +12,7 @@ use serde::Deserialize;
 
 use crate::curve_set::CurveSet;
 use crate::error::Error;
+use crate::event_file::EventFile;
 
 /// The number of bytes of the event log to read before storing the results.
 const MAX_READ_BYTES: u64 = 8 << 20;
@@ -23,10 +23,9 @@ pub(crate) fn ingest(curve_set: &mut CurveSet<'_>, events: &Path, end: u64) -> R
         path: events.to_owned(),
         source,
     };
-    let mut file = File::open(events).map_err(read_error)?;
+    let file = EventFile::open(events).map_err(read_error)?;
     let from = curve_set.metadata.position;
-    file.seek(SeekFrom::Start(from)).map_err(read_error)?;
-    let mut lines = BufReader::new(file.take(end - from));
+    let mut lines = file.reader(from..end);
     let mut line = Vec::new();
     while curve_set.metadata.position - from < MAX_READ_BYTES {
         line.clear();

@@ -8,15 +8,18 @@
 //!    to curves.
 //! 4. `curve`: one metric at several resolutions.
 //! 5. `chunks`: the units in which curves are stored.
+//! 6. [`EventFile`]: a job's events on disk, of which the old ones may be compressed.
 
 mod chunks;
 mod curve;
 mod curve_set;
 mod error;
+mod event_file;
 mod job_events;
 mod machine_samples;
 mod store;
 
 pub use error::Error;
+pub use event_file::EventFile;
 pub use machine_samples::SAMPLE_INTERVAL_S;
 pub use store::MetricsStore;

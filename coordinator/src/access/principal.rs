@@ -5,6 +5,9 @@ use std::sync::Arc;
 use muster_cluster::access::{AccessCommand, Actor, Role};
 use muster_cluster::apply::Refusal;
 use muster_cluster::command::Command;
+use muster_cluster::ids::JobName;
+use muster_coordinator_core::Coordinator;
+use muster_proto::v1;
 use muster_security::PeerCertificate;
 use tonic::{Request, Status};
 
@@ -53,6 +56,41 @@ impl Principal {
     pub(crate) fn can_access_job_of(&self, owner: &str) -> bool {
         self.identity()
             .is_none_or(|actor| actor.can_access_job_of(owner))
+    }
+
+    /// Returns the stored name of the job that the caller means. An invalid or unknown name is
+    /// not an error. Call this once per request, before [`Self::check_job`].
+    pub(crate) async fn resolve_job(&self, driver: &Handle, text: &str) -> Result<String, Status> {
+        let (caller, text) = (self.clone(), text.to_owned());
+        // Daemons use stored names, and an open cluster has one namespace.
+        let is_machine = self.identity().is_some_and(|it| it.role.is_machine());
+        if is_machine || matches!(self, Self::Open) && !text.contains(['/', '@']) {
+            return Ok(text);
+        }
+        driver
+            .read_linearizable(move |coordinator, _| caller.resolve_job_in(coordinator, &text))
+            .await?
+    }
+
+    /// Like [`Self::resolve_job`], as part of another read.
+    pub(crate) fn resolve_job_in(
+        &self,
+        coordinator: &Coordinator,
+        text: &str,
+    ) -> Result<String, Status> {
+        let Some(name) = JobName::from_reference(text) else {
+            return Ok(text.to_owned());
+        };
+        let stored = coordinator.resolve_name(self.identity(), name);
+        Ok(stored.map_err(Status::invalid_argument)?.to_string())
+    }
+
+    /// Returns the view of a job, with a name that the caller can use in other requests.
+    pub(crate) fn job_view(&self, coordinator: &Coordinator, stored: &str) -> Option<v1::JobView> {
+        let mut view = coordinator.job_view(stored)?;
+        let name = coordinator.name_for(self.identity(), JobName::new(stored).ok()?, &view.owner);
+        view.job = name.to_string();
+        Some(view)
     }
 
     /// Checks that the caller may access `job`, which belongs to `owner`.

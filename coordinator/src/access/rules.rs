@@ -40,11 +40,16 @@ pub(super) fn rule(path: &str) -> Option<Rule> {
         ("Clients", "DrainNode" | "SetPolicy")
         | ("Operators", "ChangeGroup" | "Transfer" | "TestHooks" | "Backup")
         | ("Access", "ListTokens" | "Revoke" | "RotateCa" | "Audit") => &[Admin],
-        ("Files", "Has") => &[Submitter, Admin],
+        // The service refuses a viewer, after it has added the attempt to the audit log.
+        ("Exec", "Run" | "Forward") => &[Viewer, Submitter, Admin],
+        ("Exec", "ReadInput" | "WriteOutput") => &[Worker],
+        ("Files", "DiskUse") => &[Viewer, Submitter, Admin],
+        ("Files", "RemoveWorker") => &[Admin],
+        ("Files", "Has" | "RemoveJobs") => &[Submitter, Admin],
         ("Files", "Put" | "Get") => &[Submitter, Admin, Worker],
         ("Workers", "Control" | "Bulk") | ("Files", "Locate" | "Hold" | "Relay") => &[Worker],
         ("Coordinators", "Exchange" | "Offer" | "Send")
-        | ("Files", "List" | "Pull" | "Read")
+        | ("Files", "List" | "Pull" | "Read" | "Delete")
         | ("Access", "SyncAuthority") => &[Coordinator],
         _ => return None,
     }))

@@ -8,6 +8,7 @@ use tonic::Status;
 
 use super::ClientsService;
 use crate::access::Principal;
+use crate::disk::Pressure;
 use crate::driver_handle::Consistency;
 
 impl ClientsService {
@@ -22,10 +23,13 @@ impl ClientsService {
             match (request.job.as_str(), request.worker.as_str()) {
                 (job, "") => {
                     let (_, key) = self.find_job(caller, consistency, job).await?;
+                    let key = key.to_string();
                     // Wait until the file contains the events of all applied entries.
                     self.event_files.wait_written().await;
                     let (path, length) = self.event_files.stream(&key);
-                    let end = *length.borrow();
+                    // A write to a full disk would disable the store, so serve what it has.
+                    let has_room = self.driver.disk.pressure() < Pressure::Full;
+                    let end = if has_room { *length.borrow() } else { 0 };
                     Box::new(move || metrics_store.job(&key, &path, end, &request))
                 }
                 ("", worker) => {

@@ -2,21 +2,17 @@
 //! written. Files are open only during a read, so that a large number of clients in follow mode
 //! cannot exhaust the file descriptors.
 
-use std::io::{self, SeekFrom};
+use std::io::{self, BufRead as _};
 use std::path::{Path, PathBuf};
 
 use muster_cluster::job::variables;
+use muster_history::EventFile;
 use muster_proto::v1;
-use tokio::fs::File;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncSeekExt as _, BufReader};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::Status;
 
 /// Limits the number of files open at once across all clients; other readers wait briefly.
 static FILE_PERMITS: Semaphore = Semaphore::const_new(32);
-
-/// Bytes to read per batch. The last line is always read to its end.
-const MAX_READ_BYTES: u64 = 256 << 10;
 
 /// Sends the lines of a job's event file and, in follow mode, the lines appended later.
 pub(super) async fn send_events(
@@ -26,29 +22,42 @@ pub(super) async fn send_events(
     sender: &mpsc::Sender<Result<v1::EventRecord, Status>>,
 ) -> Result<(), Status> {
     let read_error = |error: io::Error| Status::internal(format!("{}: {error}", path.display()));
-    let (mut position, mut seq) = (0, 0);
+    let from = request.from;
+    let (mut position, mut seq) = match from {
+        0 => (0, 0),
+        _ => read(&path, move |file| file.skip_blocks_before(from))
+            .await
+            .map_err(read_error)?,
+    };
+    // A line may span several chunks.
+    let mut line = Vec::new();
     loop {
         // Bytes past this length may still be overwritten.
         let end = *length.borrow_and_update();
         while position < end {
-            let lines = read_lines(&path, position, end).await.map_err(read_error)?;
-            if lines.is_empty() {
+            let chunk = read(&path, move |file| file.read_chunk(position..end));
+            let chunk = chunk.await.map_err(read_error)?;
+            if chunk.is_empty() {
                 return Err(Status::internal(format!(
                     "{}: the file was truncated",
                     path.display()
                 )));
             }
-            for line in lines {
-                position += line.len() as u64;
-                let is_wanted = seq >= request.from;
-                let record = v1::EventRecord {
-                    seq,
-                    json: mask_event(line.trim_end()),
-                };
-                seq += 1;
-                if is_wanted && sender.send(Ok(record)).await.is_err() {
-                    return Ok(());
+            position += chunk.len() as u64;
+            let mut rest = chunk.as_slice();
+            while rest.read_until(b'\n', &mut line).is_ok() && line.ends_with(b"\n") {
+                if seq >= from {
+                    let json = mask_event(String::from_utf8_lossy(&line).trim_end());
+                    if sender
+                        .send(Ok(v1::EventRecord { seq, json }))
+                        .await
+                        .is_err()
+                    {
+                        return Ok(());
+                    }
                 }
+                seq += 1;
+                line.clear();
             }
         }
         if !request.follow {
@@ -75,25 +84,15 @@ fn mask_event(line: &str) -> String {
     line.replace(&event["reason"].to_string(), &masked.to_string())
 }
 
-/// Reads the next batch of lines between two offsets, with their line endings. Returns no lines if
-/// the file is too short.
-async fn read_lines(path: &Path, from: u64, to: u64) -> io::Result<Vec<String>> {
+/// Opens an event file for one blocking operation.
+async fn read<T: Send + 'static>(
+    path: &Path,
+    operation: impl FnOnce(EventFile) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     // The semaphore is never closed.
     let _permit = FILE_PERMITS.acquire().await;
-    let mut file = File::open(path).await?;
-    file.seek(SeekFrom::Start(from)).await?;
-    let mut reader = BufReader::new(file.take(to.saturating_sub(from)));
-    let (mut lines, mut num_bytes) = (Vec::new(), 0);
-    while num_bytes < MAX_READ_BYTES {
-        let mut line = String::new();
-        let num_read = reader.read_line(&mut line).await?;
-        if num_read == 0 {
-            break;
-        }
-        num_bytes += num_read as u64;
-        lines.push(line);
-    }
-    Ok(lines)
+    let path = path.to_owned();
+    tokio::task::spawn_blocking(move || operation(EventFile::open(&path)?)).await?
 }
 
 #[cfg(test)]

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use muster_cluster::ids::JobName;
+use muster_cluster::state::Phase;
 use muster_coordinator_core::Coordinator;
 use muster_proto::v1;
 use prost::Message as _;
@@ -42,15 +44,24 @@ pub(super) async fn jobs(
         usize::MAX
     };
     let names = driver.read(consistency, move |coordinator, _| {
-        coordinator.jobs_after(&after, num_names)
+        // The previous page may have added the owner to its last name.
+        let stored = JobName::new(&after)
+            .ok()
+            .and_then(|name| coordinator.job_of_user(name.user()?, &name));
+        coordinator.jobs_after(
+            stored.as_ref().map_or(after.as_str(), JobName::as_str),
+            num_names,
+        )
     });
     let (names, mut more) = names.await?;
     let mut jobs: Vec<v1::JobView> = Vec::new();
     let mut num_bytes = 0;
     'list: for batch in names.chunks(MAX_VIEWS_PER_CALL) {
-        let batch = batch.to_vec();
+        let (batch, reader) = (batch.to_vec(), caller.clone());
         let views = move |coordinator: &Coordinator, _| -> Vec<v1::JobView> {
-            let views = batch.iter().filter_map(|job| coordinator.job_view(job));
+            let views = batch
+                .iter()
+                .filter_map(|job| reader.job_view(coordinator, job));
             views.collect()
         };
         for job in driver.read_local(views).await? {
@@ -104,6 +115,37 @@ pub(super) fn hide_other_jobs(
     }
 }
 
+/// Adds the owner to the job names that would otherwise mean one of the caller's own jobs.
+pub(super) fn qualify_jobs(
+    nodes: &mut [v1::NodeView],
+    coordinator: &Coordinator,
+    caller: &Principal,
+) {
+    for node in nodes {
+        let on_gpus = node.gpus.iter_mut().map(|gpu| &mut gpu.job);
+        for text in node.jobs.iter_mut().chain(on_gpus) {
+            if let Ok(name) = JobName::new(text)
+                && let Some(job) = coordinator.state().jobs.get(&name)
+            {
+                *text = coordinator
+                    .name_for(caller.identity(), name, &job.spec.owner)
+                    .to_string();
+            }
+        }
+    }
+}
+
+pub(super) fn count_jobs(coordinator: &Coordinator) -> v1::JobCounts {
+    let mut counts = v1::JobCounts::default();
+    for (_, job) in coordinator.state().open_jobs() {
+        match job.phase {
+            Phase::Queued => counts.num_queued += 1,
+            _ => counts.num_running += 1,
+        }
+    }
+    counts
+}
+
 /// Removes the details that the job list omits.
 fn without_details(job: v1::JobView) -> v1::JobView {
     v1::JobView {
@@ -112,6 +154,7 @@ fn without_details(job: v1::JobView) -> v1::JobView {
         manifests: Vec::new(),
         ledger: Vec::new(),
         spikes: Vec::new(),
+        outputs: Vec::new(),
         outcome: None,
         ..job
     }

@@ -22,6 +22,7 @@ impl ClientsService {
         let member_key = member_request_key(&request);
         let request = request.into_inner();
         let (_, key) = self.find_job(&caller, consistency, &request.job).await?;
+        let key = key.to_string();
         let driver = self.driver.clone();
         let read_error = |error| {
             Status::internal(format!(

@@ -21,7 +21,11 @@ impl ClientsService {
         let request = request.into_inner();
         let update = (request.update)
             .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
-        let command = Command::Queue(convert::job_update(&update).map_err(invalid_argument)?);
+        let resolved = v1::JobUpdate {
+            job: caller.resolve_job(&self.driver, &update.job).await?,
+            ..update.clone()
+        };
+        let command = Command::Queue(convert::job_update(&resolved).map_err(invalid_argument)?);
         let before = self
             .existing_job(&caller, Consistency::Linearizable, &update.job)
             .await?;

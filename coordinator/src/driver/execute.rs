@@ -75,6 +75,8 @@ impl Driver {
                     let index = snapshot_with_meta.snapshot_meta.index;
                     let cleanup = &mut self.components.cleanup;
                     cleanup.on_snapshot_taken(index, &snapshot_with_meta.snapshot);
+                    let lengths = event_lengths(&snapshot_with_meta.snapshot);
+                    (self.components.compression).on_snapshot_taken(index, lengths);
                     self.components.snapshotter.write(snapshot_with_meta);
                 }
                 Output::Discard { through } => {
@@ -106,7 +108,8 @@ impl Driver {
     /// Brings the jobs' files in line with a snapshot from the leader, which covers entry `index`.
     fn on_restored(&mut self, index: u64, snapshot: &Snapshot) {
         let lengths = event_lengths(snapshot);
-        self.components.event_files.install(index, lengths);
+        self.components.event_files.install(index, lengths.clone());
+        self.components.compression.start(lengths);
         self.components.snapshotter.remove_below(index);
         for (key, _) in snapshot.event_bytes() {
             self.components.logs.set_key(&key);
@@ -116,6 +119,7 @@ impl Driver {
 
     fn on_leadership_changed(&mut self, is_leader: bool) {
         self.epoch += 1;
+        self.held_records.clear();
         let transition = if is_leader {
             "is now the leader"
         } else {

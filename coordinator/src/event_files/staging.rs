@@ -3,11 +3,14 @@
 //! snapshot takes effect, and moving them into the job files is idempotent.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use muster_history::EventFile;
+
 use super::{EventFileLengths, EventFilesError, file_path, io_error};
+use crate::disk::Disk;
 
 /// The name prefix of staging directories.
 const STAGING_PREFIX: &str = "incoming-";
@@ -38,13 +41,15 @@ pub(super) fn install(
     folder: &Path,
     index: u64,
     lengths: &EventFileLengths,
+    disk: &Disk,
 ) -> Result<(), EventFilesError> {
     let staging = staging_folder(folder, index);
     let staged = list(&staging).map_err(|source| io_error(&staging, source))?;
     for (job, offset) in &staged {
         let path = file_path(folder, job);
         let from = staging.join(StagedFile::name(job, *offset));
-        append_staged(&path, *offset, &from).map_err(|source| io_error(&path, source))?;
+        disk.retry(|| append_staged(&path, *offset, &from))
+            .map_err(|source| io_error(&path, source))?;
     }
     let files = fs::read_dir(folder).map_err(|source| io_error(folder, source))?;
     let mut found: BTreeMap<String, u64> = BTreeMap::new();
@@ -53,9 +58,15 @@ pub(super) fn install(
         let path = file.map_err(|source| io_error(folder, source))?.path();
         let name = path.file_name().and_then(|name| name.to_str());
         let name = name.unwrap_or_default();
-        if let Some(job) = name.strip_suffix(".jsonl") {
-            let length = fs::metadata(&path).map_err(|source| io_error(&path, source))?;
-            found.insert(job.to_owned(), length.len());
+        if let Some(job) = EventFile::job_of(name) {
+            // The files of a removed job may be partly deleted.
+            if lengths.contains_key(job) {
+                let length = EventFile::open(&file_path(folder, job)).and_then(|file| file.end());
+                found.insert(
+                    job.to_owned(),
+                    length.map_err(|source| io_error(&path, source))?,
+                );
+            }
         } else if let Some(staged_index) = name.strip_prefix(STAGING_PREFIX) {
             // Keep the events of a newer snapshot, which may still be arriving.
             let staged_index = staged_index.parse().unwrap_or(index);
@@ -99,14 +110,22 @@ fn list(staging: &Path) -> io::Result<Vec<(String, u64)>> {
 }
 
 fn append_staged(path: &Path, offset: u64, staged: &Path) -> io::Result<()> {
-    let file = OpenOptions::new().create(true).append(true).open(path)?;
-    if file.metadata()?.len() < offset {
+    let file = EventFile::create(path)?;
+    if file.end()? < offset {
         return Err(io::Error::other(format!(
             "the file is shorter than offset {offset}, where the received events start"
         )));
     }
-    file.set_len(offset)?;
-    io::copy(&mut File::open(staged)?, &mut &file)?;
+    // This member may have applied and compressed some of the events since it asked for them.
+    let mut position = offset.max(file.compressed_end());
+    let mut staged = BufReader::with_capacity(1 << 16, File::open(staged)?);
+    staged.seek(SeekFrom::Start(position - offset))?;
+    file.truncate(position)?;
+    while let count @ 1.. = staged.fill_buf()?.len() {
+        file.write_at(staged.buffer(), position)?;
+        staged.consume(count);
+        position += count as u64;
+    }
     Ok(())
 }
 

@@ -6,7 +6,9 @@ fn open(folder: &Path, index: u64, lengths: &[(&str, u64)]) -> Result<EventFiles
     let lengths = lengths
         .iter()
         .map(|(job, length)| ((*job).to_owned(), *length));
-    EventFiles::open(folder, index, lengths.collect(), |error| panic!("{error}"))
+    EventFiles::open(folder, index, lengths.collect(), Disk::default(), |error| {
+        panic!("{error}")
+    })
 }
 
 fn append(event_files: &EventFiles, job: &str, line: &str) {
@@ -70,6 +72,40 @@ fn staged_events_are_appended_to_the_files() {
     fs::write(file_path(folder.path(), "a"), "one\ntw").unwrap();
     open(folder.path(), 7, &[("a", 8)]).unwrap();
     assert_eq!(text(folder.path(), "a"), "one\ntwo\n");
+}
+
+#[tokio::test]
+async fn compressed_events_can_be_replayed_extended_and_deleted() {
+    let folder = tempfile::tempdir().unwrap();
+    // The job's folder must not be mistaken for a staging folder.
+    let (folder, job) = (folder.path(), "incoming-1");
+    let (path, old) = (file_path(folder, job), format!("{:999}\n", 1).repeat(1100));
+    let length = old.len() as u64;
+    let read = || io::read_to_string(EventFile::open(&path).unwrap().reader(0..u64::MAX)).unwrap();
+    let event_files = open(folder, 1, &[]).unwrap();
+    append(&event_files, job, &old.repeat(2));
+    let compression = Compression::default();
+    compression.start([(job.to_owned(), length)].into());
+    let task = compression.task(event_files.clone());
+    drop(compression);
+    task.await;
+    append(&event_files, job, "new\n");
+    assert!(!path.exists() && read() == old.repeat(2) + "new\n");
+
+    let event_files = open(folder, 5, &[(job, length)]).unwrap();
+    append(&event_files, job, &old);
+    let (staging, received) = (staging_folder(folder, 7), old.repeat(3));
+    fs::create_dir(&staging).unwrap();
+    fs::write(staging.join(StagedFile::name(job, 10)), &received[10..]).unwrap();
+    event_files.install(7, [(job.to_owned(), 3 * length)].into());
+    assert!(event_files.sync() && read() == received);
+
+    let removed = RemovedJobs {
+        removal_round: 1,
+        ..RemovedJobs::default()
+    };
+    event_files.delete(Arc::new(removed)).await.unwrap();
+    assert_eq!(fs::read_dir(folder).unwrap().count(), 0);
 }
 
 #[test]

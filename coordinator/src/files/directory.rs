@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use muster_cluster::state::Manifest;
 use muster_filestore::{chunks, names, peer};
 use muster_proto::v1;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
@@ -30,6 +30,8 @@ pub(super) struct Directory {
     state: Arc<Mutex<State>>,
     /// Notified after every report.
     pub(super) changed: Arc<Notify>,
+    /// Notified when a client looks at a job whose outputs are not stored yet.
+    pub(super) outputs_awaited: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -62,9 +64,15 @@ pub(super) struct Worker {
     /// The time at which it last failed to fetch one.
     pub(super) failed_at: Option<Instant>,
     pub(super) is_leaving: bool,
+    /// Whether its build can store the outputs of jobs.
+    pub(super) stores_outputs: bool,
     name: String,
     address: String,
     secret: peer::Secret,
+    handles_job_files: bool,
+    /// The receivers of its answers to `JobFilesOrder`, by id.
+    waiting: BTreeMap<u64, oneshot::Sender<Vec<v1::JobFilesResult>>>,
+    next_order: u64,
     orders: mpsc::UnboundedSender<Order>,
 }
 
@@ -178,8 +186,12 @@ impl Directory {
             fetching: BTreeSet::new(),
             failed_at: None,
             is_leaving: false,
+            stores_outputs: hello.stores_outputs,
             name: hello.worker.clone(),
             address: hello.address,
+            handles_job_files: hello.handles_job_files,
+            waiting: BTreeMap::new(),
+            next_order: 0,
             secret,
             orders: orders.clone(),
         };
@@ -215,6 +227,8 @@ impl Directory {
         worker: &str,
         order: v1::SendFile,
     ) -> Result<impl Stream<Item = Chunk> + Unpin + use<>, Status> {
+        // The caller limits the time for storing outputs.
+        let is_timed = order.store.is_none();
         let transfer = muster_security::random::<16>();
         let transfer = transfer.map_err(|error| Status::internal(error.to_string()))?;
         let (sender, mut receiver) = mpsc::channel(chunks::QUEUED_CHUNKS);
@@ -231,13 +245,38 @@ impl Directory {
         let first = tokio::select! {
             first = receiver.recv() => first,
             () = orders.closed() => None,
-            () = tokio::time::sleep(RELAY_TIMEOUT) => None,
+            () = tokio::time::sleep(RELAY_TIMEOUT), if is_timed => None,
         };
         let first = first.ok_or_else(offline)??;
         if !first.error.is_empty() {
             return Err(Status::aborted(format!("{worker}: {}", first.error)));
         }
         Ok(tokio_stream::once(Ok(first)).chain(ReceiverStream::new(receiver)))
+    }
+
+    /// Has a worker measure or delete the files of jobs, and returns one result for each.
+    pub(super) async fn order_job_files(
+        &self,
+        worker: &str,
+        action: v1::JobFilesAction,
+        jobs: Vec<v1::JobFiles>,
+    ) -> Result<Vec<v1::JobFilesResult>, Status> {
+        let offline = || Status::unavailable(format!("worker {worker} is not connected"));
+        let ((sender, receiver), num_jobs) = (oneshot::channel(), jobs.len());
+        {
+            let mut state = self.lock();
+            let known = state.workers.get_mut(worker).ok_or_else(offline)?;
+            if !known.handles_job_files {
+                let message = format!("worker {worker} runs an older build; upgrade it");
+                return Err(Status::unimplemented(message));
+            }
+            let (id, action) = (known.next_order, i32::from(action));
+            known.next_order += 1;
+            known.waiting.insert(id, sender);
+            known.send(Order::JobFiles(v1::JobFilesOrder { id, jobs, action }));
+        }
+        let results = receiver.await.ok().filter(|it| it.len() == num_jobs);
+        results.ok_or_else(offline)
     }
 
     /// Returns the destination of a transfer that a worker was asked for.
@@ -283,6 +322,10 @@ impl Registration {
                 worker.failed_at = Some(Instant::now());
                 worker.fetching.remove(&(folder.clone(), name));
                 state.unsettled.insert(folder);
+            }
+            Report::JobFiles(v1::JobFilesReport { id, results }) => {
+                // The caller may have stopped waiting.
+                let _ = worker.waiting.remove(&id).map(|it| it.send(results));
             }
             Report::Leaving(_) => {
                 worker.is_leaving = true;

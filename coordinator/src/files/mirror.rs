@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use muster_cluster::copies::{self, StoreFolder};
 use muster_cluster::ids::{FolderId, JobName};
-use muster_cluster::state::Job;
+use muster_cluster::state::{Job, JobFiles};
 use muster_coordinator_core::Coordinator;
 use muster_filestore::{FileStore, StoredFile, chunks, names, on_thread};
 use muster_proto::v1::files_client::FilesClient;
@@ -32,6 +32,10 @@ const RESERVED_BYTES: u64 = 256 << 20;
 const INPUT_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 const MIN_INPUT_RETENTION: Duration = Duration::from_secs(3600);
 const MAX_INPUT_BYTES: u64 = 4 << 30;
+
+/// A removed job's input stays if it was used this recently, and after the job: a submission that
+/// lists it may be on its way.
+const SUBMISSION_TIME: Duration = Duration::from_secs(600);
 
 /// This coordinator's file store, and its access to those of the other members.
 #[derive(Clone, Debug)]
@@ -178,6 +182,58 @@ impl Mirror {
         Ok(())
     }
 
+    /// Has the member with this id, if there still is one, [delete](Self::delete) its files.
+    pub(super) async fn delete_on(&self, id: String, keys: Vec<String>) -> Result<(), Status> {
+        let member = self.driver.read_local(move |coordinator, _| {
+            let mut members = coordinator.members().iter();
+            let (id, member) = members.find(|(other, _)| other.0.to_string() == id)?;
+            Some((id == coordinator.options().id, member.address.clone()))
+        });
+        match member.await? {
+            None => Ok(()),
+            Some((true, _)) => self.delete(keys).await,
+            Some((false, member)) => {
+                let endpoint = address::endpoint(&member).map_err(Status::internal)?;
+                let mut client = FilesClient::new(self.connector.connect_lazy(&endpoint));
+                client
+                    .delete(v1::DeleteFilesRequest { keys })
+                    .await
+                    .map(drop)
+            }
+        }
+    }
+
+    /// Deletes the files of the removed jobs with these keys, as this coordinator's log lists them.
+    pub(super) async fn delete(&self, keys: Vec<String>) -> Result<(), Status> {
+        let read = self.driver.read_local(move |coordinator, now| {
+            let find = |key: &String| coordinator.state().deletions.get(key).cloned();
+            let jobs: Option<Vec<Arc<JobFiles>>> = keys.iter().map(find).collect();
+            (
+                jobs,
+                open_inputs(coordinator),
+                coordinator.state().wall_clock.to_stamp_ms(now.wall_ms),
+            )
+        });
+        let ((jobs, used, now_ms), store) = (read.await?, self.store.clone());
+        let jobs =
+            jobs.ok_or_else(|| Status::unavailable("its log does not have the removal yet"))?;
+        let deleted = on_thread(move || {
+            for files in jobs {
+                for folder in &files.folders {
+                    store.remove_folder(&names::manifest_folder(folder))?;
+                }
+                let age = Duration::from_millis(now_ms.saturating_sub(files.inputs_used_ms));
+                store.remove_inputs(
+                    &files.owner,
+                    &(&files.inputs - &used),
+                    age.min(SUBMISSION_TIME),
+                )?;
+            }
+            Ok(())
+        });
+        deleted.await.map_err(|error| chunks::to_status(&error))
+    }
+
     /// Keeps this coordinator's files in step with the others' and with the jobs.
     pub(super) async fn maintain(self) {
         loop {
@@ -255,7 +311,7 @@ impl Jobs {
     }
 }
 
-fn open_inputs(coordinator: &Coordinator) -> BTreeSet<String> {
+pub(super) fn open_inputs(coordinator: &Coordinator) -> BTreeSet<String> {
     let jobs = coordinator.state().open_jobs();
     let inputs = jobs.flat_map(|(_, job)| job.spec.inputs());
     inputs.map(str::to_owned).collect()
@@ -321,6 +377,7 @@ fn unneeded_checkpoint_files(
     let manifests =
         copies::checkpoints(&job).filter(|it| names::manifest_folder(&it.folder) == folder);
     let moved = manifests.flat_map(|manifest| &manifest.files);
+    let moved = moved.chain(job.outputs.files_in(id));
     let moved = moved.filter(|it| files.contains(&it.name) && !copies::needs_coordinators(it));
     removals.extend(moved.map(|file| file.name.clone()));
     Some(removals)

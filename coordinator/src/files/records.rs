@@ -48,6 +48,11 @@ pub(super) fn order(folder: &str, record: &FoundCheckpoints) -> Option<v1::Store
 }
 
 impl Records {
+    /// Starts to store the outputs of ended jobs at once, because a client may be waiting.
+    pub(crate) fn hasten_outputs(&self) {
+        self.directory.outputs_awaited.notify_one();
+    }
+
     /// Adds the numbers of the checkpoint files that each worker keeps although no job lists them.
     pub(crate) fn add_unknown_files(&self, nodes: &mut [v1::NodeView]) {
         let state = self.directory.lock();
@@ -172,6 +177,25 @@ impl Records {
             );
         }
         Ok(())
+    }
+
+    /// Whether a new job must be stored as `NAME@USER` although no job is called `NAME`. After the
+    /// loss of a log, each user must get the name under which the workers have their checkpoints.
+    pub(crate) async fn require_suffix(&self, qualified: &JobName) -> Result<bool, Status> {
+        if !self.unknown(qualified).await?.is_empty() {
+            return Ok(true);
+        }
+        let user = qualified.user().unwrap_or_default();
+        let candidates = self.unknown(&qualified.base()).await?;
+        for candidate in &candidates {
+            match self.read(candidate, user).await {
+                Ok(Some(found)) if found.provenance.is_foreign_to(user) => {}
+                Ok(None) => {}
+                // `add_to` reports an unreadable record.
+                Ok(Some(_)) | Err(_) => return Ok(false),
+            }
+        }
+        Ok(!candidates.is_empty())
     }
 
     /// Adds the newest checkpoints to a submission that the workers have of a job with the same

@@ -19,9 +19,11 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use v1::holder_report::Report;
 
 use super::directory::Directory;
+use super::disk_use::DiskUse;
 use super::mirror::Mirror;
+use super::outputs;
 use super::records::Records;
-use crate::access::Principal;
+use crate::access::{Gate, Principal};
 use crate::driver_handle::Handle;
 
 /// The number of orders that may wait in a stream's buffer.
@@ -35,6 +37,9 @@ pub(crate) struct FilesService {
     pub(super) driver: Handle,
     pub(super) mirror: Mirror,
     pub(super) directory: Directory,
+    /// `None` on an open cluster.
+    pub(super) gate: Option<Gate>,
+    pub(super) disk_use: DiskUse,
 }
 
 /// A job whose files the caller may use.
@@ -54,7 +59,10 @@ impl AllowedJob {
         let mut manifests = copies::checkpoints(&self.job).chain(abandoned);
         let manifest = manifests.find(|it| it.files.iter().any(|other| other.name == file));
         // A submitter chooses the folders of imported checkpoints.
-        let folder = manifest.map(|manifest| names::manifest_folder(&manifest.folder));
+        let mut stored = self.job.outputs.stored.iter();
+        let stored = stored.find(|it| it.file.iter().any(|other| other.name == file));
+        let folder = (manifest.map(|it| &it.folder)).or(stored.map(|it| &it.folder));
+        let folder = folder.map(|folder| names::manifest_folder(folder));
         let folder = folder.filter(|it| names::job_of(it) == Some(self.job.spec.name.as_str()));
         folder.unwrap_or_else(|| self.folder.clone())
     }
@@ -74,7 +82,8 @@ impl FilesService {
         caller: &Principal,
         request: &v1::FileRequest,
     ) -> Result<AllowedJob, Status> {
-        let (name, worker) = (request.job.clone(), request.worker.clone());
+        let name = caller.resolve_job(&self.driver, &request.job).await?;
+        let worker = request.worker.clone();
         let found = self.driver.read_linearizable(move |coordinator, _| {
             let job = coordinator.job(&JobName::new(&name).ok()?)?;
             let allowed = AllowedJob {
@@ -163,6 +172,12 @@ impl FilesService {
         }
         let name = JobName::new(&file.job);
         let name = name.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let user = caller.identity().map(|actor| actor.name.as_str());
+        if name.user().is_some_and(|named| Some(named) != user) {
+            return Err(Status::permission_denied(
+                "a fork cannot have another user's name",
+            ));
+        }
         let exists = self
             .driver
             .read_linearizable(move |it, _| it.job(&name).is_some());
@@ -276,7 +291,7 @@ impl Files for FilesService {
         let (_, suffix) = allowed.folder.rsplit_once('-').unwrap_or_default();
         let order = v1::SendFile {
             folder_suffix: suffix.to_owned(),
-            job: request.job.clone(),
+            job: allowed.job.spec.name.to_string(),
             owner: allowed.job.spec.owner.clone(),
             program_folder: (allowed
                 .job
@@ -327,7 +342,7 @@ impl Files for FilesService {
         let (order_sender, mut orders) = mpsc::unbounded_channel();
         let registration = self.directory.register(hello, order_sender)?;
         let (sender, receiver) = mpsc::channel(MAX_BUFFERED_ORDERS);
-        let driver = self.driver.clone();
+        let (driver, gate) = (self.driver.clone(), self.gate.clone());
         tokio::spawn(async move {
             let receiving = async {
                 while let Ok(Some(v1::HolderReport { report })) = reports.message().await
@@ -335,7 +350,8 @@ impl Files for FilesService {
                 {}
             };
             let sending = async {
-                while let order @ Some(_) = orders.recv().await
+                while let Some(order) = orders.recv().await
+                    && let order = Some(outputs::open_secrets(order, gate.as_ref(), &caller))
                     && sender.send(Ok(v1::HolderOrder { order })).await.is_ok()
                 {}
             };
@@ -357,6 +373,31 @@ impl Files for FilesService {
         while let Some(chunk) = content.next().await
             && destination.send(chunk).await.is_ok()
         {}
+        Ok(Response::new(v1::FileDone {}))
+    }
+
+    async fn disk_use(&self, request: Request<v1::DiskUseRequest>) -> Reply<v1::DiskUseReply> {
+        let (caller, request) = (Principal::of(&request)?, request.into_inner());
+        Ok(Response::new(self.disk_use.read(&caller, request).await?))
+    }
+
+    async fn remove_jobs(&self, request: Request<v1::RemoveJobsRequest>) -> Reply<v1::FileDone> {
+        let (caller, request) = (Principal::of(&request)?, request.into_inner());
+        self.disk_use.remove_jobs(&caller, request).await?;
+        Ok(Response::new(v1::FileDone {}))
+    }
+
+    async fn remove_worker(
+        &self,
+        request: Request<v1::RemoveWorkerRequest>,
+    ) -> Reply<v1::FileDone> {
+        let (caller, request) = (Principal::of(&request)?, request.into_inner());
+        self.disk_use.remove_worker(&caller, request).await?;
+        Ok(Response::new(v1::FileDone {}))
+    }
+
+    async fn delete(&self, request: Request<v1::DeleteFilesRequest>) -> Reply<v1::FileDone> {
+        self.mirror.delete(request.into_inner().keys).await?;
         Ok(Response::new(v1::FileDone {}))
     }
 

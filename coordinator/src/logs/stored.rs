@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use muster_history::EventFile;
 use muster_proto::v1;
 use serde::{Deserialize, Serialize};
 
@@ -34,8 +35,8 @@ pub(crate) fn rename_rotated_files(logs: &Path, events: &Path) -> io::Result<()>
     }
     for stem in list_jsonl(logs, |_| true)? {
         if let Some(job) = stem.strip_suffix(".1")
-            && file_path(events, job).exists()
-            && !file_path(events, &stem).exists()
+            && EventFile::exists(&file_path(events, job))
+            && !EventFile::exists(&file_path(events, &stem))
         {
             let rotated = file_path(logs, &format!("{job}{ROTATED_SUFFIX}"));
             std::fs::rename(file_path(logs, &stem), rotated)?;

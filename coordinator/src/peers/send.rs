@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use muster_cluster::command::ResolveJob;
+use muster_history::EventFile;
 use muster_proto::v1;
 use muster_security::Connector;
-use tokio::fs::File;
-use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, Take};
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use v1::snapshot_piece::Piece;
 
@@ -19,7 +19,7 @@ use super::{connect, status_message};
 use crate::event_files::{self, EventFiles, event_lengths};
 use crate::snapshots;
 
-/// Maximum number of file bytes in one chunk.
+/// The size of the chunks of a backup's snapshot.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
 /// Maximum number of chunks queued for the connection.
@@ -48,7 +48,7 @@ impl SnapshotTransfer {
         let (folder, index) = (self.snapshots.clone(), self.index);
         let resolve_job = Arc::clone(&self.resolve_job);
         let load = move || snapshots::load(&folder, index, &resolve_job);
-        let snapshot = tokio::task::spawn_blocking(load);
+        let snapshot = spawn_blocking(load);
         let snapshot = snapshot.await.map_err(|error| error.to_string())?;
         let snapshot = snapshot.map_err(|error| muster_cluster::error_chain(&error))?;
         let lengths = event_lengths(&snapshot);
@@ -118,29 +118,28 @@ impl SnapshotTransfer {
     }
 }
 
-/// Reads a byte range of a file in chunks, stopping at the end of the file.
+/// Reads a byte range of a plain file or of compressed events in chunks, stopping at the end.
 pub(crate) struct FileChunks {
-    file: Take<File>,
-    offset: u64,
+    file: Arc<EventFile>,
+    unread: Range<u64>,
 }
 
 impl FileChunks {
     pub(crate) async fn open(path: &Path, range: Range<u64>) -> io::Result<Self> {
-        let mut file = File::open(path).await?;
-        file.seek(io::SeekFrom::Start(range.start)).await?;
+        let path = path.to_owned();
+        let file = spawn_blocking(move || EventFile::open(&path)).await??;
         Ok(Self {
-            file: file.take(range.end.saturating_sub(range.start)),
-            offset: range.start,
+            file: Arc::new(file),
+            unread: range,
         })
     }
 
     /// Returns the next chunk and its offset in the file.
     pub(crate) async fn next(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
-        let mut bytes = vec![0; CHUNK_BYTES];
-        let count = self.file.read(&mut bytes).await?;
-        bytes.truncate(count);
-        let offset = self.offset;
-        self.offset += count as u64;
-        Ok((count > 0).then_some((offset, bytes)))
+        let (file, range) = (Arc::clone(&self.file), self.unread.clone());
+        let offset = range.start;
+        let bytes = spawn_blocking(move || file.read_chunk(range)).await??;
+        self.unread.start += bytes.len() as u64;
+        Ok((!bytes.is_empty()).then_some((offset, bytes)))
     }
 }

@@ -15,9 +15,10 @@ use tokio::sync::mpsc;
 use crate::background_report::BackgroundReport;
 use crate::bootstrap;
 use crate::cleanup::Cleanup;
+use crate::disk::Disk;
 use crate::driver::Components;
 use crate::error::Error;
-use crate::event_files::{EventFiles, event_lengths};
+use crate::event_files::{Compression, EventFiles, event_lengths};
 use crate::lazy_metrics_store::LazyMetricsStore;
 use crate::logs::Logs;
 use crate::operators::Storage;
@@ -42,6 +43,7 @@ pub(super) async fn open(
     address: SocketAddr,
     keyring: Option<Arc<Keyring>>,
     connector: &Connector,
+    open_disk: impl FnOnce(&Path) -> io::Result<Disk>,
 ) -> Result<Resources, Error> {
     let data = std::path::absolute(&options.data).map_err(io_error(&options.data))?;
     bootstrap::check_first_start(options, connector, address, &data).await?;
@@ -70,10 +72,19 @@ pub(super) async fn open(
     let snapshot = has_snapshot.then(load);
     let snapshot = snapshot.transpose()?;
 
+    let disk = open_disk(&data).map_err(io_error(&data))?;
+    store.use_reserve(&disk);
     let (reports, receiver) = mpsc::unbounded_channel();
     // Send errors are ignored below, because the driver may have stopped.
-    let (event_files, logs, cleanup) =
-        open_job_files(&data, start, snapshot.as_ref(), reports.clone())?;
+    let (event_files, logs, cleanup) = open_job_files(
+        &data,
+        start,
+        snapshot.as_ref(),
+        disk.clone(),
+        reports.clone(),
+    )?;
+    let compression = Compression::default();
+    compression.start(event_files.lengths());
     let core_options = CoreOptions {
         checkpoints: checkpoints.display().to_string(),
         ..member
@@ -95,7 +106,12 @@ pub(super) async fn open(
     let on_written = move |result| {
         let _ = snapshot_reports.send(BackgroundReport::SnapshotWritten(result));
     };
-    let snapshotter = Snapshotter::spawn(snapshot_folder.clone(), event_files.clone(), on_written);
+    let snapshotter = Snapshotter::spawn(
+        snapshot_folder.clone(),
+        event_files.clone(),
+        disk.clone(),
+        on_written,
+    );
     let snapshotter = snapshotter.map_err(io_error(&data))?;
     let storage = Storage {
         data,
@@ -117,6 +133,8 @@ pub(super) async fn open(
         event_files,
         logs,
         cleanup,
+        compression,
+        disk,
         snapshotter,
         peers,
         keyring,
@@ -151,12 +169,13 @@ fn open_job_files(
     data: &Path,
     start: u64,
     snapshot: Option<&Snapshot>,
+    disk: Disk,
     reports: mpsc::UnboundedSender<BackgroundReport>,
 ) -> Result<(EventFiles, Logs, Cleanup), Error> {
     let lengths = snapshot.map(event_lengths).unwrap_or_default();
     let (logs, events) = (data.join("logs"), data.join("events"));
     crate::logs::rename_rotated_files(&logs, &events).map_err(io_error(&logs))?;
-    let event_files = EventFiles::open(&events, start, lengths, move |error| {
+    let event_files = EventFiles::open(&events, start, lengths, disk, move |error| {
         let _ = reports.send(BackgroundReport::EventFilesFailed(error));
     })?;
     let logs = Logs::open(&logs).map_err(io_error(&logs))?;

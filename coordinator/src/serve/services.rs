@@ -6,6 +6,7 @@ use muster_proto::event::Event;
 use muster_proto::v1::access_server::AccessServer;
 use muster_proto::v1::clients_server::ClientsServer;
 use muster_proto::v1::coordinators_server::CoordinatorsServer;
+use muster_proto::v1::exec_server::ExecServer;
 use muster_proto::v1::files_server::FilesServer;
 use muster_proto::v1::operators_server::OperatorsServer;
 use muster_proto::v1::workers_server::WorkersServer;
@@ -21,6 +22,7 @@ use crate::clients::ClientsService;
 use crate::driver_handle::Handle;
 use crate::error::Error;
 use crate::event_files::EventFiles;
+use crate::exec::ExecService;
 use crate::hooks::{self, DeliveredUntil};
 use crate::http2_guard::RefusalCounter;
 use crate::lazy_metrics_store::LazyMetricsStore;
@@ -67,6 +69,7 @@ impl Services<'_> {
             connector: self.connector.clone(),
         };
         tasks.spawn(self.logs.replicate(other_members.clone()));
+        tasks.spawn(crate::disk_monitor::run(self.driver.clone()));
         let has_hooks = !self.options.hooks.is_empty();
         if has_hooks {
             tasks.spawn(hooks::watch(
@@ -113,14 +116,21 @@ impl Services<'_> {
         );
         let workers =
             WorkersService::new(driver.clone(), logs.clone(), self.refusals, gate.clone());
-        let (files, file_tasks) =
-            files::open(&storage.data, driver.clone(), self.connector, logs.clone());
+        let (files, file_tasks) = files::open(
+            &storage.data,
+            driver.clone(),
+            self.connector,
+            logs.clone(),
+            gate.clone(),
+            event_files.clone(),
+        );
         tasks.spawn(file_tasks);
         let clients = ClientsService {
             driver: driver.clone(),
             event_files: event_files.clone(),
             logs,
             records: files.records(),
+            name_locks: crate::clients::NameLocks::default(),
             resolve_job: Arc::clone(&options.resolve_job),
             metrics_store: self.metrics_store,
             delivered: self.delivered,
@@ -132,6 +142,7 @@ impl Services<'_> {
             storage,
             hooks: options.hooks.clone(),
         };
+        let exec = ExecServer::new(ExecService::new(driver.clone()));
         let (health_reporter, health_service) = tonic_health::server::health_reporter();
         tasks.spawn(report_leader_health(health_reporter, driver));
         let routes = Routes::default()
@@ -145,6 +156,7 @@ impl Services<'_> {
             .add_service(WorkersServer::new(workers).max_decoding_message_size(MAX_MESSAGE_BYTES))
             .add_service(ClientsServer::new(clients).max_decoding_message_size(MAX_MESSAGE_BYTES))
             .add_service(FilesServer::new(files).max_decoding_message_size(MAX_MESSAGE_BYTES))
+            .add_service(exec.max_decoding_message_size(ExecService::MAX_MESSAGE_BYTES))
             .add_service(OperatorsServer::new(operators))
             .add_service(health_service.max_decoding_message_size(MAX_HEALTH_REQUEST_BYTES));
         add_reflection(routes).map_err(|error| Error::Reflection(error.to_string()))

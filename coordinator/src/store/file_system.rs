@@ -3,20 +3,33 @@
 //! raft-engine panics when a sync fails, and again for each file that it closes, which aborts the
 //! process with no useful message. This wrapper records the failure instead, and the store checks
 //! for it before relying on any write. After a failure, nothing is synced and no file is removed.
+//!
+//! It also repeats the writes that find the disk full, before the engine sees them fail.
 
-use std::io;
+use std::io::{self, Seek, SeekFrom, Write};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission};
+use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
+
+use crate::disk::Disk;
 
 /// The file system of one engine. Clones share the recorded failure.
 #[derive(Clone, Default)]
 pub(super) struct CheckedFileSystem {
     failure: Arc<Failure>,
+    disk: Arc<OnceLock<Disk>>,
 }
 
 impl CheckedFileSystem {
+    pub(super) fn use_reserve(&self, disk: &Disk) {
+        self.disk.get_or_init(|| disk.clone());
+    }
+
+    fn retry<T>(&self, write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        self.disk.get().cloned().unwrap_or_default().retry(write)
+    }
+
     /// Checks that all syncs so far have succeeded.
     ///
     /// # Errors
@@ -73,13 +86,45 @@ impl Handle for CheckedFile {
     }
 }
 
+/// A writer that repeats a write on a full disk. A failed write does not move the position.
+pub(super) struct RetryingWriter {
+    writer: <DefaultFileSystem as FileSystem>::Writer,
+    file_system: CheckedFileSystem,
+}
+
+impl Write for RetryingWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file_system.retry(|| self.writer.write(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.writer.flush()
+    }
+}
+
+impl Seek for RetryingWriter {
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.writer.seek(position)
+    }
+}
+
+impl WriteExt for RetryingWriter {
+    fn truncate(&mut self, offset: usize) -> io::Result<()> {
+        self.writer.truncate(offset)
+    }
+
+    fn allocate(&mut self, offset: usize, size: usize) -> io::Result<()> {
+        self.writer.allocate(offset, size)
+    }
+}
+
 impl FileSystem for CheckedFileSystem {
     type Handle = CheckedFile;
     type Reader = <DefaultFileSystem as FileSystem>::Reader;
-    type Writer = <DefaultFileSystem as FileSystem>::Writer;
+    type Writer = RetryingWriter;
 
     fn create<P: AsRef<Path>>(&self, path: P) -> io::Result<CheckedFile> {
-        let file = DefaultFileSystem.create(&path)?;
+        let file = self.retry(|| DefaultFileSystem.create(&path))?;
         // The folder is private too, so a file system without modes is not an error.
         let _ = muster_security::files::restrict(path.as_ref(), 0o600);
         Ok(self.wrap(file))
@@ -104,7 +149,10 @@ impl FileSystem for CheckedFileSystem {
     }
 
     fn new_writer(&self, file: Arc<CheckedFile>) -> io::Result<Self::Writer> {
-        DefaultFileSystem.new_writer(Arc::clone(&file.file))
+        Ok(RetryingWriter {
+            writer: DefaultFileSystem.new_writer(Arc::clone(&file.file))?,
+            file_system: self.clone(),
+        })
     }
 }
 

@@ -32,11 +32,21 @@ pub(crate) fn resumable_checkpoints(
         let is_own = |it: &Description| is_compatible(it) && !it.provenance.is_foreign_to(owner);
         found = checkpoint::newest(folder, Some(&spec.name), is_own)?.or(found);
     }
+    // The job was stored as `NAME@USER` if another user had its name.
+    if let Some(name) = spec.name.with_user(owner) {
+        let qualified = checkpoint::newest(folder, Some(&name), |it| {
+            it.job == name && it.settings.can_resume_with(&settings)
+        })?;
+        let candidates = found.into_iter().chain(qualified);
+        found = candidates
+            .max_by_key(|it| (!it.provenance.is_foreign_to(owner), it.provenance.stamp_ms));
+    }
     let is_named_after_project =
         project.file_name().and_then(|name| name.to_str()) == Some(spec.name.as_str());
     if found.is_none() && is_named_after_project && folder.starts_with(project) {
         found = checkpoint::newest(folder, None, |description| {
             description.manifest.identity == spec.work.identity
+                && description.job.user().is_none_or(|user| user == owner)
         })?;
     }
     Ok(found.map(|mut found| {
@@ -82,7 +92,7 @@ mod tests {
     /// Writes a checkpoint of a job, as if the job ran on `cluster`.
     fn write(spec: &JobSpec, cluster: &str, step: u64, stamp_ms: u64) {
         let folder = spec.checkpoint.folder.as_ref().unwrap();
-        let folder = folder.join(format!("digits-{cluster}"));
+        let folder = folder.join(format!("{}-{cluster}", spec.name));
         let file = checkpoint::publish(
             &folder,
             Step(step),
@@ -134,6 +144,27 @@ mod tests {
         // A different learning rate does not prevent resuming.
         write(&spec_with("optimizer.learning_rate=0.1"), "0c", 700, 3_000);
         assert_eq!(step("optimizer.learning_rate=0.2"), Some(700));
+    }
+
+    #[test]
+    fn only_its_user_finds_a_checkpoint_under_a_qualified_name() {
+        let folder = tempfile::tempdir().unwrap();
+        let submitted = spec(folder.path(), "train.seed=1");
+        let stored = |name: &str, owner: &str| JobSpec {
+            name: JobName::new(name).unwrap(),
+            owner: owner.to_owned(),
+            ..submitted.clone()
+        };
+        let step = |owner: &str| {
+            let found = resumable_checkpoints(&submitted, folder.path(), Path::new("/"), owner);
+            found.unwrap()?.manifests.last().map(|newest| newest.step)
+        };
+        write(&stored("digits@bob", "bob"), "0a", 300, 1_000);
+        assert_eq!(["alice", "bob"].map(step), [None, Some(300)]);
+        write(&stored("digits", "alice"), "0b", 500, 2_000);
+        assert_eq!(["alice", "bob"].map(step), [Some(500), Some(300)]);
+        write(&stored("digits", "bob"), "0c", 700, 3_000);
+        assert_eq!(["alice", "bob"].map(step), [Some(500), Some(700)]);
     }
 
     #[test]

@@ -181,6 +181,12 @@ impl From<&AccessCommand> for v1::AccessCommand {
             }),
             AccessCommand::AddRoot(root) => Wire::AddRoot(root.to_vec()),
             AccessCommand::ActivateRoot(root) => Wire::ActivateRoot(root.to_vec()),
+            AccessCommand::RecordRefusal { action, target } => Wire::Record(v1::AuditRecord {
+                action: action.clone(),
+                target: target.clone(),
+                is_refused: true,
+                ..v1::AuditRecord::default()
+            }),
             AccessCommand::Record { action, target } => Wire::Record(v1::AuditRecord {
                 action: action.clone(),
                 target: target.clone(),
@@ -214,6 +220,10 @@ impl TryFrom<v1::AccessCommand> for AccessCommand {
             },
             Wire::AddRoot(root) => Self::AddRoot(digest(&root)?),
             Wire::ActivateRoot(root) => Self::ActivateRoot(digest(&root)?),
+            Wire::Record(record) if record.is_refused => Self::RecordRefusal {
+                action: record.action,
+                target: record.target,
+            },
             Wire::Record(v1::AuditRecord { action, target, .. }) => Self::Record { action, target },
         })
     }
@@ -274,6 +284,10 @@ mod tests {
             },
             AccessCommand::AddRoot([3; 32]),
             AccessCommand::ActivateRoot([3; 32]),
+            AccessCommand::RecordRefusal {
+                action: "exec".to_owned(),
+                target: "a".to_owned(),
+            },
             AccessCommand::Record {
                 action: "backup".to_owned(),
                 target: "a".to_owned(),

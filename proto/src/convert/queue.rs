@@ -14,6 +14,7 @@ use muster_cluster::state::{Account, Eviction, QueueState, Usage};
 use v1::queue_command::Command as Wire;
 
 use super::error::{BadMessage, invalid};
+use super::resources::{resources_from_proto, resources_to_proto};
 use super::values::job_name;
 use crate::v1;
 
@@ -30,6 +31,7 @@ pub(super) fn spec_to_proto(spec: &QueueSpec) -> Option<v1::QueueSpec> {
         starts_held: spec.starts_held,
         array: spec.array.as_ref().map(ToString::to_string),
         array_limit: spec.array_limit,
+        resources: resources_to_proto(&spec.resources),
     })
 }
 
@@ -45,6 +47,7 @@ pub(super) fn spec_from_proto(message: v1::QueueSpec) -> Result<QueueSpec, BadMe
         starts_held: message.starts_held,
         array: message.array.as_deref().map(job_name).transpose()?,
         array_limit: message.array_limit,
+        resources: resources_from_proto(&message.resources.unwrap_or_default())?,
     })
 }
 
@@ -113,6 +116,7 @@ pub(super) fn command_to_proto(command: &QueueCommand) -> v1::QueueCommand {
                 reason: reason.clone(),
             })
         }
+        QueueCommand::Remove(removal) => Wire::Remove(removal.into()),
         QueueCommand::Forget { jobs } => Wire::Forget(v1::ForgetJobs {
             jobs: (jobs.iter().map(|(job, ms)| (job.to_string(), *ms))).collect(),
         }),
@@ -136,6 +140,7 @@ pub(super) fn command_from_proto(message: v1::QueueCommand) -> Result<QueueComma
             job: job_name(&cancel.job)?,
             reason: cancel.reason,
         },
+        Wire::Remove(removal) => QueueCommand::Remove(removal.try_into()?),
         Wire::Forget(v1::ForgetJobs { jobs }) => QueueCommand::Forget {
             jobs: (jobs.iter().map(|(job, ms)| Ok((job_name(job)?, *ms))))
                 .collect::<Result<_, BadMessage>>()?,
@@ -179,15 +184,21 @@ impl From<&Policy> for v1::Policy {
         Self {
             text: policy.text.clone(),
             fair_share: policy.fair_share,
+            default_millicpus: policy.default_millicpus,
+            default_memory_bytes: policy.default_memory_bytes,
+            hide_gpus: policy.hide_gpus,
             half_life_ms: policy.half_life_ms,
             min_run_ms: policy.min_run_ms,
             grace_ms: policy.grace_ms,
+            default_time_limit_ms: policy.default_time_limit_ms,
+            max_time_limit_ms: policy.max_time_limit_ms,
             max_priority: policy.max_priority,
             max_jobs_per_user: policy.max_jobs_per_user,
             teams: policy.teams.iter().map(team).collect(),
             user_priorities: policy.user_priorities.clone(),
             retention_max_age_ms: policy.retention.max_age_ms,
             retention_max_bytes: policy.retention.max_bytes,
+            retention_deletes_files: policy.retention.deletes_files,
         }
     }
 }
@@ -206,9 +217,14 @@ impl From<v1::Policy> for Policy {
         Self {
             text: message.text,
             fair_share: message.fair_share,
+            default_millicpus: message.default_millicpus,
+            default_memory_bytes: message.default_memory_bytes,
+            hide_gpus: message.hide_gpus,
             half_life_ms: message.half_life_ms,
             min_run_ms: message.min_run_ms,
             grace_ms: message.grace_ms,
+            default_time_limit_ms: message.default_time_limit_ms,
+            max_time_limit_ms: message.max_time_limit_ms,
             max_priority: message.max_priority,
             max_jobs_per_user: message.max_jobs_per_user,
             teams: message.teams.into_iter().map(team).collect(),
@@ -216,6 +232,7 @@ impl From<v1::Policy> for Policy {
             retention: Retention {
                 max_age_ms: message.retention_max_age_ms,
                 max_bytes: message.retention_max_bytes,
+                deletes_files: message.retention_deletes_files,
             },
         }
     }

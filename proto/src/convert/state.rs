@@ -11,7 +11,9 @@ use muster_cluster::ids::{
 use muster_cluster::job::{Error, JobSpec};
 use muster_cluster::response::Effect;
 use muster_cluster::response_cache::CachedResponse;
-use muster_cluster::state::{DeviceLocation, Job, LedgerEntry, Phase, StopReason};
+use muster_cluster::state::{
+    DeviceLocation, EarlierFolders, Job, JobOutputs, LedgerEntry, Phase, StopReason,
+};
 
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message as _};
@@ -121,6 +123,7 @@ pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
         worker: location.worker.to_string(),
         incarnation: location.incarnation.0,
         cuda: location.device.cuda(),
+        extra_gpus: location.extra_gpus.clone(),
     };
     // The workers that the job has excluded for producing incorrect results.
     let distrusted = job.excluded_workers.iter();
@@ -155,10 +158,13 @@ pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
         secrets: secrets_to_proto(&job.secrets),
         queue: Some(state_to_proto(&job.queue)),
         id: job_id_to_proto(job.ids.map(|ids| ids.job)),
+        earlier_folders: job.earlier_folders.folders.iter().cloned().collect(),
+        first_history: job.earlier_folders.first_history.0,
         folder_id: job.ids.map_or(0, |ids| ids.folder.0),
         replaced_checkpoints: job.replaced_checkpoints.iter().map(Into::into).collect(),
         imported_stamp_ms: job.imported_stamp_ms,
         is_restored: job.is_restored,
+        outputs: (job.outputs != JobOutputs::default()).then(|| (&job.outputs).into()),
         branches: job.branches.iter().map(Into::into).collect(),
     }
 }
@@ -200,6 +206,7 @@ pub fn job_from_snapshot(
             worker: worker_name(&standby.worker)?,
             incarnation: Incarnation(standby.incarnation),
             device: Device::from_cuda_index(standby.cuda),
+            extra_gpus: standby.extra_gpus.clone(),
         };
         standbys.insert(ProcessId(standby.process), location);
     }
@@ -219,9 +226,14 @@ pub fn job_from_snapshot(
     let job = Job {
         spec,
         ids: job_id(&message.id).map(|job| StorageIds { job, folder }),
+        earlier_folders: EarlierFolders {
+            folders: message.earlier_folders.into_iter().collect(),
+            first_history: History(message.first_history),
+        },
         replaced_checkpoints: replaced_checkpoints.map(Into::into).collect(),
         imported_stamp_ms: message.imported_stamp_ms,
         is_restored: message.is_restored,
+        outputs: message.outputs.unwrap_or_default().into(),
         branches: branches.collect::<Result<_, _>>()?,
         phase,
         history: History(message.history),
@@ -292,6 +304,7 @@ pub fn response_to_proto(
         }) => Wire::Drained(v1::Drain {
             worker: worker.to_string(),
             drains: *is_draining,
+            reason: String::new(),
         }),
         Ok(Effect::StateAbandoned { job }) => Wire::Abandoned(job.to_string()),
         Ok(

@@ -15,6 +15,7 @@ pub fn register(worker: &WorkerName, node: &Node) -> v1::RegisterWorker {
         worker: worker.to_string(),
         incarnation: node.incarnation.0,
         num_devices: node.num_devices,
+        capacity: node.capacity.map(Into::into),
         class: Some((&node.class).into()),
         host: node.host.clone(),
         gpus: node.gpus.iter().map(Into::into).collect(),
@@ -43,6 +44,7 @@ pub fn node(message: v1::RegisterWorker) -> Result<Node, BadMessage> {
     Ok(Node {
         incarnation: Incarnation(message.incarnation),
         num_devices: message.num_devices,
+        capacity: message.capacity.map(Into::into),
         class: message
             .class
             .ok_or(BadMessage::Missing("numerics class"))?
@@ -163,6 +165,7 @@ mod tests {
         Node {
             incarnation: Incarnation(7),
             num_devices: 2,
+            capacity: None,
             class: class(""),
             gpus: indices.iter().map(gpu).collect(),
             host: "10.0.0.2".to_owned(),

@@ -222,6 +222,7 @@ pub fn placements(ranks: &[Placement]) -> Vec<v1::Placement> {
         shards_end: placement.shards.end,
         process: placement.process.0,
         cuda: placement.location.device.cuda(),
+        extra_gpus: placement.location.extra_gpus.clone(),
     };
     (0..).zip(ranks).map(placement).collect()
 }
@@ -241,6 +242,7 @@ fn placements_from_proto(ranks: Vec<v1::Placement>) -> Result<Vec<Placement>, Ba
                 worker: worker_name(&placement.worker)?,
                 incarnation: Incarnation(placement.incarnation),
                 device: Device::from_cuda_index(placement.cuda),
+                extra_gpus: placement.extra_gpus.clone(),
             },
             shards: IndexRange {
                 start: placement.shards_start,

@@ -92,7 +92,7 @@ def require_ranks(num_shards: int, is_default: bool = False) -> None:
     if world_size <= 1:
         return
     if "MUSTER_RANK_JOB" in os.environ:
-        advice = f"set train.logical_shards = {num_shards} in the job file"
+        advice = f"set train.logical_shards = {num_shards} in the job file, or submit with --shards {num_shards}"
     else:
         advice = "start the program with `muster run` instead of torchrun, or unset WORLD_SIZE for a single process"
     if has_process_group():

@@ -104,7 +104,7 @@ class Client:
         ]
         jobs = tuple(from_json(Job, line) for line in self._run("submit", os.fspath(job_file), "--json", *options))
         # The jobs of an array are named NAME-INDEX.
-        return Submission(jobs[0].name if array is None else jobs[0].name.rpartition("-")[0], jobs)
+        return Submission(jobs[0].name if array is None else _base_name(jobs[0].name).rpartition("-")[0], jobs)
 
     def wait(self, job: JobRef, timeout: float | timedelta | None = None, *, check: bool = True) -> JobResult:
         """Wait for a job to finish, through suspensions and leader changes.
@@ -169,6 +169,11 @@ class Client:
         return lines
 
 
+def _base_name(name: str) -> str:
+    """Remove the user from ``USER/NAME`` or ``NAME@USER``."""
+    return name.rpartition("/")[2].partition("@")[0]
+
+
 def _single_job(job: JobRef) -> str:
     if isinstance(job, Submission) and job.name != job.jobs[0].name:
         raise _array_error(job.name)
@@ -188,7 +193,7 @@ def _read_result(waiter: Command, name: str, timeout_s: float = math.inf) -> Job
     if not lines:
         waiter.check()
         raise MusterError(f"muster wait printed no result for job {name}")
-    if lines[-1]["job"] != name:
+    if _base_name(lines[-1]["job"]) != _base_name(name):
         raise _array_error(name)
     return from_json(JobResult, lines[-1])
 

@@ -70,12 +70,12 @@ pub(crate) fn matches(key: &FileKey, hash: &blake3::Hash) -> bool {
         return key.name == hex.as_str();
     }
     let short_hash = &hex[..SHORT_HASH_LEN];
-    let mut extensions = ["safetensors", RECORD_EXTENSION].into_iter();
+    let mut extensions = ["safetensors", "tar", RECORD_EXTENSION].into_iter();
     extensions.any(|extension| key.name.ends_with(&format!("-{short_hash}.{extension}")))
 }
 
 /// Whether `name` is one plain component of a path.
 pub(crate) fn is_valid(name: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte);
     (1..=200).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_allowed)
 }

@@ -136,6 +136,52 @@ impl FileStore {
         })
     }
 
+    /// Durably removes a folder with all of its files, if it exists.
+    ///
+    /// # Errors
+    /// Returns an error if the name is invalid or a file cannot be removed.
+    pub fn remove_folder(&self, folder: &str) -> io::Result<()> {
+        if !names::is_valid(folder) {
+            return Err(ErrorKind::InvalidInput.into());
+        }
+        match fs::remove_dir_all(self.0.root.join(folder)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => {
+                self.mark_changed(folder);
+                removed.and_then(|()| durable::sync_folder(&self.0.root))
+            }
+        }
+    }
+
+    /// Removes those of a user's inputs that have been unused for at least `min_age`.
+    ///
+    /// # Errors
+    /// Returns an error if a hash is invalid or a file cannot be removed.
+    pub fn remove_inputs(
+        &self,
+        user: &str,
+        hashes: &BTreeSet<String>,
+        min_age: Duration,
+    ) -> io::Result<()> {
+        for folder in [user, ""].map(names::inputs_folder) {
+            for key in hashes.iter().map(|hash| names::key(&folder, hash)) {
+                let used_at = self.path(&key)?.metadata().and_then(|it| it.modified());
+                if used_at.is_ok_and(|it| it.elapsed().unwrap_or_default() >= min_age) {
+                    self.remove(&key)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the total size of the files in one folder.
+    #[must_use]
+    pub fn folder_bytes(&self, folder: &str) -> u64 {
+        let path = self.0.root.join(folder);
+        let size = |name: &String| Some(path.join(name).metadata().ok()?.len());
+        list(&path).iter().filter_map(size).sum()
+    }
+
     /// Lists the files in one folder.
     #[must_use]
     pub fn listing(&self, folder: &str) -> FolderListing {

@@ -154,7 +154,10 @@ pub(super) fn open_or_create(path: &Path) -> io::Result<File> {
 }
 
 /// Returns the disk space that a directory tree uses.
-fn used_bytes(root: &Path) -> io::Result<u64> {
+///
+/// # Errors
+/// Fails if a directory cannot be read.
+pub fn used_bytes(root: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     walk(root, |_, metadata| {
         bytes += metadata.blocks() * 512;
@@ -164,7 +167,11 @@ fn used_bytes(root: &Path) -> io::Result<u64> {
 }
 
 /// Removes a directory tree if it exists, even if it contains read-only directories.
-fn remove_tree(root: &Path) -> io::Result<()> {
+/// Does not follow links.
+///
+/// # Errors
+/// Fails if an entry cannot be removed.
+pub fn remove_tree(root: &Path) -> io::Result<()> {
     ignore_missing(fs::remove_dir_all(root)).or_else(|_| {
         walk(root, |path, metadata| {
             if metadata.is_dir() {

@@ -3,7 +3,7 @@
 
 use super::*;
 
-fn node(cluster: &Cluster, worker: &str) -> Value {
+pub(super) fn node(cluster: &Cluster, worker: &str) -> Value {
     let lines = run_ok(cluster, "nodes --json");
     let nodes = lines.lines().map(serde_json::from_str::<Value>);
     (nodes

@@ -106,6 +106,12 @@ fn run_seed(test: &str, seed: u64) {
             actions.insert(choices.pick(&Vec::from_iter(1..actions.len())), action);
         }
     }
+    if seed % 3 != 1 {
+        for name in ["a", choices.pick(&["a", "b"])] {
+            let action = Action::Remove(name, choices.pick(&[None, Some("w1"), Some("w2")]));
+            actions.insert(choices.pick(&Vec::from_iter(1..actions.len())), action);
+        }
+    }
     Scenario::new(site, num_ranks).run(&actions);
 }
 

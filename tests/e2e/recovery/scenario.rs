@@ -7,12 +7,15 @@
 //! - Each checkpoint that a job commits can be exported, and a job that completes has the hashes of
 //!   an undisturbed run.
 //! - A checkpoint that a rewind has abandoned stays, and no job trains on from it.
+//! - `muster rm` deletes the folders that its job has created, and no others.
 //! - A script sees the files that were submitted with it.
 
 mod branches;
+mod removal;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::time::Instant;
 
 use muster_tests::{baseline_hashes, eventually, parse_hashes};
 use serde_json::Value;
@@ -66,6 +69,8 @@ pub(super) enum Action {
     Stop,
     /// Lets retention remove the finished jobs.
     Retain,
+    /// Deletes a job, possibly while a worker is offline.
+    Remove(&'static str, Option<&'static str>),
     BackUp,
     Restore(Workers),
     Snapshot,
@@ -90,6 +95,8 @@ struct Run {
     replaced_by: Option<String>,
     /// Whether the test has destroyed the disks with that checkpoint.
     is_destroyed: bool,
+    /// Whether it has done so with `muster rm`.
+    is_removed: bool,
 }
 
 pub(super) struct Scenario {
@@ -101,6 +108,9 @@ pub(super) struct Scenario {
     worlds: BTreeSet<String>,
     /// The folder and the name of each file that a rewind has abandoned.
     abandoned: Vec<(String, String)>,
+    /// The first event of the job that has created each folder.
+    creators: BTreeMap<String, String>,
+    has_lost_log: bool,
 }
 
 fn text(value: &Value) -> &str {
@@ -147,18 +157,23 @@ impl Scenario {
             runs: BTreeMap::new(),
             worlds: BTreeSet::new(),
             abandoned: Vec::new(),
+            creators: BTreeMap::new(),
+            has_lost_log: false,
         }
     }
 
     pub(super) fn run(&mut self, actions: &[Action]) {
         for action in actions {
             println!("{action:?}");
+            let start = Instant::now();
             self.apply(*action);
             self.check();
+            println!("  took {:.1?}", start.elapsed());
         }
     }
 
     fn apply(&mut self, action: Action) {
+        self.has_lost_log |= matches!(action, Action::Restore(_) | Action::RollBack(_));
         if let Action::Restore(Workers::LosePower) | Action::RollBack(Workers::LosePower) = action {
             WORKERS.iter().for_each(|name| self.site.cut_power(name));
         }
@@ -169,6 +184,7 @@ impl Scenario {
             Action::Fork => return self.fork(),
             Action::Stop => return self.stop(),
             Action::Retain => return self.retain(),
+            Action::Remove(name, offline) => return self.remove(name, offline),
             Action::BackUp => return self.site.back_up(),
             Action::Rebuild => return self.rebuild(),
             Action::ClockJump(seconds) => {
@@ -254,7 +270,8 @@ impl Scenario {
     /// Returns the runs from which a user's job may resume.
     fn sources(&self, user: &str, name: &str, job: Option<&Value>) -> Vec<&Run> {
         let Some((_, mut folder)) = job.and_then(newest) else {
-            let runs = self.runs.values().filter(|run| run.replaced_by.is_none());
+            let runs = self.runs.iter().filter(|it| !self.has_vanished(it.0));
+            let runs = runs.map(|it| it.1).filter(|run| run.replaced_by.is_none());
             return runs
                 .filter(|run| run.job == name && run.owner == user)
                 .collect();
@@ -404,6 +421,9 @@ impl Scenario {
         let Some((checkpoint, folder)) = newest(job) else {
             return assert_ne!(job["state"], "failed", "{job}");
         };
+        if !self.creators.contains_key(&folder) {
+            self.note_folders(name);
+        }
         let (owner, step) = (text(&job["owner"]), checkpoint["step"].as_u64().unwrap());
         let worlds = job["worlds"].as_array().unwrap();
         let last_world = worlds
@@ -446,6 +466,7 @@ impl Scenario {
                 files: files.map(|file| text(&file["name"]).to_owned()).collect(),
                 replaced_by: None,
                 is_destroyed: false,
+                is_removed: false,
             };
             self.runs.insert(folder, run);
         }

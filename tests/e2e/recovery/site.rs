@@ -116,6 +116,13 @@ impl Site {
         assert!(output.status.success(), "{script}: {output:?}");
     }
 
+    /// Returns the output of a script on a machine, whose disk is `$DISK`.
+    pub(super) fn output_of(&self, machine: &str, script: &str) -> String {
+        let output = self.try_shell(machine, script);
+        assert!(!output.stdout.is_empty(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
     fn address(&self, member: &str) -> String {
         format!("{}:4600", self.machines[member].ip())
     }

@@ -160,6 +160,12 @@ async fn every_rpc_admits_only_the_roles_of_its_rule() {
         /muster.v1.Coordinators/Exchange: coordinator
         /muster.v1.Coordinators/Offer: coordinator
         /muster.v1.Coordinators/Send: coordinator
+        /muster.v1.Exec/Forward: submitter admin
+        /muster.v1.Exec/ReadInput: worker
+        /muster.v1.Exec/Run: submitter admin
+        /muster.v1.Exec/WriteOutput: worker
+        /muster.v1.Files/Delete: coordinator
+        /muster.v1.Files/DiskUse: viewer submitter admin
         /muster.v1.Files/Get: submitter admin worker
         /muster.v1.Files/Has: submitter admin
         /muster.v1.Files/Hold: worker
@@ -169,6 +175,8 @@ async fn every_rpc_admits_only_the_roles_of_its_rule() {
         /muster.v1.Files/Put: submitter admin worker
         /muster.v1.Files/Read: coordinator
         /muster.v1.Files/Relay: worker
+        /muster.v1.Files/RemoveJobs: submitter admin
+        /muster.v1.Files/RemoveWorker: admin
         /muster.v1.Operators/Backup: admin
         /muster.v1.Operators/ChangeGroup: admin
         /muster.v1.Operators/Group: viewer submitter admin coordinator
@@ -282,7 +290,7 @@ fn submitter_reaches_only_their_own_jobs_and_the_audit_log_shows_the_attempts() 
     let commands: [&[&str]; 10] = [
         &["cancel", "digits"],
         &["scale", "digits", "2"],
-        &["submit", "small.toml", "--fresh"],
+        &["cancel", "ada/digits"],
         &["job", "abandon-state", "digits"],
         &["show", "digits"],
         &["logs", "digits"],
@@ -304,9 +312,11 @@ fn submitter_reaches_only_their_own_jobs_and_the_audit_log_shows_the_attempts() 
         &run_as(&cluster, "eve", &["cancel", "digits"]),
         "viewer eve is not allowed to call StopJob, which requires the role submitter or admin",
     );
-    assert_refused(
-        &cluster.run(&["submit", "small.toml"]),
-        "needs another name",
+    // Not even an admin's submission continues another user's job.
+    assert!(
+        cluster
+            .run_ok(&["submit", "small.toml"])
+            .contains("job digits@")
     );
     stdout("ada", &["cancel", "digits"]);
 
@@ -329,7 +339,7 @@ fn submitter_reaches_only_their_own_jobs_and_the_audit_log_shows_the_attempts() 
         "bob submit other accepted",
         "bob cancel digits refused",
         "bob scale digits to 2 refused",
-        "bob submit-fresh digits refused",
+        "bob cancel digits refused",
         "ada cancel digits accepted",
     ];
     assert_eq!(lines, expected);

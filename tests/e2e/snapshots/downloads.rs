@@ -8,10 +8,12 @@ use std::process::Command;
 use muster_tests::Signal;
 
 use super::{
-    JOB, assert_contains, cluster, hide_project, project, start_worker, submit, wait_for_log,
-    wait_for_output, write,
+    JOB, assert_contains, cluster, hide_project, project, start_worker, start_worker_with, submit,
+    wait_for_log, wait_for_output, write,
 };
 use crate::isolation::{self, run_as, run_ok_as};
+
+const NOT_STORED: [&str; 1] = ["--max-stored-outputs=0"];
 
 /// Returns each file below a folder as `NAME=CONTENTS`.
 fn contents(folder: &Path) -> Vec<String> {
@@ -37,7 +39,7 @@ fn outputs_of_all_workers_are_merged_without_overwriting_local_files() {
     submit(&cluster, &[]);
     hide_project(&cluster);
     start_worker(&mut cluster, "a");
-    let worker = start_worker(&mut cluster, "b");
+    let worker = start_worker_with(&mut cluster, "b", &NOT_STORED);
     wait_for_log(&cluster, "wrote 0");
     wait_for_log(&cluster, "wrote 1");
     let download = |arguments: &[&str], code: i32| {
@@ -76,7 +78,7 @@ fn outputs_that_are_gone_are_an_error() {
     write(&cluster, &[("job.toml", JOB), ("run.sh", "echo 1 > model")]);
     submit(&cluster, &[]);
     hide_project(&cluster);
-    start_worker(&mut cluster, "w");
+    start_worker_with(&mut cluster, "w", &NOT_STORED);
     let _ = cluster.run_ok(&["wait", "p"]);
     let _ = cluster.run_ok(&["download", "p"]);
     fs::remove_dir_all(cluster.sandbox.path().join("disk-w")).unwrap();
@@ -88,6 +90,29 @@ fn outputs_that_are_gone_are_an_error() {
         "submit the job again",
     ];
     assert_contains(&String::from_utf8(output.stderr).unwrap(), &expected);
+}
+
+#[test]
+fn largest_outputs_are_left_out_of_the_stored_copy_with_a_notice() {
+    let mut cluster = cluster();
+    let script = "echo 1 > small; seq 9999 > large; ln -s small link";
+    write(&cluster, &[("job.toml", JOB), ("run.sh", script)]);
+    submit(&cluster, &[]);
+    hide_project(&cluster);
+    start_worker_with(&mut cluster, "w", &["--max-stored-outputs=10kB"]);
+    let notice = "--max-stored-outputs of 10 kB, which leaves out large";
+    let output = cluster.run(&["wait", "p"]);
+    assert!(output.status.success(), "{output:?}");
+    assert_contains(&String::from_utf8(output.stderr).unwrap(), &[notice]);
+    assert_contains(&cluster.run_ok(&["show", "p"]), &[notice]);
+    wait_for_log(&cluster, notice);
+    assert_contains(&cluster.run_ok(&["download", "p"]), &["large, small"]);
+
+    fs::remove_dir_all(cluster.sandbox.path().join("disk-w")).unwrap();
+    let output = cluster.run(&["download", "p", "-o", "rest"]);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert_contains(&String::from_utf8(output.stderr).unwrap(), &[notice]);
+    assert_eq!(contents(&cluster.sandbox.path().join("rest")), ["small=1"]);
 }
 
 #[test]

@@ -177,6 +177,7 @@ impl Sim {
         self.enqueue_request(Command::Drain {
             worker,
             is_draining,
+            reason: String::new(),
         });
     }
 

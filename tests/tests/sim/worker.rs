@@ -70,6 +70,7 @@ impl Worker {
             worker: worker_name(host),
             incarnation,
             num_devices,
+            capacity: None,
             class: Some(v1::NumericsClass::default()),
             host: "127.0.0.1".to_owned(),
             gpus: Vec::new(),

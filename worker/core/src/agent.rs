@@ -252,6 +252,7 @@ impl Agent {
         });
         let hello = v1::WorkerHello {
             reads_job_spec: true,
+            health: None,
             version: self.version.clone(),
             worker: Some(self.worker.clone()),
             ranks: ranks.collect(),
@@ -285,6 +286,7 @@ impl Agent {
             FromCoordinator::Welcome(_)
             | FromCoordinator::Stacks(_)
             | FromCoordinator::LogRetention(_)
+            | FromCoordinator::OpenExec(_)
             | FromCoordinator::ClearGpuFaults(_) => {}
             FromCoordinator::Assignment(assignment) => self.on_assignment(assignment, outputs),
             FromCoordinator::Directive(directive) => self.on_directive(directive, outputs),

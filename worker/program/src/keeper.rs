@@ -15,6 +15,7 @@ mod fork_server;
 mod handle;
 mod imports;
 mod processes;
+mod published;
 
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, Write as _};
@@ -35,8 +36,8 @@ use serde::{Deserialize, Serialize};
 
 use fork_server::Interpreter;
 pub use handle::Program;
-pub use processes::is_python;
-use processes::{children, group_handles, kill_children_except};
+use processes::group_handles;
+pub use processes::{children, is_python, kill_children_except};
 
 use crate::signals::{catch_stop_signals, is_stop_signal};
 use crate::snapshot::SharedSnapshot;
@@ -109,7 +110,8 @@ pub struct Launch {
 }
 
 impl Launch {
-    fn environment(&self) -> impl Iterator<Item = (&str, &str)> {
+    /// Returns the variables that the program gets in addition to the keeper's.
+    pub fn environment(&self) -> impl Iterator<Item = (&str, &str)> {
         let variables = self.variables.iter();
         let limits = if is_limited_to_avx2() {
             AVX2_VARIABLES

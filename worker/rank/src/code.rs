@@ -4,7 +4,9 @@
 //! folder, the program runs there (see `muster_program::snapshot`). Otherwise it runs in a working
 //! directory of its own, from which `muster download` collects its outputs.
 
+mod job_files;
 mod outputs;
+mod stored_outputs;
 mod work_folder;
 
 use std::fs::File;
@@ -16,7 +18,7 @@ use muster_program::jobs::ProgramSpec;
 use muster_program::node::Node;
 use muster_program::snapshot::{
     self, ARCHIVE_INPUT, FILES_DIR, FRESH_INPUT, FileKind, INDEX_INPUT, Index, ORIGIN_INPUT,
-    Origin, PYTHON_HOOK, SharedSnapshot, name_some,
+    Origin, SharedSnapshot, name_some,
 };
 use muster_proto::v1;
 use muster_rank_engine::RankError;
@@ -24,8 +26,10 @@ use muster_storage::cache::{Cache, Entry};
 use muster_storage::{archive, is_network_file_system};
 
 use crate::shared::Shared;
+pub use job_files::handle_job_files;
 pub use outputs::{OutputsSummary, ProgramFolder, write_outputs};
-use work_folder::WorkFolder;
+pub use stored_outputs::{OutputsRequest, verify_outputs};
+use work_folder::{CACHE_KIND, WorkFolder, cache_key};
 
 /// The submitted files of a program.
 pub(crate) struct Code {
@@ -142,9 +146,8 @@ fn examine(
 fn fetch(shared: &Shared, digest: &str, is_archive: bool) -> Result<(Entry, Index), RankError> {
     let fetch = || {
         let cache = Cache::for_user()?;
-        // Another release may share the cache.
-        let key = blake3::hash(format!("{digest} {is_archive} {PYTHON_HOOK}").as_bytes()).to_hex();
-        let entry = cache.entry_with_retry("code", &key, |root| {
+        let key = cache_key(digest, is_archive);
+        let entry = cache.entry_with_retry(CACHE_KIND, &key, |root| {
             let mut file = cache.temporary_file()?;
             shared.files.fetch_input(digest, &mut file)?;
             file.rewind()?;

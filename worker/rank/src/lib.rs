@@ -12,6 +12,7 @@
 //!    system.
 //! 6. [`write_outputs`]: packs the files that a program wrote on this machine.
 //! 7. [`replay`]: recomputes steps of a job without a cluster.
+//! 8. [`enter`]: runs a command beside a rank, or connects to one of its job's ports.
 //!
 //! Guarantees:
 //!
@@ -32,6 +33,7 @@ mod devices;
 #[path = "devices/none.rs"]
 mod devices;
 mod environment;
+mod exec;
 mod failpoints;
 mod fault_injection;
 mod feed;
@@ -66,7 +68,10 @@ pub mod nccl {
 
 pub use checkpoints::{CHECKPOINT_SERVER_ENV_VAR, CheckpointServer, folder_of};
 pub use class::{check_cpu_features, class, probe};
-pub use code::{OutputsSummary, ProgramFolder, write_outputs};
+pub use code::{
+    OutputsRequest, OutputsSummary, ProgramFolder, handle_job_files, verify_outputs, write_outputs,
+};
+pub use exec::enter;
 pub use leave::leave;
 pub use muster_rank_engine::control::FAILURE_LOG_TARGET;
 pub use parent_watch::exit_with_tree_root;

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 
 use crate::account::Account;
 use crate::isolation::{Isolation, Refusal};
+use crate::limits::{Limiter, Limits, RankGroup};
 use crate::masking::MASK_ENV_VAR;
 use crate::probe::{Libraries, invoked_name};
 use crate::process_handle::ProcessIdentity;
@@ -49,6 +50,7 @@ pub(crate) struct LaunchOptions {
     pub(crate) shares_gpus: bool,
     pub(crate) logs: PathBuf,
     pub(crate) registry: Arc<ProcessRegistry>,
+    pub(crate) limiter: Limiter,
     /// The worker's state directory.
     pub(crate) state_folder: PathBuf,
     /// The system libraries that affect numerical results, as of the worker's registration.
@@ -64,7 +66,10 @@ pub(crate) struct LaunchOptions {
 pub(super) struct Request<'a> {
     pub(super) key: &'a v1::RankKey,
     pub(super) token: &'a str,
-    pub(super) gpu_index: Option<u32>,
+    /// The indices of the process's GPUs.
+    pub(super) gpus: &'a [u32],
+    pub(super) hides_gpus: bool,
+    pub(super) limits: Limits,
     /// The account to switch to, if the job does not run under the worker's own.
     pub(super) account: Option<&'a Account>,
     pub(super) secrets: &'a Secrets,
@@ -107,13 +112,20 @@ pub(super) fn spawn(request: &Request<'_>, launch: &LaunchOptions) -> Result<Spa
     let log = open_log(&logs, key.process)?;
     let mut output = OwnedFd::from(log.try_clone()?);
     let tail = LogTail::from_end(log, launch.registry.offset_file(&process_key))?;
-    let mut command = rank_command(request, launch)?;
+    // The event loop removes the group when it learns of the exit, or of a failure to start.
+    let group = launch.limiter.create(key, request.limits, |warning| {
+        tracing::warn!("{warning}");
+        // A local run shows its program's output, but not its workers' logs.
+        let _ = rustix::io::write(&output, format!("muster: {warning}\n").as_bytes());
+    });
+    launch.registry.record_group(&process_key, group.clone());
+    let mut command = rank_command(request, launch, group.as_ref())?;
     let give_to_job = |output: &OwnedFd| account.map_or(Ok(()), |account| account.own(output));
     give_to_job(&output)?;
     let mut mask = None;
     if !request.secrets.is_empty() {
         let (reader, writer) = io::pipe()?;
-        let mut mask_command = job_command("mask", request, launch, None);
+        let mut mask_command = job_command("mask", request, launch, None, None)?;
         mask_command
             .env(MASK_ENV_VAR, token)
             .stdin(reader)
@@ -152,8 +164,12 @@ fn job_command(
     request: &Request<'_>,
     launch: &LaunchOptions,
     inherited: Option<File>,
-) -> Command {
+    group: Option<&RankGroup>,
+) -> io::Result<Command> {
     let mut command = Command::new(&launch.program);
+    if let Some(group) = group {
+        group.add(&mut command)?;
+    }
     // Keep the program's name, so that users can find the ranks with `ps` or `pgrep`.
     command.arg0(invoked_name()).arg(subcommand);
     command
@@ -169,16 +185,15 @@ fn job_command(
         }
     }
     request.secrets.add_to(&mut command);
-    command
+    Ok(command)
 }
 
-fn rank_command(request: &Request<'_>, launch: &LaunchOptions) -> io::Result<Command> {
-    let Request {
-        key,
-        token,
-        gpu_index,
-        ..
-    } = *request;
+fn rank_command(
+    request: &Request<'_>,
+    launch: &LaunchOptions,
+    group: Option<&RankGroup>,
+) -> io::Result<Command> {
+    let Request { key, token, .. } = *request;
     // Another account cannot enter the state directory.
     let listener = request.account.map(|_| File::open(&launch.rank_listener));
     let listener = listener.transpose()?;
@@ -186,7 +201,9 @@ fn rank_command(request: &Request<'_>, launch: &LaunchOptions) -> io::Result<Com
         Some(file) => format!("/proc/self/fd/{}", file.as_raw_fd()).into(),
         None => launch.rank_listener.clone(),
     };
-    let mut command = job_command("rank", request, launch, listener);
+    let mut command = job_command("rank", request, launch, listener, group)?;
+    // The results of built-in models do not depend on this number.
+    let threads = request.limits.num_threads().unwrap_or(launch.threads);
     command
         .env("MUSTER_RANK_DOOR", listener_path)
         .env(
@@ -200,7 +217,7 @@ fn rank_command(request: &Request<'_>, launch: &LaunchOptions) -> io::Result<Com
         .env("MUSTER_RANK_GENERATION", key.generation.to_string())
         .env("MUSTER_RANK_RANK", key.rank.to_string())
         .env("MUSTER_RANK_PROCESS", key.process.to_string())
-        .env("RAYON_NUM_THREADS", launch.threads.to_string())
+        .env("RAYON_NUM_THREADS", threads.to_string())
         .stdin(if launch.inherits_stdin {
             Stdio::inherit()
         } else {
@@ -209,18 +226,16 @@ fn rank_command(request: &Request<'_>, launch: &LaunchOptions) -> io::Result<Com
     if launch.has_private_checkpoints {
         command.env("MUSTER_RANK_PRIVATE", "1");
     }
-    if let Some(index) = gpu_index {
-        let uuid = launch.gpus.get(index as usize).ok_or_else(|| {
-            let num_gpus = launch.gpus.len();
-            io::Error::other(format!(
-                "it was assigned GPU {index}, but this worker sees {num_gpus} (indices start \
-                 at 0)"
-            ))
-        })?;
-        // Expose only the rank's own GPU, regardless of CUDA's device order. Every rank then sees
+    if request.hides_gpus {
+        command.env("CUDA_VISIBLE_DEVICES", "");
+    } else if !request.gpus.is_empty() {
+        // Expose only the rank's own GPUs, regardless of CUDA's device order. Every rank then sees
         // its GPU at index 0, so kernel caches keyed by device index work for all GPUs.
         command
-            .env("CUDA_VISIBLE_DEVICES", uuid)
+            .env(
+                "CUDA_VISIBLE_DEVICES",
+                gpu_uuids(request.gpus, launch)?.join(","),
+            )
             .env("MUSTER_RANK_GPU_SET", &launch.gpu_set)
             .env("MUSTER_RANK_CUDA", "0");
     }
@@ -235,4 +250,17 @@ fn rank_command(request: &Request<'_>, launch: &LaunchOptions) -> io::Result<Com
         command.env("MUSTER_TREE", "1");
     }
     Ok(command)
+}
+
+fn gpu_uuids(indices: &[u32], launch: &LaunchOptions) -> io::Result<Vec<String>> {
+    let uuid = |index: &u32| {
+        launch.gpus.get(*index as usize).cloned().ok_or_else(|| {
+            let num_gpus = launch.gpus.len();
+            io::Error::other(format!(
+                "it was assigned GPU {index}, but this worker sees {num_gpus} (indices start \
+                 at 0)"
+            ))
+        })
+    };
+    indices.iter().map(uuid).collect()
 }

@@ -221,6 +221,7 @@ async fn task_events() -> Vec<&'static str> {
     let mut events = Vec::new();
     while let Ok(event) = receiver.try_recv() {
         events.push(match event {
+            TaskEvent::Connecting(..) => continue,
             TaskEvent::Connected { .. } => "connected",
             TaskEvent::AcceptsLogs(_) => "accepts logs",
             TaskEvent::Disconnected => "disconnected",

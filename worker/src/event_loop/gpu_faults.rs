@@ -23,7 +23,8 @@ impl EventLoop {
         );
         self.registration.gpu_faults.insert(index, fault);
         self.report_gpu_faults();
-        // The GPU of an adopted process may be unknown. The coordinator ends such a process.
+        // The GPU of an adopted process may be unknown. The coordinator ends such a process, and
+        // one with several GPUs.
         let processes = self.processes.values();
         for process in processes.filter(|process| process.gpus == [index]) {
             process.kill.cancel();

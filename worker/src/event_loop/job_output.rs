@@ -13,6 +13,13 @@ impl EventLoop {
     /// Passes a rank's report to the agent. Its text may quote the program.
     pub(super) fn on_report(&mut self, mut report: v1::RankReport) {
         let key = report.key.as_ref().map(process_key);
+        // The rank knows only that its program was killed, so the cause must be reported first.
+        if key
+            .as_ref()
+            .is_some_and(|key| self.check_memory_limit(key).is_some())
+        {
+            return;
+        }
         let process = key.and_then(|key| self.processes.get(&key));
         let text = match &mut report.report {
             Some(Report::Closed(closed)) => Some(&mut closed.reason),

@@ -46,12 +46,13 @@ impl EventLoop {
             graceful_shutdown.unstarted.push(key);
             return;
         }
+        let gpus: Vec<u32> = gpu_index.iter().chain(&job.extra_gpus).copied().collect();
         let token = match self.start_blocked_reason() {
             Some(reason) => {
                 self.stop_offering();
                 Err(reason)
             }
-            None => match gpu_index.and_then(|index| self.gpu_fault_reason(index)) {
+            None => match gpus.iter().find_map(|index| self.gpu_fault_reason(*index)) {
                 Some(reason) => Err(reason),
                 None => generate_token()
                     .map_err(|error| format!("failed to start: /dev/urandom: {error}")),
@@ -69,14 +70,14 @@ impl EventLoop {
             }
         };
         let mut process = Process::new(key.clone(), token);
-        process.gpus.extend(gpu_index);
+        process.gpus.clone_from(&gpus);
         process.masker = Masker::new(&job.secrets);
         let supervisor = self.supervisor(&process);
         let trace = self.traces.get(&key.job).copied();
         let run = child::run(
             supervisor,
             process.token.clone(),
-            gpu_index,
+            gpus,
             job,
             self.launch.clone(),
         );

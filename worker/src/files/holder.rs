@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use muster_filestore::{chunks, on_thread, peer};
 use muster_proto::v1;
+use prost::Message as _;
 use tokio::io::AsyncRead;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -21,7 +22,7 @@ use v1::holder_report::Report;
 
 use super::leader::Client;
 use super::transfers::Transfers;
-use super::{outputs, peers};
+use super::{job_files, outputs, peers, stored_outputs};
 use crate::child::LaunchOptions;
 use crate::host::{self, HostOptions};
 
@@ -138,7 +139,9 @@ pub(super) async fn run(
                 worker: transfers.worker.clone(),
                 address: listener.local_addr()?.to_string(),
                 secret: Vec::from(secret),
+                handles_job_files: true,
                 machine: peer::machine_id(),
+                stores_outputs: true,
                 folders: Vec::new(),
             };
             tokio::select! {
@@ -232,6 +235,11 @@ async fn hold(
                 ));
             }
             Some(Order::Send(order)) => drop(tasks.spawn(send(transfers, order, launch.clone()))),
+            Some(Order::JobFiles(order)) => {
+                let report = job_files::run(order, transfers.store.clone(), launch.clone());
+                let reports = reports.clone();
+                tasks.spawn(async move { drop(reports.send(Report::JobFiles(report.await))) });
+            }
             Some(Order::Remove(key)) => {
                 if let Err(error) = on_thread(move || transfers.store.remove(&key)).await {
                     tracing::warn!("cannot remove a retired checkpoint file: {error}");
@@ -306,6 +314,10 @@ async fn open(
     order: &v1::SendFile,
     launch: &LaunchOptions,
 ) -> io::Result<Box<dyn AsyncRead + Send + Unpin>> {
+    if let Some(store) = &order.store {
+        let reply = Box::pin(stored_outputs::store(transfers, order, store, launch)).await;
+        return Ok(Box::new(io::Cursor::new(reply.encode_to_vec())));
+    }
     let Some(key) = &order.key else {
         return Ok(Box::new(outputs::open(order, launch).await?));
     };

@@ -21,6 +21,17 @@ pub(super) async fn open(
     order: &v1::SendFile,
     launch: &LaunchOptions,
 ) -> io::Result<impl AsyncRead + Send + Unpin + use<>> {
+    // The process exits once its output is complete or closed, and the runtime reaps it.
+    let output = packer(order, launch, &[]).await?.spawn()?.stdout.take();
+    output.ok_or_else(|| io::ErrorKind::BrokenPipe.into())
+}
+
+/// Returns the command that runs `muster outputs` with `options`, under the job's account.
+pub(super) async fn packer(
+    order: &v1::SendFile,
+    launch: &LaunchOptions,
+    options: &[String],
+) -> io::Result<Command> {
     let account = launch.isolation.account_for(&order.owner).await.map_err(
         |(Refusal::Temporary(reason) | Refusal::Permanent(reason))| io::Error::other(reason),
     )?;
@@ -34,7 +45,9 @@ pub(super) async fn open(
     let mut command = Command::new(&launch.program);
     command
         .arg0(invoked_name())
-        .args(["outputs", "--", &order.job, suffix])
+        .arg("outputs")
+        .args(options)
+        .args(["--", &order.job, suffix])
         .env_remove("MUSTER_TOKEN")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -43,7 +56,5 @@ pub(super) async fn open(
         account.configure(&mut command, None);
     }
     command.env("MUSTER_OUTPUTS_PROGRAM_FOLDER", &order.program_folder);
-    // The process exits once its output is complete or closed, and the runtime reaps it.
-    let output = command.spawn()?.stdout.take();
-    output.ok_or_else(|| io::ErrorKind::BrokenPipe.into())
+    Ok(command)
 }

@@ -33,6 +33,8 @@ pub(super) struct Transfers {
     pub(super) worker: String,
     pub(super) store: FileStore,
     pub(super) leader: Leader,
+    /// The size limit of one job's stored outputs; 0 stores none.
+    pub(super) max_output_bytes: u64,
     /// Lets concurrent requests for one file share one transfer, by file name.
     locks: Mutex<BTreeMap<String, Weak<FileLock>>>,
     /// The time at which a peer could not be reached, by address.
@@ -40,11 +42,17 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
-    pub(super) fn new(worker: &str, store: FileStore, leader: Leader) -> Self {
+    pub(super) fn new(
+        worker: &str,
+        store: FileStore,
+        leader: Leader,
+        max_output_bytes: u64,
+    ) -> Self {
         Self {
             worker: worker.to_owned(),
             store,
             leader,
+            max_output_bytes,
             locks: Mutex::default(),
             unreachable: Mutex::default(),
         }

@@ -14,8 +14,12 @@ use crate::kernel_file;
 /// Cgroup v1 reports a value above this if there is no limit.
 const NO_LIMIT: u64 = 1 << 60;
 
+/// The child into which a worker moves the processes of its v2 group while it limits ranks. They
+/// still count as members of that group.
+pub(crate) const MAIN_GROUP: &str = "muster-main";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Version {
+pub(crate) enum Version {
     V1,
     V2,
 }
@@ -55,10 +59,17 @@ pub(super) struct Cgroup {
 impl Cgroup {
     /// Returns this process's group, or `None` if there is none or it is not visible.
     pub(super) fn current(proc: &Path) -> Option<Self> {
+        Self::for_controller(proc, "memory")
+    }
+
+    fn for_controller(proc: &Path, controller: &str) -> Option<Self> {
         let groups = kernel_file::read(proc.join("self/cgroup")).ok()?;
         let mounts = kernel_file::read(proc.join("self/mountinfo")).ok()?;
-        let (version, path) = parse_cgroup(&groups)?;
-        let (mount_root, root) = parse_mount(&mounts, version)?;
+        let (version, mut path) = parse_cgroup(&groups, controller)?;
+        if path.ends_with(MAIN_GROUP) {
+            path.pop();
+        }
+        let (mount_root, root) = parse_mount(&mounts, version, controller)?;
         // If the outer groups are hidden, the path may be outside the mount. In that case the mount
         // point is the group's own directory.
         let inner = path.strip_prefix(&mount_root).unwrap_or(Path::new(""));
@@ -139,9 +150,15 @@ impl Cgroup {
     }
 }
 
-/// Parses the version and path of a process's group from its `cgroup` file. If v1 has the memory
+/// Returns the version and directory of this process's group for a controller.
+pub(crate) fn own_group(controller: &str) -> Option<(Version, PathBuf)> {
+    let group = Cgroup::for_controller(Path::new("/proc"), controller)?;
+    Some((group.version, group.folder))
+}
+
+/// Parses the version and path of a process's group from its `cgroup` file. If v1 has the
 /// controller, v2 does not.
-fn parse_cgroup(groups: &[u8]) -> Option<(Version, PathBuf)> {
+fn parse_cgroup(groups: &[u8], controller: &str) -> Option<(Version, PathBuf)> {
     let mut v2_group = None;
     for line in groups.split(|byte| *byte == b'\n') {
         let mut fields = line.splitn(3, |byte| *byte == b':');
@@ -153,7 +170,7 @@ fn parse_cgroup(groups: &[u8]) -> Option<(Version, PathBuf)> {
         let path = PathBuf::from(OsStr::from_bytes(path));
         if controllers
             .split(|byte| *byte == b',')
-            .any(|controller| controller == b"memory")
+            .any(|name| name == controller.as_bytes())
         {
             return Some((Version::V1, path));
         }
@@ -165,7 +182,7 @@ fn parse_cgroup(groups: &[u8]) -> Option<(Version, PathBuf)> {
 }
 
 /// Parses the mounted group and its mount point from the `mountinfo` file (proc_pid_mountinfo(5)).
-fn parse_mount(mounts: &[u8], version: Version) -> Option<(PathBuf, PathBuf)> {
+fn parse_mount(mounts: &[u8], version: Version, controller: &str) -> Option<(PathBuf, PathBuf)> {
     mounts.split(|byte| *byte == b'\n').find_map(|line| {
         let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
         let separator = fields.iter().position(|field| *field == b"-")?;
@@ -173,7 +190,7 @@ fn parse_mount(mounts: &[u8], version: Version) -> Option<(PathBuf, PathBuf)> {
         let is_match = match (version, *fields.get(separator + 1)?) {
             (Version::V1, b"cgroup") => options
                 .split(|byte| *byte == b',')
-                .any(|option| option == b"memory"),
+                .any(|option| option == controller.as_bytes()),
             (Version::V2, kind) => kind == b"cgroup2",
             _ => false,
         };
@@ -183,7 +200,7 @@ fn parse_mount(mounts: &[u8], version: Version) -> Option<(PathBuf, PathBuf)> {
 }
 
 /// Returns the number after `name` on the line that starts with `name`.
-pub(super) fn parse_field(text: &[u8], name: &str) -> Option<u64> {
+pub(crate) fn parse_field(text: &[u8], name: &str) -> Option<u64> {
     let mut lines = text.split(|byte| *byte == b'\n');
     let rest = lines.find_map(|line| {
         let rest = line.strip_prefix(name.as_bytes())?;

@@ -100,8 +100,11 @@ impl OomDetector {
     /// readings is attributed to another process.
     const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
-    pub(crate) fn new() -> Self {
-        let counter = OomCounter::from_proc(Path::new(PROC_DIR));
+    /// Creates a detector. `kill_file` counts the kills in the process's own control group, if it
+    /// has one: cgroup v1 does not add them to the worker's.
+    pub(crate) fn new(kill_file: Option<PathBuf>) -> Self {
+        let mut counter = OomCounter::from_proc(Path::new(PROC_DIR));
+        counter.file = kill_file.unwrap_or(counter.file);
         let count = counter.count();
         Self {
             counter,

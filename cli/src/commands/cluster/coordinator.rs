@@ -11,7 +11,9 @@ use muster_client::local_clusters::announce;
 use muster_cluster::error_chain;
 use muster_cluster::job::draft::{is_url, resolve_path};
 use muster_cluster::plan::Timeouts;
-use muster_coordinator::{AllowedUsers, Hook, PresharedTokens, Security, local_address};
+use muster_coordinator::{
+    AllowedUsers, DiskOptions, Hook, PresharedTokens, Security, local_address,
+};
 use muster_security::Keyring;
 
 use super::shared_checkpoints;
@@ -109,6 +111,14 @@ struct Coordinator {
     /// the same for all members [default: checkpoints in --data]
     #[arg(long, value_name = "FOLDER")]
     checkpoints: Option<PathBuf>,
+    /// Compress old events without loss. Read a long job's events with `muster logs --events`
+    /// then, because its file events/JOB.jsonl is replaced
+    #[arg(long)]
+    compress_events: bool,
+    /// Disk space to set aside in order to keep running on a full disk. New jobs are refused unless
+    /// as much again is free; 0 turns both off
+    #[arg(long, value_name = "MIB", default_value_t = 64)]
+    disk_reserve_mib: u32,
     /// Heartbeat timeout for failure detection; all other timeouts are derived from it
     #[arg(long, value_name = "MS", default_value_t = Timeouts::default().detect_ms, value_parser = clap::value_parser!(u64).range(200..=60_000))]
     detect_ms: u64,
@@ -210,7 +220,7 @@ impl Coordinator {
         };
         let shutdown = signals::shutdown(self.tree)?;
         let result = tokio::select! {
-            result = muster_coordinator::serve_with(users, security, options, shutdown.graceful, on_ready) => result,
+            result = muster_coordinator::serve_with_disk(users, security, self.disk(), options, shutdown.graceful, on_ready) => result,
             // No data is lost: every acknowledged write is already on disk.
             () = shutdown.immediate.cancelled() => Ok(()),
         };
@@ -271,6 +281,13 @@ impl Coordinator {
             hooks: self.hook.clone(),
             resolve_job: muster_job::resolver(),
         })
+    }
+
+    fn disk(&self) -> DiskOptions {
+        DiskOptions {
+            reserve_bytes: u64::from(self.disk_reserve_mib) << 20,
+            compresses_events: self.compress_events,
+        }
     }
 
     fn security(&self, token: &TokenArguments) -> Result<Security, Failure> {

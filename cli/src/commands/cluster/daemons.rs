@@ -7,8 +7,9 @@ use std::time::Duration;
 use clap::Args;
 use muster_cluster::error_chain;
 use muster_cluster::job::queue::{Labels, MAX_LABELS, parse_label};
+use muster_cluster::quantity::{parse_memory_bytes, parse_millicpus};
 
-use crate::arguments::{parse_address, parse_nonzero, state_folder};
+use crate::arguments::{parse_address, parse_duration, parse_nonzero, state_folder};
 use crate::commands::access::TokenArguments;
 use crate::commands::observe::dashboard;
 use crate::failure::{Failure, Outcome};
@@ -40,6 +41,10 @@ pub(crate) struct Worker {
     /// account [default: owner on a secure cluster, else worker]
     #[arg(long, value_name = "owner|worker|ACCOUNT")]
     run_as: Option<String>,
+    /// Allow exec, shell and port-forward on a cluster without --secure. Everyone who can reach the
+    /// cluster can then enter every job on this worker
+    #[arg(long)]
+    allow_exec: bool,
     /// Worker name, unique in the cluster [default: SLURMD_NODENAME, or the host name]
     #[arg(long)]
     name: Option<String>,
@@ -50,6 +55,12 @@ pub(crate) struct Worker {
     /// Number of ranks that can run concurrently on the CPU
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     devices: u32,
+    /// CPUs that jobs can request in total [default: all that this process may use]
+    #[arg(long, value_name = "N", value_parser = parse_millicpus)]
+    cpus: Option<u64>,
+    /// Memory that jobs can request in total, such as 60GiB [default: all that this process may use]
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory_bytes)]
+    memory: Option<u64>,
     /// GPUs to offer in addition: none, all, or a list of indices
     #[arg(long, value_name = "none|all|0,2", default_value = "all")]
     gpus: muster_worker::devices::GpuChoice,
@@ -76,7 +87,21 @@ pub(crate) struct Worker {
     /// Write checkpoints only to their folder, without checking that other machines share it
     #[arg(long)]
     trust_checkpoint_folders: bool,
-    /// Compute threads per rank [default: an equal share of the cores]
+    /// Size limit for the outputs of one job that this worker stores on a second machine or in the
+    /// job's bucket; 0 stores none
+    #[arg(long, value_name = "SIZE", default_value = "1GB", value_parser = parse_output_limit)]
+    max_stored_outputs: u64,
+    /// Shell command that must exit with 0 before this worker takes work. It runs at start, while
+    /// the worker is idle, and after a failure here
+    #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    health_check: Option<String>,
+    /// Time between the health checks of an idle worker
+    #[arg(long, value_name = "TIME", default_value = "5m", requires = "health_check", value_parser = parse_duration)]
+    health_interval: Duration,
+    /// Time after which a health check is killed, and fails
+    #[arg(long, value_name = "TIME", default_value = "1m", requires = "health_check", value_parser = parse_duration)]
+    health_timeout: Duration,
+    /// Compute threads per rank, unless its job requests CPUs [default: an equal share of the cores]
     #[arg(long, value_name = "N", value_parser = parse_nonzero::<std::num::NonZero<usize>>)]
     threads: Option<std::num::NonZero<usize>>,
     /// Serve this machine's Prometheus metrics at /metrics on this address, which must be a
@@ -89,6 +114,13 @@ pub(crate) struct Worker {
     /// Run as a child of `muster train` or `muster up`, and exit when standard input is closed
     #[arg(long, hide = true)]
     tree: bool,
+}
+
+fn parse_output_limit(text: &str) -> Result<u64, String> {
+    match text {
+        "0" => Ok(0),
+        size => crate::arguments::parse_size(size),
+    }
 }
 
 impl Worker {
@@ -116,8 +148,11 @@ impl Worker {
             join: self.join,
             token: self.token.read(!self.tree)?,
             run_as: self.run_as.as_deref().map(muster_worker::RunAs::from),
+            allows_exec: self.allow_exec,
             name,
             devices: self.devices,
+            millicpus: self.cpus,
+            memory_bytes: self.memory,
             gpus: self.gpus,
             shares_gpus: self.share_gpus,
             labels,
@@ -125,6 +160,17 @@ impl Worker {
             interface: self.interface.filter(|name| !name.is_empty()),
             state,
             trusts_checkpoint_folders: self.trust_checkpoint_folders,
+            // Local runs and local clusters copy nothing.
+            max_output_bytes: if self.tree {
+                0
+            } else {
+                self.max_stored_outputs
+            },
+            health_check: self.health_check.map(|command| muster_worker::HealthCheck {
+                command,
+                interval: self.health_interval,
+                timeout: self.health_timeout,
+            }),
             threads: self.threads.map(std::num::NonZero::get),
             program: CURRENT_EXE.into(),
             exits_on_stdin_close: self.tree,

@@ -26,6 +26,9 @@ pub(crate) struct Drain {
     /// Return the worker to service, including its faulty GPUs
     #[arg(long)]
     undo: bool,
+    /// The reason for the drain, which `muster nodes` shows
+    #[arg(long, value_name = "TEXT", conflicts_with = "undo")]
+    reason: Option<String>,
     /// Wait until no job has a process on the worker
     #[arg(long, conflicts_with = "undo")]
     wait: bool,
@@ -42,7 +45,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 impl Drain {
     pub(crate) async fn run(self) -> Outcome {
         let client = self.cluster.client_for_persistent_cluster()?;
-        let reply = client.drain(&self.worker, !self.undo).await?;
+        let reason = self.reason.as_deref().unwrap_or_default();
+        let reply = client
+            .drain_with_reason(&self.worker, !self.undo, reason)
+            .await?;
+        if reply.reason != reason {
+            eprint_line("warning: the coordinator is too old to record --reason; upgrade it");
+        }
         let mut jobs = reply.jobs;
         if !self.json {
             print_lines([reply.message.clone()]);

@@ -51,9 +51,15 @@ Every key is optional:
   [users.ada]
   max_priority = 100
 
+  [resources]                # per rank, for jobs that request none
+  default_cpus = 1
+  default_memory = \"4GiB\"
+  hide_gpus = true           # ranks on CPU slots see no GPUs
+
   [retention]                # removes finished jobs, with their events and logs
   max_age = \"30d\"
   max_size = \"20GB\"
+  delete_files = false       # true also deletes their checkpoints and outputs
 
 Example: muster policy set policy.toml")]
 struct Set {
@@ -167,11 +173,17 @@ fn to_json(policy: &v1::Policy) -> Value {
         "grace_period_s": seconds(policy.grace_ms),
         "max_priority": policy.max_priority,
         "max_jobs_per_user": policy.max_jobs_per_user,
+        "resources": {
+            "default_cpus": policy.default_millicpus.map(|millicpus| millicpus as f64 / 1000.0),
+            "default_memory_bytes": policy.default_memory_bytes,
+            "hide_gpus": policy.hide_gpus,
+        },
         "teams": teams.collect::<Map<_, _>>(),
         "users": users.collect::<Map<_, _>>(),
         "retention": {
             "max_age_s": policy.retention_max_age_ms.map(seconds),
             "max_bytes": policy.retention_max_bytes,
+            "delete_files": policy.retention_deletes_files,
         },
     })
 }

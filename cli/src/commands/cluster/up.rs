@@ -55,6 +55,13 @@ pub(crate) struct Up {
     /// XDG state directory]
     #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
     state: Option<PathBuf>,
+    /// Allow exec, shell and port-forward
+    #[arg(long)]
+    allow_exec: bool,
+    /// Compress old events without loss. Read a long job's events with `muster logs --events`
+    /// then, because its file events/JOB.jsonl is replaced
+    #[arg(long)]
+    compress_events: bool,
     /// Print one JSON line when the cluster is ready
     #[arg(long)]
     json: bool,
@@ -98,6 +105,9 @@ impl Up {
 
     /// Starts the cluster. Returns only if one of the cluster's processes fails.
     async fn run_cluster(&self, folder: &Path, supervisor: &mut Supervisor) -> Outcome {
+        let checkpoints = folder.join("checkpoints").display().to_string();
+        let mut arguments = vec!["--checkpoints".to_owned(), checkpoints];
+        arguments.extend(self.compress_events.then(|| "--compress-events".to_owned()));
         let coordinators = CoordinatorGroup {
             folder: folder.to_owned(),
             host: Ipv4Addr::LOCALHOST.into(),
@@ -106,10 +116,7 @@ impl Up {
                 .unwrap_or_else(|| previous_group_size(folder)),
             port: self.port,
             is_secure: false,
-            arguments: vec![
-                "--checkpoints".to_owned(),
-                folder.join("checkpoints").display().to_string(),
-            ],
+            arguments,
         };
         let members = coordinators.start(supervisor).await?;
         let join = addresses(&members);
@@ -132,7 +139,8 @@ impl Up {
             let gpus = gpus_for_worker(num_gpus, index, self.workers);
             let name = format!("worker-{index}");
             let token = worker_token(&client, &name).await?;
-            let arguments = ["--threads", &threads, "--gpus", &gpus];
+            let mut arguments = vec!["--threads", &threads, "--gpus", &gpus];
+            arguments.extend(self.allow_exec.then_some("--allow-exec"));
             let spec = worker_spec(folder, &name, &join, token.as_deref(), &arguments)?;
             workers.push((name, supervisor.start_worker(spec)?));
         }

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use muster_client::{Code, Error};
 use muster_cluster::error_chain;
 use muster_cluster::job::spec::StopSpec;
 use muster_cluster::job::{JobSpec, Override};
@@ -19,6 +18,7 @@ use tokio::time::timeout;
 use crate::branch::{Options, Source, copy, remove_copy};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::{is_in_use, past_runs};
+use crate::name_use::{NameUse, login_name};
 use crate::render::output::eprint_line;
 
 const COMMAND_KEY: &str = "program.command";
@@ -86,7 +86,7 @@ impl Fork {
             );
             return Err(Failure::bad_input(message));
         }
-        Box::pin(check_name_is_free(&source, &job.spec)).await?;
+        let stored = Box::pin(with_stored_name(&source, &job.spec)).await?;
         let mut from_step = start.as_ref().map_or(0, |manifest| manifest.step);
         Box::pin(source.check_code(from_step)).await?;
         self.check_outputs(&source.job.spec, &job.spec)?;
@@ -106,7 +106,7 @@ impl Fork {
         let mut interrupts = signal(SignalKind::interrupt())?;
         let copy = match start {
             Some(start) => {
-                Some(Box::pin(copy::create(&source, &job.spec, start, scratch.path())).await?)
+                Some(Box::pin(copy::create(&source, &stored, start, scratch.path())).await?)
             }
             None => None,
         };
@@ -162,8 +162,10 @@ impl Fork {
     }
 }
 
-/// Rejects the name of an existing job, even one of which only checkpoints remain.
-async fn check_name_is_free(source: &Source, fork: &JobSpec) -> Result<(), Failure> {
+/// Returns the fork with the name under which its checkpoint is stored. Rejects the name of one of
+/// the user's jobs, even one of which only checkpoints remain.
+async fn with_stored_name(source: &Source, fork: &JobSpec) -> Result<JobSpec, Failure> {
+    let mut stored = fork.clone();
     let name = fork.name.as_str();
     let taken = |place: &str| {
         Failure::bad_input(format!(
@@ -171,12 +173,14 @@ async fn check_name_is_free(source: &Source, fork: &JobSpec) -> Result<(), Failu
         ))
     };
     let exists = match source.cluster() {
-        Some(client) => match client.job(name).await {
-            Err(Error::Refused {
-                code: Code::NotFound,
-                ..
-            }) => false,
-            result => result.map(|_| true)?,
+        Some(client) => match NameUse::find(client, name).await? {
+            NameUse::Own(_) => true,
+            NameUse::Taken => {
+                let user = login_name(client).await?.unwrap_or_default();
+                stored.name = fork.name.with_user(&user).ok_or_else(|| taken("exists"))?;
+                false
+            }
+            NameUse::Free => false,
         },
         None => {
             is_in_use(&source.runs_dir.join(name))
@@ -187,10 +191,10 @@ async fn check_name_is_free(source: &Source, fork: &JobSpec) -> Result<(), Failu
         return Err(taken("exists"));
     }
     let Some(root) = copy::root(source, fork) else {
-        return Ok(());
+        return Ok(stored);
     };
-    match checkpoint::newest(&root, Some(&fork.name), |it| it.job == fork.name) {
-        Ok(None) => Ok(()),
+    match checkpoint::newest(&root, Some(&stored.name), |it| it.job == stored.name) {
+        Ok(None) => Ok(stored),
         Ok(Some(_)) => Err(taken(&format!("has checkpoints in {}", root.display()))),
         Err(error) => Err(Failure::bad_input(error_chain(&error))),
     }

@@ -17,7 +17,7 @@ use crate::render::output::print_lines;
     after_help = "Works while the job runs and after it has ended. A file that differs between workers is \
          saved as by-worker/WORKER/NAME.\n\nExit code: 0 if every file was downloaded, 1 if a \
          file could not be read or saved, or a worker that ran the job's last ranks is \
-         offline or no longer has the files.\n\nExample: muster download digits --output results"
+         offline or no longer has the files, and they are not stored.\n\nExample: muster download digits --output results"
 )]
 pub(crate) struct Download {
     /// The job's name

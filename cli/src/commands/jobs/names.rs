@@ -1,12 +1,14 @@
 //! Resolves a name on the command line to a job or a job array, and applies a change to either.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use muster_client::{Client, Error};
+use muster_cluster::ids::JobName;
 use muster_proto::{JobState, v1};
 
 use crate::failure::{Failure, Outcome};
+use crate::name_use::login_name;
 use crate::render::output::{eprint_line, print_lines};
 
 /// The meaning of a name.
@@ -19,14 +21,14 @@ pub(super) enum Target {
 }
 
 /// Resolves names, and lists the cluster's jobs at most once to do so.
-pub(super) struct Names<'a> {
+pub(crate) struct Names<'a> {
     client: &'a Client,
     jobs: Option<Vec<v1::JobView>>,
     resolved: BTreeMap<String, Target>,
 }
 
 impl<'a> Names<'a> {
-    pub(super) fn new(client: &'a Client) -> Self {
+    pub(crate) fn new(client: &'a Client) -> Self {
         Self {
             client,
             jobs: None,
@@ -35,7 +37,8 @@ impl<'a> Names<'a> {
     }
 
     /// Returns the meaning of a name. If a job and an array share it, it means the job until that
-    /// has ended, and then the array, unless the array is older and has ended too.
+    /// has ended, and then the array, unless the array is older and has ended too. The user's own
+    /// job or array comes before those of others.
     pub(super) async fn resolve(&mut self, name: &str) -> Result<Target, Failure> {
         if let Some(target) = self.resolved.get(name) {
             return Ok(target.clone());
@@ -46,18 +49,48 @@ impl<'a> Names<'a> {
     }
 
     async fn look_up(&mut self, name: &str) -> Result<Target, Failure> {
-        let submitted_ms = match unless_refused(self.client.job(name).await)? {
-            Some(job) if !has_ended(&job) => return Ok(Target::Job),
-            job => job.map_or(0, |job| job.submitted_ms),
+        let Some(reference) = JobName::from_reference(name) else {
+            return Ok(Target::Job);
         };
+        let mut job = unless_refused(self.client.job(name).await)?;
+        let user = match reference.user() {
+            Some(user) => Some(user.to_owned()),
+            None => unless_refused(login_name(self.client).await)?.flatten(),
+        };
+        let is_own = |job: &v1::JobView| user.as_ref().is_none_or(|user| job.owner == *user);
+        if job
+            .as_ref()
+            .is_some_and(|job| is_own(job) && !has_ended(job))
+        {
+            return Ok(Target::Job);
+        }
         if self.jobs.is_none() {
             self.jobs = unless_refused(self.client.jobs().await)?;
         }
-        let is_member = |job: &&v1::JobView| {
-            !name.is_empty() && job.queue.as_ref().is_some_and(|queue| queue.array == name)
-        };
+        let array = reference.base().to_string();
+        let is_member =
+            |job: &&v1::JobView| job.queue.as_ref().is_some_and(|queue| queue.array == array);
         let members = self.jobs.iter().flatten().filter(is_member);
         let mut members: Vec<v1::JobView> = members.cloned().collect();
+        if reference.user().is_some() || members.iter().chain(&job).any(is_own) {
+            members.retain(is_own);
+            job = job.filter(is_own);
+        }
+        let submitted_ms = match job {
+            Some(job) if !has_ended(&job) => return Ok(Target::Job),
+            job => job.map_or(0, |job| job.submitted_ms),
+        };
+        let choices: BTreeSet<String> = members
+            .iter()
+            .map(|job| format!("{}/{array}", job.owner))
+            .collect();
+        if user.is_some() && choices.len() > 1 {
+            return Err(Failure::bad_input(format!(
+                "{} users have an array named {array}; choose one: {}",
+                choices.len(),
+                Vec::from_iter(choices).join(", ")
+            )));
+        }
         members.sort_by_key(|job| (job.submitted_ms, job.job.len()));
         let is_current = |job: &v1::JobView| !has_ended(job) || job.submitted_ms > submitted_ms;
         Ok(match members.iter().any(is_current) {

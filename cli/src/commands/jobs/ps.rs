@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_client::json;
+use muster_cluster::text::format_count;
 use muster_proto::v1;
 
 use crate::connect::ReadArguments;
@@ -18,6 +19,7 @@ use crate::render::{queue, show};
     after_help = "Running jobs come first, then waiting jobs in scheduling order, then finished \
      jobs, newest first.\n\nThese columns appear when a job uses them: TEAM, PRIO (priority), TIME \
      (running time and time limit), POS (position in the queue) and START (estimated start).\n\n\
+     A submitter sees only their own jobs, followed by the load of the whole cluster.\n\n\
      Example: muster ps --coordinator 10.0.0.1:4600,10.0.0.2:4600"
 )]
 pub(crate) struct Ps {
@@ -49,6 +51,9 @@ impl Ps {
         };
         jobs.sort_by_cached_key(|job| queue::sort_key(&json::job_summary(job)));
         self.print(&jobs);
+        if !self.json && client.connector().is_secure() {
+            print_lines(describe_load(&client.nodes().await?));
+        }
         Ok(ExitCode::SUCCESS)
     }
 
@@ -59,4 +64,34 @@ impl Ps {
             print_lines([show::jobs(jobs, queue::now_s(), terminal_width())]);
         }
     }
+}
+
+/// Describes how busy the cluster is, for a user who cannot see the jobs of others.
+fn describe_load(reply: &v1::ListNodesReply) -> Option<String> {
+    let jobs = reply.all_jobs.as_ref()?;
+    let nodes = || {
+        reply
+            .nodes
+            .iter()
+            .filter(|node| node.connected && !node.draining)
+    };
+    let is_healthy = |view: &&v1::GpuView| view.gpu.iter().all(|gpu| gpu.fault.is_empty());
+    let gpus = || nodes().flat_map(|node| &node.gpus).filter(is_healthy);
+    let num_busy_gpus = gpus().filter(|gpu| !gpu.job.is_empty()).count() as u64;
+    let num_busy_slots: u64 = nodes().map(|node| u64::from(node.num_busy)).sum();
+    let num_slots: u64 = nodes().map(|node| u64::from(node.num_devices)).sum();
+    let mut line = format!(
+        "cluster: {} running, {} queued",
+        format_count(jobs.num_running, "job"),
+        jobs.num_queued
+    );
+    for (num_busy, total, unit) in [
+        (num_busy_gpus, gpus().count() as u64, "GPU"),
+        (num_busy_slots, num_slots, "CPU slot"),
+    ] {
+        if total > 0 {
+            line += &format!("; {num_busy} of {} in use", format_count(total, unit));
+        }
+    }
+    Some(line)
 }

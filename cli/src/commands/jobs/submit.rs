@@ -1,7 +1,8 @@
 //! `muster submit`: submits a job, or every job of a sweep or an array, to a cluster.
 
 mod array;
-mod queue_flags;
+pub(crate) mod queue_flags;
+pub(crate) mod resource_flags;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,31 +10,46 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::ArgPredicate;
 use muster_client::{Client, json};
+use muster_cluster::job::Override;
+use muster_program::jobs::quoted;
 use muster_proto::{JobState, v1};
 
 use self::array::Array;
 use self::queue_flags::{QueueFlags, check_support, expand_dependencies};
+use self::resource_flags::ResourceFlags;
 use super::names::{Names, unless_refused};
+use crate::commands::train::run::submitted::CommandOptions;
 use crate::commands::train::sweep;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::snapshot::{SnapshotOptions, warn_if_outdated};
 use crate::jobfile::{JobArguments, JobRequest, inputs, prepare, read_secrets};
+use crate::name_use::NameUse;
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 
 /// The longest wait for the reason that a submitted job has not started.
 const REASON_TIMEOUT: Duration = Duration::from_millis(500);
 const REASON_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Submit a job, a job array or a hyperparameter sweep to a cluster
+/// Submit a job file, a command, a job array or a hyperparameter sweep to a cluster
 #[derive(Debug, Args)]
 #[command(
+    override_usage = "muster submit [OPTIONS] <JOB.toml>\n       \
+         muster submit [OPTIONS] -- <COMMAND>...",
+    // The default only fills the field, which a command leaves unused.
+    mut_arg("file", |arg| arg
+        .index(1)
+        .required(false)
+        .required_unless_present("command")
+        .default_value_if("command", ArgPredicate::IsPresent, "-")),
     after_help = "The command returns once the jobs are queued; `muster wait` waits for a job \
          or an array. Each queue option replaces a key of the job file's [queue] section.\n\n\
          Submitting an array again resumes its stopped jobs, and leaves its queued, running and \
          completed jobs as they are.\n\n\
          Examples: muster submit job.toml --coordinator 10.0.0.1:4600\n          \
+         muster submit --nproc 4 --gpus 1 -- python train.py --lr 0.1\n          \
          muster submit job.toml --priority 10 --time-limit 2h --after prepare\n          \
          muster submit job.toml --array 0-9%2 --set 'train.seed={index}'"
 )]
@@ -56,14 +72,22 @@ pub(crate) struct Submit {
     /// Print the response as JSON, one line per job
     #[arg(long)]
     json: bool,
+    /// A program and its arguments, to run in the current directory without a job file
+    #[arg(index = 2, last = true, conflicts_with = "file")]
+    command: Vec<String>,
+    #[command(flatten)]
+    resources: ResourceFlags,
     #[command(flatten)]
     queue: QueueFlags,
+    #[command(flatten)]
+    command_options: CommandOptions,
 }
 
 impl Submit {
     pub(crate) async fn run(mut self) -> Outcome {
         self.job.locator.cluster = self.cluster.clone().into();
-        self.job.flags = self.queue.overrides();
+        self.job.flags = [self.resources.overrides(), self.queue.overrides()].concat();
+        self.apply_command()?;
         let mut requests = match &self.array {
             Some(array) => array.jobs(&self.job)?,
             None if sweep::is_sweep(&self.job) => {
@@ -77,6 +101,11 @@ impl Submit {
         if let Some(first) = requests.first() {
             recommend_secrets(first);
             check_support(&client, &first.job.spec.queue).await?;
+        }
+        if let [request] = &mut requests[..]
+            && self.may_rename()
+        {
+            avoid_active_names(&client, request).await?;
         }
         let mut names = Names::new(&client);
         for request in &mut requests {
@@ -101,15 +130,47 @@ impl Submit {
         Ok(ExitCode::SUCCESS)
     }
 
+    /// Generates the job for a command, if there is one.
+    fn apply_command(&mut self) -> Result<(), Failure> {
+        match &self.command[..] {
+            [] => {}
+            // `--` may also precede a job file.
+            [file] if file.ends_with(".toml") => self.job.file = file.into(),
+            command => {
+                self.command_options.apply(command, &mut self.job)?;
+                self.snapshot = self.snapshot.for_current_directory();
+                return Ok(());
+            }
+        }
+        if self.command_options != CommandOptions::default() {
+            return Err(Failure::bad_input(
+                "options such as --name and --nproc apply only to a command, which follows `--`; \
+                 with a job file, use --set, as in --set name=NAME or --set workers.max=4",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether the job is a single command that the user has not named.
+    fn may_rename(&self) -> bool {
+        let sets_name = |setting: &String| setting.split('=').next().map(str::trim) == Some("name");
+        self.job.generated.is_some()
+            && self.array.is_none()
+            && self.command_options.has_default_name()
+            && !self.job.set.iter().any(sets_name)
+    }
+
     async fn submit(
         &self,
         client: &Client,
         request: &JobRequest,
         secrets: &BTreeMap<String, Vec<u8>>,
     ) -> Result<v1::SubmitReply, Failure> {
-        if self.array.is_some() && is_completed_script(client, request).await? {
+        if self.array.is_some()
+            && let Some(job) = completed_script(client, request).await?
+        {
             return Ok(v1::SubmitReply {
-                job: request.job.spec.name.to_string(),
+                job,
                 status: v1::SubmitStatus::AlreadyFinished.into(),
                 ..v1::SubmitReply::default()
             });
@@ -173,16 +234,42 @@ impl Submit {
     }
 }
 
-/// Whether a torchrun-style script has completed with the same settings. The coordinator would run
-/// it again, because it has no checkpoints, but an array repeats only its unfinished jobs.
-async fn is_completed_script(client: &Client, request: &JobRequest) -> Result<bool, Failure> {
+/// Numbers a script's name while an unfinished job has it, as `muster run` does. A job with
+/// checkpoints keeps its name, by which it resumes.
+async fn avoid_active_names(client: &Client, request: &mut JobRequest) -> Result<(), Failure> {
+    if request.job.spec.restarts.is_none() {
+        return Ok(());
+    }
+    let (base, mut number) = (request.job.spec.name.to_string(), 1);
+    while let Some(job) = unless_refused(client.job(request.job.spec.name.as_str()).await)?
+        && !JobState::parse(&job.state).is_some_and(JobState::has_ended)
+    {
+        number += 1;
+        // A name has at most 63 characters.
+        let name = quoted(&format!("{base:.56}-{number}"));
+        request
+            .job
+            .set(&[Override::for_flag("--name", "name", &name)])?;
+    }
+    Ok(())
+}
+
+/// Returns the name of a torchrun-style script that has completed with the same settings. The
+/// coordinator would run it again, but an array repeats only its unfinished jobs.
+async fn completed_script(
+    client: &Client,
+    request: &JobRequest,
+) -> Result<Option<String>, Failure> {
     let spec = &request.job.spec;
     if request.is_fresh || spec.restarts.is_none() {
-        return Ok(false);
+        return Ok(None);
     }
-    let job = unless_refused(client.job(spec.name.as_str()).await)?;
-    Ok(job
-        .is_some_and(|job| job.state == JobState::Completed && job.identity == spec.work.identity))
+    let name_use = Box::pin(NameUse::find(client, spec.name.as_str())).await;
+    let Some(NameUse::Own(job)) = unless_refused(name_use)? else {
+        return Ok(None);
+    };
+    let is_done = job.state == JobState::Completed && job.identity == spec.work.identity;
+    Ok(is_done.then_some(job.job))
 }
 
 /// Waits for the planner's first decision on a job, and prints the reason if the job must wait.

@@ -7,12 +7,14 @@ use clap::Args;
 use super::names::{Names, Target};
 use crate::connect::ClusterArguments;
 use crate::failure::{Outcome, exit_code_for_state};
-use crate::render::output::print_lines;
+use crate::render::output::{eprint_line, print_lines};
+use crate::render::stored_outputs;
 
 /// Wait for a job to finish
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The wait continues while a job is suspended or held.\n\nExit code: 0 \
+    after_help = "The wait continues while a job is suspended or held, and until a program's \
+         outputs are stored.\n\nExit code: 0 \
          completed, 1 failed or cancelled, 130 interrupted or out of time. For an array, it is \
          that of the first job that did not complete."
 )]
@@ -36,6 +38,12 @@ impl Wait {
         let mut code = ExitCode::SUCCESS;
         for job in jobs {
             let outcome = client.wait_for_job(&job).await?;
+            match client.wait_for_outputs(&job).await {
+                Ok(view) => stored_outputs::warnings(&view).for_each(|it| eprint_line(&it)),
+                Err(error) => eprint_line(&format!(
+                    "warning: cannot tell whether the outputs of {job} are stored: {error}"
+                )),
+            }
             print_lines([if self.json {
                 outcome.json
             } else if outcome.reason.is_empty() {

@@ -266,6 +266,7 @@ impl Screen {
         let workers = json_array(&self.cluster, "workers").iter().map(|worker| {
             let status = match (worker["connected"] == true, worker["draining"] == true) {
                 (false, _) => "gone",
+                _ if worker["health"] == "unhealthy" => "unhealthy",
                 (true, true) => "draining",
                 (true, false) => "connected",
             };

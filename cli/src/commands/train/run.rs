@@ -5,30 +5,29 @@
 //! 2. `program`, `ranks` and `devices`: the command to run, the number of ranks, and their GPUs.
 //! 3. `groups`: replica groups.
 //! 4. `launch`: builds and runs the job.
+//! 5. `options` and `submitted`: the options that `muster submit -- COMMAND` shares, and its job.
 
 mod devices;
 mod flags;
 mod groups;
 mod launch;
+mod options;
 pub(super) mod program;
 mod ranks;
+pub(crate) mod submitted;
 mod torchrun;
 
-use std::num::NonZero;
-
 use clap::Args;
-use muster_program::environment::Framework;
-use muster_program::hang::HangPolicy;
 
-use crate::arguments::{parse_checkpoint_interval, parse_nonzero};
+use crate::arguments::parse_checkpoint_interval;
 use crate::failure::{Failure, Outcome};
 use crate::local::local_job::LocalOptions;
 use crate::local::tasks::run_on_all_tasks;
 use crate::startup::raise_open_file_limit;
 use devices::DeviceChoice;
 use flags::Flags;
-use groups::GroupFlags;
 use launch::{JobOptions, Launch};
+use options::ProgramOptions;
 use ranks::NumRanks;
 use torchrun::{Launchers, Torchrun};
 
@@ -46,8 +45,8 @@ pub(super) const DEFAULT_SHARDS_ENV_VAR: &str = "MUSTER_DEFAULT_SHARDS";
      Each torchrun option may be spelled with underscores, or set in a variable such as \
      PET_NNODES. If a rank fails, all ranks restart from the program's own checkpoint. A program \
      that fails before the rendezvous completes is not restarted. Ctrl-C stops all ranks, and a \
-     second Ctrl-C stops them immediately. To run a program on a cluster, use a job file with a \
-     [program] section: see `muster job-reference --program`.\n\nExit code: 0 all ranks exited \
+     second Ctrl-C stops them immediately. To run a program on a cluster, use \
+     `muster submit -- COMMAND`.\n\nExit code: 0 all ranks exited \
      with 0, 2 invalid input, 130 interrupted; otherwise the exit code of the failed program."
 )]
 pub(crate) struct Run {
@@ -63,16 +62,8 @@ pub(crate) struct Run {
     /// GPUs, except that a torchrun script with a fixed --nproc sees them all
     #[arg(long, value_enum, default_value = "auto", hide_possible_values = true)]
     device: DeviceChoice,
-    /// The job's name [default: derived from the program]
-    #[arg(long)]
-    name: Option<String>,
-    /// Split each step into this many logical shards, for a program that trains with muster.Run.
-    /// Results are bitwise identical for any number of ranks [default: the shards argument of
-    /// muster.Run, or 8 with --group-size]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    shards: Option<u32>,
     #[command(flatten)]
-    groups: GroupFlags,
+    program: ProgramOptions,
     /// For a program that trains with muster.Run: discard any earlier run with this name and start
     /// over
     #[arg(long)]
@@ -85,46 +76,6 @@ pub(crate) struct Run {
     /// such as train.on_spike=skip; may be repeated. See `muster job-reference --program`
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_setting)]
     set: Vec<String>,
-    /// Restart a torchrun script whose ranks have waited this long (5m) for a stuck rank; "off"
-    /// disables the watchdog [default: only warn, after 1m]
-    #[arg(long, value_name = "DURATION", value_parser = parse_hang_timeout)]
-    hang_timeout: Option<String>,
-    /// OMP_NUM_THREADS for each rank [default: its current value, or else 1; unset for a torchrun
-    /// script with one rank per node]
-    #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
-    threads: Option<NonZero<u32>>,
-    /// Run the program in a virtual environment that each machine builds with uv from this
-    /// requirements file or uv project
-    #[arg(long, value_name = "PATH")]
-    requirements: Option<String>,
-    /// Python modules to import once instead of at every restart [default: torch, if the script
-    /// mentions it]
-    #[arg(long, value_name = "MODULE", value_delimiter = ',')]
-    preload: Option<Vec<String>>,
-    /// For a program that trains with muster.Run: whether ranks copy its state to undo a failed
-    /// update and to write checkpoints in the background [default: auto, which with several ranks
-    /// undoes updates only up to 256 MiB of state]
-    #[arg(long, value_name = "WHEN", value_parser = ["auto", "always", "never"])]
-    copy_state: Option<String>,
-    /// For a program that trains with muster.Run: keep its state on the device and reduce over NCCL
-    /// or gloo, or copy it to the host in every step [default: auto, device on several GPUs]
-    #[arg(long, value_name = "WHERE", value_parser = ["auto", "host", "device"])]
-    state_location: Option<String>,
-    /// For a program that trains with muster.Run: shard the optimizer state across ranks (ZeRO-1),
-    /// with two copies of each part
-    #[arg(long)]
-    shard_optimizer: bool,
-    /// For a program that trains with muster.Run: "fast" uses the all-reduce of NCCL or gloo, whose
-    /// result depends on the number of ranks [default: canonical]
-    #[arg(long, value_name = "KIND", value_parser = ["canonical", "fast"])]
-    reduction: Option<String>,
-    /// For a program that trains with muster.Run: encrypt the TCP connections between ranks. A
-    /// script's own connections (NCCL, gloo, TCPStore) stay unencrypted
-    #[arg(long)]
-    encrypt: bool,
-    /// Also set this framework's environment variables for each rank
-    #[arg(long, value_name = "FRAMEWORK", value_parser = clap::builder::PossibleValuesParser::new(Framework::NAMES))]
-    env: Option<String>,
     /// Print only the output of these ranks
     #[arg(long, value_name = "RANK", value_delimiter = ',')]
     ranks: Vec<u32>,
@@ -135,10 +86,6 @@ pub(crate) struct Run {
     command: Vec<String>,
     #[command(flatten)]
     flags: Flags,
-}
-
-fn parse_hang_timeout(text: &str) -> Result<String, &'static str> {
-    text.parse::<HangPolicy>().map(|_| text.to_owned())
 }
 
 impl Run {
@@ -158,27 +105,15 @@ impl Run {
         let options = JobOptions {
             nproc: self.nproc,
             device: self.device,
-            name: self.name,
-            shards: self.shards,
-            groups: self.groups.resolve()?,
+            groups: self.program.resolve_groups()?,
+            program: self.program,
             is_fresh: self.fresh,
             checkpoint_every: self.checkpoint_every,
             set: self.set,
-            hang_timeout: self.hang_timeout,
-            threads: self.threads,
-            requirements: self.requirements,
-            preload: self.preload,
-            copy_state: self.copy_state,
-            state_location: self.state_location,
-            shards_optimizer: self.shard_optimizer,
-            reduction: self.reduction,
-            is_encrypted: self.encrypt,
-            framework: self.env,
             visible_ranks: self.ranks,
             local: self.local,
             command_line: self.command,
         };
-        groups::check_conflicts(&options)?;
         match &torchrun.launchers {
             Launchers::Single => {
                 Launch::new(&options, &torchrun, None)

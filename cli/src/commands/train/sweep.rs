@@ -37,14 +37,14 @@ pub(crate) fn variants(
     job: &JobArguments,
     runs_dir: &Path,
 ) -> Result<(String, Vec<Variant>), Failure> {
-    let (text, mut printed) = (muster_job::read_text(&job.file)?, BTreeSet::new());
+    let (text, mut printed) = (job.text()?, BTreeSet::new());
     let fixed: Vec<String> = job
         .set
         .iter()
         .filter(|setting| swept_values(setting).is_none())
         .cloned()
         .collect();
-    let base = jobfile::job_name_from_file(&job.file, &fixed, runs_dir)?;
+    let base = job.name(&fixed, runs_dir)?;
     let variant = |values: Values| {
         let swept = values.iter().map(|(key, value)| format!("{key}={value}"));
         let set = fixed

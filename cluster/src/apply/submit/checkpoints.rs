@@ -2,7 +2,7 @@
 
 use crate::ids::{Generation, JobId, StorageIds};
 use crate::job::JobSpec;
-use crate::state::{FoundCheckpoints, Job, Manifest, Provenance};
+use crate::state::{EarlierFolders, FoundCheckpoints, Job, Manifest, Provenance};
 
 /// Checkpoints that replace those in an existing job's record.
 pub(super) enum Import {
@@ -57,6 +57,7 @@ impl Job {
 
     /// Restarts the job from scratch for `owner`, in new folders if the submission has an id.
     pub(super) fn start_over(&mut self, owner: &str, new_id: Option<JobId>) {
+        self.remember_folders();
         self.set_checkpoints_aside();
         let Some(new) = new_id.map(StorageIds::from) else {
             return;
@@ -67,6 +68,14 @@ impl Job {
             // this one, nor retires them.
             _ => {
                 self.ids = Some(new);
+                if self.spec.owner != owner {
+                    self.outputs.stored.clear();
+                    self.outputs.generation = self.generation;
+                }
+                self.earlier_folders = EarlierFolders {
+                    first_history: self.history.next(),
+                    ..EarlierFolders::default()
+                };
                 self.previous_checkpoints
                     .take_if(|_| self.spec.owner != owner);
             }

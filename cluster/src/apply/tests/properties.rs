@@ -153,6 +153,7 @@ impl Action {
             17 => Command::Drain {
                 worker: worker("w1"),
                 is_draining: self.fresh,
+                reason: String::new(),
             },
             18 => Command::ExcludeWorker {
                 job: name,

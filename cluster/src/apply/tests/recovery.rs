@@ -1,6 +1,7 @@
 //! Tests of job ids, of whose checkpoints a job resumes from, and of adopting lost checkpoints.
 
 mod branches;
+mod removal;
 
 use crate::apply::{CommandResult, Effect};
 use crate::command::{Command, RecoveryCommand, StampedCommand, StopReason};

@@ -1,12 +1,15 @@
 //! The devices that each job and team holds, as one planning pass changes them. Releases are
 //! logged, so that a preemption that does not free enough devices can be undone.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use super::inventory::{DeviceSet, GroupId, Inventory};
 use crate::device::NumericsClass;
-use crate::ids::{JobName, ProcessId};
+use crate::ids::{JobName, ProcessId, WorkerName};
 use crate::job::GroupSpec;
+use crate::plan::devices::Devices;
+use crate::plan::footprint::{Amount, Footprint};
 use crate::policy::Policy;
 use crate::state::Job;
 
@@ -27,7 +30,21 @@ pub(super) struct Allocation<'a> {
     pub(super) accounts: Vec<Account<'a>>,
     /// The unassigned devices of each group.
     pub(super) unassigned: Vec<Unassigned>,
+    /// The CPUs and memory of each worker; empty if groups may span workers.
+    pub(super) rooms: Vec<Room<'a>>,
+    /// For each group, an index into `rooms`.
+    pub(super) group_workers: Vec<usize>,
     changes: Vec<Change>,
+}
+
+/// The CPUs and memory of one worker that no job holds.
+pub(super) struct Room<'a> {
+    pub(super) worker: &'a WorkerName,
+    pub(super) free: Amount,
+    /// The free amount, plus that of the processes that have yet to leave.
+    pub(super) available: Amount,
+    /// The jobs that this pass has assigned a process on the worker.
+    pub(super) assigned_jobs: BTreeSet<JobId>,
 }
 
 /// A job that competes for devices.
@@ -40,14 +57,18 @@ pub(super) struct Claimant<'a> {
     /// An index into [`Allocation::accounts`].
     pub(super) account: usize,
     pub(super) priority: i32,
+    pub(super) footprint: Footprint,
+    /// The number of devices at `workers.min`.
     pub(super) min: u32,
-    /// The job's `workers.max`.
+    /// The number of devices at `workers.max`.
     pub(super) max: u32,
     pub(super) replica_groups: Option<GroupSpec>,
     /// The number of devices up to which the job grows.
     pub(super) num_wanted: u32,
     /// The pools that the job can start in, or the one that it runs in.
     pub(super) sets: Vec<Rc<DeviceSet<'a>>>,
+    /// The groups of the job's last successful claim, if devices are counted per worker.
+    pub(super) usable_groups: Vec<GroupId>,
     /// The job's devices: first those of ranks, then those of standbys, and then new ones.
     pub(super) seats: Vec<Seat<'a>>,
     /// The number of seats that are not released.
@@ -86,6 +107,8 @@ pub(super) enum Occupant {
     Standby(ProcessId),
     /// The device is free, and this pass has assigned it.
     Nobody,
+    /// Like `Nobody`, but another job has yet to release something else that the process needs.
+    Pending,
     /// This pass has assigned the device, but another job has yet to release it.
     OtherJob,
 }
@@ -143,7 +166,7 @@ impl Seat<'_> {
     pub(super) fn process(&self) -> Option<ProcessId> {
         match self.occupant {
             Occupant::Rank(process) | Occupant::Standby(process) => Some(process),
-            Occupant::Nobody | Occupant::OtherJob => None,
+            Occupant::Nobody | Occupant::Pending | Occupant::OtherJob => None,
         }
     }
 
@@ -154,7 +177,24 @@ impl Seat<'_> {
 }
 
 impl<'a> Allocation<'a> {
-    pub(super) fn new(policy: &'a Policy, inventory: &Inventory<'a>, now_ms: u64) -> Self {
+    pub(super) fn new(
+        policy: &'a Policy,
+        inventory: &Inventory<'a>,
+        free: &Devices<'_>,
+        now_ms: u64,
+    ) -> Self {
+        let workers = inventory
+            .cluster
+            .2
+            .all()
+            .iter()
+            .take_while(|_| inventory.is_per_worker);
+        let rooms = workers.map(|worker| Room {
+            worker: worker.name,
+            free: free.room(worker),
+            available: free.room(worker),
+            assigned_jobs: BTreeSet::new(),
+        });
         let unassigned = inventory.groups.iter().map(|group| Unassigned {
             num_free: group.num_free,
             num_releasing: 0,
@@ -165,6 +205,12 @@ impl<'a> Allocation<'a> {
             jobs: Vec::new(),
             accounts: Vec::new(),
             unassigned: unassigned.collect(),
+            rooms: rooms.collect(),
+            group_workers: inventory
+                .groups
+                .iter()
+                .map(|group| group.worker.id)
+                .collect(),
             changes: Vec::new(),
         }
     }
@@ -239,17 +285,28 @@ impl<'a> Allocation<'a> {
     }
 
     /// Updates the counts for a seat that its job gains (1) or loses (-1).
-    fn count_seat(&mut self, job: JobId, seat: usize, change: i32) {
+    fn count_seat(&mut self, job: JobId, index: usize, change: i32) {
         let job = &mut self.jobs[job];
-        let (account, seat) = (&mut self.accounts[job.account], job.seats[seat]);
+        let (account, seat) = (&mut self.accounts[job.account], job.seats[index]);
         job.num_held = job.num_held.saturating_add_signed(change);
         account.num_held = account.num_held.saturating_add_signed(change);
         if let Some(group) = seat.group {
             let count = match seat.occupant {
-                Occupant::Nobody => &mut self.unassigned[group].num_free,
+                Occupant::Nobody | Occupant::Pending => &mut self.unassigned[group].num_free,
                 _ => &mut self.unassigned[group].num_releasing,
             };
             *count = count.saturating_add_signed(-change);
+            let Footprint {
+                num_devices,
+                amount,
+            } = job.footprint;
+            if !amount.is_zero() && index.is_multiple_of(num_devices as usize) {
+                let room = &mut self.rooms[self.group_workers[group]];
+                room.available = room.available.plus(i64::from(-change), amount);
+                if seat.process().is_none() {
+                    room.free = room.free.plus(i64::from(-change), amount);
+                }
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Reserves devices for the first job that cannot start, and lets later jobs use them if that does
 //! not delay it (EASY backfill, after Lifka, "The ANL/IBM SP scheduling system", 1995).
 
-use super::allocation::{Allocation, JobId};
+use super::allocation::{Allocation, Cause, JobId};
 use super::claim::{Claim, Purpose};
 use super::inventory::GroupId;
 use super::preemption::Victims;
@@ -10,6 +10,8 @@ use super::preemption::Victims;
 pub(super) struct Reservations {
     all: Vec<Reservation>,
     by_group: Vec<Option<usize>>,
+    /// The reservation of each worker's CPUs and memory, which jobs on its other devices respect.
+    by_worker: Vec<Option<usize>>,
 }
 
 struct Reservation {
@@ -28,6 +30,7 @@ impl Reservations {
         Self {
             all: Vec::new(),
             by_group: vec![None; allocation.unassigned.len()],
+            by_worker: vec![None; allocation.rooms.len()],
         }
     }
 
@@ -54,7 +57,9 @@ impl Reservations {
         // If only the minimum run time is in the way, nothing may start: a new job would get its
         // own minimum run time.
         let is_imminent = victims.make_room(allocation, Claim { purpose, ..claim });
-        if !is_imminent {
+        if !is_imminent && allocation.needs_packing(job) {
+            reservation.start_ms = release_by_deadline(allocation, job, claim);
+        } else if !is_imminent {
             let holders = allocation.jobs.iter().filter_map(|holder| {
                 let seats = holder.seats.iter();
                 let num_held = seats.filter(|seat| seat.is_held_in(claim.groups)).count();
@@ -78,6 +83,15 @@ impl Reservations {
         for group in claim.groups {
             self.by_group[*group].get_or_insert(self.all.len());
         }
+        let footprint = allocation.jobs[job].footprint;
+        if !footprint.amount.is_zero() {
+            // A backlog of GPU jobs must not keep CPU jobs off the workers whose GPUs are all busy.
+            for own in allocation.by_worker(claim.groups) {
+                if allocation.num_available(own) >= footprint.num_devices {
+                    self.by_worker[allocation.group_workers[own[0]]].get_or_insert(self.all.len());
+                }
+            }
+        }
         self.all.push(reservation);
         is_imminent
     }
@@ -96,7 +110,37 @@ impl Reservations {
                     || reservation.is_unaffected_by(allocation, job, claim.purpose)
             })
         };
-        claim.groups.iter().copied().filter(is_usable).collect()
+        let is_room_usable = |group: &GroupId| {
+            let reservation = self.of_room(allocation, job, *group);
+            reservation.is_none_or(|it| it.is_unaffected_by(allocation, job, claim.purpose))
+        };
+        let groups = claim.groups.iter().copied();
+        groups.filter(is_usable).filter(is_room_usable).collect()
+    }
+
+    /// Returns a job that has reserved devices, CPUs or memory that `job` needs in these groups.
+    pub(super) fn job_ahead(
+        &self,
+        allocation: &Allocation<'_>,
+        job: JobId,
+        groups: &[GroupId],
+    ) -> Option<JobId> {
+        let holder = |group: &GroupId| self.of_room(allocation, job, *group).map(|it| it.job);
+        self.first_holder(groups)
+            .or_else(|| groups.iter().find_map(holder))
+    }
+
+    /// Returns the reservation of the CPUs and memory of a group's worker, if `job` requests any.
+    fn of_room(
+        &self,
+        allocation: &Allocation<'_>,
+        job: JobId,
+        group: GroupId,
+    ) -> Option<&Reservation> {
+        if allocation.jobs[job].footprint.amount.is_zero() {
+            return None;
+        }
+        Some(&self.all[self.by_worker[allocation.group_workers[group]]?])
     }
 
     /// Records that a job was assigned a device of a group.
@@ -140,4 +184,36 @@ impl Reservation {
             || (other.priority > holder.priority && !self.is_guaranteed)
             || (purpose == Purpose::Grow(job) && can_be_shrunk())
     }
+}
+
+/// Releases the other jobs on a claim's workers in the order of their deadlines, and returns the
+/// deadline at which the claim fits. The caller undoes the releases.
+fn release_by_deadline(
+    allocation: &mut Allocation<'_>,
+    job: JobId,
+    claim: Claim<'_>,
+) -> Option<u64> {
+    let holders = allocation
+        .jobs
+        .iter()
+        .enumerate()
+        .filter_map(|(id, holder)| {
+            let deadline_ms = holder
+                .deadline_ms
+                .filter(|_| id != job && holder.num_held > 0)?;
+            let mut groups = holder.seats.iter().filter_map(|seat| seat.group);
+            let shares_worker =
+                groups.any(|group| !allocation.on_same_worker(claim.groups, group).is_empty());
+            shares_worker.then_some((deadline_ms, id))
+        });
+    let mut holders: Vec<(u64, JobId)> = holders.collect();
+    holders.sort_unstable();
+    let cause = Cause::Priority(allocation.jobs[job].name);
+    for (deadline_ms, holder) in holders {
+        allocation.suspend(holder, cause);
+        if !claim.lacks_devices(allocation) {
+            return Some(deadline_ms);
+        }
+    }
+    None
 }

@@ -42,7 +42,16 @@ impl Claim<'_> {
     }
 
     pub(super) fn lacks_devices(&self, allocation: &Allocation<'_>) -> bool {
-        allocation.num_available(self.groups) < self.num_devices
+        let num_available = match self.job() {
+            Some(job) => allocation.num_available_to(job, self.groups),
+            None => allocation.num_available(self.groups),
+        };
+        num_available < self.num_devices
+    }
+
+    /// Returns the claim's job, if it needs more than any one device for each process.
+    pub(super) fn job_to_pack(&self, allocation: &Allocation<'_>) -> Option<JobId> {
+        self.job().filter(|job| allocation.needs_packing(*job))
     }
 
     pub(super) fn exceeds_account_limit(&self, allocation: &Allocation<'_>) -> bool {

@@ -7,6 +7,7 @@ use super::allocation::{Account, Allocation, Claimant, Occupant, Seat};
 use super::decision::{Action, Decision};
 use super::inventory::{DeviceSet, Inventory};
 use crate::plan::devices::Kind;
+use crate::plan::footprint::{self, Footprint, machine_for};
 use crate::plan::rank_status::{RankStatus, RunningJob};
 use crate::plan::standby;
 use crate::policy::{Policy, Team};
@@ -37,19 +38,22 @@ pub(super) fn add_all<'a, 'j: 'a>(
         let wall_clock = &inventory.cluster.0.wall_clock;
         let resized_ms = last_resize_ms(job).map(|ms| wall_clock.to_stamp_ms(ms));
         let resized_ms = (resized_ms.filter(|ms| *ms <= now_ms)).or(job.queue.running_since_ms);
+        let footprint = Footprint::of(&job.spec);
         let mut claimant = Claimant {
+            footprint,
+            usable_groups: Vec::new(),
             name: decision.name,
             job,
             has_world: decision.has_world,
             decision: index,
             account,
             priority: job.spec.queue.priority,
-            max: job.spec.workers.max,
+            max: job.spec.workers.max * footprint.num_devices,
             replica_groups: job.spec.groups(),
             running_since_ms: job.queue.running_since_ms,
             last_class: job.class_of_checkpoint(),
-            min: job.spec.workers.min,
-            num_wanted: job.spec.workers.max,
+            min: job.spec.workers.min * footprint.num_devices,
+            num_wanted: job.spec.workers.max * footprint.num_devices,
             sets: Vec::new(),
             seats: Vec::new(),
             num_held: 0,
@@ -80,6 +84,12 @@ pub(super) fn add_all<'a, 'j: 'a>(
                     account.num_occupied += 1;
                     if let Some(group) = inventory.group_of(worker, device) {
                         allocation.unassigned[group].num_releasing += 1;
+                    }
+                }
+                for location in job.locations().filter(|_| !footprint.amount.is_zero()) {
+                    if let Some(worker) = inventory.cluster.2.get(&location.worker) {
+                        let room = &mut allocation.rooms[worker.id];
+                        room.available = room.available.plus(1, footprint.amount);
                     }
                 }
                 continue;
@@ -180,8 +190,9 @@ fn sets_to_start_in<'a>(
     job: &'a Job,
 ) -> Result<Vec<Rc<DeviceSet<'a>>>, Action> {
     let (kind, min) = (inventory.choose_kind(job), job.spec.workers.min);
+    let size = job.spec.resources().devices_per_process();
     let all = inventory.sets_for(job, kind);
-    let sets = all.iter().filter(|set| set.capacity >= min);
+    let sets = all.iter().filter(|set| set.capacity >= min * size);
     let mut sets: Vec<_> = sets.cloned().collect();
     // Preemption must not change a job's results, so it waits for its own numerics class.
     let has_own_class = |set: &Rc<DeviceSet<'_>>| Some(set.pool.class) == job.class_of_checkpoint();
@@ -190,6 +201,10 @@ fn sets_to_start_in<'a>(
     }
     if !sets.is_empty() {
         return Ok(sets);
+    }
+    let capacity = all.iter().map(|set| set.capacity / size).max();
+    if let Some(reason) = inventory.explain_oversized(job, kind, capacity.unwrap_or(0)) {
+        return Err(Action::Wait(reason));
     }
     let spec = &job.spec.queue;
     let labels = (spec.labels.iter()).map(|(key, value)| format!("{key}={value}"));
@@ -201,16 +216,16 @@ fn sets_to_start_in<'a>(
         return Err(Action::Unrestricted);
     }
     let (noun, selector) = (kind.noun(), selector.join(", "));
-    let shortage = match all.iter().map(|set| set.capacity).max() {
+    let shortage = match capacity {
         Some(capacity) => format!("{min} needed, but the cluster has only {capacity}"),
         None => "the cluster has none (see `muster nodes`)".to_owned(),
     };
     let reason = format!("waiting for {noun} with {selector}: {shortage}");
-    Err(Action::Wait(reason))
+    Err(Action::Wait(reason + &footprint::describe(&job.spec)))
 }
 
-/// Fills in the devices and limits of a running job. Returns the number of its other ranks, which
-/// are leaving or unreachable.
+/// Fills in the devices and limits of a running job. Returns the number of devices of its other
+/// ranks, which are leaving or unreachable.
 fn add_running<'a>(
     claimant: &mut Claimant<'a>,
     inventory: &mut Inventory<'a>,
@@ -219,41 +234,49 @@ fn add_running<'a>(
 ) -> u32 {
     let job = claimant.job;
     let running = RunningJob::new(claimant.name, job, inventory.cluster, inventory.clock);
-    let seat = |location: &DeviceLocation, occupant| Seat {
-        group: inventory.group_of(&location.worker, location.device),
-        occupant,
-        released: None,
+    let size = claimant.footprint.num_devices;
+    let add_seats = |seats: &mut Vec<Seat<'a>>, location: &DeviceLocation, occupant: Occupant| {
+        for device in location.devices() {
+            seats.push(Seat {
+                group: inventory.group_of(&location.worker, device),
+                occupant,
+                released: None,
+            });
+        }
     };
     let (mut vacant, mut num_leaving) = (Vec::new(), 0);
     for (rank, placement, is_staying) in standby::ranks(&running, world) {
         let (location, process) = (&placement.location, placement.process);
         if is_staying {
-            claimant.seats.push(seat(location, Occupant::Rank(process)));
+            add_seats(&mut claimant.seats, location, Occupant::Rank(process));
         } else if !running.has_exited(rank, placement) {
-            num_leaving += 1;
+            num_leaving += size;
         } else if !running.must_leave(&location.worker) {
             // The job keeps the device until its next world, unless a standby replaces the rank.
-            let seat = seat(location, Occupant::Standby(process));
-            vacant.extend(seat.group.map(|_| seat));
+            let is_usable = |device| inventory.group_of(&location.worker, device).is_some();
+            if location.devices().all(is_usable) {
+                add_seats(&mut vacant, location, Occupant::Standby(process));
+            }
         }
     }
-    let standbys = job.standbys.iter();
-    (claimant.seats).extend(standbys.map(|(id, location)| seat(location, Occupant::Standby(*id))));
+    for (process, location) in &job.standbys {
+        add_seats(&mut claimant.seats, location, Occupant::Standby(*process));
+    }
     claimant
         .seats
-        .extend(vacant.into_iter().skip(job.standbys.len()));
+        .extend(vacant.into_iter().skip(job.standbys.len() * size as usize));
     claimant.num_held = claimant.seats.len() as u32;
 
     let (min, max) = running.bounds();
     // The user may raise `workers.min` above the size of a running world. That preempts nobody.
-    claimant.min = min.min(world.ranks.len().max(running.required_ranks())) as u32;
+    claimant.min = min.min(world.ranks.len().max(running.required_ranks())) as u32 * size;
     if let Some(groups) = claimant.replica_groups {
         claimant.min = groups.num_members(claimant.min);
     }
     let is_silent = |status: &RankStatus<'_>| matches!(status, RankStatus::Silent);
     claimant.may_be_intact =
         claimant.num_held < claimant.min && running.statuses(world).iter().any(is_silent);
-    claimant.num_wanted = max as u32 + job.spec.workers.spares;
+    claimant.num_wanted = (max as u32 + job.spec.workers.spares) * size;
     if job.spec.restarts.is_some() && !claimant.has_stable_size {
         // A script restarts whenever it is resized.
         claimant.num_wanted = claimant.num_wanted.min(claimant.num_held);
@@ -264,7 +287,7 @@ fn add_running<'a>(
             || !running.isolated_hosts.is_empty()
         {
             // The job may be unable to use the devices that it is given.
-            claimant.num_wanted = claimant.num_wanted.min(claimant.num_held + 1);
+            claimant.num_wanted = claimant.num_wanted.min(claimant.num_held + size);
         }
         let end_ms = observed.remaining_ms().map(|ms| now_ms.saturating_add(ms));
         claimant.expected_end_ms = end_ms.into_iter().chain(claimant.deadline_ms).min();
@@ -278,6 +301,23 @@ fn add_running<'a>(
             .iter();
         let own = sets.filter(|set| Some(set.pool.class) == class && set.pool.is_local == is_local);
         claimant.sets = own.cloned().collect();
+        if job.spec.resources().single_machine {
+            let node = running.state.nodes.get(&first.worker);
+            keep_own_machine(claimant, node.and_then(|node| machine_for(&job.spec, node)));
+        }
     }
     num_leaving
+}
+
+/// Restricts a running job to its machine. A job that has lost the machine competes for any other.
+fn keep_own_machine(claimant: &mut Claimant<'_>, machine: Option<&str>) {
+    let (min, sets) = (claimant.min, &mut claimant.sets);
+    let can_stay = sets
+        .iter()
+        .any(|set| set.machine == machine && set.capacity >= min);
+    if can_stay || claimant.num_held > 0 {
+        sets.retain(|set| set.machine == machine);
+    } else {
+        sets.retain(|set| set.capacity >= min);
+    }
 }

@@ -1,6 +1,6 @@
 //! The queue's decision about one job.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{JobName, ProcessId};
 use crate::state::{Eviction, Job};
@@ -63,8 +63,10 @@ pub struct Allotment {
     pub cause: String,
     /// Whether the job's remaining ranks use up the limit, so that it starts no process.
     pub(in crate::plan) is_full: bool,
-    /// The groups of the free devices that the job may add.
+    /// The groups of the free devices that the job may add, in ascending order.
     pub(in crate::plan) groups: Vec<usize>,
+    /// The number of devices that it may add from those groups whose worker other jobs need too.
+    pub(in crate::plan) group_limits: BTreeMap<usize, u32>,
 }
 
 /// A job's place in the queue.

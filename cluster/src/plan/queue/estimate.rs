@@ -16,8 +16,8 @@ type Timeline = BTreeMap<u64, u32>;
 /// Returns the expected start of each job in the queue, if it can be predicted.
 pub(super) fn start_times(allocation: &Allocation<'_>, queue: &Queue) -> Vec<Option<u64>> {
     let mut timelines: BTreeMap<usize, Timeline> = BTreeMap::new();
-    let estimates = queue.iter().map(|(job, obstacle)| {
-        let job = &allocation.jobs[*job];
+    let estimates = queue.iter().map(|(id, obstacle)| {
+        let job = &allocation.jobs[*id];
         if job.num_held > 0 {
             return Some(allocation.now_ms);
         }
@@ -34,7 +34,17 @@ pub(super) fn start_times(allocation: &Allocation<'_>, queue: &Queue) -> Vec<Opt
             return None;
         }
         let timeline = timelines.entry(set.id);
-        let timeline = timeline.or_insert_with(|| initial_timeline(allocation, set));
+        let timeline = timeline.or_insert_with(|| {
+            // The timeline counts devices, so it predicts nothing if more than their number matters.
+            let depends_on_workers = set.machine.is_some()
+                || job.footprint.num_devices > 1
+                || allocation.num_available_to(*id, &set.groups)
+                    < allocation.num_available(&set.groups);
+            match depends_on_workers {
+                true => Timeline::new(),
+                false => initial_timeline(allocation, set),
+            }
+        });
         let start_ms = take(timeline, job.min)?;
         if let Some(deadline_ms) = job.deadline_ms {
             let end_ms = start_ms.saturating_add(deadline_ms - allocation.now_ms);

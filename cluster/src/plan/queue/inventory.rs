@@ -4,9 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use super::oversized;
 use crate::device::{Device, DeviceSpec};
 use crate::ids::WorkerName;
 use crate::plan::devices::{self, Devices, Kind};
+use crate::plan::footprint::{Amount, Footprint, machine_for, needs_counts_per_worker};
 use crate::plan::observed::Observed;
 use crate::plan::requirements::{Demand, Requirements};
 use crate::plan::timeouts::Timeouts;
@@ -27,12 +29,15 @@ pub(super) struct Inventory<'a> {
     kinds: BTreeMap<Demand<'a>, Kind<'a>>,
     sets: BTreeMap<Requirements<'a>, Vec<Rc<DeviceSet<'a>>>>,
     num_sets: usize,
+    /// Whether each worker has its own groups, which are then consecutive.
+    pub(super) is_per_worker: bool,
+    oversized: BTreeMap<Demand<'a>, Option<String>>,
 }
 
 /// Interchangeable devices, represented by the first of them.
 #[derive(Debug)]
 pub(super) struct Group<'a> {
-    worker: &'a Worker<'a>,
+    pub(super) worker: &'a Worker<'a>,
     resource: &'a Resource<'a>,
     capacity: u32,
     pub(super) num_free: u32,
@@ -44,10 +49,12 @@ pub(super) struct DeviceSet<'a> {
     /// Equal for jobs with the same requirements.
     pub(super) id: usize,
     pub(super) pool: Pool<'a>,
+    /// The machine, if the job must stay on one.
+    pub(super) machine: Option<&'a str>,
     pub(super) kind: Kind<'a>,
     /// The groups, in ascending order.
     pub(super) groups: Vec<GroupId>,
-    /// The number of devices, including busy ones.
+    /// The number of devices that the job could use if the workers were idle.
     pub(super) capacity: u32,
 }
 
@@ -57,6 +64,7 @@ struct Distinctions<'a> {
     labels: BTreeSet<(&'a String, &'a String)>,
     excluded_workers: BTreeSet<&'a WorkerName>,
     gpu_indices: BTreeSet<u32>,
+    is_per_worker: bool,
 }
 
 impl<'a> Distinctions<'a> {
@@ -65,6 +73,11 @@ impl<'a> Distinctions<'a> {
         for (_, job) in state.open_jobs() {
             all.labels.extend(&job.spec.queue.labels);
             all.excluded_workers.extend(job.excluded_workers.keys());
+            let resources = job.spec.resources();
+            if !resources.is_empty() {
+                all.excluded_workers.extend(&resources.exclude);
+                all.is_per_worker |= needs_counts_per_worker(&job.spec);
+            }
             if let DeviceSpec::Cuda(index) = job.spec.workers.device {
                 all.gpu_indices.extend(index);
             }
@@ -85,8 +98,15 @@ impl<'a> Inventory<'a> {
         for worker in (workers.all().iter()).filter(|worker| worker.counts_as_capacity) {
             let labels = worker.node.labels.iter();
             let labels = labels.filter(|label| distinctions.labels.contains(label));
-            let name = distinctions.excluded_workers.get(worker.name);
-            let key = (name, Vec::from_iter(labels), &worker.node.only_owner);
+            let is_distinct =
+                distinctions.is_per_worker || distinctions.excluded_workers.contains(worker.name);
+            let is_outdated = worker.node.capacity.is_none();
+            let key = (
+                is_distinct.then_some(worker.id),
+                is_outdated,
+                Vec::from_iter(labels),
+                &worker.node.only_owner,
+            );
             let ids: &mut BTreeMap<_, GroupId> = ids.entry(key).or_default();
             let resources = workers.resources_of(worker).iter();
             for resource in resources.filter(|resource| resource.capacity > 0) {
@@ -117,6 +137,8 @@ impl<'a> Inventory<'a> {
             kinds: BTreeMap::new(),
             sets: BTreeMap::new(),
             num_sets: 0,
+            is_per_worker: distinctions.is_per_worker,
+            oversized: BTreeMap::new(),
         }
     }
 
@@ -135,7 +157,25 @@ impl<'a> Inventory<'a> {
         })
     }
 
-    /// Returns the devices of one kind that a job can use, with one set per pool.
+    /// Explains why a job's requests leave room for only `num_ranks`; see [`oversized::explain`].
+    pub(super) fn explain_oversized(
+        &mut self,
+        job: &'a Job,
+        kind: Kind<'a>,
+        num_ranks: u32,
+    ) -> Option<String> {
+        if job.runs_on_older_workers() && !job.spec.resources().single_machine {
+            return None;
+        }
+        let workers = self.cluster.2;
+        let reason = self.oversized.entry(Demand::new(job, workers));
+        reason
+            .or_insert_with(|| oversized::explain(workers, job, kind, num_ranks))
+            .clone()
+    }
+
+    /// Returns the devices of one kind that a job can use, with one set per pool, or per machine if
+    /// the job must stay on one.
     pub(super) fn sets_for(&mut self, job: &'a Job, kind: Kind<'a>) -> &[Rc<DeviceSet<'a>>] {
         let sets = self
             .sets
@@ -147,11 +187,13 @@ impl<'a> Inventory<'a> {
                 if !kind.allows(group.resource) || !job.can_run_on(worker.name, worker.node) {
                     continue;
                 }
-                let set = by_pool.entry(pool).or_insert_with(|| {
+                let machine = machine_for(&job.spec, worker.node);
+                let set = by_pool.entry((pool, machine)).or_insert_with(|| {
                     self.num_sets += 1;
                     DeviceSet {
                         id: self.num_sets,
                         pool,
+                        machine,
                         kind,
                         groups: Vec::new(),
                         capacity: 0,
@@ -160,7 +202,30 @@ impl<'a> Inventory<'a> {
                 set.groups.push(id);
                 set.capacity = set.capacity.saturating_add(group.capacity);
             }
+            let footprint = Footprint::of(&job.spec);
+            if !footprint.is_one_device() {
+                for set in by_pool.values_mut() {
+                    set.fit(footprint, &self.groups);
+                }
+            }
             by_pool.into_values().map(Rc::new).collect()
         })
+    }
+}
+
+impl DeviceSet<'_> {
+    /// Counts only the devices of whole processes, and removes the workers on which none fits.
+    fn fit(&mut self, footprint: Footprint, groups: &[Group<'_>]) {
+        let all = std::mem::take(&mut self.groups);
+        self.capacity = 0;
+        for own in all.chunk_by(|a, b| groups[*a].worker.id == groups[*b].worker.id) {
+            let num_devices: u32 = own.iter().map(|id| groups[*id].capacity).sum();
+            let offered = Amount::offered_by(groups[own[0]].worker.node);
+            let num_usable = footprint.num_fitting(num_devices, offered) * footprint.num_devices;
+            if num_usable > 0 {
+                self.groups.extend(own);
+                self.capacity = self.capacity.saturating_add(num_usable);
+            }
+        }
     }
 }

@@ -106,6 +106,21 @@ impl Victims {
         if self.num_examined > MAX_CANDIDATES_PER_PASS {
             return claim.fits(allocation);
         }
+        let fits = self.preempt(allocation, claim);
+        if let Some(job) = claim.job_to_pack(allocation).filter(|_| fits) {
+            // Releases on a worker that still has no room for a process were useless.
+            let groups = &allocation.groups_with_room(job, claim.groups);
+            allocation.undo(mark);
+            if !self.preempt(allocation, Claim { groups, ..claim }) {
+                allocation.undo(mark);
+                return self.preempt(allocation, claim);
+            }
+        }
+        fits
+    }
+
+    fn preempt(&mut self, allocation: &mut Allocation<'_>, claim: Claim<'_>) -> bool {
+        let mark = allocation.mark();
         if self.shrink(allocation, claim) {
             return true;
         }
@@ -125,6 +140,7 @@ impl Victims {
             let Some(cause) = claim.suspension_cause(allocation, job) else {
                 continue;
             };
+            self.num_examined += scan_cost(allocation, claim);
             if useful_seat(allocation, claim, job).is_some() {
                 allocation.suspend(job, cause);
                 suspended.push((job, cause));
@@ -204,6 +220,7 @@ impl Victims {
         scores.extend((self.elastic.iter()).filter_map(|job| score(allocation, *job)));
         let mut scores = BinaryHeap::from(scores);
         while let Some(ShrinkScore { job, .. }) = scores.pop() {
+            self.num_examined += scan_cost(allocation, claim);
             if shrink_by_one(allocation, claim, job) {
                 if claim.fits(allocation) {
                     return true;
@@ -215,15 +232,29 @@ impl Victims {
     }
 }
 
+/// Returns the work of checking a claim against each worker, as a number of candidates.
+fn scan_cost(allocation: &Allocation<'_>, claim: Claim<'_>) -> usize {
+    if allocation.is_per_worker() {
+        claim.groups.len()
+    } else {
+        0
+    }
+}
+
 /// Returns the last seat of a job whose release brings a claim closer to fitting: one with a device
 /// that the claim lacks, or else any seat if the job's account is above the claim's limit.
 fn useful_seat(allocation: &Allocation<'_>, claim: Claim<'_>, job: JobId) -> Option<usize> {
     let victim = &allocation.jobs[job];
     let mut seats = victim.seats.iter();
+    let in_the_way = || match claim.job_to_pack(allocation) {
+        Some(claimant) => allocation.seat_in_the_way(claimant, claim.groups, job),
+        None => victim
+            .seats
+            .iter()
+            .rposition(|seat| seat.is_held_in(claim.groups)),
+    };
     if claim.lacks_devices(allocation)
-        && let Some(seat) = seats
-            .clone()
-            .rposition(|seat| seat.is_held_in(claim.groups))
+        && let Some(seat) = in_the_way()
     {
         Some(seat)
     } else if victim.account == claim.account && claim.exceeds_account_limit(allocation) {
@@ -251,7 +282,8 @@ fn shrink_by_one(allocation: &mut Allocation<'_>, claim: Claim<'_>, job: JobId) 
         seats.extend(later.filter(|seat| victim.seats[*seat].released.is_none()));
     }
     victim.extend_to_whole_groups(&mut seats);
-    if victim.replica_groups.is_some()
+    victim.extend_to_whole_processes(&mut seats);
+    if (victim.replica_groups.is_some() || victim.footprint.num_devices > 1)
         && claim.cuts_into_quota(allocation, victim, seats.len() as u32)
     {
         return false;

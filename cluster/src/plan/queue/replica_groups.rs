@@ -8,7 +8,7 @@ impl Claimant<'_> {
         let held = self.num_held;
         // Hot spares are added one at a time.
         let groups = self.replica_groups.filter(|_| held < self.max);
-        groups.map_or(1, |groups| {
+        groups.map_or(self.footprint.num_devices, |groups| {
             let size = groups.size_in(held + 1);
             size - held % size
         })
@@ -16,7 +16,7 @@ impl Claimant<'_> {
 
     /// Returns the number of devices that the job gives up if it loses one.
     pub(super) fn shrink_step(&self) -> u32 {
-        self.num_useless(self.num_held.saturating_sub(1)) + 1
+        self.num_useless(self.num_held.saturating_sub(1)) + self.footprint.num_devices
     }
 
     /// Whether the job must go through a checkpoint to lose a rank, because it has only one group.

@@ -17,6 +17,10 @@ use super::claim::{Claim, Purpose};
 use super::inventory::DeviceSet;
 use super::preemption::Victims;
 
+/// The number of per-worker groups that one pass examines in vain for an account's jobs with equal
+/// requirements. Its later jobs with those requirements are not considered for backfill.
+const MAX_GROUPS_EXAMINED: usize = 50_000;
+
 /// The reason why a job gets no devices.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Obstacle {
@@ -46,6 +50,8 @@ struct Requests {
     first_at_cap: Option<JobId>,
     /// For each set of devices, the job that waits for the team's other jobs to leave its quota.
     first_at_quota: BTreeMap<usize, JobId>,
+    /// For each set of devices, the first job that could not start, and the groups examined so far.
+    failed_starts: BTreeMap<usize, (JobId, usize)>,
 }
 
 /// The properties of a claim that decide whether preemption can satisfy it, apart from its size.
@@ -135,7 +141,10 @@ impl<'a> Service<'_, 'a> {
             return self.requests[claimant.account].starts.push_back(job);
         }
         let is_short = claimant.suspended.is_none() && claimant.num_held < claimant.min;
-        if let Some(set) = claimant.sets.first().cloned().filter(|_| is_short) {
+        // A running job has several sets only if it must move to another machine.
+        let sets = claimant.sets.iter().filter(|_| is_short);
+        let set = sets.max_by_key(|set| self.allocation.num_available_to(job, &set.groups));
+        if let Some(set) = set.cloned() {
             // A suspension cannot be taken back, so it needs more evidence than a silent worker.
             let purpose = match claimant.may_be_intact {
                 true => Purpose::Grow(job),
@@ -217,7 +226,7 @@ impl<'a> Service<'_, 'a> {
 
     /// Adds a job to the queue, and returns whether it was assigned its minimum.
     fn start(&mut self, job: JobId) -> bool {
-        let obstacle = self.try_start(job).err();
+        let obstacle = self.try_start_within_budget(job).err();
         self.queue.push((job, obstacle));
         let claimant = &self.allocation.jobs[job];
         if obstacle.is_some() {
@@ -228,6 +237,28 @@ impl<'a> Service<'_, 'a> {
             self.request_growth(job);
         }
         obstacle.is_none()
+    }
+
+    fn try_start_within_budget(&mut self, job: JobId) -> Result<(), Obstacle> {
+        let claimant = &self.allocation.jobs[job];
+        let Some(set) = claimant
+            .sets
+            .first()
+            .filter(|_| self.allocation.is_per_worker())
+        else {
+            return self.try_start(job);
+        };
+        let (account, set) = (claimant.account, set.id);
+        let num_groups: usize = claimant.sets.iter().map(|set| set.groups.len()).sum();
+        if let Some((first, num_examined)) = self.requests[account].failed_starts.get(&set)
+            && *num_examined > MAX_GROUPS_EXAMINED
+        {
+            return Err(Obstacle::Ahead(*first));
+        }
+        self.try_start(job).inspect_err(|_| {
+            let failed = self.requests[account].failed_starts.entry(set);
+            failed.or_insert((job, 0)).1 += num_groups;
+        })
     }
 
     fn try_start(&mut self, job: JobId) -> Result<(), Obstacle> {
@@ -253,7 +284,7 @@ impl<'a> Service<'_, 'a> {
         let may_use_quota = min <= quota && at_quota.is_none();
         // Prefer a pool that needs no preemption, and then the numerics class of the checkpoint.
         sets.sort_by_key(|set| {
-            let num_available = self.allocation.num_available(&set.groups);
+            let num_available = self.allocation.num_available_to(job, &set.groups);
             let keeps_class = Some(set.pool.class) == claimant.last_class;
             Reverse((num_available >= min, keeps_class, num_available))
         });
@@ -284,8 +315,8 @@ impl<'a> Service<'_, 'a> {
             first_at_quota.extend(sets.iter().map(|set| (set.id, job)));
         }
         let groups = sets.first().map_or(&[][..], |set| &set.groups);
-        let num_free = self.allocation.num_available(groups);
-        let holder = self.reservations.first_holder(groups);
+        let num_free = self.allocation.num_available_to(job, groups);
+        let holder = self.reservations.job_ahead(self.allocation, job, groups);
         let is_imminent = self.reserve(job);
         if is_imminent {
             self.victims.withdraw_starts_for(self.allocation, job);
@@ -376,10 +407,18 @@ impl<'a> Service<'_, 'a> {
         if !self.make_room(job, set, claim) {
             return false;
         }
-        for _ in 0..claim.num_devices {
-            if let Some(group) = self.allocation.assign(job, claim.groups) {
-                (self.reservations).record(self.allocation, job, claim.purpose, group);
+        let size = self.allocation.jobs[job].footprint.num_devices;
+        for _ in 0..claim.num_devices / size {
+            let groups = self.allocation.choose_worker(job, claim.groups);
+            for _ in 0..size {
+                if let Some(group) = self.allocation.assign(job, groups) {
+                    (self.reservations).record(self.allocation, job, claim.purpose, group);
+                }
             }
+            self.allocation.finish_process(job, groups);
+        }
+        if self.allocation.is_per_worker() {
+            self.allocation.jobs[job].usable_groups = claim.groups.to_vec();
         }
         self.allocation.jobs[job]
             .sets

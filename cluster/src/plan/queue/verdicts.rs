@@ -1,8 +1,9 @@
 //! Turns the allocation at the end of a pass into an action and a reason for each job.
 
-use super::allocation::{Account, Allocation, Cause, Claimant, Occupant, Seat};
+use super::allocation::{Allocation, Cause, Claimant, JobId, Occupant, Seat};
 use super::decision::{Action, Allotment, Decision};
 use super::service::{Obstacle, Queue};
+use crate::plan::footprint;
 use crate::quantity::format_duration_ms;
 use crate::state::Eviction;
 use crate::text::format_count;
@@ -14,8 +15,8 @@ pub(super) fn record(allocation: &Allocation<'_>, queue: Queue, decisions: &mut 
     let headroom = accounts.map(|account| account.cap.saturating_sub(account.num_occupied));
     let mut headroom: Vec<u32> = headroom.collect();
     let running = (0..allocation.jobs.len()).filter(|job| allocation.jobs[*job].has_world);
-    for (job, obstacle) in running.map(|job| (job, None)).chain(queue) {
-        let job = &allocation.jobs[job];
+    for (id, obstacle) in running.map(|job| (job, None)).chain(queue) {
+        let job = &allocation.jobs[id];
         let decision = &mut decisions[job.decision];
         decision.action = match (obstacle, job.suspended) {
             (Some(obstacle), _) => Action::Wait(explain_obstacle(allocation, job, obstacle)),
@@ -26,14 +27,10 @@ pub(super) fn record(allocation: &Allocation<'_>, queue: Queue, decisions: &mut 
                 requeues: true,
                 reason: format!("suspended {}", explain_cause(cause)),
             }),
-            (None, None) => allot(
-                job,
-                &allocation.accounts[job.account],
-                &mut headroom[job.account],
-            ),
+            (None, None) => allot(allocation, id, &mut headroom[job.account]),
         };
         if let Action::Allot(allotment) = &decision.action
-            && allotment.limit < job.max
+            && allotment.limit < job.num_processes(job.max)
         {
             let reason = explain_limit(allocation, job, allotment);
             decision.status.limit = Some((allotment.limit, reason));
@@ -41,17 +38,27 @@ pub(super) fn record(allocation: &Allocation<'_>, queue: Queue, decisions: &mut 
     }
 }
 
-fn allot(job: &Claimant<'_>, account: &Account<'_>, headroom: &mut u32) -> Action {
+fn allot(allocation: &Allocation<'_>, id: JobId, headroom: &mut u32) -> Action {
+    let job = &allocation.jobs[id];
+    let account = &allocation.accounts[job.account];
     let held = || job.seats.iter().filter(|seat| seat.released.is_none());
     let free = || held().filter(|seat| seat.occupant == Occupant::Nobody);
     let num_added = (free().count() as u32).min(*headroom);
     *headroom -= num_added;
     let num_usable = held().filter_map(Seat::process).count() as u32 + num_added;
     if !job.has_world && num_usable < job.min {
+        if allocation.needs_packing(id) {
+            let requests = footprint::describe(&job.job.spec);
+            return Action::Wait(format!(
+                "waiting for other jobs to release resources{requests}"
+            ));
+        }
         let devices = format_count((job.min - num_usable).into(), "device");
         return Action::Wait(format!("waiting for other jobs to release {devices}"));
     }
     let mut groups: Vec<_> = free().filter_map(|seat| seat.group).collect();
+    let group_limits = allocation.add_alternatives(id, &mut groups);
+    groups.sort_unstable();
     groups.dedup();
     let released = job.seats.iter().filter(|seat| seat.released.is_some());
     let cause = job.seats.iter().find_map(|seat| seat.released);
@@ -63,7 +70,8 @@ fn allot(job: &Claimant<'_>, account: &Account<'_>, headroom: &mut u32) -> Actio
         .iter()
         .filter(|seat| matches!(seat.occupant, Occupant::Rank(_)));
     Action::Allot(Allotment {
-        limit,
+        limit: job.num_processes(limit),
+        group_limits,
         is_full: limit as usize <= ranks.count(),
         leaving: released.filter_map(Seat::process).collect(),
         cause: cause.map(explain_cause).unwrap_or_default(),
@@ -84,12 +92,17 @@ fn explain_limit(allocation: &Allocation<'_>, job: &Claimant<'_>, allotment: &Al
     let account = &allocation.accounts[job.account];
     if !allotment.cause.is_empty() {
         format!("limited {}", allotment.cause)
-    } else if job.num_held > allotment.limit {
+    } else if job.num_processes(job.num_held) > allotment.limit {
         "waiting for other jobs to release devices".to_owned()
     } else if account.num_held >= account.cap {
         format!("team {} is at its cap of {}", account.name, account.cap)
     } else if job.num_held >= job.num_wanted {
         "a script is resized only after min_run_time".to_owned()
+    } else if footprint::needs_counts_per_worker(&job.job.spec) {
+        format!(
+            "there is no room for more ranks{}",
+            footprint::describe(&job.job.spec)
+        )
     } else {
         "the other devices are in use or reserved".to_owned()
     }
@@ -97,6 +110,16 @@ fn explain_limit(allocation: &Allocation<'_>, job: &Claimant<'_>, allotment: &Al
 
 fn explain_obstacle(allocation: &Allocation<'_>, job: &Claimant<'_>, obstacle: Obstacle) -> String {
     match obstacle {
+        Obstacle::Shortage { num_free }
+            if allocation.is_per_worker() && footprint::needs_counts_per_worker(&job.job.spec) =>
+        {
+            format!(
+                "waiting for resources: room for {}, {} needed{}",
+                format_count(job.num_processes(num_free).into(), "rank"),
+                job.num_processes(job.min),
+                footprint::describe(&job.job.spec)
+            )
+        }
         Obstacle::Shortage { num_free } => {
             let noun = job.sets.first().map(|set| set.kind.noun());
             let noun = noun.unwrap_or_default();

@@ -8,6 +8,7 @@ mod interrupted_step;
 mod joining;
 mod machines;
 mod regressions;
+mod resources;
 
 use std::collections::BTreeSet;
 
@@ -73,6 +74,7 @@ impl Cluster {
                 self.apply(Command::Drain {
                     worker: worker_name,
                     is_draining,
+                    reason: String::new(),
                 });
             }
             7 => self.now_ms += u64::from(random % 3_000),
@@ -409,6 +411,7 @@ impl Cluster {
                 worker,
                 incarnation,
                 device,
+                ..
             } = &rank.location;
             let current = self.observed.connected.get(worker);
             prop_assert_eq!(current, Some(incarnation), "{} is not connected", worker);

@@ -10,6 +10,7 @@
 //! worker w1 devices=2 build=b2        w1 registers with a new incarnation and connects
 //!     [gpus=4] [gpu=a]                it also has GPUs of this model
 //!     [programs-only] [faulty=1]      its build has no CUDA support; this GPU is faulty
+//!     [cpus=8] [memory=8GiB]          its capacity; with [older-build], it registers none
 //!     [again]                         it keeps its incarnation
 //!     [host=10.0.0.2]                 its address; the default is loopback
 //! silent w1 | back w1                 its stream breaks | reconnects in the same incarnation
@@ -231,6 +232,7 @@ impl Scenario {
                 Command::Drain {
                     worker: worker(name),
                     is_draining: verb == "drain",
+                    reason: String::new(),
                 },
                 out,
             ),
@@ -328,6 +330,7 @@ impl Scenario {
             leaving: self.observed.leaving.clone(),
             worlds: worlds.collect(),
             wall_ms: self.now_ms,
+            ..Observed::default()
         };
     }
 
@@ -449,7 +452,7 @@ impl Scenario {
                 process,
                 location,
             } => {
-                let (worker, gpu) = (&location.worker, format_gpu(location.device));
+                let (worker, gpu) = (&location.worker, format_gpu(location));
                 writeln!(out, "{job} starts {process} on {worker}{gpu}").unwrap();
             }
             Command::EndStandby {

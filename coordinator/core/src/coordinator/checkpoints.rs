@@ -23,6 +23,24 @@ impl Coordinator {
         Some(self.options.checkpoints.as_str()).filter(|folder| is_url(folder))
     }
 
+    /// Iterates over the ended jobs whose outputs are not recorded yet.
+    pub fn jobs_storing_outputs(&self) -> impl Iterator<Item = &JobName> {
+        self.archive.storing_outputs.iter()
+    }
+
+    /// Returns the folder that a job's new outputs belong to, which is that of its checkpoints.
+    #[must_use]
+    pub fn outputs_folder(&self, job: &Job) -> String {
+        checkpoint_folder(job, self.storage_ids(job), &self.options.checkpoints)
+    }
+
+    /// Returns a job's stored outputs, without those of a run that has been replaced.
+    pub(crate) fn current_outputs(&self, job: &Job) -> Vec<v1::StoredOutputs> {
+        let stored = job.outputs.stored.iter();
+        let current = stored.filter(|it| it.is_in(self.storage_ids(job).folder));
+        current.map(Into::into).collect()
+    }
+
     /// Returns the manifests of a job's checkpoints. Each includes the job's current checkpoint
     /// folder, which may differ from the folder that the checkpoint was written to.
     pub(crate) fn current_manifests(&self, job: &Job) -> Vec<v1::Manifest> {

@@ -19,14 +19,15 @@ pub struct Thresholds {
     /// that snapshot.
     pub max_log_entries: u64,
     /// The number of entries to keep after a snapshot has covered them, so that a member that lags
-    /// slightly can catch up from the log.
+    /// slightly can catch up from the log. Fewer are kept if, at their mean size, they would exceed
+    /// the growth that triggers a snapshot.
     pub num_kept: u64,
 }
 
 impl Default for Thresholds {
     fn default() -> Self {
         Self {
-            min_log_bytes: 16 << 20,
+            min_log_bytes: 2 << 20,
             max_log_entries: 20_000,
             num_kept: 5_000,
         }
@@ -43,6 +44,8 @@ pub(super) struct Snapshots {
     pub(super) num_bytes: u64,
     /// The total size of the entries applied since the latest snapshot.
     pub(super) log_bytes: u64,
+    /// The number of entries to keep once the snapshot that is being written is durable.
+    pub(super) num_kept: u64,
     /// Whether jobs have been removed since the latest snapshot. Their files stay until the next.
     pub(super) has_removals: bool,
     /// The monotonic time at which the latest snapshot was taken.
@@ -62,6 +65,7 @@ impl Snapshots {
             snapshot_meta,
             num_bytes,
             log_bytes: 0,
+            num_kept: 0,
             has_removals: false,
             taken_ms: 0,
             is_writing: false,

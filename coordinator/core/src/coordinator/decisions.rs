@@ -218,6 +218,7 @@ impl Coordinator {
             }
         }
         self.observed.connected = connected;
+        self.observe_health();
         self.observed.wall_ms = self.clock.stamp_ms(now);
         // A worker whose new registration has not been applied yet may offer fewer devices than the
         // state shows.

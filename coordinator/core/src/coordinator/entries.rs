@@ -131,10 +131,14 @@ impl Coordinator {
         if let Some(Command::SetClock(step)) = command {
             self.shift_progress(step);
         }
+        let merges_steps = matches!(&stamped.command, Command::Submit { submission, .. } if submission.rules_version >= 4);
         let response = self.state.apply(stamped);
         match (&command, &response) {
             (_, Ok(Effect::Queued { job, .. })) => self.assign_removal_round(job),
             (Some(Command::Queue(QueueCommand::Forget { jobs })), Ok(_)) => self.remove_jobs(jobs),
+            (Some(Command::Queue(QueueCommand::Remove(removal))), Ok(_)) => {
+                self.on_removal(removal)
+            }
             (Some(Command::Recovery(RecoveryCommand::AdoptCheckpoints { job, .. })), Ok(_)) => {
                 self.publish_adopted_checkpoints(job, outputs);
             }
@@ -156,6 +160,7 @@ impl Coordinator {
                 Some(Command::Drain {
                     worker,
                     is_draining: false,
+                    ..
                 }) => {
                     self.start_failures.reset(worker);
                     self.clear_gpu_faults(worker, outputs);
@@ -177,6 +182,11 @@ impl Coordinator {
             }
         }
         self.publish_events(command.as_ref(), &response, outputs);
+        if let Ok(Effect::Queued { job, .. }) = &response
+            && let Some(progress) = self.progress.get_mut(job)
+        {
+            Arc::make_mut(progress).goodput.merges_steps = merges_steps;
+        }
         if self.is_leader
             && response.is_ok()
             && let Some(Command::StartWorld { job, world, .. }) = &command

@@ -250,6 +250,7 @@ impl Reconciler<'_> {
                 rank,
                 process,
                 cuda: placement.location.device.cuda(),
+                extra_gpus: placement.location.extra_gpus.clone(),
                 ..assignment.clone()
             }));
         }
@@ -340,6 +341,7 @@ impl Reconciler<'_> {
             messages.push(Message::Assignment(v1::Assignment {
                 process: process.0,
                 cuda: location.and_then(|location| location.device.cuda()),
+                extra_gpus: location.map_or_else(Vec::new, |location| location.extra_gpus.clone()),
                 ..self.assignment(false)
             }));
         }
@@ -395,6 +397,7 @@ impl Reconciler<'_> {
             rank: 0,
             process: 0,
             cuda: None,
+            extra_gpus: Vec::new(),
             layout: convert::encode_layout(if is_rank { &shard_ranges } else { &[] }),
             first_step: world.first_step.0,
             recovery: world.recovery.as_ref().filter(|_| is_rank).map(Into::into),

@@ -36,6 +36,12 @@ impl Coordinator {
         }
     }
 
+    /// Whether observations are waiting for the batch in flight to be committed.
+    #[must_use]
+    pub fn has_queued_observations(&self) -> bool {
+        !self.observations.queue.is_empty()
+    }
+
     /// Returns the jobs with observed but unpublished events, ignoring step records.
     pub(super) fn jobs_with_pending_events(&self) -> BTreeSet<JobName> {
         let jobs = self.observations.jobs(false).into_iter();

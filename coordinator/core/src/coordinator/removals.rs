@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use muster_cluster::command::RemovalCommand;
 use muster_cluster::ids::{JobName, ProcessId};
 use muster_cluster::policy::Retention;
 use muster_cluster::state::ClusterState;
@@ -45,6 +46,22 @@ impl Coordinator {
     pub(super) fn remove_jobs(&mut self, jobs: &BTreeMap<JobName, u64>) {
         if self.state.policy.retention != Retention::default() {
             self.snapshots.has_removals |= self.archive.forget(jobs, &open_arrays(&self.state));
+        }
+    }
+
+    /// Drops what the coordinator knows of the jobs or the worker that the state has just removed.
+    pub(super) fn on_removal(&mut self, removal: &RemovalCommand) {
+        match removal {
+            RemovalCommand::Jobs { jobs, .. } => {
+                let mut round = self.archive.removal_round + 1;
+                for files in jobs {
+                    self.progress.remove(&files.job);
+                    round = round.max(files.newest_process);
+                }
+                (self.archive.removal_round, self.snapshots.has_removals) = (round, true);
+            }
+            RemovalCommand::Worker(worker) => self.start_failures.reset(worker),
+            RemovalCommand::Deleted { .. } => {}
         }
     }
 

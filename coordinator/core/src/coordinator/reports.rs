@@ -101,13 +101,14 @@ impl Coordinator {
                 world.clear_host_failures(&node.host);
             }
         }
-        let link = Link::new(
+        let mut link = Link::new(
             worker,
             node,
             hello.reads_job_spec,
             hello.version,
             now.monotonic_ms,
         );
+        link.health = hello.health;
         self.links.insert(session, link);
         // The worker stores the cluster's ID, so its welcome waits until that ID is committed.
         if !self.is_id_pending() {
@@ -126,6 +127,7 @@ impl Coordinator {
         let message = ToWorker::Welcome(v1::Welcome {
             cluster_id: self.cluster_id().to_vec(),
             heartbeat_ms: self.timeouts.heartbeat_ms(),
+            reads_health: true,
             coordinators: (self.members.iter().map(|(_, it)| it.address.clone())).collect(),
         });
         Output::ToWorker { session, message }
@@ -169,6 +171,7 @@ impl Coordinator {
                 return false;
             }
             FromWorker::GpuFaults(report) => link.set_gpu_faults(report),
+            FromWorker::Health(health) => link.health = Some(health),
             FromWorker::Started(started) => {
                 let running = v1::RunningRank {
                     key: started.key,

@@ -61,13 +61,16 @@ impl Coordinator {
         let elapsed_ms = self.now.monotonic_ms.saturating_sub(snapshots.taken_ms);
         let frees_files =
             snapshots.has_removals && elapsed_ms >= snapshots.num_bytes / REMOVAL_BYTES_PER_MS;
-        let is_due = snapshots.log_bytes >= thresholds.min_log_bytes.max(snapshots.num_bytes)
+        let max_bytes = thresholds.min_log_bytes.max(snapshots.num_bytes);
+        let is_due = snapshots.log_bytes >= max_bytes
             || num_entries >= thresholds.max_log_entries.max(max_entries)
             || (is_requested || frees_files) && num_entries > 0;
         if !is_due || snapshots.is_writing {
             return;
         }
         snapshots.is_writing = true;
+        let num_fitting = max_bytes.saturating_mul(num_entries) / snapshots.log_bytes.max(1);
+        snapshots.num_kept = thresholds.num_kept.min(num_fitting);
         snapshots.log_bytes = 0;
         (snapshots.has_removals, snapshots.taken_ms) = (false, self.now.monotonic_ms);
         outputs.push(Output::Snapshot(Box::new(self.snapshot_with_meta())));
@@ -109,7 +112,7 @@ impl Coordinator {
                 (snapshot_meta.clone(), num_bytes);
             let input = muster_consensus::Input::Snapshotted {
                 snapshot_meta,
-                num_kept: self.snapshots.thresholds.num_kept,
+                num_kept: self.snapshots.num_kept,
             };
             self.step_replica(input, outputs);
         }

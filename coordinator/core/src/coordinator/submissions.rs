@@ -34,7 +34,13 @@ impl Coordinator {
             .flatten()
             .filter(|existing| existing.spec.table() != spec.table());
         match conflicting {
-            Some(existing) => resolve_job(submission, Some(&existing.spec)).map(Box::new),
+            Some(existing) => {
+                let mut resolved = resolve_job(submission, Some(&existing.spec))?;
+                // The service has replaced the names in the job file with stored ones.
+                resolved.name = spec.name;
+                resolved.queue.after = spec.queue.after;
+                Ok(Box::new(resolved))
+            }
             None => Ok(spec),
         }
     }

@@ -20,6 +20,42 @@ impl Coordinator {
         drain.map(|drain| drain.reason.clone()).unwrap_or_default()
     }
 
+    /// Returns the reason that an operator gave for draining a worker; empty if there is none.
+    pub(crate) fn operator_reason(&self, worker: &WorkerName) -> String {
+        let reason = self.state.drain_reasons.get(worker);
+        reason.cloned().unwrap_or_default()
+    }
+
+    /// Passes the results of the workers' health checks to the planner.
+    pub(super) fn observe_health(&mut self) {
+        self.observed.unhealthy.clear();
+        self.observed.checking.clear();
+        for (_, link) in self.links.iter() {
+            let workers = match &link.health {
+                Some(health) if !health.failure.is_empty() => &mut self.observed.unhealthy,
+                Some(health) if health.is_checking => &mut self.observed.checking,
+                _ => continue,
+            };
+            workers.insert(link.worker.clone());
+        }
+    }
+
+    /// Returns a clause about the workers that a waiting job cannot use because of their checks.
+    pub(crate) fn health_note(&self) -> Option<String> {
+        let (workers, state) = match self.observed.unhealthy.is_empty() {
+            true => (&self.observed.checking, "is running"),
+            false => (&self.observed.unhealthy, "has failed"),
+        };
+        let first = workers.first()?;
+        let others = match workers.len() - 1 {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        Some(format!(
+            "the health check {state} on {first}{others} (see `muster nodes`)"
+        ))
+    }
+
     pub(super) fn on_worker_call(&mut self, worker: WorkerName, member: ReplicaId) {
         if member == self.options.id {
             self.stranded.record_arrival(&worker);

@@ -17,6 +17,7 @@ impl Goodput {
             worlds: self.worlds.iter().map(WorldTime::to_proto).collect(),
             steps: times(&self.steps),
             checkpointed: times(&self.checkpointed),
+            merges_steps: self.merges_steps,
             discarded_s: self.discarded_s,
             ended_s: self.end.map(|end| end.time_s),
             ended_cleanly: self.end.is_some_and(|end| end.is_clean),
@@ -38,6 +39,7 @@ impl Goodput {
                 .collect(),
             steps: times(message.steps),
             checkpointed: times(message.checkpointed),
+            merges_steps: message.merges_steps,
             discarded_s: message.discarded_s,
             end: message.ended_s.map(|time_s| JobEnd {
                 time_s,

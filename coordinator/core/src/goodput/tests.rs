@@ -99,6 +99,24 @@ fn assert_parts(time: RankTime, expected: [f64; 6]) {
 }
 
 #[test]
+fn old_steps_are_merged_without_changing_the_totals() {
+    let mut goodput = goodput_from(&[event_at(0.0, 1, world_event(1, 1, 0))]);
+    goodput.merges_steps = true;
+    for step in 1..=20_000 {
+        goodput.record(&event_at(
+            step as f64,
+            1,
+            step_event(1, step, 0.0, (0.0, 0.0)),
+        ));
+    }
+    assert!(goodput.steps.len() < 4200);
+    goodput.record(&event_at(20_000.0, 1, checkpoint_event(19_001)));
+    goodput.finish(20_000.0, "failed", 19_001);
+    let time = goodput.rank_time(status_at(20_000.0));
+    assert_eq!((time.useful_s, time.healing_s), (19_001.0, 999.0));
+}
+
+#[test]
 fn queued_job_counts_its_minimum_ranks() {
     let queued = goodput_from(&[event_at(10.0, 1, submitted_event())]);
     assert_parts(

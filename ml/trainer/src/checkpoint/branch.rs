@@ -11,7 +11,7 @@ use muster_storage::Object;
 use super::description::{Description, read_all};
 use super::{CheckpointError, files};
 
-const MARK_SUFFIX: &str = ".abandoned";
+pub(super) const MARK_SUFFIX: &str = ".abandoned";
 
 /// Marks the checkpoints in a job's folder that `is_abandoned` selects. Idempotent.
 ///

@@ -1,13 +1,16 @@
 //! Deletes the checkpoint files that a commit retires from a folder or a bucket. The rule is
-//! [`muster_cluster::retirement`].
+//! [`muster_cluster::retirement`]. Also deletes the folders of removed jobs.
 
+use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use muster_cluster::Step;
 use muster_cluster::retirement::{Commits, RecentFiles, Retirement, Verdict};
-use muster_cluster::state::Manifest;
+use muster_cluster::state::{JobFiles, Manifest};
 use muster_storage::{PROBE_PREFIX, Store};
 
+use super::branch::MARK_SUFFIX;
 use super::{CheckpointError, description, files};
 
 /// A job's newest commit.
@@ -89,6 +92,59 @@ pub fn remove_replaced(manifest: &Manifest) -> Result<(), CheckpointError> {
     let data = names.filter(|name| manifest.files.iter().any(|file| file.name == *name));
     let descriptions = descriptions.iter().map(|(name, _)| name.as_str());
     delete_all(&*store, folder, data.chain(descriptions))
+}
+
+/// Deletes the files that Muster has written to one of a removed job's folders, and then the folder
+/// if it is empty. Deletes nothing if the folder is a link, or describes another job's checkpoint.
+/// Returns whether nothing is left.
+///
+/// # Errors
+/// Returns an error if the folder cannot be read or a file cannot be removed.
+pub fn remove_job_folder(folder: &Path, job: &JobFiles) -> Result<bool, CheckpointError> {
+    use ErrorKind::{NotADirectory, NotFound, PermissionDenied};
+    let is_local = !files::is_bucket(folder);
+    match is_local.then(|| folder.symlink_metadata()) {
+        Some(Ok(metadata)) if !metadata.is_dir() => return Ok(false),
+        // The job could not have written to a folder that its account cannot reach.
+        Some(Err(it)) if [NotFound, NotADirectory, PermissionDenied].contains(&it.kind()) => {
+            return Ok(true);
+        }
+        _ => {}
+    }
+    let store = files::open(folder)?;
+    let children = store.children()?;
+    let descriptions = description::read_all(&*store, folder, &children.objects)?;
+    let has_foreign = descriptions
+        .iter()
+        .any(|(_, it)| match it.provenance.job_id {
+            Some(id) => id != job.id,
+            None => it.provenance.is_foreign_to(&job.owner),
+        });
+    if has_foreign {
+        return Ok(false);
+    }
+    let names = children.objects.iter().map(|object| object.name.as_str());
+    let (mut own, others): (Vec<&str>, Vec<&str>) = names.partition(|it| is_written_by_muster(it));
+    own.sort_by_key(|name| files::parse_step(name).is_none());
+    delete_all(&*store, folder, own)?;
+    store.remove_unfinished(&is_written_by_muster)?;
+    if is_local {
+        // This fails if the folder has other files, or if another machine was faster.
+        let _ = fs::remove_dir(folder);
+    }
+    Ok(others.is_empty() && children.folders.is_empty())
+}
+
+fn is_written_by_muster(name: &str) -> bool {
+    let is_hex = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let outputs = name
+        .strip_prefix("outputs-g")
+        .and_then(|it| it.strip_suffix(".tar"));
+    files::parse_step(name).is_some()
+        || description::parse_step(name.trim_end_matches(MARK_SUFFIX)).is_some()
+        || outputs.is_some_and(|it| it.split('-').map(is_hex).eq([true; 3]))
+        || name.strip_prefix(".folder-id-").is_some_and(is_hex)
+        || name.starts_with(PROBE_PREFIX)
 }
 
 fn delete_all<'a>(

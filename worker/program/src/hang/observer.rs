@@ -79,6 +79,18 @@ impl Observer {
         })
     }
 
+    /// Removes the probe from `launch`, for a process whose samples are not the script's.
+    pub fn uninstall(launch: &mut Launch) {
+        let hook = launch
+            .variables
+            .iter()
+            .rposition(|(name, _)| name == HOOK_ENV_VAR);
+        // `install` has added the search path just before the hook.
+        if let Some(hook @ 1..) = hook {
+            launch.variables.drain(hook - 1..=hook);
+        }
+    }
+
     /// Returns the script's status, `elapsed_ms` after the previous call.
     pub fn poll(&mut self, elapsed_ms: u64) -> RankStatus {
         self.silent_ms += elapsed_ms;

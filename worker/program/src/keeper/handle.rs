@@ -1,6 +1,7 @@
 //! The rank's handle to a keeper, the process that supervises a user's program. The handle starts
 //! the keeper, sends it requests and receives the program's exit status.
 
+use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -27,6 +28,8 @@ pub struct Program {
     group: Arc<AtomicI32>,
     /// The time at which the last program started.
     started_at: Arc<Mutex<Option<Instant>>>,
+    /// The file in which `muster exec` finds the last launch.
+    published: Option<File>,
 }
 
 impl Program {
@@ -89,6 +92,7 @@ impl Program {
             requests,
             group,
             started_at,
+            published: None,
         })
     }
 
@@ -116,6 +120,18 @@ impl Program {
     /// # Errors
     /// Returns an error if the keeper has exited.
     pub fn run(&mut self, launch: Launch) -> io::Result<()> {
+        match launch.publish() {
+            Ok(file) => drop(self.published.replace(file)),
+            Err(error) => tracing::warn!(%error, "cannot publish the environment for muster exec"),
+        }
+        self.run_setup(launch)
+    }
+
+    /// Like [`Self::run`], for a tool such as an installer, whose environment is not the job's.
+    ///
+    /// # Errors
+    /// Returns an error if the keeper has exited.
+    pub fn run_setup(&mut self, launch: Launch) -> io::Result<()> {
         self.send(&Request::Run(launch))
     }
 

@@ -10,7 +10,8 @@ use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpid, kill_process, w
 const MAX_SEARCH_ROUNDS: usize = 16;
 
 /// Returns the children of all threads of a process.
-pub(super) fn children(parent: Pid) -> Vec<Pid> {
+#[must_use]
+pub fn children(parent: Pid) -> Vec<Pid> {
     let tasks = fs::read_dir(format!("/proc/{}/task", parent.as_raw_pid()));
     let lists = (tasks.into_iter().flatten())
         .filter_map(|task| fs::read_to_string(task.ok()?.path().join("children")).ok());
@@ -25,7 +26,7 @@ pub(super) fn children(parent: Pid) -> Vec<Pid> {
 
 /// Kills all children of this process except `spared`. The children of a killed process are
 /// reparented to this one, so the loop repeats until none are left.
-pub(super) fn kill_children_except(spared: &[Pid]) {
+pub fn kill_children_except(spared: &[Pid]) {
     loop {
         let children = children(getpid());
         let mut targets = children

@@ -25,6 +25,9 @@ const MAX_UNREAD_FILES: usize = 50;
 /// The number of entries of the submitter's folder that are read to identify it.
 const MAX_ENTRIES: usize = 1000;
 
+/// An allowance for the headers and padding of one file in an archive.
+const ENTRY_BYTES: u64 = 1024;
+
 /// The variable in which the worker passes the path of the submitter's folder.
 const FOLDER_ENV_VAR: &str = "MUSTER_OUTPUTS_PROGRAM_FOLDER";
 
@@ -48,6 +51,12 @@ pub struct OutputsSummary {
     pub unread: BTreeMap<String, String>,
     /// The reason why the archive is incomplete, if it is.
     pub error: Option<String>,
+    /// The number of files in the archive. Known only to the process that packed them.
+    #[serde(skip)]
+    pub num_files: usize,
+    /// The files that exceeded the size limit. Known only to that process too.
+    #[serde(skip)]
+    pub over_limit: Vec<String>,
 }
 
 /// The finding at the path of the submitter's folder.
@@ -105,16 +114,31 @@ impl OutputsSummary {
 /// # Errors
 /// Returns an error if `out` fails. Any other error is part of the summary.
 pub fn write_outputs(job: &str, cluster: &str, out: impl Write) -> io::Result<()> {
+    write_within(job, cluster, u64::MAX, out).map(drop)
+}
+
+/// Like [`write_outputs`], but leaves out the largest files until the rest fit into `max_bytes`.
+pub(super) fn write_within(
+    job: &str,
+    cluster: &str,
+    max_bytes: u64,
+    out: impl Write,
+) -> io::Result<OutputsSummary> {
     let mut out = BufWriter::with_capacity(1 << 18, out);
     let mut summary = OutputsSummary::default();
     let work = WorkFolder::locate(job, cluster);
-    let packed = work.and_then(|work| pack(&work, &mut summary, &mut out));
+    let packed = work.and_then(|work| pack(&work, max_bytes, &mut summary, &mut out));
     summary.error = packed.err().map(|error| error.to_string());
     write!(out, "\n{}", serde_json::to_string(&summary)?)?;
-    out.flush()
+    out.flush().map(|()| summary)
 }
 
-fn pack(work: &WorkFolder, summary: &mut OutputsSummary, out: impl Write) -> io::Result<()> {
+fn pack(
+    work: &WorkFolder,
+    max_bytes: u64,
+    summary: &mut OutputsSummary,
+    out: impl Write,
+) -> io::Result<()> {
     let root = work.files();
     if !root.exists() {
         summary.missing_folder = Some(root.display().to_string());
@@ -143,9 +167,20 @@ fn pack(work: &WorkFolder, summary: &mut OutputsSummary, out: impl Write) -> io:
         if !metadata.is_file() && !metadata.is_dir() {
             skipped.push(name.display().to_string());
         } else if metadata.is_file() && !is_submitted(&name) {
-            outputs.push(name);
+            outputs.push((metadata.len(), name));
         }
     }
+    outputs.sort();
+    let mut total: u64 = 0;
+    let fitting = outputs.iter().take_while(|(bytes, _)| {
+        total = total.saturating_add(*bytes).saturating_add(ENTRY_BYTES);
+        total <= max_bytes
+    });
+    summary.num_files = fitting.count();
+    let excess = outputs.split_off(summary.num_files).into_iter().rev();
+    summary.over_limit = excess.map(|(_, it)| it.display().to_string()).collect();
+    let mut outputs: Vec<PathBuf> = outputs.into_iter().map(|(_, name)| name).collect();
+    outputs.sort();
     summary.skipped = (!skipped.is_empty()).then(|| name_some(&skipped));
     let mut unread = unread.into_inner();
     let packed = archive::pack_readable(&root, &outputs, out)?;

@@ -1,5 +1,5 @@
 //! A job's working directory on a machine that lacks the submitter's folder. It holds the submitted
-//! files and the job's outputs. Unlike a cache, it is never deleted.
+//! files and the job's outputs. Unlike a cache, it is deleted only with its job.
 
 #[cfg(test)]
 mod tests;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use muster_cluster::ids::JobName;
 use muster_program::node::Node;
-use muster_program::snapshot::{FileKind, Index, hash_file};
+use muster_program::snapshot::{FileKind, Index, PYTHON_HOOK, hash_file};
 use muster_storage::{archive, durable};
 
 /// The file that lists the submitted files which have been copied and synced.
@@ -20,6 +20,14 @@ const SUBMITTED_FILE: &str = "submitted.json";
 
 /// The file that is missing if an older release, which did not sync its copies, wrote that list.
 const SYNCED_FILE: &str = "synced";
+
+/// The kind of the cache entries from which working directories are filled.
+pub(super) const CACHE_KIND: &str = "code";
+
+/// Returns the key of a snapshot's cache entry. Another release may share the cache.
+pub(super) fn cache_key(digest: &str, is_archive: bool) -> String {
+    blake3::hash(format!("{digest} {is_archive} {PYTHON_HOOK}").as_bytes()).to_string()
+}
 
 /// The directory that contains a working directory and its bookkeeping.
 pub(super) struct WorkFolder(PathBuf);
@@ -50,6 +58,10 @@ impl WorkFolder {
         let folder = Self(own.join(format!("{job}-{scope}")));
         check_owner(&own)?;
         Ok(folder)
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.0
     }
 
     /// Returns the program's working directory.

@@ -109,7 +109,7 @@ fn run_uv(launch: Launch) -> Result<(), RankError> {
     });
     let mut keeper = keeper.map_err(lost)?;
     let log_start = log_length();
-    keeper.run(launch).map_err(lost)?;
+    keeper.run_setup(launch).map_err(lost)?;
     let exit_reason = exits.recv().map_err(io::Error::other).flatten();
     keeper.finish();
     match exit_reason.map_err(lost)? {

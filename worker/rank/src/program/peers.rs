@@ -23,7 +23,7 @@ pub(super) struct PeerInfo {
     pub(super) node: Option<u32>,
     /// The rank's [`ProgramRunner::num_failures`].
     pub(super) num_failures: Option<u64>,
-    /// The rank's GPU, as named in `CUDA_VISIBLE_DEVICES`.
+    /// The rank's GPUs, as named in `CUDA_VISIBLE_DEVICES`.
     pub(super) gpu: String,
     /// A name for the set of GPUs that the rank can open.
     pub(super) gpu_set: String,
@@ -136,13 +136,14 @@ impl ProgramRunner<'_> {
             variables.extend(framework.variables(&position, &addresses));
         }
         // A program selects its GPU by local rank from all of the job's GPUs on its node.
-        // TensorFlow uses every GPU that it sees, so it keeps seeing only the rank's own.
+        // TensorFlow uses every GPU that it sees, so it keeps seeing only the rank's own. So does a
+        // program with several GPUs per rank.
         let selects_gpu = self.program_spec.framework != Some(Framework::TensorFlow);
         let own_node = nodes[assignment.rank as usize];
         let local_peers = peers.iter().zip(&nodes);
         let local_peers = local_peers.filter(|(_, node)| **node == own_node);
         let gpus: Vec<&str> = local_peers.map(|(peer, _)| peer.gpu.as_str()).collect();
-        if selects_gpu && gpus.iter().all(|gpu| !gpu.is_empty()) {
+        if selects_gpu && gpus.iter().all(|gpu| !gpu.is_empty() && !gpu.contains(',')) {
             variables.push(("CUDA_VISIBLE_DEVICES".to_owned(), gpus.join(",")));
         }
         let mut launch = self.launch(variables);

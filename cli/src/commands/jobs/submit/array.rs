@@ -72,8 +72,8 @@ impl Array {
                  NAME-0, NAME-1 and so on",
             ));
         }
-        let name = jobfile::job_name_from_file(&arguments.file, &fixed, Path::new(""))?;
-        let (text, mut printed) = (muster_job::read_text(&arguments.file)?, BTreeSet::new());
+        let name = arguments.name(&fixed, Path::new(""))?;
+        let (text, mut printed) = (arguments.text()?, BTreeSet::new());
         let mut prepare = |index: u32| -> Result<JobRequest, Failure> {
             let mut arguments = arguments.clone();
             for setting in &mut arguments.set {

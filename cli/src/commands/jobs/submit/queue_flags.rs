@@ -20,7 +20,7 @@ const DEPENDENCIES: [(&str, &str, Condition); 3] = [
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Queue options")]
-pub(super) struct QueueFlags {
+pub(crate) struct QueueFlags {
     /// Priority from -1000 to 1000. The job goes before jobs with a lower one, and shrinks or
     /// suspends them if it needs their devices [default: 0]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse_priority)]
@@ -54,7 +54,7 @@ pub(super) struct QueueFlags {
 
 impl QueueFlags {
     /// Returns the keys that the options set. Their values are validated with the job.
-    pub(super) fn overrides(&self) -> Vec<Override> {
+    pub(crate) fn overrides(&self) -> Vec<Override> {
         let list = |items: &[String]| (!items.is_empty()).then(|| toml_list(items));
         let text = |text: &Option<String>| text.as_deref().map(quoted);
         let priority = self.priority.map(|priority| priority.to_string());
@@ -95,7 +95,7 @@ pub(super) async fn check_support(client: &Client, queue: &QueueSpec) -> Result<
 }
 
 /// Replaces each array among a job's dependencies with the jobs of that array.
-pub(super) async fn expand_dependencies(
+pub(crate) async fn expand_dependencies(
     job: &mut PreparedJob,
     names: &mut Names<'_>,
 ) -> Result<(), Failure> {

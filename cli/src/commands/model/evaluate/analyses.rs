@@ -145,7 +145,11 @@ fn check_output<'a>(
 /// Loads the metrics of the job that trained the model, if the argument names a job.
 fn load_history(arguments: &ModelArguments, model: &Model) -> Result<Option<Steps>, Failure> {
     let name = arguments.model.to_str().map(str::to_owned);
-    let name = name.filter(|name| !arguments.model.is_file() && JobName::new(name).is_ok());
+    let name = name.filter(|name| {
+        !arguments.model.is_file()
+            && (JobName::new(name).is_ok()
+                || !arguments.model.exists() && JobName::from_reference(name).is_some())
+    });
     let Some(job) = arguments.job_of_file()?.or(name) else {
         return Ok(None);
     };

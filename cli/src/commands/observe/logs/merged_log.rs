@@ -1,11 +1,13 @@
 //! Merges a job's events and the output of its ranks into one log. Events are formatted as in
 //! `muster train`. Existing records are merged by time. New records are printed as they arrive.
 
-use muster_client::{Client, Error, json};
-use muster_proto::v1;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use muster_client::{Client, Error, Events, Logs, json};
+use muster_proto::{JobState, v1};
 use tokio::sync::mpsc;
 
-use crate::failure::Failure;
 use crate::render::output::escape_lines;
 use crate::render::report::EventFormatter;
 use crate::render::show;
@@ -14,132 +16,253 @@ use crate::render::show;
 /// streams.
 const MAX_BUFFERED: usize = 256;
 
+/// The number of records that `--tail` first reads from each stream.
+const MIN_TAIL_RECORDS: u64 = 1024;
+
+/// The silence after which a follower checks whether the job has ended. It then waits once more,
+/// because a job's last lines arrive after its end.
+const QUIET_INTERVAL: Duration = Duration::from_secs(1);
+
 enum Record {
     Event(v1::EventRecord),
     /// One line of a rank's output.
     Line(v1::LogRecord),
 }
 
-struct MergedLog<'a> {
+/// The records that a log shows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Contents {
+    Merged,
+    /// Only the events, as JSON.
+    Events,
+    /// Only the output, of one rank or of all.
+    Output {
+        rank: Option<u32>,
+        is_json: bool,
+    },
+}
+
+/// A line to print.
+pub(super) enum Line {
+    Text(String),
+    Json(String),
+    /// A line for standard error.
+    Notice(String),
+}
+
+/// A position in a job's log. The `print` callbacks return false once the output is closed.
+pub(super) struct MergedLog<'a> {
     client: &'a Client,
-    job: &'a str,
+    job: &'a v1::JobView,
+    contents: Contents,
     formatter: EventFormatter,
     /// The sequence number of the next event to print.
     next_event: u64,
     /// The sequence number of the next line of rank output to print.
     next_line: u64,
+    /// The number of lines printed since the first event that was read, if there was one.
+    num_since_event: Option<usize>,
+    /// The same for the first line of rank output.
+    num_since_output: Option<usize>,
 }
 
-/// Prints all existing records of a job and, if `follow` is set, new ones. `print` returns false
-/// once the output is closed.
-pub(super) async fn print_log(
-    client: &Client,
-    job: &str,
-    follow: bool,
-    mut print: impl FnMut(String) -> bool,
-) -> Result<(), Failure> {
-    let mut log = MergedLog {
-        client,
-        job,
-        formatter: EventFormatter::default(),
-        next_event: 0,
-        next_line: 0,
-    };
-    if !log.print_existing(&mut print).await? || !follow {
-        return Ok(());
-    }
-    let mut records = log.follow();
-    while let Some(record) = records.recv().await {
-        if !log.print_record(record?, &mut print) {
-            break;
+impl<'a> MergedLog<'a> {
+    pub(super) fn new(client: &'a Client, job: &'a v1::JobView, contents: Contents) -> Self {
+        Self {
+            client,
+            job,
+            contents,
+            formatter: EventFormatter::default(),
+            next_event: 0,
+            next_line: 0,
+            num_since_event: None,
+            num_since_output: None,
         }
     }
-    Ok(())
-}
 
-impl MergedLog<'_> {
-    fn logs_request(&self, follow: bool) -> v1::LogsRequest {
-        v1::LogsRequest {
-            job: self.job.to_owned(),
-            rank: None,
-            follow,
-            from: self.next_line,
+    /// Returns the last `count` lines. Not every record is printed, so this reads ever more of the
+    /// end of both streams, until each reaches back to the first of those lines.
+    pub(super) async fn tail(&mut self, count: usize) -> Result<VecDeque<Line>, Error> {
+        let mut window = MIN_TAIL_RECORDS.max(count as u64);
+        loop {
+            *self = Self::new(self.client, self.job, self.contents);
+            self.next_event = self.job.num_events.saturating_sub(window);
+            self.next_line = self.job.num_output_lines.saturating_sub(window);
+            let has_all_events = self.next_event == 0 || self.events(false).is_none();
+            let has_all_output = self.next_line == 0 || self.output(false).is_none();
+            let mut lines = VecDeque::new();
+            let mut keep = |line: Line| {
+                lines.push_back(line);
+                if lines.len() > count {
+                    lines.pop_front();
+                }
+                true
+            };
+            self.read_existing(&mut keep).await?;
+            if (has_all_events || self.num_since_event >= Some(count))
+                && (has_all_output || self.num_since_output >= Some(count))
+            {
+                return Ok(lines);
+            }
+            window = window.saturating_mul(8);
         }
     }
 
     /// Prints the existing records in time order. Returns false if the output is closed.
-    async fn print_existing(
+    pub(super) async fn read_existing(
         &mut self,
-        print: &mut impl FnMut(String) -> bool,
-    ) -> Result<bool, Failure> {
-        let mut events = self.client.events(self.job, 0, false);
-        let mut logs = self.client.logs(self.logs_request(false));
-        let (mut event, mut line) = (events.next().await?, logs.next().await?);
+        print: &mut impl FnMut(Line) -> bool,
+    ) -> Result<bool, Error> {
+        let (mut events, mut output) = (self.events(false), self.output(false));
+        let (mut event, mut line): (Option<v1::EventRecord>, Option<v1::LogRecord>) = (None, None);
         loop {
-            let time = event.as_ref().map(event_time);
-            let is_line_first = match (&line, time) {
-                (Some(line), Some(time)) => line.time < time,
-                (line, _) => line.is_some(),
-            };
-            let record = if is_line_first {
-                let next = logs.next().await?;
-                std::mem::replace(&mut line, next).map(Record::Line)
-            } else {
-                let next = events.next().await?;
-                std::mem::replace(&mut event, next).map(Record::Event)
-            };
-            let Some(record) = record else {
+            if event.is_none()
+                && let Some(stream) = &mut events
+            {
+                event = stream.next().await?;
+                events.take_if(|_| event.is_none());
+            }
+            if line.is_none()
+                && let Some(stream) = &mut output
+            {
+                line = stream.next().await?;
+                output.take_if(|_| line.is_none());
+            }
+            let first =
+                line.take_if(|line| event.as_ref().is_none_or(|it| line.time < event_time(it)));
+            let Some(record) = first
+                .map(Record::Line)
+                .or_else(|| event.take().map(Record::Event))
+            else {
                 return Ok(true);
             };
-            if !self.print_record(record, print) {
+            if !self.format(record).into_iter().all(&mut *print) {
                 return Ok(false);
             }
         }
     }
 
+    /// Prints new records until the job has ended and its output is quiet.
+    pub(super) async fn follow(
+        &mut self,
+        print: &mut impl FnMut(Line) -> bool,
+    ) -> Result<(), Error> {
+        let is_over =
+            |job: &v1::JobView| JobState::parse(&job.state).is_some_and(JobState::has_ended);
+        let (mut records, mut had_ended) = (self.subscribe(), is_over(self.job));
+        loop {
+            match tokio::time::timeout(QUIET_INTERVAL, records.recv()).await {
+                Ok(Some(record)) => {
+                    if !self.format(record?).into_iter().all(&mut *print) {
+                        return Ok(());
+                    }
+                }
+                Ok(None) => break,
+                Err(_) => {
+                    let has_ended = match self.client.job(&self.job.job).await {
+                        // The streams report a lasting outage.
+                        Err(Error::NoAnswer { .. }) => false,
+                        job => is_over(&job?),
+                    };
+                    if has_ended && had_ended {
+                        break;
+                    }
+                    had_ended = has_ended;
+                }
+            }
+        }
+        // A stream that was quiet may have been reconnecting.
+        self.read_existing(print).await.map(drop)
+    }
+
+    fn events(&self, follow: bool) -> Option<Events> {
+        let is_shown = !matches!(self.contents, Contents::Output { .. });
+        is_shown.then(|| self.client.events(&self.job.job, self.next_event, follow))
+    }
+
+    fn output(&self, follow: bool) -> Option<Logs> {
+        let rank = match self.contents {
+            Contents::Events => return None,
+            Contents::Merged => None,
+            Contents::Output { rank, .. } => rank,
+        };
+        Some(self.client.logs(v1::LogsRequest {
+            job: self.job.job.clone(),
+            rank,
+            follow,
+            from: self.next_line,
+        }))
+    }
+
     /// Streams new records. Each stream has its own task, because a read must not be cancelled when
     /// the other stream yields a record first.
-    fn follow(&self) -> mpsc::Receiver<Result<Record, Error>> {
+    fn subscribe(&self) -> mpsc::Receiver<Result<Record, Error>> {
         let (sender, receiver) = mpsc::channel(MAX_BUFFERED);
-        let mut events = self.client.events(self.job, self.next_event, true);
-        let mut logs = self.client.logs(self.logs_request(true));
-        let event_sender = sender.clone();
-        tokio::spawn(async move {
-            while let Some(record) = events.next().await.transpose() {
-                let is_last = record.is_err();
-                let sent = event_sender.send(record.map(Record::Event)).await;
-                if is_last || sent.is_err() {
-                    return;
+        if let Some(mut events) = self.events(true) {
+            let sender = sender.clone();
+            tokio::spawn(async move {
+                while let Some(record) = events.next().await.transpose() {
+                    let is_last = record.is_err();
+                    let sent = sender.send(record.map(Record::Event)).await;
+                    if is_last || sent.is_err() {
+                        return;
+                    }
                 }
-            }
-        });
-        tokio::spawn(async move {
-            while let Some(record) = logs.next().await.transpose() {
-                let is_last = record.is_err();
-                let sent = sender.send(record.map(Record::Line)).await;
-                if is_last || sent.is_err() {
-                    return;
+            });
+        }
+        if let Some(mut output) = self.output(true) {
+            tokio::spawn(async move {
+                while let Some(record) = output.next().await.transpose() {
+                    let is_last = record.is_err();
+                    let sent = sender.send(record.map(Record::Line)).await;
+                    if is_last || sent.is_err() {
+                        return;
+                    }
                 }
-            }
-        });
+            });
+        }
         receiver
     }
 
-    /// Prints one record. Returns false if the output is closed.
-    fn print_record(&mut self, record: Record, print: &mut impl FnMut(String) -> bool) -> bool {
+    /// Advances past a record, and returns its lines.
+    fn format(&mut self, record: Record) -> Vec<Line> {
         let lines = match record {
             Record::Line(line) => {
                 self.next_line = line.seq + 1;
-                vec![show::log(&line)]
+                self.num_since_output.get_or_insert(0);
+                vec![match self.contents {
+                    Contents::Output { .. } if line.num_missing > 0 => {
+                        Line::Notice(show::log(&line))
+                    }
+                    Contents::Output { is_json: true, .. } => {
+                        Line::Json(json::log(&line).to_string())
+                    }
+                    _ => Line::Text(show::log(&line)),
+                }]
             }
             Record::Event(record) => {
                 self.next_event = record.seq + 1;
-                let event = json::event(&record);
-                let lines = event.map_or_else(Vec::new, |event| self.formatter.lines(&event));
-                lines.iter().map(|line| escape_lines(line)).collect()
+                self.num_since_event.get_or_insert(0);
+                if self.contents == Contents::Events {
+                    vec![Line::Json(record.json)]
+                } else {
+                    let event = json::event(&record);
+                    let lines = event.map_or_else(Vec::new, |event| self.formatter.lines(&event));
+                    lines
+                        .iter()
+                        .map(|line| Line::Text(escape_lines(line)))
+                        .collect()
+                }
             }
         };
-        lines.into_iter().all(print)
+        for count in self
+            .num_since_event
+            .iter_mut()
+            .chain(&mut self.num_since_output)
+        {
+            *count += lines.len();
+        }
+        lines
     }
 }
 

@@ -2,14 +2,13 @@
 
 use clap::{Args, value_parser};
 use muster_cluster::job::GroupSpec;
-use muster_program::jobs::{default_group_shards, group_conflict};
+use muster_program::jobs::default_group_shards;
 
-use super::launch::JobOptions;
 use super::ranks::Ranks;
 use crate::failure::Failure;
 use crate::render::output::eprint_line;
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct GroupFlags {
     /// For a muster.Run program that shards its model (FSDP, tensor, pipeline or expert
     /// parallelism): the number of ranks in a replica group, which holds one copy of the model.
@@ -44,27 +43,6 @@ impl GroupFlags {
             is_elastic: self.elastic_group,
         }))
     }
-}
-
-/// Refuses the flags that replica groups do not support.
-pub(super) fn check_conflicts(options: &JobOptions) -> Result<(), Failure> {
-    let location = options.state_location.as_deref();
-    let redundancy = options.shards_optimizer.then_some("shadow");
-    let reduction = options.reduction.as_deref();
-    let encrypt = options.is_encrypted.then_some("true");
-    for (flag, path, value) in [
-        ("--state-location host", "program.state_location", location),
-        ("--shard-optimizer", "workers.redundancy", redundancy),
-        ("--reduction fast", "train.reduction", reduction),
-        ("--encrypt", "workers.encrypt", encrypt),
-    ] {
-        if let Some(reason) = options.groups.and_then(|_| group_conflict(path, value?)) {
-            return Err(Failure::bad_input(format!(
-                "{flag} conflicts with --group-size, because {reason}; remove {flag}"
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Checks that the ranks form groups, and returns the number of shards: the `requested` one, the

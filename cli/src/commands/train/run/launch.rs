@@ -11,6 +11,7 @@ use muster_program::jobs::{draft, quoted};
 use muster_program::node::{LOCAL_RANK_MACRO, Node, ShardsReport};
 
 use super::devices::{DeviceChoice, GpuDemand, GpuSelection, find_gpus};
+use super::options::ProgramOptions;
 use super::program::{derive_job_name, resolve_command, sanitize_name};
 use super::ranks::{NumRanks, Ranks};
 use super::torchrun::Torchrun;
@@ -34,22 +35,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct JobOptions {
     pub(super) nproc: Option<NumRanks>,
     pub(super) device: DeviceChoice,
-    pub(super) name: Option<String>,
-    pub(super) shards: Option<u32>,
+    pub(super) program: ProgramOptions,
     pub(super) groups: Option<GroupSpec>,
     pub(super) is_fresh: bool,
     pub(super) checkpoint_every: Option<String>,
     pub(super) set: Vec<String>,
-    pub(super) hang_timeout: Option<String>,
-    pub(super) threads: Option<NonZero<u32>>,
-    pub(super) requirements: Option<String>,
-    pub(super) preload: Option<Vec<String>>,
-    pub(super) copy_state: Option<String>,
-    pub(super) state_location: Option<String>,
-    pub(super) shards_optimizer: bool,
-    pub(super) reduction: Option<String>,
-    pub(super) is_encrypted: bool,
-    pub(super) framework: Option<String>,
     pub(super) visible_ranks: Vec<u32>,
     pub(super) local: LocalOptions,
     /// The program and its arguments, as typed.
@@ -81,7 +71,7 @@ impl<'a> Launch<'a> {
         tasks: Option<&Rendezvous>,
     ) -> Result<Self, Failure> {
         let folder = std::env::current_dir()?;
-        let has_environment = options.requirements.is_some();
+        let has_environment = options.program.requirements.is_some();
         let command = resolve_command(
             &options.command_line,
             torchrun.kind,
@@ -131,7 +121,7 @@ impl<'a> Launch<'a> {
         let num_local_ranks = ranks.max.div_ceil(num_tasks);
         let env_threads = std::env::var("OMP_NUM_THREADS").ok();
         let env_threads = env_threads.and_then(|threads| threads.parse().ok());
-        let threads = options.threads.or(env_threads).map(NonZero::get);
+        let threads = options.program.threads.or(env_threads).map(NonZero::get);
         let node = Node {
             index: None,
             command,
@@ -177,7 +167,7 @@ impl<'a> Launch<'a> {
             gpus: gpus
                 .filter(|_| has_enough)
                 .ok_or_else(|| self.pool.describe()),
-            shards: self.options.shards,
+            shards: self.options.program.shards,
             filter: (!self.options.local.is_json()).then(|| self.filter()),
             address: None,
             state: self.options.local.state().map(Path::to_owned),
@@ -196,10 +186,10 @@ impl<'a> Launch<'a> {
             let (name, options) = (self.name(true)?, self.options);
             let saved = saved_shards(&options.local.runs_dir(true)?, &name);
             let saved = saved.filter(|_| !options.is_fresh);
-            let shards = groups::choose_shards(spec, self.ranks, options.shards, saved)?;
+            let shards = groups::choose_shards(spec, self.ranks, options.program.shards, saved)?;
             return self.run_with_shards(&name, shards, rendezvous).await;
         }
-        if let Some(shards) = self.options.shards {
+        if let Some(shards) = self.options.program.shards {
             let name = self.name(true)?;
             return self.run_with_shards(&name, shards, rendezvous).await;
         }
@@ -318,34 +308,23 @@ impl<'a> Launch<'a> {
         ];
         if let Some(shards) = shards {
             keys.push(("train.logical_shards", shards.to_string()));
-            let redundancy = options.shards_optimizer.then_some("shadow");
-            let settings = [
-                ("program.state_location", options.state_location.as_deref()),
-                ("checkpoint.every", options.checkpoint_every.as_deref()),
-                ("workers.redundancy", redundancy),
-                ("train.reduction", options.reduction.as_deref()),
-            ];
-            keys.extend(
-                settings
-                    .into_iter()
-                    .filter_map(|(key, value)| Some((key, quoted(value?)))),
-            );
+            keys.extend(options.program.managed_state_keys());
+            if let Some(interval) = &options.checkpoint_every {
+                keys.push(("checkpoint.every", quoted(interval)));
+            }
         }
         keys.extend(options.groups.into_iter().flat_map(groups::keys));
         if self.has_default_shards {
             let variable = quoted(&format!("{DEFAULT_SHARDS_ENV_VAR}=1"));
             keys.push(("program.variables", format!("[{variable}]")));
         }
-        if options.is_encrypted {
-            keys.push(("workers.encrypt", true.to_string()));
-            if shards.is_none() {
-                eprint_line(
-                    "warning: unless the program trains with muster.Run, its connections (NCCL, \
-                     gloo, TCPStore) stay unencrypted despite --encrypt",
-                );
-            }
+        if options.program.encrypt && shards.is_none() {
+            eprint_line(
+                "warning: unless the program trains with muster.Run, its connections (NCCL, \
+                 gloo, TCPStore) stay unencrypted despite --encrypt",
+            );
         }
-        match (&options.hang_timeout, shards) {
+        match (&options.program.hang_timeout, shards) {
             (Some(timeout), None) => keys.push(("program.hang_timeout", quoted(timeout))),
             (Some(_), Some(_)) => eprint_line("note: --hang-timeout has no effect with muster.Run"),
             (None, _) => {}
@@ -362,19 +341,7 @@ impl<'a> Launch<'a> {
         if !gpus.is_empty() {
             keys.push(("workers.device", quoted("cuda")));
         }
-        if let Some(path) = &options.requirements {
-            keys.push(("program.requirements", quoted(path)));
-        }
-        if let Some(framework) = &options.framework {
-            keys.push(("program.env", quoted(framework)));
-        }
-        if let Some(setting) = &options.copy_state {
-            keys.push(("program.copy_state", quoted(setting)));
-        }
-        if let Some(modules) = &options.preload {
-            let modules: Vec<String> = modules.iter().map(|module| quoted(module)).collect();
-            keys.push(("program.preload", format!("[{}]", modules.join(", "))));
-        }
+        keys.extend(options.program.keys());
         let text = draft(&self.node.command, &keys);
         let is_fresh = options.is_fresh && shards.is_some();
         let set = shards.map_or(&[][..], |_| &options.set[..]);
@@ -414,7 +381,7 @@ impl<'a> Launch<'a> {
             true => self.num_local_ranks.min(ranks.max),
             false => ranks.max,
         };
-        let is_tensorflow = self.options.framework.as_deref() == Some("tensorflow");
+        let is_tensorflow = self.options.program.env.as_deref() == Some("tensorflow");
         let selection = match has_shards || is_tensorflow && self.num_local_ranks > 1 {
             true => GpuSelection::Implicit,
             false => GpuSelection::ByLocalRank {
@@ -447,7 +414,7 @@ impl<'a> Launch<'a> {
     /// Returns the job's name. By default, programs with the same name in different directories are
     /// different jobs, and must not resume from each other's saved state.
     fn name(&self, has_managed_state: bool) -> Result<String, Failure> {
-        if let Some(name) = &self.options.name {
+        if let Some(name) = &self.options.program.name {
             return Ok(name.clone());
         }
         let folder = &self.node.folder;

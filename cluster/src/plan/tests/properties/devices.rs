@@ -90,7 +90,7 @@ impl Cluster {
 }
 
 /// Returns the devices that a job's live processes occupy in the `current` run of a worker daemon.
-fn live_devices(
+pub(super) fn live_devices(
     job: &Job,
     observations: Option<&ObservedWorld>,
     worker: &WorkerName,
@@ -107,6 +107,6 @@ fn live_devices(
     let locations = ranks.chain(job.standbys.values());
     locations
         .filter(|location| (&location.worker, location.incarnation) == (worker, current))
-        .map(|location| location.device)
+        .flat_map(DeviceLocation::devices)
         .collect()
 }

@@ -1,8 +1,10 @@
 //! Parses one line of a scenario into words, numbers and a rank's report.
 
 use crate::ids::{ProcessId, RankId, Step};
+use crate::job::Capacity;
 use crate::job::queue::parse_label;
 use crate::plan::{CloseReport, GroupHoldings, ShadowCopy};
+use crate::quantity::{parse_memory_bytes, parse_millicpus};
 use crate::state::Node;
 use crate::testing::{gpus, node};
 use crate::tree::IndexRange;
@@ -63,6 +65,10 @@ impl<'a> Line<'a> {
         if let Some(host) = self.find("host") {
             host.clone_into(&mut node.host);
         }
+        node.capacity = (!self.has("older-build")).then(|| Capacity {
+            millicpus: parse_millicpus(self.find("cpus").unwrap_or("8")).unwrap(),
+            memory_bytes: parse_memory_bytes(self.find("memory").unwrap_or("8GiB")).unwrap(),
+        });
         node.only_owner = self.find("only").map(str::to_owned);
         let labels = self
             .words

@@ -7,7 +7,7 @@ use crate::device::Device;
 use crate::ids::RankId;
 use crate::job::GroupSpec;
 use crate::segments::Holders;
-use crate::state::{CatchUp, RankRecovery, RecoveryPlan, SuspectShards, World};
+use crate::state::{CatchUp, DeviceLocation, RankRecovery, RecoveryPlan, SuspectShards, World};
 
 /// Formats the response to a user's command; `None` if it has nothing to report.
 pub(super) fn describe_response(response: CommandResult) -> Option<String> {
@@ -66,7 +66,7 @@ pub(super) fn describe(world: &World) -> String {
     let mut parts = parts.map(part);
     let ranks = ranks.iter().map(|rank| {
         let part = parts.next().unwrap_or_default();
-        let gpu_suffix = format_gpu(rank.location.device);
+        let gpu_suffix = format_gpu(&rank.location);
         format!(
             "  {}{gpu_suffix} {}{part}",
             rank.location.worker, rank.shards
@@ -146,11 +146,9 @@ fn format_segments(size: usize, segments: &[Holders], recovery: Option<&Recovery
 }
 
 /// Formats the GPU of a process; empty for a CPU slot.
-pub(super) fn format_gpu(device: Device) -> String {
-    match device {
-        Device::Cpu => String::new(),
-        gpu => format!("/{gpu}"),
-    }
+pub(super) fn format_gpu(location: &DeviceLocation) -> String {
+    let gpus = location.devices().filter(|device| *device != Device::Cpu);
+    gpus.fold(String::new(), |text, gpu| format!("{text}/{gpu}"))
 }
 
 fn part(part: &RankRecovery) -> String {

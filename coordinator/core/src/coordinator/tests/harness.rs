@@ -228,6 +228,7 @@ impl Harness {
             worker: worker.to_owned(),
             incarnation,
             num_devices: 1,
+            capacity: None,
             class: Some(v1::NumericsClass::default()),
             host: "127.0.0.1".to_owned(),
             gpus,
@@ -236,6 +237,7 @@ impl Harness {
         };
         let hello = v1::WorkerHello {
             reads_job_spec: true,
+            health: None,
             version: None,
             worker: Some(worker),
             ranks,

@@ -20,6 +20,7 @@ fn populated_cluster() -> Harness {
     let drain = Command::Drain {
         worker: worker("b"),
         is_draining: true,
+        reason: "new fan".to_owned(),
     };
     harness.request(7, drain);
     let unknown = Command::Stop {

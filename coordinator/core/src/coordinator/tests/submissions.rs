@@ -80,6 +80,7 @@ fn worker_on_an_older_build_gets_no_ranks_until_restarted() {
         worker: "b".to_owned(),
         incarnation: 1,
         num_devices: 1,
+        capacity: None,
         class: Some(v1::NumericsClass::default()),
         host: "127.0.0.1".to_owned(),
         gpus: Vec::new(),

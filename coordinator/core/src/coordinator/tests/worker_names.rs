@@ -7,6 +7,7 @@ fn worker_a_on(incarnation: u64, host: &str) -> v1::RegisterWorker {
         worker: "a".to_owned(),
         incarnation,
         num_devices: 1,
+        capacity: None,
         class: Some(v1::NumericsClass::default()),
         host: host.to_owned(),
         gpus: Vec::new(),
@@ -18,6 +19,7 @@ fn worker_a_on(incarnation: u64, host: &str) -> v1::RegisterWorker {
 fn hello(harness: &mut Harness, session: Session, worker: v1::RegisterWorker) {
     let hello = v1::WorkerHello {
         reads_job_spec: true,
+        health: None,
         version: None,
         worker: Some(worker),
         ranks: Vec::new(),
@@ -106,6 +108,7 @@ fn older_of_two_workers_with_the_same_name_is_refused() {
     );
     let anonymous = v1::WorkerHello {
         reads_job_spec: true,
+        health: None,
         version: None,
         worker: None,
         ranks: Vec::new(),

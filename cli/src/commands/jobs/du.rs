@@ -1,0 +1,183 @@
+//! `muster du`: shows the disk use of a cluster's jobs and users.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use clap::Args;
+use muster_client::Client;
+use muster_cluster::partition::format_bytes;
+use muster_program::snapshot::name_some;
+use muster_proto::v1;
+use serde_json::{Value, json};
+
+use super::names::{Names, Target};
+use crate::connect::ClusterArguments;
+use crate::failure::{Failure, Outcome};
+use crate::render::output::{escape_control_chars, print_lines};
+use crate::render::show::table;
+
+const SIZE_TITLES: [&str; 5] = ["CHECKPOINTS", "WORK DIRS", "INPUTS", "HISTORY", "TOTAL"];
+const SIZE_FIELDS: [&str; 5] = [
+    "checkpoint_bytes",
+    "work_bytes",
+    "input_bytes",
+    "history_bytes",
+    "total_bytes",
+];
+
+/// Show the disk use of a cluster's jobs and users
+#[derive(Debug, Args)]
+#[command(
+    after_help = "CHECKPOINTS includes stored outputs. HISTORY is events and logs.\n\nExample: muster du"
+)]
+pub(crate) struct Du {
+    /// The names of jobs or job arrays [default: all jobs]
+    jobs: Vec<String>,
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Print one JSON object
+    #[arg(long)]
+    json: bool,
+}
+
+impl Du {
+    pub(crate) async fn run(self) -> Outcome {
+        let client = self.cluster.client_for_persistent_cluster()?;
+        let reply = Box::pin(measure(&client, &self.jobs)).await?;
+        let mut users: BTreeMap<&str, Vec<&v1::JobDiskUse>> = BTreeMap::new();
+        for job in &reply.jobs {
+            users.entry(&job.owner).or_default().push(job);
+        }
+        if self.json {
+            let mut value = to_json(&reply);
+            let users = users.iter();
+            value["users"] = users
+                .map(|(user, jobs)| with_sizes(json!({ "user": user, "jobs": jobs.len() }), jobs))
+                .collect();
+            print_lines([value.to_string()]);
+            return Ok(ExitCode::SUCCESS);
+        }
+        let rows = users
+            .iter()
+            .map(|(user, jobs)| row(&[user, &jobs.len().to_string()], jobs));
+        let users = table(
+            &[&["USER", "JOBS"][..], &SIZE_TITLES].concat(),
+            &Vec::from_iter(rows),
+        );
+        print_lines([match reply.jobs.is_empty() {
+            true => "no jobs".to_owned(),
+            false => format!("{}\n\n{users}", job_table(&reply)),
+        }]);
+        print_lines(pending_lines(&reply.deletions));
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Measures jobs and arrays, or all jobs. The largest is first.
+pub(super) async fn measure(
+    client: &Client,
+    typed: &[String],
+) -> Result<v1::DiskUseReply, Failure> {
+    let (mut names, mut jobs) = (Names::new(client), Vec::new());
+    for name in typed {
+        match names.resolve(name).await? {
+            Target::Job => jobs.push(name.clone()),
+            Target::Array(members) => jobs.extend(members.into_iter().map(|it| it.job)),
+        }
+    }
+    let mut reply = client.disk_use(jobs).await?;
+    reply.jobs.sort_by_key(|job| Reverse(total_bytes(&[job])));
+    Ok(reply)
+}
+
+pub(super) fn job_table(reply: &v1::DiskUseReply) -> String {
+    let rows = (reply.jobs.iter()).map(|it| row(&[&it.job, &it.owner, &it.state], &[it]));
+    let header = [&["JOB", "OWNER", "STATE"][..], &SIZE_TITLES].concat();
+    let text = table(&header, &Vec::from_iter(rows));
+    match &reply.unmeasured_workers[..] {
+        [] => text,
+        workers => format!(
+            "{text}\nthe files on {} could not be measured",
+            name_some(workers)
+        ),
+    }
+}
+
+/// Describes the files of removed jobs that still exist.
+pub(super) fn pending_lines(deletions: &[v1::PendingDeletion]) -> Vec<String> {
+    let mut machines: BTreeMap<&str, (Vec<&str>, Option<&String>)> = BTreeMap::new();
+    for v1::PendingDeletion { files, problems } in deletions {
+        let Some(files) = files else { continue };
+        for machine in &files.machines {
+            let (jobs, problem) = machines.entry(machine).or_default();
+            jobs.push(&files.job);
+            *problem = problem.or(problems.get(machine));
+        }
+    }
+    let lines = machines.iter().map(|(machine, (jobs, problem))| {
+        let problem =
+            escape_control_chars(problem.map_or("they are being deleted", String::as_str));
+        format!(
+            "{machine} may still have files of {}: {problem}",
+            name_some(jobs)
+        )
+    });
+    lines.collect()
+}
+
+pub(super) fn to_json(reply: &v1::DiskUseReply) -> Value {
+    let jobs = reply.jobs.iter().map(|it| {
+        let job = json!({
+            "job": it.job,
+            "owner": it.owner,
+            "state": it.state,
+            "folders": it.folders,
+            "imported_folders": it.imported_folders,
+        });
+        with_sizes(job, &[it])
+    });
+    let pending = reply.deletions.iter().filter_map(|it| {
+        let files = it.files.as_ref()?;
+        Some(json!({ "job": files.job, "machines": files.machines, "problems": it.problems }))
+    });
+    json!({
+        "jobs": Vec::from_iter(jobs),
+        "pending_deletions": Vec::from_iter(pending),
+        "unmeasured_workers": reply.unmeasured_workers,
+    })
+}
+
+pub(super) fn total_bytes(jobs: &[&v1::JobDiskUse]) -> u64 {
+    let [.., total] = sizes(jobs);
+    total
+}
+
+fn sizes(jobs: &[&v1::JobDiskUse]) -> [u64; 5] {
+    let mut sums = [0u64; 5];
+    for job in jobs {
+        let parts = [
+            job.checkpoint_bytes,
+            job.work_bytes,
+            job.input_bytes,
+            job.history_bytes,
+        ];
+        let total = parts.into_iter().fold(0, u64::saturating_add);
+        for (sum, bytes) in sums.iter_mut().zip(parts.into_iter().chain([total])) {
+            *sum = sum.saturating_add(bytes);
+        }
+    }
+    sums
+}
+
+fn row(cells: &[&str], jobs: &[&v1::JobDiskUse]) -> Vec<String> {
+    let cells = cells.iter().map(|cell| escape_control_chars(cell));
+    cells.chain(sizes(jobs).map(format_bytes)).collect()
+}
+
+fn with_sizes(mut object: Value, jobs: &[&v1::JobDiskUse]) -> Value {
+    for (field, bytes) in SIZE_FIELDS.into_iter().zip(sizes(jobs)) {
+        object[field] = bytes.into();
+    }
+    object
+}

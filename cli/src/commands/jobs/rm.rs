@@ -1,0 +1,219 @@
+//! `muster rm`: removes finished jobs, and waits until the machines that are online have deleted
+//! their files.
+
+use std::collections::BTreeSet;
+use std::io::{self, IsTerminal as _, Write as _};
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use muster_client::Client;
+use muster_cluster::error_chain;
+use muster_cluster::ids::JobName;
+use muster_cluster::partition::format_bytes;
+use muster_cluster::state::JobFiles;
+use muster_job::checkpoint;
+use muster_proto::v1;
+
+use super::du;
+use crate::connect::ClusterArguments;
+use crate::failure::{Failure, Outcome};
+use crate::render::output::{eprint_line, print_lines};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The time after which the deletion continues without this command.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Delete finished jobs with their checkpoints, outputs, working directories and history
+#[derive(Debug, Args)]
+#[command(
+    after_help = "This cannot be undone. The folder from which a job was submitted is never deleted. Workers that are offline delete their files when they return.\n\nExample: muster rm digits"
+)]
+pub(crate) struct Rm {
+    /// The names of jobs or job arrays
+    #[arg(required = true)]
+    jobs: Vec<String>,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+    /// Also delete other users' jobs; on a secure cluster, only admins can
+    #[arg(long)]
+    any_owner: bool,
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Print the result as one JSON object
+    #[arg(long, requires = "yes")]
+    json: bool,
+}
+
+impl Rm {
+    pub(crate) async fn run(self) -> Outcome {
+        let client = self.cluster.client_for_persistent_cluster()?;
+        let mut plan = Box::pin(du::measure(&client, &self.jobs)).await?;
+        // A job that has just ended may still be storing its outputs.
+        if plan.jobs.iter().any(|it| !it.obstacle.is_empty()) {
+            for job in plan.jobs.iter().filter(|it| !it.obstacle.is_empty()) {
+                let stored = JobName::new(&job.job).ok();
+                let with_owner = stored.and_then(|it| it.base().with_user(&job.owner));
+                let name = with_owner.map_or(job.job.clone(), |it| it.to_string());
+                Box::pin(client.wait_for_outputs(&name)).await?;
+            }
+            plan = Box::pin(du::measure(&client, &self.jobs)).await?;
+        }
+        let login = client.who_am_i().await?.actor;
+        self.check(
+            &plan,
+            &login.map_or_else(muster_client::user_name, |it| it.name),
+        )?;
+        let size = format_bytes(du::total_bytes(&Vec::from_iter(&plan.jobs)));
+        let summary = match &plan.jobs[..] {
+            [only] => format!("job {} ({size})", only.job),
+            jobs => format!("{} jobs ({size})", jobs.len()),
+        };
+        let is_shown = !self.json && !plan.jobs.is_empty();
+        if is_shown {
+            print_plan(&plan);
+            if !self.yes {
+                confirm(&summary)?;
+            }
+        }
+        let jobs = plan.jobs.iter().map(|it| (it.key.clone(), it.submitted_ms));
+        let request = v1::RemoveJobsRequest {
+            jobs: jobs.collect(),
+            emptied: Vec::new(),
+        };
+        let earlier = plan
+            .deletions
+            .iter()
+            .filter_map(files_of)
+            .map(|it| it.key());
+        let keys = BTreeSet::from_iter(earlier.chain(request.jobs.keys().cloned()));
+        // A long list takes several log entries, so exit code 2 would promise too much.
+        let removed = client.remove_jobs(request).await;
+        removed.map_err(|error| Failure::failed(Failure::from(error).text))?;
+        print_lines(is_shown.then(|| format!("removed {summary}")));
+        plan.deletions = Box::pin(finish(&client, &keys)).await?;
+        print_lines(match self.json {
+            true => vec![du::to_json(&plan).to_string()],
+            false => du::pending_lines(&plan.deletions),
+        });
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn check(&self, plan: &v1::DiskUseReply, user: &str) -> Result<(), Failure> {
+        for v1::JobDiskUse {
+            job,
+            owner,
+            obstacle,
+            ..
+        } in &plan.jobs
+        {
+            if owner != user && !owner.is_empty() && !self.any_owner {
+                return Err(Failure::bad_input(format!(
+                    "job {job} belongs to user {owner:?}; pass --any-owner to delete it anyway"
+                )));
+            }
+            if !obstacle.is_empty() {
+                return Err(Failure::bad_input(obstacle.clone()));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn print_plan(plan: &v1::DiskUseReply) {
+    print_lines([du::job_table(plan)]);
+    let own = BTreeSet::from_iter(plan.jobs.iter().flat_map(|it| &it.folders));
+    print_lines(
+        own.iter()
+            .map(|it| format!("deletes the checkpoints and stored outputs in {it:?}")),
+    );
+    let imported = BTreeSet::from_iter(plan.jobs.iter().flat_map(|it| &it.imported_folders));
+    print_lines(
+        (imported.difference(&own)).map(|it| format!("keeps {it:?}, which another job wrote")),
+    );
+}
+
+fn confirm(summary: &str) -> Result<(), Failure> {
+    if !io::stdin().is_terminal() {
+        return Err(Failure::bad_input(format!(
+            "nothing was deleted; pass --yes to delete {summary}"
+        )));
+    }
+    write!(io::stderr(), "Delete {summary} permanently? [y/N] ")?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::bad_input("nothing was deleted")),
+    }
+}
+
+fn files_of(deletion: &v1::PendingDeletion) -> Option<JobFiles> {
+    deletion.files.clone()?.try_into().ok()
+}
+
+/// Waits for the deletions with these keys, and returns those that remain.
+async fn finish(
+    client: &Client,
+    keys: &BTreeSet<String>,
+) -> Result<Vec<v1::PendingDeletion>, Failure> {
+    let pending = async || {
+        let mut deletions = client.pending_deletions().await?;
+        deletions.retain(|it| files_of(it).is_some_and(|files| keys.contains(&files.key())));
+        Ok::<_, Failure>(deletions)
+    };
+    // A job's secrets end with it, so only its owner may still have its bucket's credentials.
+    let mut request = v1::RemoveJobsRequest::default();
+    let emptied = empty_buckets(&pending().await?, &mut request.emptied);
+    if !request.emptied.is_empty() {
+        client.remove_jobs(request).await?;
+    }
+    let start = Instant::now();
+    loop {
+        let deletions = pending().await?;
+        let is_active = |it: &v1::PendingDeletion| {
+            (it.files.as_ref()).is_some_and(|files| files.machines.len() > it.problems.len())
+        };
+        if !deletions.iter().any(is_active) || start.elapsed() > WAIT_TIMEOUT {
+            if let Err(error) = emptied
+                && deletions
+                    .iter()
+                    .filter_map(files_of)
+                    .any(|it| !buckets(&it).is_empty())
+            {
+                eprint_line(&format!(
+                    "warning: {error}\nfix this, and run the command again"
+                ));
+            }
+            return Ok(deletions);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns a removed job's folders in buckets, unless they have been emptied.
+fn buckets(files: &JobFiles) -> Vec<&Path> {
+    let is_pending = files.machines.contains(JobFiles::SHARED_STORAGE);
+    let folders = files.folders.iter().map(Path::new);
+    folders
+        .filter(|it| is_pending && checkpoint::is_bucket(it))
+        .collect()
+}
+
+fn empty_buckets(
+    deletions: &[v1::PendingDeletion],
+    emptied: &mut Vec<String>,
+) -> Result<(), String> {
+    // A worker may be going through the same list from its start.
+    for files in deletions.iter().rev().filter_map(files_of) {
+        let folders = buckets(&files);
+        for folder in &folders {
+            checkpoint::remove_job_folder(folder, &files).map_err(|error| error_chain(&error))?;
+        }
+        emptied.extend((!folders.is_empty()).then(|| files.key()));
+    }
+    Ok(())
+}

@@ -1,0 +1,45 @@
+//! The options that request a job's resources, by setting keys of its `[workers]` section.
+
+use clap::Args;
+use muster_cluster::job::Override;
+use muster_program::jobs::{quoted, string_array};
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Resource options")]
+pub(crate) struct ResourceFlags {
+    /// CPU cores per rank, such as 4 or 0.5
+    #[arg(long, value_name = "N")]
+    cpus: Option<String>,
+    /// Memory per rank, such as 16GiB
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<String>,
+    /// GPUs per rank; 0 hides all GPUs
+    #[arg(long, value_name = "N")]
+    gpus: Option<u32>,
+    /// Place all ranks on one machine
+    #[arg(long)]
+    single_machine: bool,
+    /// Do not run on this worker; may be repeated
+    #[arg(long, value_name = "WORKER", value_delimiter = ',')]
+    exclude: Vec<String>,
+}
+
+impl ResourceFlags {
+    /// Returns the keys that the options set. Their values are validated with the job.
+    pub(crate) fn overrides(&self) -> Vec<Override> {
+        let gpus = self.gpus.map(|gpus| gpus.to_string());
+        let memory = self.memory.as_deref().map(quoted);
+        let single_machine = self.single_machine.then(|| "true".to_owned());
+        let exclude = (!self.exclude.is_empty()).then(|| string_array(&self.exclude));
+        let settings = [
+            ("--cpus", "workers.cpus", self.cpus.clone()),
+            ("--memory", "workers.memory", memory),
+            ("--gpus", "workers.gpus", gpus),
+            ("--single-machine", "workers.single_machine", single_machine),
+            ("--exclude", "workers.exclude", exclude),
+        ];
+        (settings.into_iter())
+            .filter_map(|(flag, key, value)| Some(Override::for_flag(flag, key, &value?)))
+            .collect()
+    }
+}

@@ -1,0 +1,129 @@
+//! The options that `muster run` and `muster submit -- COMMAND` share, and the job keys they set.
+
+use std::num::NonZero;
+
+use clap::Args;
+use muster_cluster::job::GroupSpec;
+use muster_program::environment::Framework;
+use muster_program::hang::HangPolicy;
+use muster_program::jobs::{group_conflict, quoted, string_array};
+
+use super::groups::GroupFlags;
+use crate::arguments::parse_nonzero;
+use crate::failure::Failure;
+
+#[derive(Debug, Default, PartialEq, Args)]
+pub(super) struct ProgramOptions {
+    /// The job's name [default: derived from the program]
+    #[arg(long)]
+    pub(super) name: Option<String>,
+    /// Split each step into this many logical shards, for a program that trains with muster.Run.
+    /// Results are bitwise identical for any number of ranks [default: the shards argument of
+    /// muster.Run, or 8 with --group-size]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) shards: Option<u32>,
+    #[command(flatten)]
+    groups: GroupFlags,
+    /// Restart a torchrun script whose ranks have waited this long (5m) for a stuck rank; "off"
+    /// disables the watchdog [default: only warn, after 1m]
+    #[arg(long, value_name = "DURATION", value_parser = parse_hang_timeout)]
+    pub(super) hang_timeout: Option<String>,
+    /// OMP_NUM_THREADS for each rank [default: its current value, or else 1; unset for a torchrun
+    /// script with one rank per node]
+    #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
+    pub(super) threads: Option<NonZero<u32>>,
+    /// Run the program in a virtual environment that each machine builds with uv from this
+    /// requirements file or uv project
+    #[arg(long, value_name = "PATH")]
+    pub(super) requirements: Option<String>,
+    /// Python modules to import once instead of at every restart [default: torch, if the script
+    /// mentions it]
+    #[arg(long, value_name = "MODULE", value_delimiter = ',')]
+    preload: Option<Vec<String>>,
+    /// For a program that trains with muster.Run: whether ranks copy its state to undo a failed
+    /// update and to write checkpoints in the background [default: auto, which with several ranks
+    /// undoes updates only up to 256 MiB of state]
+    #[arg(long, value_name = "WHEN", value_parser = ["auto", "always", "never"])]
+    copy_state: Option<String>,
+    /// For a program that trains with muster.Run: keep its state on the device and reduce over NCCL
+    /// or gloo, or copy it to the host in every step [default: auto, device on several GPUs]
+    #[arg(long, value_name = "WHERE", value_parser = ["auto", "host", "device"])]
+    state_location: Option<String>,
+    /// For a program that trains with muster.Run: shard the optimizer state across ranks (ZeRO-1),
+    /// with two copies of each part
+    #[arg(long)]
+    shard_optimizer: bool,
+    /// For a program that trains with muster.Run: "fast" uses the all-reduce of NCCL or gloo, whose
+    /// result depends on the number of ranks [default: canonical]
+    #[arg(long, value_name = "KIND", value_parser = ["canonical", "fast"])]
+    reduction: Option<String>,
+    /// For a program that trains with muster.Run: encrypt the TCP connections between ranks. A
+    /// script's own connections (NCCL, gloo, TCPStore) stay unencrypted
+    #[arg(long)]
+    pub(super) encrypt: bool,
+    /// Also set this framework's environment variables for each rank
+    #[arg(long, value_name = "FRAMEWORK", value_parser = clap::builder::PossibleValuesParser::new(Framework::NAMES))]
+    pub(super) env: Option<String>,
+}
+
+impl ProgramOptions {
+    /// Returns the replica groups, and refuses the flags that they do not support.
+    pub(super) fn resolve_groups(&self) -> Result<Option<GroupSpec>, Failure> {
+        let groups = self.groups.resolve()?;
+        let location = self.state_location.as_deref();
+        let redundancy = self.shard_optimizer.then_some("shadow");
+        let reduction = self.reduction.as_deref();
+        let encrypt = self.encrypt.then_some("true");
+        for (flag, path, value) in [
+            ("--state-location host", "program.state_location", location),
+            ("--shard-optimizer", "workers.redundancy", redundancy),
+            ("--reduction fast", "train.reduction", reduction),
+            ("--encrypt", "workers.encrypt", encrypt),
+        ] {
+            if let Some(reason) = groups.and_then(|_| group_conflict(path, value?)) {
+                return Err(Failure::bad_input(format!(
+                    "{flag} conflicts with --group-size, because {reason}; remove {flag}"
+                )));
+            }
+        }
+        Ok(groups)
+    }
+
+    /// Returns the keys that are valid for every program, with their values in TOML syntax.
+    pub(super) fn keys(&self) -> Vec<(&'static str, String)> {
+        let mut keys = text_keys([
+            ("program.requirements", self.requirements.as_deref()),
+            ("program.env", self.env.as_deref()),
+            ("program.copy_state", self.copy_state.as_deref()),
+        ]);
+        if self.encrypt {
+            keys.push(("workers.encrypt", true.to_string()));
+        }
+        if let Some(modules) = &self.preload {
+            keys.push(("program.preload", string_array(modules)));
+        }
+        keys
+    }
+
+    /// Returns the keys that are valid only for a program that trains with `muster.Run`.
+    pub(super) fn managed_state_keys(&self) -> Vec<(&'static str, String)> {
+        text_keys([
+            ("program.state_location", self.state_location.as_deref()),
+            (
+                "workers.redundancy",
+                self.shard_optimizer.then_some("shadow"),
+            ),
+            ("train.reduction", self.reduction.as_deref()),
+        ])
+    }
+}
+
+fn text_keys(settings: [(&'static str, Option<&str>); 3]) -> Vec<(&'static str, String)> {
+    (settings.into_iter())
+        .filter_map(|(key, value)| Some((key, quoted(value?))))
+        .collect()
+}
+
+fn parse_hang_timeout(text: &str) -> Result<String, &'static str> {
+    text.parse::<HangPolicy>().map(|_| text.to_owned())
+}

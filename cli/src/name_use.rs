@@ -1,0 +1,44 @@
+//! Finds out whose job has a name. On a secure cluster, each user has their own names (ADR 54).
+
+use muster_client::{Client, Code, Error};
+use muster_proto::v1;
+
+/// The use of a job name, from the current user's point of view.
+pub(crate) enum NameUse {
+    /// The job that a submission with this name would continue.
+    Own(Box<v1::JobView>),
+    /// Only other users have such a job.
+    Taken,
+    Free,
+}
+
+impl NameUse {
+    pub(crate) async fn find(client: &Client, name: &str) -> Result<Self, Error> {
+        let job = match client.job(name).await {
+            Ok(job) => job,
+            Err(Error::Refused {
+                code: Code::NotFound,
+                ..
+            }) => return Ok(Self::Free),
+            // The job is another user's, or the name is ambiguous.
+            Err(Error::Refused {
+                code: Code::PermissionDenied | Code::InvalidArgument,
+                ..
+            }) => return Ok(Self::Taken),
+            Err(error) => return Err(error),
+        };
+        Ok(match login_name(client).await? {
+            Some(user) if user != job.owner => Self::Taken,
+            _ => Self::Own(Box::new(job)),
+        })
+    }
+}
+
+/// Returns the current user's name on a secure cluster.
+pub(crate) async fn login_name(client: &Client) -> Result<Option<String>, Error> {
+    match client.who_am_i().await {
+        // A coordinator of release 2 has no logins.
+        Err(error) if error.is_unsupported() => Ok(None),
+        reply => Ok(reply?.actor.map(|actor| actor.name)),
+    }
+}

@@ -1,0 +1,44 @@
+//! Describes the stored outputs of a finished program, for `muster show` and `muster wait`.
+
+use muster_cluster::partition::format_bytes;
+use muster_proto::v1;
+
+use super::output::escape_control_chars;
+
+/// Returns the size and place of each archive, followed by the warnings.
+pub(crate) fn lines(job: &v1::JobView) -> Vec<String> {
+    if job.is_storing_outputs {
+        return vec!["outputs: being stored".to_owned()];
+    }
+    let archives = job.outputs.iter().filter_map(|stored| {
+        let (worker, file) = (&stored.worker, stored.file.as_ref()?);
+        let place = match file.holders.is_empty() {
+            true => format!("in {}", stored.folder),
+            false => format!("on {}", file.holders.join(" and ")),
+        };
+        let line = format!("outputs of {worker}: {} {place}", format_bytes(file.bytes));
+        Some(escape_control_chars(&line))
+    });
+    archives.chain(warnings(job)).collect()
+}
+
+/// Returns a warning for each worker whose outputs would not all survive the loss of one machine.
+pub(crate) fn warnings(job: &v1::JobView) -> impl Iterator<Item = String> {
+    job.outputs.iter().filter_map(|stored| {
+        let (name, worker) = (&job.job, &stored.worker);
+        let problem = match stored.file.as_ref().map(|file| &file.holders[..]) {
+            _ if !stored.problem.is_empty() => problem(stored),
+            Some([only]) => format!("the outputs of {worker} are stored only on {only}"),
+            _ => return None,
+        };
+        Some(escape_control_chars(&format!(
+            "warning: {problem}; run `muster download {name}` while that machine is online"
+        )))
+    })
+}
+
+/// Describes the problem of an entry that has one.
+pub(crate) fn problem(stored: &v1::StoredOutputs) -> String {
+    let (worker, problem) = (&stored.worker, &stored.problem);
+    format!("not all outputs on {worker} are stored: {problem}")
+}

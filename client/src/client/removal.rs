@@ -1,0 +1,87 @@
+//! The RPCs that measure the disk use of jobs, and remove jobs and workers.
+
+use muster_proto::v1;
+use muster_proto::v1::files_client::FilesClient;
+use muster_security::Channel;
+use tonic::Status;
+
+use super::{Client, random_id};
+use crate::coordinators::is_retryable;
+use crate::error::Error;
+
+/// The size limit of a reply that lists all jobs.
+const MAX_REPLY_BYTES: usize = 256 << 20;
+
+const MAX_ATTEMPTS: u32 = 4;
+
+impl Client {
+    /// Returns the removed jobs whose files have not all been deleted.
+    pub async fn pending_deletions(&self) -> Result<Vec<v1::PendingDeletion>, Error> {
+        let call = self.coordinators.call_files(|rpc| async move {
+            let request = v1::DiskUseRequest {
+                jobs: Vec::new(),
+                deletions_only: true,
+            };
+            let mut rpc = rpc.max_decoding_message_size(MAX_REPLY_BYTES);
+            Ok(rpc.disk_use(request).await?.into_inner().deletions)
+        });
+        call.await
+    }
+
+    /// Measures the files of these jobs or, if there are none, of all that the caller may access.
+    pub async fn disk_use(&self, jobs: Vec<String>) -> Result<v1::DiskUseReply, Error> {
+        let request = v1::DiskUseRequest {
+            jobs,
+            deletions_only: false,
+        };
+        let call = self.call_slowly(|rpc| {
+            let request = request.clone();
+            let mut rpc = rpc.max_decoding_message_size(MAX_REPLY_BYTES);
+            async move { Ok(rpc.disk_use(request).await?.into_inner()) }
+        });
+        Box::pin(call).await
+    }
+
+    /// Removes finished jobs that [`Self::disk_use`] has listed. Their files are deleted afterwards.
+    pub async fn remove_jobs(&self, request: v1::RemoveJobsRequest) -> Result<(), Error> {
+        let call = self.call_slowly(|mut rpc| {
+            let request = request.clone();
+            async move { rpc.remove_jobs(request).await.map(drop) }
+        });
+        Box::pin(call).await
+    }
+
+    /// Removes a worker that is offline from the cluster's state.
+    pub async fn remove_worker(&self, worker: &str) -> Result<(), Error> {
+        let request = v1::RemoveWorkerRequest {
+            request_id: random_id()?,
+            worker: worker.to_owned(),
+        };
+        let call = self.coordinators.call_files(|mut rpc| {
+            let request = request.clone();
+            async move { rpc.remove_worker(request).await.map(drop) }
+        });
+        call.await
+    }
+
+    /// Makes a call whose duration depends on the number of jobs and files.
+    async fn call_slowly<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        call: impl Fn(FilesClient<Channel>) -> F,
+    ) -> Result<T, Error> {
+        let mut retries = 1..MAX_ATTEMPTS;
+        loop {
+            // This finds the leader, and renews the certificate if necessary.
+            self.pending_deletions().await?;
+            match call(self.coordinators.transfer_client()?).await {
+                Ok(reply) => return Ok(reply),
+                Err(status) if is_retryable(&status) && retries.next().is_some() => {}
+                Err(status) => {
+                    let (code, reason) =
+                        (status.code(), self.coordinators.rejection_message(&status));
+                    return Err(Error::Refused { code, reason });
+                }
+            }
+        }
+    }
+}

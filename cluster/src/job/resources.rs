@@ -1,0 +1,139 @@
+//! The keys of `[workers]` by which a job requests CPUs, memory and GPUs, and restricts its
+//! machines. None of them affects the job's results.
+
+use std::collections::BTreeSet;
+
+use super::key::{Key, Kind};
+use super::resolve::Resolved;
+use super::values::{parse, parse_list};
+use crate::ids::WorkerName;
+use crate::quantity::{format_cpus, format_memory, parse_memory_bytes, parse_millicpus};
+use crate::text::format_count;
+
+/// The maximum number of GPUs of one process.
+pub const MAX_GPUS_PER_PROCESS: u32 = 64;
+const MAX_EXCLUDED_WORKERS: usize = 1_000;
+
+/// The requests of each process of a job, and the job's restrictions on machines.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Resources {
+    /// Thousandths of a CPU.
+    pub millicpus: Option<u64>,
+    pub memory_bytes: Option<u64>,
+    /// The number of GPUs. If this is set, a process that is placed on a CPU slot sees no GPU.
+    pub gpus: Option<u32>,
+    /// Whether all processes must run on workers with the same host.
+    pub single_machine: bool,
+    /// The workers that the job must not use.
+    pub exclude: BTreeSet<WorkerName>,
+}
+
+/// The CPUs and memory that a worker offers, or the part of them that is allocated.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Capacity {
+    /// Thousandths of a CPU.
+    pub millicpus: u64,
+    pub memory_bytes: u64,
+}
+
+pub(super) const KEYS: [Key; 5] = [
+    Key::of("cpus", Kind::TextOrNumber, "2")
+        .optional()
+        .about("CPUs reserved for each rank, such as 0.5 or 4; default: the policy's, or none."),
+    Key::of("memory", Kind::Text, "\"4GiB\"")
+        .optional()
+        .about("Memory reserved for each rank, and its limit; default: the policy's, or none."),
+    Key::integer("gpus", 0, MAX_GPUS_PER_PROCESS as u64, "1")
+        .optional()
+        .about("GPUs of each process: 0 hides all GPUs, and more implies device = \"cuda\"."),
+    Key::of("single_machine", Kind::Flag, "true")
+        .optional()
+        .about("Run all ranks on one machine; default: false."),
+    Key::of("exclude", Kind::TextList, "[\"worker-3\"]")
+        .optional()
+        .about("Workers that the job must not use."),
+];
+
+impl Resources {
+    /// Reads the keys, and records an error for each invalid value.
+    pub(super) fn read(resolved: &mut Resolved<'_>) -> Self {
+        let exclude = parse_list(resolved, "workers.exclude", MAX_EXCLUDED_WORKERS, |name| {
+            WorkerName::new(name).map_err(|_| "expected a worker's name from `muster nodes`")
+        });
+        let gpus: Option<u32> = resolved.table.value("workers.gpus").ok();
+        if let Some(message) = gpus.and_then(|gpus| gpu_conflict(resolved, gpus)) {
+            resolved.refuse("workers.gpus", message);
+        }
+        Self {
+            millicpus: parse(resolved, "workers.cpus", parse_millicpus),
+            memory_bytes: parse(resolved, "workers.memory", parse_memory_bytes),
+            gpus,
+            single_machine: resolved.table.get("workers.single_machine") == Some("true"),
+            exclude: exclude.into_iter().collect(),
+        }
+    }
+
+    /// Returns the number of devices (CPU slots or GPUs) that each process occupies.
+    #[must_use]
+    pub fn devices_per_process(&self) -> u32 {
+        self.gpus.unwrap_or(1).max(1)
+    }
+
+    /// Returns the CPUs and memory of each process, with 0 for one that is not requested.
+    #[must_use]
+    pub fn per_process(&self) -> Capacity {
+        Capacity {
+            millicpus: self.millicpus.unwrap_or(0),
+            memory_bytes: self.memory_bytes.unwrap_or(0),
+        }
+    }
+
+    /// Returns whether the job has neither requests nor restrictions.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        !self.has_requests() && !self.single_machine && self.exclude.is_empty()
+    }
+
+    /// Returns whether the job requests CPUs, memory or a number of GPUs.
+    #[must_use]
+    pub fn has_requests(&self) -> bool {
+        self.millicpus.is_some() || self.memory_bytes.is_some() || self.gpus.is_some()
+    }
+
+    /// Describes the requests of one process, such as "2 CPUs, 4GiB of memory". Empty if there are
+    /// none.
+    #[must_use]
+    pub fn describe_requests(&self) -> String {
+        let cpus = self.millicpus.map(|millicpus| match millicpus {
+            1_000 => "1 CPU".to_owned(),
+            _ => format!("{} CPUs", format_cpus(millicpus)),
+        });
+        let memory = (self.memory_bytes).map(|bytes| format!("{} of memory", format_memory(bytes)));
+        let gpus = self.gpus.map(|gpus| format_count(gpus.into(), "GPU"));
+        let parts: Vec<String> = [cpus, memory, gpus].into_iter().flatten().collect();
+        parts.join(", ")
+    }
+}
+
+/// Returns an error message if the number of GPUs contradicts another key.
+fn gpu_conflict(resolved: &Resolved<'_>, gpus: u32) -> Option<String> {
+    let table = &resolved.table;
+    let device = table.get("workers.device")?;
+    let matches_device = match gpus {
+        0 => device == "cpu",
+        1 => device != "cpu",
+        _ => device == "cuda",
+    };
+    if !matches_device {
+        return Some(format!(
+            "gpus = {gpus} conflicts with device = {device:?}; remove one of them"
+        ));
+    }
+    let has_one_gpu_per_rank = !table.has_program() || table.get("program.group_size").is_some();
+    (gpus > 1 && has_one_gpu_per_rank).then(|| {
+        format!(
+            "gpus = {gpus} is per process, but built-in models and replica groups use one GPU per \
+             rank; set gpus = 1, and raise workers.min instead"
+        )
+    })
+}

@@ -1,0 +1,254 @@
+//! Checks that no worker is oversubscribed, whatever jobs request and whatever fails, and that a
+//! stream of small jobs cannot starve a large one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use proptest::prelude::*;
+
+use super::{Cluster, Event, events};
+use crate::command::Command;
+use crate::ids::{JobName, RankId};
+use crate::job::Capacity;
+use crate::plan::{CloseReport, Timeouts, plan};
+use crate::policy::Policy;
+use crate::state::{OutcomeKind, Phase};
+use crate::testing::{gpus, job, outcome, submit, worker};
+
+const POLICIES: [&str; 3] = [
+    "min_run_time = '0s'",
+    "fair_share = true",
+    "min_run_time = '0s'\nteams.a.quota = 4\nteams.b = { quota = 2, cap = 6 }",
+];
+
+impl Cluster {
+    /// Starts four workers on three machines.
+    fn with_capacities() -> Self {
+        let mut cluster = Self::default();
+        (0..4).for_each(|index| cluster.restart_with_memory(index, 8));
+        cluster
+    }
+
+    fn restart_with_memory(&mut self, index: u8, memory_gib: u64) {
+        let name = worker(&format!("w{index}"));
+        self.register_worker(name.clone(), 1);
+        let node = self.state.nodes.get_mut(&name).unwrap();
+        (node.num_devices, node.gpus) = (4, gpus(4, "a", "b1"));
+        node.host = format!("10.0.0.{}", index.max(1));
+        node.capacity = Some(Capacity {
+            millicpus: 4_000,
+            memory_bytes: memory_gib << 30,
+        });
+    }
+
+    /// Submits a job with one random choice from each list of settings.
+    fn submit_random(&mut self, name: &str, mut random: u32, lists: &[&[&str]]) {
+        let mut settings = Vec::new();
+        for choices in lists {
+            settings.extend(choices[random as usize % choices.len()].split_whitespace());
+            random /= choices.len() as u32;
+        }
+        self.apply(submit(name, &settings));
+    }
+
+    fn resource_event(&mut self, (kind, index, random): Event) {
+        let name = job(&format!("j{}", u32::from(index) + 4 * (random >> 31)));
+        let is_open = self.state.open_jobs().any(|(other, _)| *other == name);
+        match kind {
+            0 => self.restart_with_memory(index, u64::from(2 + random % 8)),
+            4..=8 => self.on_event((kind, index, random)),
+            _ if !is_open => self.submit_random(
+                name.as_str(),
+                random,
+                &[
+                    &[
+                        "workers.max=1",
+                        "workers.min=2 workers.max=4",
+                        "workers.spares=1 workers.max=2",
+                    ],
+                    &[
+                        "",
+                        "workers.device=cuda",
+                        "workers.device=auto",
+                        "workers.device=cuda:1",
+                        "gpus=2",
+                        "gpus=3",
+                        "program.group_size=2 workers.min=2 workers.max=6",
+                        "program.restarts=9",
+                    ],
+                    &["", "cpus=0.5", "cpus=3"],
+                    &["", "memory=1GiB", "memory=3GiB", "memory=7GiB"],
+                    &["", "", "single_machine=true", "exclude=w2"],
+                    &["", "priority=1", "time_limit=10m"],
+                    &["user=a team=a", "user=b team=b"],
+                ],
+            ),
+            // A job ends, or a standby or a rank changes its state.
+            17..=22 => self.job_event(name, kind, random),
+            9..=12 => self.job_event(name, 19, random),
+            13..=14 => self.job_event(name, 21, random),
+            _ => self.close_or_stop(name),
+        }
+    }
+
+    /// Makes the remaining ranks of a job report their state, or exit if the job is stopping.
+    fn close_or_stop(&mut self, name: JobName) {
+        let job = Arc::clone(&self.state.jobs[&name]);
+        if matches!(job.phase, Phase::Stopping(_)) {
+            let outcome = outcome(OutcomeKind::Interrupted, 0);
+            self.apply(Command::Finish {
+                job: name,
+                generation: job.generation,
+                outcome,
+            });
+        } else if let Some(world) = &job.world {
+            let mut report = CloseReport {
+                paused: true,
+                step: Some(world.first_step.next()),
+                has_current_parameters: true,
+                ..CloseReport::default()
+            };
+            report.group.is_active = true;
+            let observed = self.observed.worlds.entry(name).or_default();
+            observed.progressed = true;
+            for rank in (0..world.ranks.len() as u32).map(RankId) {
+                if !observed.exits.contains_key(&rank) {
+                    observed.close_reports.insert(rank, report.clone());
+                }
+            }
+        }
+    }
+
+    /// Applies decisions until none are left, and checks the workers after each.
+    fn settle(&mut self) -> Result<(), TestCaseError> {
+        self.observed.wall_ms = self.now_ms;
+        let mut last = Vec::new();
+        for _ in 0..64 {
+            let decisions = plan(
+                &self.state,
+                &self.observed,
+                Timeouts::default(),
+                self.now_ms,
+            );
+            for command in &decisions.commands {
+                if let Command::StartWorld { job, world, .. } = command {
+                    let old = self.state.jobs[job].world.as_ref();
+                    let observed = self.observed.worlds.entry(job.clone()).or_default();
+                    *observed = observed.for_next_world(old, world, self.now_ms);
+                } else {
+                    self.record_decision(command);
+                }
+                prop_assert!(self.apply(command.clone()), "refused: {command:?}");
+                self.check_devices(command)?;
+                self.check_requests()?;
+            }
+            for name in self.state.jobs.keys() {
+                let observed = self.observed.worlds.entry(name.clone()).or_default();
+                decisions.record_in(observed, name, self.now_ms);
+            }
+            if decisions.commands.is_empty() {
+                return Ok(());
+            }
+            last = decisions.commands;
+        }
+        Err(TestCaseError::fail(format!(
+            "the planner does not converge: {last:?}"
+        )))
+    }
+
+    fn check_requests(&self) -> Result<(), TestCaseError> {
+        for (worker, node) in &self.state.nodes {
+            let (mut millicpus, mut memory_bytes) = (0, 0);
+            for (name, job) in self.state.open_jobs() {
+                let (observed, wanted) = (self.observed.worlds.get(name), job.spec.resources());
+                let devices = super::devices::live_devices(job, observed, worker, node.incarnation);
+                let count = devices.len() as u64 / u64::from(wanted.devices_per_process());
+                millicpus += count * wanted.millicpus.unwrap_or(0);
+                memory_bytes += count * wanted.memory_bytes.unwrap_or(0);
+            }
+            let capacity = node.capacity.unwrap();
+            prop_assert!(millicpus <= capacity.millicpus, "CPUs of {worker}");
+            prop_assert!(memory_bytes <= capacity.memory_bytes, "memory of {worker}");
+        }
+        for (name, job) in self.state.open_jobs() {
+            let (wanted, mut hosts) = (job.spec.resources(), BTreeSet::new());
+            for location in job.locations() {
+                prop_assert_eq!(
+                    location.devices().count() as u32,
+                    wanted.devices_per_process()
+                );
+                prop_assert!(!wanted.exclude.contains(&location.worker));
+                hosts.insert(&self.state.nodes[&location.worker].host);
+            }
+            prop_assert!(
+                !wanted.single_machine || hosts.len() <= 1,
+                "{name} spans machines"
+            );
+        }
+        Ok(())
+    }
+}
+
+fn check_events(events: Vec<Event>, policy: &str) -> Result<(), TestCaseError> {
+    let mut cluster = Cluster::with_capacities();
+    cluster.state.policy = Arc::new(Policy::parse(policy, "policy").unwrap());
+    for event in events {
+        cluster.resource_event(event);
+        cluster.settle()?;
+    }
+    Ok(())
+}
+
+/// Submits one small job per round, and a large one in round 12. From then on, the oldest running
+/// job ends in each round.
+fn check_large_job_starts(randoms: &[u32]) -> Result<(), TestCaseError> {
+    let mut cluster = Cluster::with_capacities();
+    for (round, random) in randoms.iter().copied().enumerate() {
+        cluster.now_ms += 1;
+        if round == 12 {
+            cluster.submit_random(
+                "large",
+                random,
+                &[
+                    &["", "gpus=1", "gpus=4"],
+                    &["memory=8GiB", "cpus=4"],
+                    &[
+                        "workers.min=4 workers.max=4",
+                        "workers.min=2 workers.max=2 single_machine=true",
+                    ],
+                ],
+            );
+        }
+        cluster.submit_random(
+            &format!("small-{round:02}"),
+            random,
+            &[
+                &["workers.max=1", "workers.max=1 gpus=1"],
+                &["memory=1GiB cpus=1", "memory=2GiB cpus=0.5"],
+            ],
+        );
+        cluster.settle()?;
+        let oldest = cluster.state.open_jobs().find(|(_, job)| job.has_world());
+        match oldest.map(|(name, _)| name.clone()) {
+            Some(name) if name == job("large") => return Ok(()),
+            Some(name) if round >= 12 => cluster.job_event(name, 17, 0),
+            _ => {}
+        }
+    }
+    Err(TestCaseError::fail("the large job did not start"))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn no_worker_is_oversubscribed(events in events(120), policy in 0..POLICIES.len()) {
+        check_events(events, POLICIES[policy])?;
+    }
+
+    /// The 12 earlier jobs end first, and then at most the 16 that started on other devices meanwhile.
+    #[test]
+    fn small_jobs_do_not_starve_a_large_one(randoms in prop::collection::vec(any::<u32>(), 42)) {
+        check_large_job_starts(&randoms)?;
+    }
+}

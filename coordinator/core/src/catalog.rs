@@ -1,0 +1,177 @@
+//! Lists the files of every job, and plans their removal. Decoding all finished jobs takes long, so
+//! this works on a copy of the state, outside the state machine's task. See ADR 52.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use muster_cluster::command::ResolveJob;
+use muster_cluster::ids::JobName;
+use muster_cluster::state::{Job, JobFiles, folder_name};
+
+use crate::job_key::{JobKey, derived_job_id};
+use crate::snapshot::Snapshot;
+
+/// The start of a coordinator's name in [`JobFiles::machines`]. Its id follows.
+pub const MEMBER_PREFIX: &str = "coordinator ";
+
+/// The files of all jobs at one time.
+#[derive(Debug)]
+pub struct Catalog {
+    /// The jobs, by name.
+    pub jobs: BTreeMap<JobName, CatalogEntry>,
+    /// The jobs that need a folder, by the folder's name.
+    readers: BTreeMap<String, BTreeSet<JobName>>,
+    members: Vec<String>,
+    workers: BTreeSet<String>,
+}
+
+/// The files of one job.
+#[derive(Debug)]
+pub struct CatalogEntry {
+    /// Its folders, all of its inputs, and the workers that have run it or hold its files.
+    pub files: JobFiles,
+    /// The name of its events and logs.
+    pub key: JobKey,
+    /// The name of its phase.
+    pub state: &'static str,
+    /// The reason why it cannot be removed yet.
+    pub obstacle: Option<&'static str>,
+    /// The size of its checkpoints and outputs in folders and buckets.
+    pub folder_bytes: u64,
+    /// The size of one copy of those in the file stores.
+    pub store_bytes: u64,
+    /// Its own folders that are known to have had files.
+    pub used_folders: BTreeSet<String>,
+    /// The folders of other jobs from which it has imported checkpoints.
+    pub imported_folders: BTreeSet<String>,
+}
+
+impl Catalog {
+    /// Lists the jobs of a snapshot. `checkpoints` is the default parent of their folders.
+    #[must_use]
+    pub fn new(snapshot: &Snapshot, checkpoints: &str, resolve_job: &ResolveJob) -> Self {
+        let (state, members) = (&snapshot.state, snapshot.members.iter());
+        let cluster_id = state.cluster_id.unwrap_or(snapshot.cluster_id);
+        let mut catalog = Self {
+            jobs: BTreeMap::new(),
+            readers: BTreeMap::new(),
+            members: (members.map(|(id, _)| format!("{MEMBER_PREFIX}{}", id.0))).collect(),
+            workers: state.nodes.keys().map(ToString::to_string).collect(),
+        };
+        for (key, _) in snapshot.event_bytes() {
+            let name = key.name.clone();
+            let ended = || Some(snapshot.archive.get(&name, resolve_job).ok()??.0);
+            let Some(job) = state.jobs.get(&name).cloned().or_else(ended) else {
+                continue;
+            };
+            for folder in job.needed_folders() {
+                let readers = catalog.readers.entry(folder.to_owned());
+                readers.or_default().insert(name.clone());
+            }
+            let mut entry = CatalogEntry::new(&job, key, &cluster_id, checkpoints);
+            (entry.files.machines).retain(|it| catalog.workers.contains(it));
+            catalog.jobs.insert(name, entry);
+        }
+        catalog
+    }
+
+    /// Returns a job that needs a folder of `entry`, and is not among `removed`.
+    #[must_use]
+    pub fn reader_of(
+        &self,
+        entry: &CatalogEntry,
+        removed: &BTreeSet<JobName>,
+    ) -> Option<&JobFiles> {
+        let folders = entry.files.folder_names().into_iter();
+        let mut readers = folders.filter_map(|it| self.readers.get(it)).flatten();
+        let reader = readers.find(|it| **it != entry.files.job && !removed.contains(*it))?;
+        Some(&self.jobs.get(reader)?.files)
+    }
+
+    /// Returns the records that remove these jobs, in the order in which to commit them. An input
+    /// goes with the last job that lists it.
+    #[must_use]
+    pub fn plan(&self, names: &[JobName], online: &BTreeSet<String>) -> Vec<JobFiles> {
+        let mut num_users: BTreeMap<&str, usize> = BTreeMap::new();
+        for input in self.jobs.values().flat_map(|it| &it.files.inputs) {
+            *num_users.entry(input.as_str()).or_default() += 1;
+        }
+        let mut entries = Vec::from_iter(names.iter().filter_map(|name| self.jobs.get(name)));
+        // If only some are committed, no job may be left without the checkpoints that it imported.
+        entries.sort_by_key(|entry| self.reader_of(entry, &BTreeSet::new()).is_some());
+        let last_use_ms = entries.iter().map(|it| it.files.inputs_used_ms).max();
+        let mut plan = Vec::new();
+        for entry in entries {
+            let mut files = entry.files.clone();
+            files.inputs_used_ms = last_use_ms.unwrap_or_default();
+            files.inputs.retain(|input| {
+                num_users.get_mut(input.as_str()).is_some_and(|count| {
+                    *count = count.saturating_sub(1);
+                    *count == 0
+                })
+            });
+            // The log lists neither former standbys, nor the holders that repair has replaced.
+            let workers = match entry.store_bytes {
+                0 => online,
+                _ => &self.workers,
+            };
+            (files.machines).extend(workers.iter().chain(&self.members).cloned());
+            if !entry.used_folders.is_empty() {
+                files.machines.insert(JobFiles::SHARED_STORAGE.to_owned());
+            }
+            plan.push(files);
+        }
+        plan
+    }
+}
+
+impl CatalogEntry {
+    fn new(job: &Job, key: JobKey, cluster_id: &[u8; 16], checkpoints: &str) -> Self {
+        let ids = (job.ids).unwrap_or_else(|| derived_job_id(cluster_id, key.removal_round).into());
+        let own = job.own_folders(ids.folder);
+        let parent = job.spec.checkpoint.folder.as_ref();
+        let parent = parent.map_or(checkpoints.to_owned(), |it| it.display().to_string());
+        let in_parent =
+            |it: &String| format!("{}/{}", parent.trim_end_matches('/'), folder_name(it));
+        let used_folders = BTreeSet::from_iter(own.iter().filter(|it| it.contains('/')).cloned());
+        let ranks = job.ledger.iter().flat_map(|world| &world.ranks);
+        let mut entry = Self {
+            files: JobFiles {
+                job: key.name.clone(),
+                id: ids.job,
+                owner: job.spec.owner.clone(),
+                submitted_ms: job.submitted_ms,
+                folders: (own.iter().map(in_parent).chain(used_folders.clone())).collect(),
+                inputs: job.spec.inputs().map(str::to_owned).collect(),
+                inputs_used_ms: job.queue.ended_ms.unwrap_or(job.submitted_ms),
+                newest_process: job.newest_process.0,
+                machines: ranks.map(|it| it.location.worker.to_string()).collect(),
+            },
+            key,
+            state: job.phase.as_str(),
+            obstacle: job.removal_obstacle(),
+            folder_bytes: 0,
+            store_bytes: 0,
+            used_folders,
+            imported_folders: BTreeSet::new(),
+        };
+        let stored = job
+            .stored_checkpoints()
+            .map(|it| (&it.folder, &it.files[..]));
+        let outputs = job.outputs.stored.iter().filter(|it| it.file.is_some());
+        for (folder, files) in stored.chain(outputs.map(|it| (&it.folder, it.file.as_slice()))) {
+            if !own.contains(folder) {
+                entry.imported_folders.insert(folder.clone());
+                continue;
+            }
+            for file in files {
+                let total = match file.holders.is_empty() {
+                    true => &mut entry.folder_bytes,
+                    false => &mut entry.store_bytes,
+                };
+                *total = total.saturating_add(file.bytes);
+                entry.files.machines.extend(file.holders.iter().cloned());
+            }
+        }
+        entry
+    }
+}

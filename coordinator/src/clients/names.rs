@@ -1,0 +1,163 @@
+//! Chooses the stored name of a submitted job, and resolves its dependencies. See ADR 54.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError};
+
+use muster_cluster::access::{Actor, Role, check_name};
+use muster_cluster::command::Submission;
+use muster_cluster::ids::JobName;
+use muster_cluster::job::JobSpec;
+use muster_cluster::job::queue::Condition;
+use muster_coordinator_core::Coordinator;
+use muster_filestore::names;
+use muster_proto::convert;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tonic::Status;
+
+use super::{ClientsService, invalid_argument};
+use crate::access::Principal;
+
+/// Serializes the submissions of each name, so that two users do not both find it free. Ownership
+/// does not depend on this: it is checked again when a submission is applied.
+#[derive(Debug, Default)]
+pub(crate) struct NameLocks(std::sync::Mutex<BTreeMap<JobName, Arc<Mutex<()>>>>);
+
+impl NameLocks {
+    fn get(&self, name: &JobName) -> Arc<Mutex<()>> {
+        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        Arc::clone(locks.entry(name.clone()).or_default())
+    }
+}
+
+/// The use of a name, from one user's point of view.
+enum NameUse {
+    /// The user's job, which has this stored name.
+    Own(JobName),
+    Taken,
+    Free,
+}
+
+impl ClientsService {
+    /// Returns the stored name for a command, whose authorization is checked when it is applied.
+    pub(super) async fn stored_name(
+        &self,
+        caller: &Principal,
+        text: &str,
+    ) -> Result<JobName, Status> {
+        let name = caller.resolve_job(&self.driver, text).await?;
+        convert::job_name(&name).map_err(invalid_argument)
+    }
+
+    /// Replaces the names in a submission with stored ones. Keep the result until the submission
+    /// is applied.
+    pub(super) async fn assign_names(
+        &self,
+        caller: &Principal,
+        submission: &mut Submission,
+        spec: &mut JobSpec,
+    ) -> Result<Option<OwnedMutexGuard<()>>, Status> {
+        let mut lock = None;
+        // The private cluster of a run has one user, whose name may change between runs.
+        let is_launcher = |actor: &Actor| submission.has_no_processes && actor.role == Role::Admin;
+        if let Some(actor) = caller.identity().filter(|actor| !is_launcher(actor)) {
+            lock = Some(self.name_locks.get(&spec.name).lock_owned().await);
+            spec.name = self.choose_name(actor, submission, &spec.name).await?;
+        }
+        if spec.name.user().is_some() {
+            // Two users' jobs stay apart even if both name the same checkpoint folder.
+            (submission.found).take_if(|found| found.provenance.is_foreign_to(&spec.owner));
+        }
+        if let Some(parent) = submission.branch.as_mut().and_then(|it| it.parent.as_mut()) {
+            *parent = self.stored_name(caller, parent.as_str()).await?;
+        }
+        if !spec.queue.after.is_empty() {
+            let (actor, job) = (caller.identity().cloned(), spec.clone());
+            let after = self.driver.read_linearizable(move |coordinator, _| {
+                resolve_dependencies(coordinator, actor.as_ref(), &job)
+            });
+            spec.queue.after = after.await?.map_err(Status::invalid_argument)?;
+        }
+        Ok(lock)
+    }
+
+    async fn choose_name(
+        &self,
+        actor: &Actor,
+        submission: &Submission,
+        name: &JobName,
+    ) -> Result<JobName, Status> {
+        let Some(qualified) = name.with_user(&actor.name) else {
+            return Ok(name.clone());
+        };
+        let (user, wanted) = (actor.clone(), name.clone());
+        let name_use = self
+            .driver
+            .read_linearizable(move |it, _| find_use(it, &user, wanted));
+        let fork_copy = submission
+            .found
+            .as_ref()
+            .filter(|_| submission.branch.is_some());
+        let is_qualified = match (
+            name_use.await?,
+            fork_copy.and_then(|it| it.manifests.last()),
+        ) {
+            (NameUse::Own(stored), _) => return Ok(stored),
+            // A fork's checkpoint is already stored under one of the two names.
+            (_, Some(copy)) => {
+                names::job_of(&names::manifest_folder(&copy.folder)) == Some(qualified.as_str())
+            }
+            (NameUse::Taken, None) => true,
+            (NameUse::Free, None) => self.records.require_suffix(&qualified).await?,
+        };
+        Ok(if is_qualified {
+            qualified
+        } else {
+            name.clone()
+        })
+    }
+}
+
+fn find_use(coordinator: &Coordinator, actor: &Actor, name: JobName) -> NameUse {
+    if let Some(stored) = coordinator.job_of_user(&actor.name, &name) {
+        return NameUse::Own(stored);
+    }
+    match coordinator.job(&name) {
+        None => NameUse::Free,
+        // Admins continue the jobs from before the cluster was secured whose owner cannot log in.
+        Some(job) if actor.role == Role::Admin && check_name(&job.spec.owner).is_err() => {
+            NameUse::Own(name)
+        }
+        Some(_) => NameUse::Taken,
+    }
+}
+
+fn resolve_dependencies(
+    coordinator: &Coordinator,
+    caller: Option<&Actor>,
+    spec: &JobSpec,
+) -> Result<BTreeMap<JobName, Condition>, String> {
+    let existing = coordinator.job(&spec.name);
+    let was_listed = |name: &JobName| {
+        existing
+            .as_ref()
+            .is_some_and(|job| job.spec.queue.after.contains_key(name))
+    };
+    let mut after = BTreeMap::new();
+    for (name, condition) in &spec.queue.after {
+        // A name keeps its meaning for this job after the dependency has been removed.
+        let listed = name
+            .with_user(name.user().unwrap_or(&spec.owner))
+            .filter(was_listed);
+        let stored = coordinator.resolve_name(caller, listed.unwrap_or_else(|| name.clone()))?;
+        if after
+            .insert(stored, *condition)
+            .is_some_and(|other| other != *condition)
+        {
+            return Err(format!(
+                "job {name} is listed with two conditions; keep one"
+            ));
+        }
+    }
+    Ok(after)
+}

@@ -1,0 +1,303 @@
+//! The leader's task that has workers store the outputs of finished programs, and records the
+//! result. The replicated state lists the jobs that are due, so a new leader starts them again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use muster_cluster::command::Command;
+use muster_cluster::copies::{self, COORDINATORS, Holder};
+use muster_cluster::ids::{JobName, WorkerName};
+use muster_cluster::job::is_url;
+use muster_cluster::state::{Job, OUTPUTS_PREFIX, OutputsRecord, StoredOutputs};
+use muster_coordinator_core::Coordinator;
+use muster_filestore::{chunks, names, peer};
+use muster_proto::v1;
+use prost::Message as _;
+use tokio::task::JoinSet;
+use tonic::{Code, Status};
+use v1::holder_order::Order;
+
+use super::directory::Directory;
+use crate::access::{Gate, Principal, secrets};
+use crate::driver_handle::Handle;
+use crate::logs::Logs;
+use crate::system::wall_ms;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The time for which a worker may be offline. It may be restarting, or the leader may be new.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time limit for a worker's reply. The worker itself gives up earlier.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(11 * 60);
+
+/// The size limit of a worker's reply, which becomes part of a log entry.
+const MAX_REPLY_BYTES: u64 = 4096;
+
+/// The number of one user's jobs whose outputs are stored at once. A stalled bucket therefore does
+/// not delay other users.
+const MAX_JOBS_PER_USER: usize = 16;
+
+/// The number of workers that may be tried for the second copy.
+const NUM_PEERS: usize = 3;
+
+/// The storing of one job's outputs.
+struct Task {
+    driver: Handle,
+    directory: Directory,
+    job: Arc<Job>,
+    /// The job's checkpoint folder.
+    folder: String,
+}
+
+/// Runs until the future is dropped.
+pub(super) async fn run(driver: Handle, directory: Directory, logs: Logs) {
+    let (mut tasks, mut started) = (JoinSet::<JobName>::new(), BTreeSet::<JobName>::new());
+    loop {
+        let _ = tokio::time::timeout(POLL_INTERVAL, directory.outputs_awaited.notified()).await;
+        while let Some(Ok(name)) = tasks.try_join_next() {
+            started.remove(&name);
+        }
+        let leadership = driver.leadership().borrow().clone();
+        if !leadership.is_leader {
+            continue;
+        }
+        let busy = started.clone();
+        let due = driver.read_local(move |coordinator, _| due_jobs(coordinator, &busy));
+        for (job, folder) in due.await.unwrap_or_default() {
+            let (name, logs, epoch) = (job.spec.name.clone(), logs.clone(), leadership.epoch);
+            started.insert(name.clone());
+            let task = Arc::new(Task {
+                driver: driver.clone(),
+                directory: directory.clone(),
+                job,
+                folder,
+            });
+            tasks.spawn(async move {
+                let result = tokio::select! {
+                    biased;
+                    status = task.driver.leadership_lost(epoch) => Err(status),
+                    result = task.run(&logs) => result,
+                };
+                if let Err(status) = result {
+                    tracing::debug!("cannot record the outputs of {name}: {}", status.message());
+                }
+                name
+            });
+        }
+    }
+}
+
+/// Returns the next jobs to start, each with its folder.
+fn due_jobs(coordinator: &Coordinator, busy: &BTreeSet<JobName>) -> Vec<(Arc<Job>, String)> {
+    let waiting = coordinator.jobs_storing_outputs();
+    let names = busy
+        .iter()
+        .chain(waiting.filter(|name| !busy.contains(*name)));
+    let (mut due, mut counts) = (Vec::new(), BTreeMap::<String, usize>::new());
+    for job in names.filter_map(|name| coordinator.job(name)) {
+        let count = counts.entry(job.spec.owner.clone()).or_default();
+        *count += 1;
+        if *count <= MAX_JOBS_PER_USER && !busy.contains(&job.spec.name) {
+            let folder = coordinator.outputs_folder(&job);
+            due.push((job, folder));
+        }
+    }
+    due
+}
+
+/// Decrypts the secrets in an order. A worker that may not have them gets none.
+pub(super) fn open_secrets(mut order: Order, gate: Option<&Gate>, worker: &Principal) -> Order {
+    if let Order::Send(send) = &mut order
+        && let Some(store) = &mut send.store
+    {
+        let mut assignment = v1::Assignment {
+            job: send.job.clone(),
+            secrets: std::mem::take(&mut store.secrets),
+            ..v1::Assignment::default()
+        };
+        secrets::open(gate, worker, &mut assignment);
+        store.secrets = assignment.secrets;
+    }
+    order
+}
+
+impl Task {
+    async fn run(self: &Arc<Self>, logs: &Logs) -> Result<(), Status> {
+        let (job, mut replies) = (&self.job, JoinSet::new());
+        for worker in self.workers().await? {
+            let task = Arc::clone(self);
+            replies.spawn(async move { task.store_on(worker.as_str()).await });
+        }
+        let mut stored: Vec<StoredOutputs> = replies.join_all().await;
+        stored.retain(|it| it.file.is_some() || !it.problem.is_empty());
+        stored.sort_by(|a, b| a.worker.cmp(&b.worker));
+        for StoredOutputs {
+            worker, problem, ..
+        } in &stored
+        {
+            if problem.is_empty() {
+                continue;
+            }
+            let text = format!("not all outputs on {worker} are stored: {problem}");
+            tracing::warn!(job = job.spec.name.as_str(), "{}", text.escape_debug());
+            let key = Some(v1::RankKey {
+                job: job.spec.name.to_string(),
+                generation: job.generation.0,
+                ..v1::RankKey::default()
+            });
+            let time = wall_ms() as f64 / 1e3;
+            logs.append(&[v1::LogLine { key, time, text }]).await;
+        }
+        let entries = job.outputs.stored.iter().chain(&stored);
+        let folders: Vec<_> = entries
+            .map(|it| names::manifest_folder(&it.folder))
+            .collect();
+        let generation = job.generation;
+        let command = Command::RecordOutputs {
+            job: job.spec.name.clone(),
+            record: OutputsRecord { generation, stored },
+        };
+        self.driver.apply(None, None, command).await?;
+        self.directory.lock().unsettled.extend(folders);
+        self.directory.changed.notify_one();
+        Ok(())
+    }
+
+    /// Returns the workers of the last world, and the online ones of the others since the last
+    /// record. A job on spot machines loses workers as a matter of course.
+    async fn workers(&self) -> Result<BTreeSet<WorkerName>, Status> {
+        let online = self.driver.read_local(|it, _| it.online_workers()).await?;
+        let (job, mut workers) = (&self.job, BTreeSet::new());
+        let worlds = job.ledger.iter();
+        for world in worlds.filter(|it| it.generation > job.outputs.generation) {
+            let is_last = world.generation == job.generation;
+            let names = world.ranks.iter().map(|rank| rank.location.worker.clone());
+            workers.extend(names.filter(|it| is_last || online.contains(it.as_str())));
+        }
+        Ok(workers)
+    }
+
+    async fn store_on(&self, worker: &str) -> StoredOutputs {
+        let attempts = async {
+            loop {
+                match self.request(worker).await {
+                    Err(status) if status.code() == Code::NotFound => {}
+                    result => return result.map_err(|status| status.message().to_owned()),
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let reply = tokio::select! {
+            reply = attempts => reply,
+            () = self.until_offline(worker) => Err("the worker went offline".to_owned()),
+            () = tokio::time::sleep(REPLY_TIMEOUT) => Err("the worker did not reply".to_owned()),
+        };
+        let (file, problem) = match reply {
+            Ok(reply) => (reply.file.map(Into::into), reply.problem),
+            Err(problem) => (None, problem),
+        };
+        StoredOutputs {
+            worker: worker.to_owned(),
+            folder: self.folder.clone(),
+            file,
+            problem,
+        }
+    }
+
+    async fn until_offline(&self, worker: &str) {
+        let mut last_seen = Instant::now();
+        while last_seen.elapsed() < RECONNECT_TIMEOUT {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let online = self.driver.read_local(|it, _| it.online_workers()).await;
+            if online.is_ok_and(|online| online.contains(worker))
+                && self.directory.lock().workers.contains_key(worker)
+            {
+                last_seen = Instant::now();
+            }
+        }
+    }
+
+    /// Sends one order. Returns `NotFound` if the worker has no stream, or loses it.
+    async fn request(&self, worker: &str) -> Result<v1::StoredOutputs, Status> {
+        let owner = self.job.spec.owner.clone();
+        let available = (self.driver).read_local(move |it, _| available_workers(it, &owner));
+        let plan = self.plan(worker, &available.await?)?;
+        // The holders of a file are recorded by its name, so equal archives need different names.
+        let worker_hash = blake3::hash(worker.as_bytes()).to_hex();
+        let (spec, generation) = (&self.job.spec, self.job.generation.0);
+        let mut store = v1::StoreOutputs {
+            prefix: format!("{OUTPUTS_PREFIX}g{generation}-{}", &worker_hash[..8]),
+            ..v1::StoreOutputs::default()
+        };
+        if is_url(&self.folder) {
+            store.bucket.clone_from(&self.folder);
+            store.secrets.clone_from(&self.job.secrets.sealed);
+        } else {
+            store.plan = Some(plan);
+        }
+        let (_, suffix) = self.folder.rsplit_once('-').unwrap_or_default();
+        let order = v1::SendFile {
+            job: spec.name.to_string(),
+            owner: spec.owner.clone(),
+            folder_suffix: suffix.to_owned(),
+            store: Some(store),
+            ..v1::SendFile::default()
+        };
+        let content = self.directory.request(worker, order).await?;
+        let reply = chunks::receive(content, Vec::<u8>::new(), MAX_REPLY_BYTES).await?;
+        v1::StoredOutputs::decode(&reply[..]).map_err(|error| Status::internal(error.to_string()))
+    }
+
+    /// Chooses the machines that may take the second copy from `worker`.
+    fn plan(&self, worker: &str, available: &[String]) -> Result<v1::CheckpointPlan, Status> {
+        let state = self.directory.lock();
+        let source = state.workers.get(worker);
+        let source = source.ok_or_else(|| Status::not_found("the worker is not connected"))?;
+        if !source.stores_outputs {
+            return Err(Status::unimplemented(
+                "the worker runs an earlier release; upgrade it",
+            ));
+        }
+        let holder = |name: &str, machine: &str| Holder {
+            name: name.to_owned(),
+            machine: machine.to_owned(),
+            accepts_copies: true,
+            ..Holder::default()
+        };
+        let machine = peer::machine_id();
+        let mut holders = vec![holder(COORDINATORS, &machine)];
+        for name in available {
+            let other = state.workers.get(name);
+            let other = other.filter(|it| it.stores_outputs && !it.is_leaving);
+            holders.extend(other.map(|it| holder(name, &it.machine)));
+        }
+        let (own, folder) = (
+            holder(worker, &source.machine),
+            names::manifest_folder(&self.folder),
+        );
+        let existing = [&own];
+        let peers = copies::destinations(&existing, &holders).take(NUM_PEERS);
+        let peers = peers.map_while(|peer| state.workers.get(&peer.name));
+        let peers = peers.map(|peer| peer.as_peer(&folder)).collect();
+        Ok(v1::CheckpointPlan {
+            job: self.job.spec.name.to_string(),
+            folder,
+            peers,
+            has_remote_coordinators: machine != source.machine,
+            ..v1::CheckpointPlan::default()
+        })
+    }
+}
+
+/// Returns the online workers that may be given a user's files, sorted by name.
+fn available_workers(coordinator: &Coordinator, owner: &str) -> Vec<String> {
+    let (state, online) = (coordinator.state(), coordinator.online_workers());
+    let nodes = state.nodes.iter().filter(|(name, node)| {
+        online.contains(name.as_str())
+            && node.accepts_jobs_of(owner)
+            && !state.draining.contains(*name)
+    });
+    nodes.map(|(name, _)| name.to_string()).collect()
+}

@@ -1,0 +1,71 @@
+//! Protobuf conversions of a job's stored outputs.
+
+use muster_cluster::command::Command;
+use muster_cluster::ids::{Generation, JobName};
+use muster_cluster::state::{JobOutputs, OutputsRecord, StoredOutputs};
+
+use super::error::BadMessage;
+use super::values::job_name;
+use crate::v1;
+
+pub(super) fn to_proto(job: &JobName, record: &OutputsRecord) -> v1::RecordOutputs {
+    v1::RecordOutputs {
+        job: job.to_string(),
+        generation: record.generation.0,
+        stored: record.stored.iter().map(Into::into).collect(),
+    }
+}
+
+pub(super) fn from_proto(message: v1::RecordOutputs) -> Result<Command, BadMessage> {
+    Ok(Command::RecordOutputs {
+        job: job_name(&message.job)?,
+        record: OutputsRecord {
+            generation: Generation(message.generation),
+            stored: message.stored.into_iter().map(Into::into).collect(),
+        },
+    })
+}
+
+impl From<&StoredOutputs> for v1::StoredOutputs {
+    fn from(stored: &StoredOutputs) -> Self {
+        Self {
+            worker: stored.worker.clone(),
+            folder: stored.folder.clone(),
+            file: stored.file.as_ref().map(Into::into),
+            problem: stored.problem.clone(),
+        }
+    }
+}
+
+impl From<v1::StoredOutputs> for StoredOutputs {
+    fn from(message: v1::StoredOutputs) -> Self {
+        Self {
+            worker: message.worker,
+            folder: message.folder,
+            file: message.file.map(Into::into),
+            problem: message.problem,
+        }
+    }
+}
+
+impl From<&JobOutputs> for v1::JobOutputs {
+    fn from(outputs: &JobOutputs) -> Self {
+        Self {
+            is_enabled: outputs.is_enabled,
+            generation: outputs.generation.0,
+            stored: outputs.stored.iter().map(Into::into).collect(),
+            replaced: outputs.replaced.iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl From<v1::JobOutputs> for JobOutputs {
+    fn from(message: v1::JobOutputs) -> Self {
+        Self {
+            is_enabled: message.is_enabled,
+            generation: Generation(message.generation),
+            stored: message.stored.into_iter().map(Into::into).collect(),
+            replaced: message.replaced.into_iter().map(Into::into).collect(),
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Several users of a secure cluster: jobs with one name, the cluster's load, and time limits.
+
+use std::process::Output;
+
+use muster_tests::{Cluster, eventually};
+use serde_json::Value;
+
+use super::{BINARY, TIMEOUT, assert_fails, run, run_ok, script, set_policy, show};
+
+const USERS: [&str; 3] = ["ada", "bob", "cy@a-b.org"];
+
+fn team() -> Cluster {
+    let cluster = Cluster::secure(BINARY, &[]);
+    for user in USERS {
+        cluster.log_in(user, "submitter");
+    }
+    cluster
+}
+
+fn run_as(cluster: &Cluster, user: &str, line: &str) -> Output {
+    cluster
+        .muster_as(user)
+        .args(line.split_whitespace())
+        .output()
+        .unwrap()
+}
+
+#[track_caller]
+fn ok_as(cluster: &Cluster, user: &str, line: &str) -> String {
+    let output = run_as(cluster, user, line);
+    assert!(output.status.success(), "{line}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[track_caller]
+fn json_as(cluster: &Cluster, user: &str, line: &str) -> Value {
+    serde_json::from_str(&ok_as(cluster, user, &format!("{line} --json"))).unwrap()
+}
+
+#[test]
+fn each_user_reaches_their_own_job_by_a_shared_name() {
+    let cluster = &team();
+    let submit = script(cluster, "train", "true");
+    for user in USERS {
+        ok_as(cluster, user, &submit);
+        assert_eq!(json_as(cluster, user, "show train")["owner"], user);
+        assert_eq!(show(cluster, &format!("{user}/train"))["owner"], user);
+    }
+    assert_eq!(show(cluster, "train")["owner"], "ada");
+    let listed = ok_as(cluster, "bob", "ps");
+    assert!(
+        listed.contains("cluster: 0 jobs running, 3 queued") && !listed.contains("ada"),
+        "{listed}"
+    );
+    for name in ["ada/train", "train@ada", "cy@a-b.org/train"] {
+        for command in [
+            "logs",
+            "cancel",
+            "hold",
+            "download",
+            &format!("{submit} --set name=x --after"),
+        ] {
+            let output = run_as(cluster, "bob", &format!("{command} {name}"));
+            assert_fails(&output, 2, "belongs to another user");
+        }
+        let output = run_as(cluster, "bob", &format!("{submit} --set name={name}"));
+        assert_fails(&output, 2, "invalid name");
+    }
+
+    // Each name in an admin's list means the job on that line.
+    run_ok(cluster, &format!("{submit} --fresh"));
+    for line in run_ok(cluster, "ps --json").lines() {
+        let job: Value = serde_json::from_str(line).unwrap();
+        assert_eq!(
+            show(cluster, job["job"].as_str().unwrap())["owner"],
+            job["owner"]
+        );
+    }
+    run_ok(cluster, "cancel train");
+    assert_eq!(show(cluster, "ada/train")["state"], "queued");
+
+    ok_as(cluster, "ada", "cancel train");
+    set_policy(cluster, "retention.max_age = '1s'");
+    eventually(TIMEOUT, "the removal of two jobs", || {
+        (run_ok(cluster, "ps --json").lines().count() == 2).then_some(())
+    });
+    assert_fails(
+        &run(cluster, "cancel train"),
+        2,
+        "choose one: bob/train, cy@a-b.org/train",
+    );
+    assert_fails(&run_as(cluster, "ada", "logs train"), 2, "no job named");
+    assert!(ok_as(cluster, "bob", &submit).contains("train@bob is already running"));
+}
+
+#[test]
+fn simultaneous_arrays_and_their_dependents_stay_apart() {
+    let cluster = &team();
+    let submit = &(script(cluster, "a", "true") + " --array 0-3");
+    std::thread::scope(|scope| {
+        for user in USERS {
+            let mut command = cluster.muster_as(user);
+            command.args(submit.split(' '));
+            scope.spawn(move || {
+                let output = command.output().unwrap();
+                assert!(output.status.success(), "{output:?}");
+            });
+        }
+    });
+    for user in USERS {
+        ok_as(
+            cluster,
+            user,
+            &(script(cluster, "b", "true") + " --after a"),
+        );
+    }
+    assert_fails(&run(cluster, "cancel a"), 2, "choose one: ada/a, bob/a");
+    run_ok(cluster, "cancel bob/a");
+    assert_fails(&run_as(cluster, "bob", "wait b"), 1, "cancelled");
+    let jobs = run_ok(cluster, "ps --json");
+    assert_eq!(jobs.lines().count(), 15);
+    for line in jobs.lines() {
+        let job: Value = serde_json::from_str(line).unwrap();
+        assert_eq!(job["state"] == "cancelled", job["owner"] == "bob", "{job}");
+    }
+}
+
+#[test]
+fn jobs_with_one_name_and_folder_resume_fork_and_rewind_separately() {
+    let mut cluster = team();
+    cluster.start_secure_worker("a", &[]);
+    let cluster = &cluster;
+    let submit =
+        "submit small.toml --set workers.max=1 --set checkpoint.folder=shared --set train.epochs";
+    for user in ["ada", "bob"] {
+        assert_eq!(json_as(cluster, user, &format!("{submit}=1"))["step"], 0);
+        let end = json_as(cluster, user, "wait digits");
+        ok_as(
+            cluster,
+            user,
+            &format!("fork digits copy --step {}", end["step"]),
+        );
+        assert_eq!(
+            json_as(cluster, user, "wait copy")["arena_hash"],
+            end["arena_hash"]
+        );
+    }
+    let before = show(cluster, "ada/digits");
+    let step = &before["step"];
+    assert_eq!(
+        json_as(cluster, "bob", &format!("{submit}=2"))["step"],
+        *step
+    );
+    ok_as(cluster, "bob", "wait digits");
+    run_ok(cluster, "export bob/digits --output bob.safetensors");
+    let rewound = json_as(cluster, "bob", &format!("rewind digits --to {step} --hold"));
+    assert_eq!(rewound["job"], "digits@bob");
+    ok_as(cluster, "bob", "cancel digits");
+    ok_as(cluster, "bob", &format!("{submit}=1 --fresh"));
+    ok_as(cluster, "bob", "wait digits");
+    assert_eq!(show(cluster, "ada/digits")["history"], before["history"]);
+    ok_as(cluster, "ada", "ledger digits --verify");
+}
+
+#[test]
+fn policy_sets_the_default_and_the_maximum_time_limit() {
+    let cluster = &team();
+    let submit = script(cluster, "j", "true");
+    let limit_s = || show(cluster, "j")["time_limit_s"].as_f64();
+    set_policy(cluster, "default_time_limit = '1h'\nmax_time_limit = '2h'");
+    let refuse = |line: &str| {
+        let output = run_as(cluster, "ada", &format!("{line} --time-limit 3h"));
+        assert_fails(&output, 2, "above the maximum of 2h");
+    };
+    refuse(&submit);
+    ok_as(cluster, "ada", &submit);
+    assert_eq!(limit_s(), Some(3600.0));
+    refuse(&submit);
+    refuse("update j");
+    run_ok(cluster, "update j --time-limit 5h");
+    ok_as(cluster, "ada", "update j --time-limit 4h");
+    ok_as(cluster, "ada", &submit);
+    assert_eq!(limit_s(), Some(14400.0));
+
+    set_policy(cluster, "max_time_limit = '1m'");
+    ok_as(cluster, "ada", "cancel j");
+    ok_as(cluster, "ada", &submit);
+    assert_eq!(limit_s(), Some(60.0));
+    let policy = "default_time_limit = '3h'\nmax_time_limit = '2h'";
+    std::fs::write(cluster.sandbox.path().join("bad.toml"), policy).unwrap();
+    assert_fails(
+        &run(cluster, "policy set bad.toml"),
+        2,
+        "longer than max_time_limit",
+    );
+}

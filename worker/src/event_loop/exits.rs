@@ -1,0 +1,90 @@
+//! Handles the exits of processes, and fails the jobs that exceed their memory limit.
+
+use muster_cluster::quantity::format_memory;
+use muster_proto::v1;
+use muster_worker_core::agent::{Input, ProcessKey, process_key};
+use v1::rank_report::Report;
+
+use super::EventLoop;
+use crate::registry::Exit;
+
+/// A shell's exit code for a program that SIGKILL has ended.
+const KILLED_EXIT_CODE: u32 = 137;
+
+impl EventLoop {
+    pub(super) fn on_exited(&mut self, mut exited: v1::RankExited) {
+        self.attribute_to_gpu(&mut exited);
+        let exited_key = exited.key.as_ref().map(process_key);
+        if let Some(key) = &exited_key {
+            if let Some(reason) = self.check_memory_limit(key) {
+                exited.reason = reason;
+                // The machine is not at fault.
+                exited.permanent_failure_reason.clear();
+            }
+            if let Some(group) = self.launch.registry.group(key) {
+                self.launch.limiter.remove(group);
+            }
+        }
+        if let Some(process) = exited_key.and_then(|key| self.processes.remove(&key)) {
+            let key = process.key.borrow();
+            let v1::RankKey { job, process, .. } = &*key;
+            tracing::info!(
+                "process {process} of job {job}, {}, exited: {}",
+                describe_role(&key),
+                exited.reason
+            );
+            let exit = Exit {
+                signal: Some(exited.signal).filter(|signal| *signal > 0),
+                exit_code: Some(exited.exit_code).filter(|code| *code > 0),
+                reason: exited.reason.clone(),
+                log_tail: exited.log_tail.clone(),
+                permanent_failure_reason: exited.permanent_failure_reason.clone(),
+            };
+            self.launch
+                .registry
+                .record_exit(&(key.job.clone(), key.process), exit);
+        }
+        self.handle_input(Input::Exited(exited));
+    }
+
+    /// Checks every running process. The kernel kills only one process of a group, which the rank
+    /// may not notice.
+    pub(super) fn check_memory_limits(&mut self) {
+        for key in self.processes.keys().cloned().collect::<Vec<_>>() {
+            self.check_memory_limit(&key);
+        }
+    }
+
+    /// If a process has exceeded its job's memory limit, kills it and returns the reason. The job
+    /// fails, because it would have the same limit after a restart and on any other machine.
+    pub(super) fn check_memory_limit(&mut self, key: &ProcessKey) -> Option<String> {
+        let bytes = self.launch.registry.group(key)?.exceeded_memory_bytes()?;
+        let process = self.processes.get(key)?;
+        let reason = format!(
+            "out of memory: killed for exceeding the job's limit of {} per rank; raise \
+             workers.memory (--memory), or use less",
+            format_memory(bytes)
+        );
+        if !process.kill.is_cancelled() {
+            process.kill.cancel();
+            let report = v1::RankReport {
+                key: Some(process.key.borrow().clone()),
+                report: Some(Report::Failed(v1::Failed {
+                    message: reason.clone(),
+                    program_exit_code: KILLED_EXIT_CODE,
+                    ..v1::Failed::default()
+                })),
+            };
+            self.handle_input(Input::FromRank(report));
+        }
+        Some(reason)
+    }
+}
+
+/// Describes a process's role in its job, as a sentence fragment.
+fn describe_role(key: &v1::RankKey) -> String {
+    match key.generation {
+        0 => "a standby".to_owned(),
+        generation => format!("rank {} of world {generation}", key.rank),
+    }
+}

@@ -1,0 +1,191 @@
+//! Serves `muster exec` and `muster port-forward`. For each request, the worker opens a new
+//! connection to the leader, so that its data never queues ahead of a heartbeat. It then starts
+//! `muster enter` under the job's account and limits, and only relays that process's messages.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::io;
+use std::process::Stdio;
+use std::sync::{Arc, Weak};
+
+use muster_proto::v1::exec_client::ExecClient;
+use muster_proto::{address, frame, v1};
+use muster_security::Connector;
+use prost::Message as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::sync::{Mutex, mpsc};
+use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+use v1::exec_output::Output;
+
+use crate::account::Account;
+use crate::child::LaunchOptions;
+use crate::isolation::Refusal;
+use crate::probe::invoked_name;
+
+const MAX_BUFFERED_MESSAGES: usize = 4;
+
+/// The limit on a message from `muster enter`, which the job's owner can control.
+const MAX_OUTPUT_BYTES: u32 = 128 << 10;
+
+/// The state that all requests share.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ExecServer {
+    /// Whether callers without a verified identity are served.
+    pub(crate) allows_unauthenticated: bool,
+    /// The address of the coordinator that has the worker's control stream.
+    leader: String,
+    connector: Connector,
+    /// The requests in progress, by the pid of their `muster enter`.
+    entered: Arc<Mutex<BTreeMap<u32, Weak<Target>>>>,
+}
+
+/// The rank that a request refers to.
+#[derive(Debug)]
+pub(crate) struct Target {
+    pub(crate) order: v1::OpenExec,
+    /// `None` if the rank has exited.
+    pub(crate) pid: Option<u32>,
+    /// The pids of all of the job's ranks on this worker.
+    pub(crate) job_pids: Vec<u32>,
+    pub(crate) launch: LaunchOptions,
+}
+
+impl ExecServer {
+    pub(crate) fn set_leader(&mut self, address: String, connector: Connector) {
+        (self.leader, self.connector) = (address, connector);
+    }
+
+    /// Serves one request, until the leader ends it or the connection fails.
+    pub(crate) async fn serve(self, target: Target) -> Result<(), Status> {
+        let endpoint = address::endpoint(&self.leader).map_err(Status::unavailable)?;
+        let mut client = ExecClient::new(self.connector.connect_lazy(&endpoint));
+        let ticket = target.order.ticket.clone();
+        let first = tokio_stream::once(Output::Ticket(ticket.clone()));
+        let inputs = client.read_input(v1::ExecTicket { ticket }).await?;
+        let (sender, receiver) = mpsc::channel(MAX_BUFFERED_MESSAGES);
+        let outputs = first.chain(ReceiverStream::new(receiver));
+        let outputs = outputs.map(|output| v1::ExecOutput {
+            output: Some(output),
+        });
+        let relaying = async {
+            let last = match self.relay(target, inputs.into_inner(), &sender).await {
+                Ok(()) => Output::Finished(v1::EndOfData {}),
+                Err(status) => Output::Failure(v1::ExecFailure {
+                    code: status.code() as i32,
+                    message: status.message().to_owned(),
+                }),
+            };
+            let _ = sender.send(last).await;
+            pending::<()>().await;
+        };
+        // Dropping `relaying` closes the input of `muster enter`, which then ends its command.
+        tokio::select! {
+            result = client.write_output(outputs) => result.map(drop),
+            () = relaying => Ok(()),
+        }
+    }
+
+    async fn relay(
+        &self,
+        target: Target,
+        mut inputs: Streaming<v1::ExecInput>,
+        outputs: &mpsc::Sender<Output>,
+    ) -> Result<(), Status> {
+        let target = Arc::new(target);
+        let mut child = self.enter(&target).await?;
+        let pipes = child.stdin.take().zip(child.stdout.take());
+        let (mut stdin, mut stdout) = pipes.ok_or_else(rank_ended)?;
+        let writing = async {
+            while let Ok(Some(input)) = inputs.message().await
+                && stdin.write_all(&frame::encode(&input)).await.is_ok()
+            {}
+            pending::<()>().await;
+        };
+        let reading = async {
+            while let Some(output) = read_output(&mut stdout).await
+                && outputs.send(output).await.is_ok()
+            {}
+        };
+        tokio::select! {
+            () = writing => {}
+            () = reading => {}
+        }
+        drop((stdin, stdout));
+        match child.wait().await?.success() {
+            true => Ok(()),
+            false => Err(rank_ended()),
+        }
+    }
+
+    /// Starts `muster enter`, if this worker allows the request.
+    async fn enter(&self, target: &Arc<Target>) -> Result<Child, Status> {
+        let (order, launch) = (&target.order, &target.launch);
+        let is_authenticated = order.is_authenticated && self.connector.is_secure();
+        if !is_authenticated && !self.allows_unauthenticated {
+            return Err(Status::permission_denied(
+                "exec, shell and port-forward are off on a cluster without --secure; pass \
+                 --allow-exec to `muster worker` or `muster up` to let everyone who can reach the \
+                 cluster use them",
+            ));
+        }
+        let account = match launch.isolation.account_for(&order.owner).await {
+            Ok(account) => account,
+            Err(Refusal::Temporary(reason) | Refusal::Permanent(reason)) => {
+                return Err(Status::failed_precondition(reason));
+            }
+        };
+        let pid = target.pid.ok_or_else(rank_ended)?;
+        let actual = Account::of_process(pid).ok_or_else(rank_ended)?;
+        if !account
+            .as_ref()
+            .map_or(actual.is_current(), |it| it.uid == actual.uid)
+        {
+            return Err(Status::failed_precondition(
+                "--run-as has changed since the rank started; restart the job",
+            ));
+        }
+        let mut command = Command::new(&launch.program);
+        command.arg0(invoked_name()).arg("enter");
+        command.args(order.is_program.then_some("--program"));
+        command.arg(pid.to_string());
+        command.args(target.job_pids.iter().map(u32::to_string));
+        let mut entered = self.entered.lock().await;
+        entered.retain(|_, other| other.strong_count() > 0);
+        for (pid, other) in &*entered {
+            if other.upgrade().is_some_and(|it| it.order.job == order.job) {
+                command.arg(pid.to_string());
+            }
+        }
+        command.env_remove("MUSTER_TOKEN").stderr(Stdio::null());
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let failed = |error: io::Error| {
+            Status::failed_precondition(format!("cannot start a process in the job: {error}"))
+        };
+        if let Some(group) = launch.registry.group(&(order.job.clone(), order.process)) {
+            group.add(&mut command).map_err(failed)?;
+        }
+        if let Some(account) = account {
+            account.configure(&mut command, None);
+        } else {
+            command.process_group(0);
+        }
+        let child = command.spawn().map_err(failed)?;
+        entered.extend(child.id().map(|pid| (pid, Arc::downgrade(target))));
+        Ok(child)
+    }
+}
+
+fn rank_ended() -> Status {
+    Status::aborted("the rank has ended, or its processes were killed; see `muster show`")
+}
+
+/// Returns the next message of `muster enter`, or `None` if there is no valid one.
+async fn read_output(pipe: &mut ChildStdout) -> Option<Output> {
+    let len = pipe.read_u32_le().await.ok();
+    let mut bytes = vec![0; len.filter(|len| *len <= MAX_OUTPUT_BYTES)? as usize];
+    pipe.read_exact(&mut bytes).await.ok()?;
+    v1::ExecOutput::decode(&bytes[..]).ok()?.output
+}

@@ -1,0 +1,93 @@
+//! Stores the outputs of a finished job on two machines, or in its bucket. The daemon only reads a
+//! pipe from a process under the job's account, and does not trust that process.
+
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use muster_filestore::{names, on_thread};
+use muster_proto::v1;
+
+use super::transfers::Transfers;
+use super::{outputs, wire};
+use crate::child::LaunchOptions;
+use crate::masking::Masker;
+use crate::secrets::Secrets;
+
+const TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// The maximum length of a problem's description, which the coordinators store.
+const MAX_PROBLEM_CHARS: usize = 500;
+
+/// Carries out the leader's order. Every failure becomes the reply's `problem`.
+pub(super) async fn store(
+    transfers: &Transfers,
+    order: &v1::SendFile,
+    store: &v1::StoreOutputs,
+    launch: &LaunchOptions,
+) -> v1::StoredOutputs {
+    if transfers.max_output_bytes == 0 {
+        return v1::StoredOutputs::default();
+    }
+    let stored = tokio::time::timeout(TIMEOUT, try_store(transfers, order, store, launch)).await;
+    let (file, problem) = match stored {
+        Ok(Ok(reply)) => (reply.file, reply.problem),
+        Ok(Err(error)) => (None, transfers.explain(error).to_string()),
+        Err(_) => (None, format!("timed out after {} s", TIMEOUT.as_secs())),
+    };
+    let problem = Masker::new(&Secrets(store.secrets.clone())).mask(&problem);
+    v1::StoredOutputs {
+        file,
+        problem: problem.chars().take(MAX_PROBLEM_CHARS).collect(),
+        ..v1::StoredOutputs::default()
+    }
+}
+
+async fn try_store(
+    transfers: &Transfers,
+    order: &v1::SendFile,
+    store: &v1::StoreOutputs,
+    launch: &LaunchOptions,
+) -> io::Result<v1::StoredOutputs> {
+    let max_bytes = transfers.max_output_bytes;
+    let mut options = vec![
+        format!("--store={}", store.prefix),
+        format!("--max-bytes={max_bytes}"),
+    ];
+    if store.plan.is_none() {
+        options.push(format!("--bucket={}", store.bucket));
+    }
+    let mut command = outputs::packer(order, launch, &options).await?;
+    Secrets(store.secrets.clone()).add_to(&mut command);
+    let mut packer = command.kill_on_drop(true).spawn()?;
+    let pipe = packer.stdout.take().ok_or(ErrorKind::BrokenPipe)?;
+    let mut pipe = File::from(pipe.into_owned_fd()?);
+    let read = on_thread(move || Ok((wire::read::<v1::StoredOutputs>(&mut pipe)?, pipe)));
+    let failed = |error| io::Error::other(format!("the process that packs them failed: {error}"));
+    let (mut reply, pipe) = read.await.map_err(failed)?;
+    let Some(file) = &mut reply.file else {
+        return Ok(reply);
+    };
+    // Long names and the summary add to the size that the packer has counted.
+    let max_archive_bytes = max_bytes.saturating_mul(2).saturating_add(1 << 20);
+    let hash = blake3::Hash::from_hex(&file.hash).map_err(io::Error::other)?;
+    if file.bytes > max_archive_bytes {
+        return Err(io::Error::other("they grew while they were being packed"));
+    }
+    file.name = format!("{}-{}.tar", store.prefix, &hash.to_hex()[..16]);
+    file.holders.clear();
+    let Some(plan) = &store.plan else {
+        return Ok(reply);
+    };
+    let key = names::key(&plan.folder, &file.name);
+    let (files, incoming, bytes) = (transfers.store.clone(), key.clone(), file.bytes);
+    on_thread(move || files.receive(&incoming, pipe, bytes)).await?;
+    file.holders.push(transfers.worker.clone());
+    match transfers.add_copy(plan, &key).await {
+        Ok(holder) => file.holders.extend(holder),
+        // Clients warn about a single holder, and the leader repairs it.
+        Err(error) => tracing::warn!(job = order.job, "cannot copy the job's outputs: {error}"),
+    }
+    file.holders.sort();
+    Ok(reply)
+}

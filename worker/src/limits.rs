@@ -1,0 +1,152 @@
+//! Enforces the CPU and memory requests of jobs with control groups, version 1 or 2. A rank without
+//! requests stays in the worker's own group.
+//!
+//! `hierarchy` creates and removes the directories, and `group` is the group of one rank.
+
+mod group;
+mod hierarchy;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Once};
+
+use muster_proto::v1;
+use tokio_util::task::TaskTracker;
+
+use crate::memory::cgroups::Version;
+use group::MemoryLimit;
+use hierarchy::{Controller, write};
+
+pub(crate) use group::RankGroup;
+pub(crate) use hierarchy::remove_abandoned;
+
+/// The period over which the kernel measures a group's CPU time, and the least quota that it accepts.
+const CPU_PERIOD_US: u64 = 100_000;
+const MIN_CPU_QUOTA_US: u64 = 1_000;
+
+/// The limits of one rank, together with all processes that it starts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Limits {
+    /// Thousandths of a CPU.
+    pub(crate) millicpus: Option<u64>,
+    pub(crate) memory_bytes: Option<u64>,
+}
+
+impl Limits {
+    /// Returns the number of threads that can compute at once without being throttled.
+    pub(crate) fn num_threads(self) -> Option<usize> {
+        usize::try_from((self.millicpus? / 1000).max(1)).ok()
+    }
+}
+
+/// Creates and removes the groups of a worker's ranks.
+#[derive(Clone, Debug)]
+pub(crate) struct Limiter {
+    /// Completes when the worker has warned that it cannot enforce a limit.
+    warning: Arc<Once>,
+    removals: TaskTracker,
+}
+
+impl Default for Limiter {
+    fn default() -> Self {
+        Self {
+            warning: Arc::new(Once::new()),
+            removals: TaskTracker::new(),
+        }
+    }
+}
+
+impl Limiter {
+    /// Creates a group with those of the limits that this machine can enforce, if there are any.
+    /// The first time that it cannot enforce one, passes a message to `warn`.
+    pub(crate) fn create(
+        &self,
+        key: &v1::RankKey,
+        limits: Limits,
+        warn: impl FnOnce(String),
+    ) -> Option<RankGroup> {
+        let name = hierarchy::unique_name(key);
+        let mut failures = Vec::new();
+        let memory = limits.memory_bytes.and_then(|bytes| {
+            let created = hierarchy::create(Controller::Memory, &name, |version, folder| {
+                limit_memory(version, folder, bytes)
+            });
+            let created = created.map_err(|error| failures.push(("memory", error)));
+            created.ok().map(|folder| MemoryLimit { folder, bytes })
+        });
+        let cpu = limits.millicpus.and_then(|millicpus| {
+            let created = hierarchy::create(Controller::Cpu, &name, |version, folder| {
+                limit_cpu(version, folder, millicpus)
+            });
+            created.map_err(|error| failures.push(("CPU", error))).ok()
+        });
+        if let Some((_, error)) = failures.first() {
+            let names: Vec<&str> = failures.iter().map(|(name, _)| *name).collect();
+            self.warning.call_once(|| {
+                warn(format!(
+                    "{} limits are not enforced on this worker: {error}; run it as root with \
+                     writable control groups, or in a systemd unit with Delegate=yes",
+                    names.join(" and ")
+                ));
+            });
+        }
+        (memory.is_some() || cpu.is_some()).then_some(RankGroup { memory, cpu })
+    }
+
+    /// Kills a group's processes and removes it. This runs in the background, because recovery waits
+    /// for the rank's exit report.
+    pub(crate) fn remove(&self, group: RankGroup) {
+        let removal = self.removals.token();
+        tokio::task::spawn_blocking(move || {
+            group.kill_and_remove();
+            drop(removal);
+        });
+    }
+
+    /// Waits for the removals that have begun.
+    pub(crate) async fn finish(&self) {
+        self.removals.close();
+        self.removals.wait().await;
+    }
+}
+
+/// Limits memory and forbids swapping beyond it, which would slow down the whole machine.
+fn limit_memory(version: Version, folder: &Path, bytes: u64) -> io::Result<()> {
+    // The swap files exist only if the kernel accounts for swap.
+    match version {
+        Version::V1 => {
+            write(folder, "memory.limit_in_bytes", bytes)?;
+            // A group inherits a disabled OOM killer, and would then hang at its limit.
+            let _ = write(folder, "memory.oom_control", 0);
+            write(folder, "memory.memsw.limit_in_bytes", bytes)
+                .or_else(|_| write(folder, "memory.swappiness", 0))
+        }
+        Version::V2 => {
+            write(folder, "memory.max", bytes)?;
+            match write(folder, "memory.swap.max", 0) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                result => result,
+            }
+        }
+    }
+}
+
+/// Limits CPU time. The weight divides a busy machine in proportion to the requests.
+fn limit_cpu(version: Version, folder: &Path, millicpus: u64) -> io::Result<()> {
+    hierarchy::set_cpu_weight(version, folder, millicpus)?;
+    let quota_us = millicpus.saturating_mul(CPU_PERIOD_US / 1000);
+    let quota_us = quota_us.max(MIN_CPU_QUOTA_US);
+    match version {
+        Version::V1 => {
+            write(folder, "cpu.cfs_period_us", CPU_PERIOD_US)?;
+            match write(folder, "cpu.cfs_quota_us", quota_us) {
+                // Version 1 rejects a quota above an ancestor's, which then applies instead.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+                result => result,
+            }
+        }
+        Version::V2 => write(folder, "cpu.max", format!("{quota_us} {CPU_PERIOD_US}")),
+    }
+}

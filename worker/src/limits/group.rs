@@ -1,0 +1,134 @@
+//! The control group of one rank: adds processes to it, detects that it ran out of memory, and
+//! kills what remains in it.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use serde::{Deserialize, Serialize};
+use tokio::process::Command;
+
+use super::hierarchy::{self, PROCS_FILE};
+use crate::kernel_file;
+use crate::memory::cgroups::parse_field;
+use crate::process_handle::is_keeper;
+
+/// The time that a keeper gets to remove its program's temporary files and exit.
+const KEEPER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for which killed processes are waited for. One may be blocked on a disk or a device.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A job with many processes must not use up the worker's descriptors.
+const MAX_OPEN_HANDLES: usize = 64;
+
+/// The distance from the limit within which an allocation can fail: one huge page.
+const LIMIT_MARGIN_BYTES: u64 = 2 << 20;
+
+/// A rank's directory for each controller. The process registry stores it under these field names,
+/// because the next daemon may run in another group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RankGroup {
+    pub(super) memory: Option<MemoryLimit>,
+    pub(super) cpu: Option<PathBuf>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct MemoryLimit {
+    pub(super) folder: PathBuf,
+    pub(super) bytes: u64,
+}
+
+impl RankGroup {
+    /// Returns the group's distinct directories.
+    pub(crate) fn folders(&self) -> BTreeSet<&Path> {
+        let memory = self.memory.iter().map(|limit| limit.folder.as_path());
+        memory.chain(self.cpu.as_deref()).collect()
+    }
+
+    /// Makes `command` start in this group. Call this before switching it to another account.
+    ///
+    /// # Errors
+    /// Returns an error if the group has been removed.
+    #[allow(unsafe_code, reason = "runs between fork and exec")]
+    pub(crate) fn add(&self, command: &mut Command) -> io::Result<()> {
+        for folder in self.folders() {
+            let mut file = File::options().write(true).open(folder.join(PROCS_FILE))?;
+            // SAFETY: between fork and exec, the closure only makes a system call. It does not
+            // allocate.
+            unsafe {
+                command.pre_exec(move || file.write_all(b"0"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the file that counts the OOM kills in this group, whichever limit caused them.
+    pub(crate) fn oom_kill_file(&self) -> Option<PathBuf> {
+        let folder = &self.memory.as_ref()?.folder;
+        let files = ["memory.events", "memory.oom_control"].map(|name| folder.join(name));
+        files.into_iter().find(|file| file.exists())
+    }
+
+    /// Returns the group's memory limit if the kernel has killed a process for exceeding it.
+    pub(crate) fn exceeded_memory_bytes(&self) -> Option<u64> {
+        let MemoryLimit { folder, bytes } = self.memory.as_ref()?;
+        let events = kernel_file::read(self.oom_kill_file()?).ok()?;
+        if parse_field(&events, "oom_kill")? == 0 {
+            return None;
+        }
+        // The machine or an outer group may have run out instead.
+        let has_reached_limit = match parse_field(&events, "oom") {
+            Some(count) => count > 0,
+            // Version 1 records only the peak.
+            None => ["memory", "memory.memsw"].iter().any(|counter| {
+                let file = folder.join(format!("{counter}.max_usage_in_bytes"));
+                let peak = kernel_file::read_to_string(file).unwrap_or_default();
+                let peak = peak.trim().parse::<u64>();
+                peak.is_ok_and(|peak| peak >= bytes.saturating_sub(LIMIT_MARGIN_BYTES))
+            }),
+        };
+        has_reached_limit.then_some(*bytes)
+    }
+
+    /// Kills all processes in the group, and blocks until it is removed.
+    pub(super) fn kill_and_remove(&self) {
+        let start = Instant::now();
+        for folder in self.folders() {
+            // A process may start another before the signal arrives, so this is repeated.
+            while !hierarchy::remove(folder) {
+                if start.elapsed() > EXIT_TIMEOUT {
+                    let folder = folder.display();
+                    tracing::warn!("the processes in {folder} did not exit after they were killed");
+                    break;
+                }
+                let spares_keepers = start.elapsed() < KEEPER_TIMEOUT;
+                // Only version 2 has this file, since Linux 5.14.
+                if spares_keepers || hierarchy::write(folder, "cgroup.kill", 1).is_err() {
+                    kill_each(folder, spares_keepers);
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+    }
+}
+
+fn kill_each(folder: &Path, spares_keepers: bool) {
+    let groups = hierarchy::with_descendants(folder);
+    let members = || groups.iter().flat_map(|group| hierarchy::pids(group));
+    let open = |pid: u32| pidfd_open(Pid::from_raw(pid.cast_signed())?, PidfdFlags::empty()).ok();
+    let targets = members().filter(|pid| !(spares_keepers && is_keeper(*pid)));
+    for batch in targets.collect::<Vec<_>>().chunks(MAX_OPEN_HANDLES) {
+        let handles: Vec<_> = batch.iter().map(|pid| open(*pid)).collect();
+        // A pid may have been reused before its handle was opened.
+        let remaining: BTreeSet<u32> = members().collect();
+        for (pid, handle) in batch.iter().zip(handles) {
+            if let Some(handle) = handle.filter(|_| remaining.contains(pid)) {
+                // An error means that the process has just exited.
+                let _ = pidfd_send_signal(&handle, Signal::KILL);
+            }
+        }
+    }
+}
