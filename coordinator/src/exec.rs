@@ -235,8 +235,7 @@ async fn relay_outputs(
     link: &mut WorkerLink,
     client: &mpsc::Sender<Result<v1::ExecOutput, Status>>,
 ) -> Result<(), Status> {
-    let worker = link.worker.clone();
-    let mut next = Output::Started(v1::ExecStarted { worker });
+    let mut next = Output::Started(v1::ExecStarted {});
     while !matches!(next, Output::Finished(_)) {
         let output = Some(next);
         if client.send(Ok(v1::ExecOutput { output })).await.is_err() {

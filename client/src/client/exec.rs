@@ -22,8 +22,6 @@ const MAX_REDIRECTS: u32 = 3;
 /// A command or a forwarded connection that has started. Dropping it ends the command.
 #[derive(Debug)]
 pub struct ExecCall {
-    /// The worker that runs the rank.
-    pub worker: String,
     /// The inputs. Send `EndOfData` to close standard input: dropping the sender hangs up.
     pub input: mpsc::Sender<Input>,
     /// The outputs that follow `Started`.
@@ -111,15 +109,11 @@ impl Client {
                     });
                 }
             };
-            let Some(Output::Started(started)) = output.next().await? else {
+            let Some(Output::Started(_)) = output.next().await? else {
                 let reason = "the worker closed the connection without a response";
                 return Err(Error::StreamRefused(reason.to_owned()));
             };
-            return Ok(ExecCall {
-                worker: started.worker,
-                input,
-                output,
-            });
+            return Ok(ExecCall { input, output });
         }
     }
 }

@@ -47,9 +47,9 @@ fn cluster_with_job() -> (Cluster, u32) {
     (cluster, worker)
 }
 
-fn client_of_ada(cluster: &Cluster) -> Client {
+fn client_of(cluster: &Cluster, user: &str) -> Client {
     let token: JoinToken = cluster
-        .token("submitter", &["--user", "ada"])
+        .token("submitter", &["--user", user])
         .parse()
         .unwrap();
     let connector = Connector::default().acting_as(&token);
@@ -172,7 +172,7 @@ fn command_ends_with_its_client_its_rank_or_its_worker() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_command_blocks_nothing_else_and_still_ends_when_revoked() {
     let (cluster, _) = cluster_with_job();
-    let (call, pid) = start(&client_of_ada(&cluster), ["sh", "-c", "exec yes $$"]).await;
+    let (call, pid) = start(&client_of(&cluster, "ada"), ["sh", "-c", "exec yes $$"]).await;
     // Neither side reads, so the buffers fill up in both directions.
     let send = || call.input.send(Input::Data(vec![0; 64 << 10]));
     let mut num_sent = 0;
@@ -194,8 +194,10 @@ async fn stalled_command_blocks_nothing_else_and_still_ends_when_revoked() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_ports_of_the_job_are_reached_and_connections_share_a_record() {
     let (cluster, _) = cluster_with_job();
-    start_job(&cluster, "ada", "other", &[]);
-    let client = client_of_ada(&cluster);
+    // Both users' jobs run under one account.
+    cluster.log_in("bob", "submitter");
+    start_job(&cluster, "bob", "other", &[]);
+    let [client, bob] = ["ada", "bob"].map(|user| client_of(&cluster, user));
     let (_server, port) = start(&client, ["python3", "-c", SERVER]).await;
     let request = |job: &str, port| v1::ExecRequest {
         job: job.to_owned(),
@@ -223,7 +225,10 @@ async fn only_ports_of_the_job_are_reached_and_connections_share_a_record() {
                 Output::EndOfData(v1::EndOfData {})
             ]
         );
-        for refused in [request("other", port), request("idle", foreign_port)] {
+        for (client, refused) in [
+            (&bob, request("other", port)),
+            (&client, request("idle", foreign_port)),
+        ] {
             let error = client.forward(refused).await.unwrap_err().to_string();
             assert!(error.contains("no process of this job listens"), "{error}");
         }
@@ -232,7 +237,7 @@ async fn only_ports_of_the_job_are_reached_and_connections_share_a_record() {
     assert!(foreign.accept().is_err());
     let expected = [
         format!("ada idle rank 0: port {port} accepted"),
-        format!("ada other rank 0: port {port} refused"),
+        format!("bob other rank 0: port {port} refused"),
         format!("ada idle rank 0: port {foreign_port} refused"),
     ];
     assert_eq!(audit_records(&cluster, "port-forward"), expected);

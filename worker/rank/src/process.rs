@@ -103,7 +103,7 @@ fn exit_on_gpu_fault_panic() {
 
 /// Makes the OOM killer prefer this process. Losing a rank is cheaper than losing any other
 /// process, since the remaining ranks continue training.
-fn raise_oom_score() {
+pub(crate) fn raise_oom_score() {
     const FILE: &str = "/proc/self/oom_score_adj";
     let current = std::fs::read_to_string(FILE).ok();
     let current = current.and_then(|score| score.trim().parse::<i32>().ok());
