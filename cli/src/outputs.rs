@@ -159,10 +159,9 @@ pub(crate) async fn collect(
                 Ok(()) => collected.shared_workers.push(worker.to_owned()),
                 Err(problem) => report_missing(problem, &mut collected.problems),
             },
-            Ok(Fetched::Files(names)) => {
-                for name in names {
-                    let version = (worker, into.join(&name));
-                    versions.entry(name).or_default().push(version);
+            Ok(Fetched::Files { files, .. }) => {
+                for (name, staged) in files {
+                    versions.entry(name).or_default().push((worker, staged));
                 }
             }
             Err(error) => {
@@ -216,12 +215,18 @@ fn check_shared(summary: &OutputsSummary, worker: &str, folder: &str) -> Result<
 
 /// The reply of one worker.
 enum Fetched {
-    /// The names of the files that were unpacked and verified.
-    Files(Vec<PathBuf>),
+    /// The files that were unpacked and verified, and the id of their working directory.
+    Files {
+        files: Staged,
+        directory_id: u64,
+    },
     NoWorkFolder(OutputsSummary),
     /// The worker is offline, and has stored nothing.
     Offline,
 }
+
+/// The path at which each file was unpacked, by its name.
+type Staged = BTreeMap<PathBuf, PathBuf>;
 
 /// The workers that have each file, with the path of their copy.
 type Versions<'a> = BTreeMap<PathBuf, Vec<(&'a str, PathBuf)>>;
@@ -235,52 +240,89 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Unpacks the files from the worker, which has all of them, or else from their stored copy.
+    /// Unpacks the files from the worker, and adds those that only its stored archives have. The
+    /// newest version of a file wins.
     async fn fetch(
         &self,
         is_online: bool,
         into: &Path,
         problems: &mut Vec<String>,
     ) -> io::Result<Fetched> {
-        let Self {
-            client,
-            job,
-            view,
-            worker,
-        } = *self;
-        let new_file = || tempfile::tempfile_in(into.parent().unwrap_or(into));
-        let mut direct = Ok(Fetched::Offline);
-        if is_online {
-            let mut file = new_file()?;
-            let downloaded = client.download_outputs(job, worker, &mut file).await;
-            direct = (downloaded.map_err(io::Error::other))
-                .and_then(|()| unpack(file, worker, into, problems));
-        }
-        let stored = view.outputs.iter().find(|it| it.worker == worker);
-        let stored = stored.and_then(|it| Some((it, it.file.as_ref()?)));
-        let Some((stored, archive)) = stored.filter(|_| !matches!(direct, Ok(Fetched::Files(_))))
-        else {
-            return direct;
+        let (view, worker) = (self.view, self.worker);
+        let mut result = match is_online {
+            true => self.read(None, into, problems).await,
+            false => Ok(Fetched::Offline),
         };
-        let mut file = new_file()?;
+        let live_id = match &result {
+            Ok(Fetched::Files { directory_id, .. }) => Some(*directory_id),
+            _ => None,
+        };
+        let entries = view.outputs.iter().rev().filter(|it| it.worker == worker);
+        let entries: Vec<&v1::StoredOutputs> = entries.collect();
+        for (age, &stored) in entries.iter().enumerate() {
+            if stored.file.is_none() || live_id == Some(stored.directory_id) {
+                continue;
+            }
+            let into = into.with_extension(age.to_string());
+            match (self.read(Some(stored), &into, problems).await, &mut result) {
+                (Ok(Fetched::Files { files: older, .. }), Ok(Fetched::Files { files, .. })) => {
+                    add_older_files(files, older, worker);
+                }
+                (Ok(_), Ok(Fetched::Files { .. })) => {}
+                (Ok(fetched), result) => {
+                    *result = Ok(fetched);
+                    if !entries[0].problem.is_empty() {
+                        problems.push(stored_outputs::problem(entries[0]));
+                    }
+                    if age > 0 || view.outcome.is_none() || view.is_storing_outputs {
+                        problems.push(format!("the files of {worker} are from an earlier run"));
+                    }
+                }
+                (Err(error), _) => {
+                    problems.push(format!("cannot get the stored files of {worker}: {error}"));
+                }
+            }
+        }
+        result
+    }
+
+    /// Downloads and unpacks a stored archive, or else the worker's own files.
+    async fn read(
+        &self,
+        stored: Option<&v1::StoredOutputs>,
+        into: &Path,
+        problems: &mut Vec<String>,
+    ) -> io::Result<Fetched> {
+        let (client, job, worker) = (self.client, self.job, self.worker);
+        let mut file = tempfile::tempfile_in(into.parent().unwrap_or(into))?;
+        let archive = stored.and_then(|it| Some((&it.folder, it.file.as_ref()?)));
+        let Some((folder, archive)) = archive else {
+            let downloaded = client.download_outputs(job, worker, &mut file).await;
+            downloaded.map_err(io::Error::other)?;
+            return unpack(file, worker, into, problems);
+        };
         if archive.holders.is_empty() {
-            muster_storage::open(&stored.folder)?.get(&archive.name, &mut file)?;
+            muster_storage::open(folder)?.get(&archive.name, &mut file)?;
         } else {
             let downloaded = client.download_checkpoint_file(job, &archive.name, &mut file);
             downloaded.await.map_err(io::Error::other)?;
         }
         muster_rank::verify_outputs(&file, archive)?;
-        if !stored.problem.is_empty() {
-            problems.push(stored_outputs::problem(stored));
-        } else if view.outcome.is_none() || view.is_storing_outputs {
-            problems.push(format!(
-                "the files of worker {worker} are from an earlier run"
-            ));
-        }
-        // The first attempt may have left files.
-        let _ = fs::remove_dir_all(into);
         unpack(file, worker, into, problems)
     }
+}
+
+/// Adds the files of an older archive that are missing, and names them in a warning.
+fn add_older_files(files: &mut Staged, mut older: Staged, worker: &str) {
+    older.retain(|name, _| !files.contains_key(name));
+    if !older.is_empty() {
+        let names: Vec<_> = older.keys().map(|name| name.to_string_lossy()).collect();
+        let names = name_some(&names);
+        eprint_line(&format!(
+            "warning: these files are from an earlier run on {worker}: {names}"
+        ));
+    }
+    files.append(&mut older);
 }
 
 /// Unpacks a worker's outputs. Adds a message to `problems` for each file that the worker could not
@@ -321,7 +363,11 @@ fn unpack(
             "cannot read {name} in {folder} on {worker}: {reason}"
         ));
     }
-    Ok(Fetched::Files(names))
+    let files = names.iter().map(|name| (name.clone(), into.join(name)));
+    Ok(Fetched::Files {
+        files: files.collect(),
+        directory_id: summary.directory_id,
+    })
 }
 
 /// Returns the final name of each staged file. Identical copies become one file.

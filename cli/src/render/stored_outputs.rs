@@ -1,5 +1,7 @@
 //! Describes the stored outputs of a finished program, for `muster show` and `muster wait`.
 
+use std::collections::BTreeMap;
+
 use muster_cluster::partition::format_bytes;
 use muster_proto::v1;
 
@@ -24,7 +26,9 @@ pub(crate) fn lines(job: &v1::JobView) -> Vec<String> {
 
 /// Returns a warning for each worker whose outputs would not all survive the loss of one machine.
 pub(crate) fn warnings(job: &v1::JobView) -> impl Iterator<Item = String> {
-    job.outputs.iter().filter_map(|stored| {
+    let entries = job.outputs.iter().map(|stored| (&stored.worker, stored));
+    let newest: BTreeMap<_, _> = entries.collect();
+    newest.into_values().filter_map(|stored| {
         let (name, worker) = (&job.job, &stored.worker);
         let problem = match stored.file.as_ref().map(|file| &file.holders[..]) {
             _ if !stored.problem.is_empty() => problem(stored),

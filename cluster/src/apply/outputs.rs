@@ -27,7 +27,7 @@ impl ClusterState {
     ) -> CommandResult {
         let job = self.job_mut(name)?;
         if record.generation <= job.generation {
-            job.outputs.record(record);
+            job.outputs.record(record, job.generation);
         }
         if job.has_ended() && !job.is_storing_outputs() {
             job.secrets = JobSecrets::default();

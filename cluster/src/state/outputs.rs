@@ -1,5 +1,7 @@
 //! The stored copies of the files that a job's program wrote on its workers.
 
+use std::collections::BTreeSet;
+
 use super::manifest::FileRef;
 use crate::ids::{FolderId, Generation};
 
@@ -16,7 +18,7 @@ pub struct JobOutputs {
     pub is_enabled: bool,
     /// The newest world that a record covers.
     pub generation: Generation,
-    /// At most one entry for each worker and folder.
+    /// The archives to keep, and the failures to store one, oldest first.
     pub stored: Vec<StoredOutputs>,
     /// The archives that later ones have retired, oldest first.
     pub replaced: Vec<StoredOutputs>,
@@ -31,8 +33,10 @@ pub struct StoredOutputs {
     pub folder: String,
     /// The archive, if any. Without holders, it is in the bucket `folder`.
     pub file: Option<FileRef>,
-    /// The reason why the archive is missing, incomplete or outdated; otherwise empty.
+    /// The reason why the archive is missing or incomplete; otherwise empty.
     pub problem: String,
+    /// Identifies the working directory. A reinstalled worker has another one.
+    pub directory_id: u64,
 }
 
 /// The result of storing a job's outputs after one of its runs.
@@ -50,6 +54,23 @@ impl StoredOutputs {
     pub fn is_in(&self, folder: FolderId) -> bool {
         FolderId::of_folder(&self.folder) == Some(folder)
     }
+
+    /// Whether this entry makes an older one unnecessary. `is_run_complete` says that no worker had
+    /// a problem in this entry's run.
+    fn replaces(&self, old: &Self, is_run_complete: bool) -> bool {
+        let is_same_folder = FolderId::of_folder(&old.folder) == FolderId::of_folder(&self.folder);
+        match (&old.file, &self.file) {
+            (None, _) => !is_same_folder || old.worker == self.worker,
+            (_, None) => false,
+            // `--fresh` or a rewind has discarded the old run.
+            _ if !is_same_folder => is_run_complete || !old.problem.is_empty(),
+            _ => {
+                self.problem.is_empty()
+                    && old.worker == self.worker
+                    && old.directory_id == self.directory_id
+            }
+        }
+    }
 }
 
 impl JobOutputs {
@@ -64,30 +85,27 @@ impl JobOutputs {
         stored.filter_map(|it| it.file.as_ref())
     }
 
-    /// Adds a record, unless a newer one is there. Only a new archive retires older ones: that of
-    /// its worker, and those of a run that `--fresh` or a rewind has replaced.
-    pub(crate) fn record(&mut self, record: OutputsRecord) {
+    /// Adds a record, unless a newer one is there. `current` is the job's generation.
+    pub(crate) fn record(&mut self, record: OutputsRecord, current: Generation) {
         if record.generation <= self.generation {
             return;
         }
         self.generation = record.generation;
-        self.stored.retain(|old| old.file.is_some());
-        for new in record.stored {
-            let folder = FolderId::of_folder(&new.folder);
-            let is_current = |old: &StoredOutputs| FolderId::of_folder(&old.folder) == folder;
-            if new.file.is_some() {
-                let entries = std::mem::take(&mut self.stored).into_iter();
-                let (kept, retired): (Vec<_>, Vec<_>) =
-                    entries.partition(|old| is_current(old) && old.worker != new.worker);
-                self.stored = kept;
-                self.replaced.extend(retired);
-            }
-            let mut entries = self.stored.iter_mut();
-            match entries.find(|old| is_current(old) && old.worker == new.worker) {
-                Some(old) => old.problem = new.problem,
-                None => self.stored.push(new),
+        // A later run may have changed the files while they were being packed.
+        let is_settled = record.generation == current;
+        let is_complete = record.stored.iter().all(|new| new.problem.is_empty());
+        let archived = self.stored.iter().filter(|it| it.file.is_some());
+        let archived: BTreeSet<String> = archived.map(|it| it.worker.clone()).collect();
+        for old in std::mem::take(&mut self.stored) {
+            let mut entries = record.stored.iter();
+            if is_settled && entries.any(|new| new.replaces(&old, is_complete)) {
+                self.replaced.extend(old.file.is_some().then_some(old));
+            } else if archived.contains(&old.worker) {
+                // An earlier failure matters only as the sign that an archive is outdated.
+                self.stored.push(old);
             }
         }
+        self.stored.extend(record.stored);
         let excess = self.replaced.len().saturating_sub(MAX_REPLACED);
         self.replaced.drain(..excess);
     }
@@ -97,38 +115,59 @@ impl JobOutputs {
 mod tests {
     use super::*;
 
+    /// Returns the record of one worker. The start of `name` says how the storing went.
+    fn record(generation: u64, worker: &str, folder: &str, name: &str) -> OutputsRecord {
+        let file = (name != "failed").then(|| FileRef {
+            name: name.to_owned(),
+            bytes: 1,
+            hash: String::new(),
+            holders: Vec::new(),
+        });
+        let has_problem = file.is_none() || name.starts_with("part");
+        let stored = vec![StoredOutputs {
+            worker: worker.to_owned(),
+            folder: folder.to_owned(),
+            file,
+            problem: if has_problem { "problem" } else { "" }.to_owned(),
+            directory_id: u64::from(name.starts_with("reinstalled")),
+        }];
+        let generation = Generation(generation);
+        OutputsRecord { generation, stored }
+    }
+
+    fn names(entries: &[StoredOutputs]) -> String {
+        let files = entries.iter().map(|it| it.file.as_ref());
+        let names = files.map(|file| file.map_or("failed", |it| it.name.as_str()));
+        names.collect::<Vec<_>>().join(" ")
+    }
+
     #[test]
-    fn only_a_new_archive_retires_an_old_one() {
+    fn only_a_complete_archive_retires_a_complete_one() {
         let mut outputs = JobOutputs::default();
         for (generation, worker, folder, name, kept, replaced) in [
-            (1, "a", "job-01", Some("a1"), "a1", ""),
-            (2, "b", "job-01", Some("b2"), "a1 b2", ""),
-            (3, "a", "job-01", None, "a1 b2", ""),
-            (4, "a", "job-01", Some("a4"), "b2 a4", "a1"),
-            (4, "a", "job-01", Some("duplicate"), "b2 a4", "a1"),
-            (5, "a", "job-02", None, "b2 a4", "a1"),
-            (6, "c", "job-02", Some("c6"), "c6", "a1 b2 a4"),
+            (1, "a", "job-01", "a1", "a1", ""),
+            (2, "a", "job-01", "failed", "a1 failed", ""),
+            (3, "b", "job-01", "b3", "a1 failed b3", ""),
+            (4, "a", "job-01", "part4", "a1 b3 part4", ""),
+            (5, "a", "job-01", "a5", "b3 a5", "a1 part4"),
+            (5, "a", "job-01", "duplicate", "b3 a5", ""),
+            (6, "a", "job-01", "reinstalled", "b3 a5 reinstalled", ""),
+            (7, "c", "job-02", "c7", "c7", "b3 a5 reinstalled"),
+            (8, "c", "job-03", "part8", "c7 part8", ""),
+            (9, "c", "job-04", "part9", "c7 part9", "part8"),
         ] {
-            let file = name.map(|name| FileRef {
-                name: name.to_owned(),
-                bytes: 1,
-                hash: String::new(),
-                holders: Vec::new(),
-            });
-            let stored = vec![StoredOutputs {
-                worker: worker.to_owned(),
-                folder: folder.to_owned(),
-                file,
-                problem: String::new(),
-            }];
-            let generation = Generation(generation);
-            outputs.record(OutputsRecord { generation, stored });
-            let names = |entries: &[StoredOutputs]| {
-                let names = entries.iter().filter_map(|it| Some(it.file.clone()?.name));
-                names.collect::<Vec<_>>().join(" ")
-            };
+            let record = record(generation, worker, folder, name);
+            outputs.record(record, Generation(generation));
             assert_eq!(names(&outputs.stored), kept);
-            assert_eq!(names(&outputs.replaced), replaced);
+            assert_eq!(names(&std::mem::take(&mut outputs.replaced)), replaced);
         }
+    }
+
+    #[test]
+    fn archive_that_overlaps_with_the_next_run_retires_nothing() {
+        let mut outputs = JobOutputs::default();
+        outputs.record(record(1, "a", "job-01", "a1"), Generation(1));
+        outputs.record(record(2, "a", "job-01", "a2"), Generation(3));
+        assert_eq!(names(&outputs.stored), "a1 a2");
     }
 }

@@ -194,15 +194,14 @@ impl Task {
             () = self.until_offline(worker) => Err("the worker went offline".to_owned()),
             () = tokio::time::sleep(REPLY_TIMEOUT) => Err("the worker did not reply".to_owned()),
         };
-        let (file, problem) = match reply {
-            Ok(reply) => (reply.file.map(Into::into), reply.problem),
-            Err(problem) => (None, problem),
-        };
+        let reply = reply.unwrap_or_else(|problem| v1::StoredOutputs {
+            problem,
+            ..v1::StoredOutputs::default()
+        });
         StoredOutputs {
             worker: worker.to_owned(),
             folder: self.folder.clone(),
-            file,
-            problem,
+            ..StoredOutputs::from(reply)
         }
     }
 

@@ -33,6 +33,7 @@ impl From<&StoredOutputs> for v1::StoredOutputs {
             folder: stored.folder.clone(),
             file: stored.file.as_ref().map(Into::into),
             problem: stored.problem.clone(),
+            directory_id: stored.directory_id,
         }
     }
 }
@@ -44,6 +45,7 @@ impl From<v1::StoredOutputs> for StoredOutputs {
             folder: message.folder,
             file: message.file.map(Into::into),
             problem: message.problem,
+            directory_id: message.directory_id,
         }
     }
 }

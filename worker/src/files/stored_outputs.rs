@@ -30,17 +30,20 @@ pub(super) async fn store(
         return v1::StoredOutputs::default();
     }
     let stored = tokio::time::timeout(TIMEOUT, try_store(transfers, order, store, launch)).await;
-    let (file, problem) = match stored {
-        Ok(Ok(reply)) => (reply.file, reply.problem),
-        Ok(Err(error)) => (None, transfers.explain(error).to_string()),
-        Err(_) => (None, format!("timed out after {} s", TIMEOUT.as_secs())),
+    let mut reply = v1::StoredOutputs::default();
+    let problem = match stored {
+        Ok(Ok(packed)) => {
+            (reply.file, reply.directory_id) = (packed.file, packed.directory_id);
+            packed.problem
+        }
+        Ok(Err(error)) => transfers.explain(error).to_string(),
+        Err(_) => format!("timed out after {} s", TIMEOUT.as_secs()),
     };
     let problem = Masker::new(&Secrets(store.secrets.clone())).mask(&problem);
-    v1::StoredOutputs {
-        file,
-        problem: problem.chars().take(MAX_PROBLEM_CHARS).collect(),
-        ..v1::StoredOutputs::default()
-    }
+    // The problem may name the job's files, and becomes one line of its log.
+    let problem = problem.replace(char::is_control, " ");
+    reply.problem = problem.chars().take(MAX_PROBLEM_CHARS).collect();
+    reply
 }
 
 async fn try_store(

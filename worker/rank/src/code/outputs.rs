@@ -8,7 +8,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Read as _, Seek as _, SeekFrom, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use muster_program::snapshot::{Origin, hash_file, name_some};
 use muster_storage::archive;
@@ -36,6 +38,9 @@ const FOLDER_ENV_VAR: &str = "MUSTER_OUTPUTS_PROGRAM_FOLDER";
 pub struct OutputsSummary {
     /// The job's working directory, or `None` if this machine has none.
     pub folder: Option<String>,
+    /// Distinguishes that directory from earlier ones at its path. Older releases send none.
+    #[serde(default)]
+    pub directory_id: u64,
     /// The path at which a working directory was looked for in vain.
     pub missing_folder: Option<String>,
     /// The submitter's folder on a machine without a working directory.
@@ -133,6 +138,14 @@ pub(super) fn write_within(
     out.flush().map(|()| summary)
 }
 
+/// Combines a directory's inode number, which may be reused, with its creation time, which some file
+/// systems lack.
+fn directory_id(metadata: &fs::Metadata) -> u64 {
+    let created = metadata.created().unwrap_or(UNIX_EPOCH);
+    let created = created.duration_since(UNIX_EPOCH).unwrap_or_default();
+    metadata.ino() ^ u64::try_from(created.as_nanos()).unwrap_or_default()
+}
+
 fn pack(
     work: &WorkFolder,
     max_bytes: u64,
@@ -146,6 +159,7 @@ fn pack(
         return Ok(());
     }
     summary.folder = Some(root.display().to_string());
+    summary.directory_id = directory_id(&root.metadata()?);
     let submitted = work.submitted()?.files;
     let is_submitted = |name: &Path| {
         let hash = name.to_str().and_then(|name| submitted.get(name));

@@ -69,6 +69,7 @@ impl OutputsRequest<'_> {
             problems.push(format!("cannot read {}", name_some(&names)));
         }
         reply.problem = problems.join("; ");
+        reply.directory_id = summary.directory_id;
         if summary.num_files == 0 {
             return Ok(None);
         }
