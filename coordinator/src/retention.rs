@@ -87,9 +87,11 @@ impl Enforcer {
             let limits = state.policy.retention;
             let notified_ms = notified_ms.map_or(u64::MAX, |ms| state.wall_clock.to_stamp_ms(ms));
             let times = (coordinator.stamp_ms(now), notified_ms);
-            (limits != Retention::default()).then(|| (limits, coordinator.finished_jobs(), times))
+            let storing: BTreeSet<_> = coordinator.jobs_storing_outputs().cloned().collect();
+            (limits != Retention::default())
+                .then(|| (limits, coordinator.finished_jobs(), storing, times))
         });
-        let Some((limits, mut jobs, (now_ms, notified_ms))) = read.await? else {
+        let Some((limits, mut jobs, storing, (now_ms, notified_ms))) = read.await? else {
             return Ok((Vec::new(), None));
         };
         let mut catalog = None;
@@ -99,7 +101,8 @@ impl Enforcer {
                 &mut jobs,
             );
         }
-        let count = jobs.iter().filter(|job| job.has_copies).count();
+        let is_exempt = |job: &&FinishedJob| job.has_copies && !storing.contains(&job.key.name);
+        let count = jobs.iter().filter(is_exempt).count();
         if std::mem::replace(num_exempt, count) < count && catalog.is_none() {
             tracing::info!(
                 jobs = count,

@@ -37,7 +37,8 @@ struct ArchivedJob {
     ended_ms: u64,
     /// The removal round in which the job was created.
     removal_round: u64,
-    /// Whether the cluster's file stores hold the job's checkpoints or outputs, or are about to.
+    /// Whether the cluster's file stores hold the job's checkpoints, or it is storing its outputs.
+    /// Stored outputs do not count: most programs have some, so retention would remove none.
     has_copies: bool,
     /// Whether the job has checkpoints and has not completed.
     is_resumable: bool,
@@ -231,9 +232,7 @@ fn ended_ms(job: &v1::JobState) -> u64 {
 fn has_copies(job: &v1::JobState) -> bool {
     let previous = job.previous_checkpoints.iter();
     let manifests = (previous.flat_map(|found| &found.manifests)).chain(&job.manifests);
-    let outputs = job.outputs.iter().flat_map(|outputs| &outputs.stored);
-    let outputs = outputs.filter_map(|stored| stored.file.as_ref());
-    let mut files = manifests.flat_map(|it| &it.files).chain(outputs);
+    let mut files = manifests.flat_map(|manifest| &manifest.files);
     files.any(|file| !file.holders.is_empty())
 }
 

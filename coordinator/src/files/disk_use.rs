@@ -48,6 +48,7 @@ impl DiskUse {
             let mut selected = BTreeSet::new();
             for typed in &request.jobs {
                 let name = caller.resolve_job(driver, typed).await?;
+                // A repeated command must not move on to another user's job with that name.
                 let is_pending = pending.iter().any(|files| is_named(files, typed, caller));
                 if let Some(entry) = JobName::new(&name)
                     .ok()
@@ -56,7 +57,7 @@ impl DiskUse {
                 {
                     caller.check_job(&name, &entry.files.owner)?;
                     selected.insert(entry.files.job.clone());
-                } else if !is_pending {
+                } else if !pending.iter().any(|files| may_have_meant(typed, files)) {
                     let message = format!("no job named {typed:?}; run `muster ps` to list jobs");
                     return Err(Status::not_found(message));
                 }
@@ -65,7 +66,7 @@ impl DiskUse {
             entries.retain(|it| caller.can_access_job_of(&it.files.owner));
             if !request.jobs.is_empty() {
                 entries.retain(|it| selected.contains(&it.files.job));
-                pending.retain(|files| request.jobs.iter().any(|it| is_named(files, it, caller)));
+                pending.retain(|files| request.jobs.iter().any(|it| may_have_meant(it, files)));
             }
             reply.jobs = self.measure_here(&entries).await?;
             for (row, entry) in reply.jobs.iter_mut().zip(&entries) {
@@ -246,6 +247,21 @@ fn is_named(files: &JobFiles, typed: &str, caller: &Principal) -> bool {
     })
 }
 
+/// Whether `typed` may have named this removed job or its array. Its deletion is already
+/// committed, so a false match deletes nothing more.
+fn may_have_meant(typed: &str, files: &JobFiles) -> bool {
+    let base = files.job.base();
+    let is_index = |text: &str| {
+        text.strip_prefix('-')
+            .is_some_and(|it| it.parse::<u64>().is_ok())
+    };
+    JobName::from_reference(typed).is_some_and(|name| {
+        let rest = base.as_str().strip_prefix(name.base().as_str());
+        rest.is_some_and(|rest| rest.is_empty() || is_index(rest))
+            && name.user().is_none_or(|user| user == files.owner)
+    })
+}
+
 /// Returns the reason why a job cannot be removed together with `selected`.
 fn obstacle(
     catalog: &Catalog,
@@ -265,4 +281,32 @@ fn obstacle(
     Some(format!(
         "job {name} has files that {reader} needs; remove it after that job"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pending_deletion_is_found_by_each_name_that_could_have_removed_it() {
+        let message = v1::JobFiles {
+            job: "train-3@bob".to_owned(),
+            id: vec![1; 16],
+            owner: "bob".to_owned(),
+            ..v1::JobFiles::default()
+        };
+        let files = JobFiles::try_from(message).unwrap();
+        for typed in [
+            "train-3",
+            "train-3@bob",
+            "bob/train-3",
+            "train",
+            "bob/train",
+        ] {
+            assert!(may_have_meant(typed, &files), "{typed}");
+        }
+        for typed in ["", "tra", "train-", "train-30", "alice/train"] {
+            assert!(!may_have_meant(typed, &files), "{typed}");
+        }
+    }
 }

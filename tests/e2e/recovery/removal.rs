@@ -1,7 +1,6 @@
 //! `muster rm` and `muster du`, the removal of workers, and retention that deletes files.
 
 use std::fs;
-use std::time::Duration;
 
 use muster_tests::{Network, eventually};
 
@@ -145,9 +144,13 @@ fn offline_worker_deletes_a_removed_job_but_not_the_next_with_its_name() {
     submit_model(&site, "model", &[]);
     site.run("alice", &["wait", "model"]);
     let old = site.stored_files().into_keys().next().unwrap();
+    submit_script(&site, "script", "echo result > out", &[]);
+    site.run("alice", &["wait", "script"]);
     site.halt("w2");
     let text = site.run("alice", &["rm", "-y", "model"]);
     assert!(text.contains("w2 may still have files of model"), "{text}");
+    let text = site.run("alice", &["rm", "model"]);
+    assert!(text.starts_with("w2 may still have files"), "{text}");
     submit_model(&site, "model", &[]);
     site.run("alice", &["wait", "model"]);
     site.halt("c1");
@@ -155,10 +158,19 @@ fn offline_worker_deletes_a_removed_job_but_not_the_next_with_its_name() {
     wait_until_gone(&site, &[&old]);
     site.run("alice", &["export", "model", "model.safetensors"]);
 
-    let policy = "retention = { max_age = '1s', delete_files = true }";
-    fs::write(site.laptop().join("policy.toml"), policy).unwrap();
-    site.run("admin", &["policy", "set", "policy.toml"]);
-    wait_until_gone(&site, &["/model", "job-"]);
+    let set_retention = |keys: &str| {
+        let policy = format!("[retention]\nmax_age = '1s'\n{keys}");
+        fs::write(site.laptop().join("policy.toml"), policy).unwrap();
+        site.run("admin", &["policy", "set", "policy.toml"]);
+    };
+    set_retention("");
+    eventually(TIMEOUT, "the removal of the script's record", || {
+        (site.json(&["ps", "--json"]).len() == 1).then_some(())
+    });
+    set_retention("delete_files = true");
+    wait_until_gone(&site, &["/model", "job-model"]);
+    let archives = site.output_of("w1", "find $DISK -name 'outputs-*.tar'");
+    assert!(archives.contains("job-script-"), "{archives}");
 }
 
 #[test]
@@ -206,13 +218,9 @@ fn disk_use_returns_to_its_start_after_500_jobs() {
     submit_model(&site, "bucket", &["--array=1-50"]);
     let private = format!("checkpoint.folder={}", site.path("disk/own").display());
     submit_model(&site, "stored", &["--array=1-50", "--set", &private]);
-    eventually(Duration::from_secs(1800), "the end of all jobs", || {
-        let jobs = site.json(&["ps", "--json"]);
-        assert!(jobs.len() == 500 && jobs.iter().all(|it| it["state"] != "failed"));
-        jobs.iter()
-            .all(|it| it["state"] == "completed")
-            .then_some(())
-    });
+    for array in ["script", "bucket", "stored"] {
+        site.run("alice", &["wait", array]);
+    }
     measure(&site, "after 500 jobs");
     site.halt(WORKERS[1]);
     let text = site.run("alice", &["rm", "-y", "script", "bucket", "stored"]);

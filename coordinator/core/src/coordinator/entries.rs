@@ -137,7 +137,7 @@ impl Coordinator {
             (_, Ok(Effect::Queued { job, .. })) => self.assign_removal_round(job),
             (Some(Command::Queue(QueueCommand::Forget { jobs })), Ok(_)) => self.remove_jobs(jobs),
             (Some(Command::Queue(QueueCommand::Remove(removal))), Ok(_)) => {
-                self.on_removal(removal)
+                self.on_removal(removal);
             }
             (Some(Command::Recovery(RecoveryCommand::AdoptCheckpoints { job, .. })), Ok(_)) => {
                 self.publish_adopted_checkpoints(job, outputs);
