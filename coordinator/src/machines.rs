@@ -38,13 +38,14 @@ pub(crate) async fn sample(
     let mut num_samples = 0;
     loop {
         ticks.tick().await;
-        let Ok(metrics_store) = metrics_store.get() else {
-            continue;
-        };
         // A write to a full disk would disable the store.
         if members.driver.disk.pressure() >= Pressure::Full {
             continue;
         }
+        metrics_store.reopen_if_failed();
+        let Ok(metrics_store) = metrics_store.get() else {
+            continue;
+        };
         // There is nothing to sample without a leader; the next sample backfills the gap.
         if let Err(status) = sample_once(&metrics_store, &members, &delivered).await {
             tracing::debug!("cannot sample the worker machines: {}", status.message());

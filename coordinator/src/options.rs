@@ -63,8 +63,8 @@ impl fmt::Debug for Options {
 pub struct DiskOptions {
     /// The space to set aside, so that the coordinator keeps running when its disk is full.
     pub reserve_bytes: u64,
-    /// Whether to compress old events, which replaces a long job's `events/JOB.jsonl`.
-    pub compresses_events: bool,
+    /// The size from which a job's events are compressed, which replaces `events/JOB.jsonl`.
+    pub compress_from_bytes: Option<u64>,
 }
 
 /// The options that determine a coordinator's Raft group and member id.

@@ -131,8 +131,8 @@ pub async fn serve_with_disk(
     let (event_files, logs) = (components.event_files.clone(), components.logs.clone());
     let cleanup = &components.cleanup;
     tasks.spawn(cleanup.task(event_files.clone(), logs.clone(), metrics_store.clone()));
-    if disk.compresses_events {
-        tasks.spawn(components.compression.task(event_files.clone()));
+    if let Some(min_bytes) = disk.compress_from_bytes {
+        tasks.spawn(components.compression.task(event_files.clone(), min_bytes));
     }
     let (finished_sender, finished_receiver) = mpsc::unbounded_channel();
     let (driver, handle) = Driver::new(components, finished_sender);

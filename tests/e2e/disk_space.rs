@@ -28,7 +28,7 @@ fn submit(cluster: &Cluster, name: &str, steps: u64) {
 fn compressed_events_are_read_and_backed_up_unchanged() {
     let mut cluster = Cluster::with(BINARY, &["--gather-ms", "0"]);
     cluster.start_worker("a", 1);
-    for (name, steps) in [("long", 2500), ("short", 1)] {
+    for (name, steps) in [("long", 2800), ("short", 1)] {
         submit(&cluster, name, steps);
         let _ = cluster.run_ok(&["wait", name]);
     }
@@ -43,12 +43,12 @@ fn compressed_events_are_read_and_backed_up_unchanged() {
     wait_until_gone("short.jsonl");
     cluster.kill_coordinator();
     let original = fs::read_to_string(events.join("long.jsonl")).unwrap();
-    cluster.start_coordinator_with(&["--compress-events"]);
+    cluster.start_coordinator_with(&["--compress-from-mib=1"]);
     wait_until_gone("long.jsonl");
 
-    // Reading does not need the flag.
+    // Compressed events stay readable with compression off.
     cluster.kill_coordinator();
-    cluster.start_coordinator();
+    cluster.start_coordinator_with(&["--no-compress-events"]);
     assert!(cluster.run_ok(&["logs", "long", "--events"]) == original);
     let tail = cluster.run_ok(&["logs", "long", "--events", "--tail", "3"]);
     assert!(

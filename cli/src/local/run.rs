@@ -447,6 +447,7 @@ impl Run<'_> {
             "--fallback-after-ms",
             FALLBACK_AFTER_MS,
             "--disk-reserve-mib=0",
+            "--no-compress-events",
             "--dashboard",
             "none",
         ];

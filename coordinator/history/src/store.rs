@@ -134,6 +134,12 @@ impl MetricsStore {
         Ok(store)
     }
 
+    /// Whether a write has failed. The store then refuses all writes until it is opened again.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.db.context.global_error().is_err()
+    }
+
     /// Deletes the curves of all jobs if the store has grown too large. They are rebuilt on demand.
     ///
     /// # Errors

@@ -23,9 +23,10 @@ pub(super) async fn send_events(
 ) -> Result<(), Status> {
     let read_error = |error: io::Error| Status::internal(format!("{}: {error}", path.display()));
     let from = request.from;
-    let (mut position, mut seq) = match from {
-        0 => (0, 0),
-        _ => read(&path, move |file| file.skip_blocks_before(from))
+    let may_skip = from > 0 && *length.borrow() >= EventFile::BLOCK_BYTES;
+    let (mut position, mut seq) = match may_skip {
+        false => (0, 0),
+        true => read(&path, move |file| file.skip_blocks_before(from))
             .await
             .map_err(read_error)?,
     };

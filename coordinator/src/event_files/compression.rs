@@ -8,6 +8,10 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
 
 use super::{EventFileLengths, EventFiles, WriteRequest, file_path};
+use crate::system::free_bytes;
+
+/// A low estimate of the compression ratio, for the space that new blocks need.
+const MIN_RATIO: u64 = 4;
 
 /// The driver's handle to the compression task.
 #[derive(Debug, Default)]
@@ -37,8 +41,13 @@ impl Compression {
         self.durable.send_replace(lengths);
     }
 
-    /// Returns the task, which runs until it or this handle is dropped.
-    pub(crate) fn task(&self, files: EventFiles) -> impl Future<Output = ()> + use<> {
+    /// Returns the task, which runs until it or this handle is dropped. It leaves the streams
+    /// that are shorter than `min_bytes` as they are.
+    pub(crate) fn task(
+        &self,
+        files: EventFiles,
+        min_bytes: u64,
+    ) -> impl Future<Output = ()> + use<> {
         let mut durable = self.durable.subscribe();
         durable.mark_changed();
         async move {
@@ -49,7 +58,7 @@ impl Compression {
                 // A received snapshot must be installed first.
                 files.wait_written().await;
                 for (job, length) in lengths {
-                    if done.contains_key(&job) {
+                    if length < min_bytes || done.contains_key(&job) {
                         continue;
                     }
                     // A file is missing if its job has been removed since.
@@ -76,6 +85,17 @@ async fn compress(files: &EventFiles, job: &str, length: u64) -> io::Result<()> 
         return Ok(());
     }
     let end = blocks.end * EventFile::BLOCK_BYTES;
+    // The original stays until the last block is stored. An attempt that fails would fill the disk.
+    let folder = files.folder.clone();
+    let free = spawn_blocking(move || free_bytes(&folder)).await?;
+    if free.is_some_and(|free| free < (end - compressed_end) / MIN_RATIO) {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    if compressed_end == 0 {
+        tracing::info!(
+            "replacing events/{job}.jsonl by a compressed form; read it with `muster logs --events`"
+        );
+    }
     for number in blocks {
         let _guard = files.deletion.lock().await;
         let open = open.clone();

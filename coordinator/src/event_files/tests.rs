@@ -84,11 +84,14 @@ async fn compressed_events_can_be_replayed_extended_and_deleted() {
     let read = || io::read_to_string(EventFile::open(&path).unwrap().reader(0..u64::MAX)).unwrap();
     let event_files = open(folder, 1, &[]).unwrap();
     append(&event_files, job, &old.repeat(2));
-    let compression = Compression::default();
-    compression.start([(job.to_owned(), length)].into());
-    let task = compression.task(event_files.clone());
-    drop(compression);
-    task.await;
+    for min_bytes in [length + 1, length] {
+        assert!(path.exists());
+        let compression = Compression::default();
+        compression.start([(job.to_owned(), length)].into());
+        let task = compression.task(event_files.clone(), min_bytes);
+        drop(compression);
+        task.await;
+    }
     append(&event_files, job, "new\n");
     assert!(!path.exists() && read() == old.repeat(2) + "new\n");
 

@@ -111,10 +111,13 @@ struct Coordinator {
     /// the same for all members [default: checkpoints in --data]
     #[arg(long, value_name = "FOLDER")]
     checkpoints: Option<PathBuf>,
-    /// Compress old events without loss. Read a long job's events with `muster logs --events`
-    /// then, because its file events/JOB.jsonl is replaced
+    /// Keep each job's events in the plain file events/JOB.jsonl. By default, a file that reaches
+    /// 32 MiB is replaced by a compressed form, which `muster logs --events` reads
     #[arg(long)]
-    compress_events: bool,
+    no_compress_events: bool,
+    /// Size from which a job's events are compressed, for tests
+    #[arg(long, hide = true, default_value_t = 32)]
+    compress_from_mib: u32,
     /// Disk space to set aside in order to keep running on a full disk. New jobs are refused unless
     /// as much again is free; 0 turns both off
     #[arg(long, value_name = "MIB", default_value_t = 64)]
@@ -286,7 +289,8 @@ impl Coordinator {
     fn disk(&self) -> DiskOptions {
         DiskOptions {
             reserve_bytes: u64::from(self.disk_reserve_mib) << 20,
-            compresses_events: self.compress_events,
+            compress_from_bytes: (!self.no_compress_events)
+                .then_some(u64::from(self.compress_from_mib) << 20),
         }
     }
 

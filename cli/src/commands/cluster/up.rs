@@ -58,10 +58,10 @@ pub(crate) struct Up {
     /// Allow exec, shell and port-forward
     #[arg(long)]
     allow_exec: bool,
-    /// Compress old events without loss. Read a long job's events with `muster logs --events`
-    /// then, because its file events/JOB.jsonl is replaced
+    /// Keep each job's events in the plain file events/JOB.jsonl. By default, a file that reaches
+    /// 32 MiB is replaced by a compressed form, which `muster logs --events` reads
     #[arg(long)]
-    compress_events: bool,
+    no_compress_events: bool,
     /// Print one JSON line when the cluster is ready
     #[arg(long)]
     json: bool,
@@ -107,7 +107,9 @@ impl Up {
     async fn run_cluster(&self, folder: &Path, supervisor: &mut Supervisor) -> Outcome {
         let checkpoints = folder.join("checkpoints").display().to_string();
         let mut arguments = vec!["--checkpoints".to_owned(), checkpoints];
-        arguments.extend(self.compress_events.then(|| "--compress-events".to_owned()));
+        if self.no_compress_events {
+            arguments.push("--no-compress-events".to_owned());
+        }
         let coordinators = CoordinatorGroup {
             folder: folder.to_owned(),
             host: Ipv4Addr::LOCALHOST.into(),

@@ -101,7 +101,7 @@ impl<P: Process> TrainingLoop<P> {
             step: report.step.0,
             loss: metrics.remove("loss").unwrap_or_default(),
             metrics,
-            samples_per_s: batch / wall.as_secs_f64().max(f64::MIN_POSITIVE),
+            samples_per_s: throughput(batch, wall),
             learning_rate: report.learning_rate,
             grad_norm: report.grad_norm,
             grad_digest: report.grad_digest,
@@ -137,8 +137,16 @@ impl<P: Process> TrainingLoop<P> {
     }
 }
 
+/// Converts with a single rounding, so that an event has 0.084637 and not 0.08463699999999999.
 fn millis(time: Duration) -> f64 {
-    time.as_secs_f64() * 1000.0
+    time.as_nanos() as f64 / 1e6
+}
+
+/// Returns the samples per second to six significant digits. Further digits are noise, which
+/// coordinators would store for every step.
+fn throughput(num_samples: f64, time: Duration) -> f64 {
+    let exact = num_samples / time.as_secs_f64().max(f64::MIN_POSITIVE);
+    format!("{exact:.5e}").parse().unwrap_or(exact)
 }
 
 fn saturating_u32(count: usize) -> u32 {
