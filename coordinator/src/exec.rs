@@ -142,9 +142,9 @@ impl ExecService {
                 link.worker
             )));
         };
-        let input = Some(Input::Open(request.clone()));
+        let input = Input::Open(request.clone());
         // If the worker has refused, its reason is the next output.
-        let _ = link.inputs.send(Ok(v1::ExecInput { input })).await;
+        let _ = link.inputs.send(Ok(input.into())).await;
         let Output::Started(_) = link.next_output().await? else {
             return Err(link.lost());
         };
@@ -237,8 +237,7 @@ async fn relay_outputs(
 ) -> Result<(), Status> {
     let mut next = Output::Started(v1::ExecStarted {});
     while !matches!(next, Output::Finished(_)) {
-        let output = Some(next);
-        if client.send(Ok(v1::ExecOutput { output })).await.is_err() {
+        if client.send(Ok(next.into())).await.is_err() {
             break;
         }
         next = link.next_output().await?;

@@ -7,6 +7,7 @@ mod access;
 mod branch;
 mod clock;
 mod error;
+mod exec;
 mod layout;
 mod legacy;
 mod outputs;

@@ -64,7 +64,8 @@ class Interactive(unittest.TestCase):
         return {"cwd": self.project, "env": {**self.environment, "HOME": str(home)}, "text": True}
 
     def start(self, line, user="alice"):
-        process = subprocess.Popen(["muster", *line.split()], stdout=subprocess.PIPE, **self.options(user))
+        command = ["muster", *line.split()]
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, **self.options(user))
         self.addCleanup(process.communicate, timeout=TIMEOUT_S)
         self.addCleanup(process.terminate)
         return process
@@ -184,6 +185,24 @@ class Interactive(unittest.TestCase):
         self.expect_exit(255)
         self.expect("lost the connection")
         self.expect(f"muster cancel {job}")
+
+    def test_short_lines_wait_for_a_slow_reader(self):
+        self.start_job()
+        # Each line travels in its own message. The program ends once its output has been blocked for a second.
+        (self.project / "lines.py").write_text(
+            "import os, select, time\n"
+            "count = 0\n"
+            "while select.select([], [1], [], 1)[1]:\n"
+            "    count += os.write(1, b'a short line\\n')\n"
+            "    time.sleep(0.001)\n"
+            "print(count, file=open('count', 'w'), flush=True)\n"
+        )
+        count = self.project / "count"
+        count.touch()
+        command = self.start(f"exec sleep -- {sys.executable} lines.py")
+        num_bytes = int(eventually(count.read_text, r"\d+\n")[0])
+        self.assertEqual(len(command.stdout.read()), num_bytes)
+        self.assertEqual(command.wait(), 0)
 
     def test_jupyter_runs_a_cell(self):
         job = self.open_shell()

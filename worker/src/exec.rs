@@ -67,9 +67,7 @@ impl ExecServer {
         let inputs = client.read_input(v1::ExecTicket { ticket }).await?;
         let (sender, receiver) = mpsc::channel(MAX_BUFFERED_MESSAGES);
         let outputs = first.chain(ReceiverStream::new(receiver));
-        let outputs = outputs.map(|output| v1::ExecOutput {
-            output: Some(output),
-        });
+        let outputs = outputs.map(v1::ExecOutput::from);
         let relaying = async {
             let last = match self.relay(target, inputs.into_inner(), &sender).await {
                 Ok(()) => Output::Finished(v1::EndOfData {}),

@@ -89,7 +89,7 @@ impl Client {
             let (input, receiver) = mpsc::channel(INPUT_CAPACITY);
             let inputs = tokio_stream::once(Input::Open(request.clone()))
                 .chain(ReceiverStream::new(receiver))
-                .map(to_message);
+                .map(v1::ExecInput::from);
             let response = match method {
                 Method::Run => rpc.run(inputs).await,
                 Method::Forward => rpc.forward(inputs).await,
@@ -116,10 +116,6 @@ impl Client {
             return Ok(ExecCall { input, output });
         }
     }
-}
-
-fn to_message(input: Input) -> v1::ExecInput {
-    v1::ExecInput { input: Some(input) }
 }
 
 fn broken(status: &Status) -> Error {

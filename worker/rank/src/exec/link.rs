@@ -82,8 +82,8 @@ pub(super) fn receive() -> Option<Input> {
 }
 
 pub(super) fn send(output: Output) -> io::Result<()> {
-    let (output, mut stdout) = (Some(output), io::stdout().lock());
-    stdout.write_all(&frame::encode(&v1::ExecOutput { output }))?;
+    let mut stdout = io::stdout().lock();
+    stdout.write_all(&frame::encode(&v1::ExecOutput::from(output)))?;
     stdout.flush()
 }
 
