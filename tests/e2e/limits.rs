@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use muster_tests::{Cluster, ControlGroup, Signal, baseline_hashes, eventually};
 
 use crate::isolation::{cluster_with_accounts, run_as, run_ok_as, start_worker};
+use crate::orphans::leftovers::kill_supervisors;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,7 +49,8 @@ fn worker_groups(pid: &str) -> Vec<PathBuf> {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         Some(
             Path::new(&format!("/sys/fs/cgroup/{controllers}{path}"))
-                .parent()?
+                .ancestors()
+                .nth(2)?
                 .to_owned(),
         )
     };
@@ -105,6 +107,46 @@ fn adopted_rank_keeps_its_limit_and_leaves_nothing_behind() {
     });
     assert!(finished.to_string().contains(CAUSE), "{finished}");
     assert_eq!(cluster.events_of_kind("greedy", "generation").len(), 1);
+    wait_until_removed(&groups);
+}
+
+#[test]
+fn command_that_runs_out_of_memory_does_not_harm_the_job() {
+    if !can_create_groups() {
+        return;
+    }
+    let mut cluster = Cluster::with(BINARY, &["--gather-ms", "0"]);
+    cluster.start_worker_as("a", "a", &["--allow-exec"]);
+    // The job has the largest process, which the kernel would choose by default.
+    let script = "(head -c 73400320 /dev/zero; echo $$ >pid; await go) | tail >/dev/null";
+    write_job(&cluster, "host", script, MEMORY);
+    cluster.submit("host.toml", &[]);
+    let groups = worker_groups(&read_line(&cluster, "pid"));
+    let output = cluster.run(&["exec", "host", "--", "sh", "-c", ALLOCATE]);
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(137), "{message}");
+    assert!(message.contains(CAUSE), "{message}");
+
+    fs::write(cluster.sandbox.path().join("go"), "").unwrap();
+    cluster.run_ok(&["wait", "host"]);
+    assert_eq!(cluster.events_of_kind("host", "generation").len(), 1);
+    wait_until_removed(&groups);
+}
+
+#[test]
+fn daemon_of_a_job_without_requests_is_killed_after_all_supervisors_were() {
+    if !can_create_groups() {
+        return;
+    }
+    let mut cluster = Cluster::with(BINARY, &["--gather-ms", "0"]);
+    let worker = cluster.start_worker("a", 1);
+    let script = "[ -e pid ] || (env -i setsid sleep 120 >/dev/null 2>&1 & echo $! >pid); await no";
+    write_job(&cluster, "plain", script, "");
+    cluster.submit("plain.toml", &[]);
+    let groups = worker_groups(&read_line(&cluster, "pid"));
+    cluster.sandbox.kill(worker, Signal::KILL);
+    kill_supervisors(&cluster, &["rank", "keep"]);
+    cluster.start_worker("a", 1);
     wait_until_removed(&groups);
 }
 

@@ -4,7 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-mod leftovers;
+pub(crate) mod leftovers;
 
 use std::time::Duration;
 

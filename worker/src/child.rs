@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::isolation::Refusal;
 use crate::leftovers::Leftovers;
+use crate::limits::Subgroup;
 use crate::log_forwarder::LogForwarder;
 use crate::masking::MASK_ENV_VAR;
 use crate::memory::{OomDetector, failed_allocation};
@@ -253,7 +254,8 @@ impl Supervisor {
             .heartbeat_interval
             .clamp(MAX_POLL_INTERVAL, MAX_RELAXED_POLL_INTERVAL);
         let group = launch.registry.group(&process_key(&self.key.borrow()));
-        let mut detector = OomDetector::new(group.and_then(|group| group.oom_kill_file()));
+        let mut detector =
+            OomDetector::new(group.and_then(|group| group.oom_kill_file(Subgroup::Job)));
         let (mut is_kill_sent, mut is_leaving) = (false, false);
         let wait_result = loop {
             tokio::select! {

@@ -23,6 +23,7 @@ use v1::exec_output::Output;
 use crate::account::Account;
 use crate::child::LaunchOptions;
 use crate::isolation::Refusal;
+use crate::limits::{RankGroup, Subgroup};
 use crate::probe::invoked_name;
 
 const MAX_BUFFERED_MESSAGES: usize = 4;
@@ -93,6 +94,10 @@ impl ExecServer {
         outputs: &mpsc::Sender<Output>,
     ) -> Result<(), Status> {
         let target = Arc::new(target);
+        let key = (target.order.job.clone(), target.order.process);
+        let group = target.launch.registry.group(&key);
+        let num_kills = |group: &RankGroup| group.num_oom_kills(Subgroup::Exec);
+        let num_earlier_kills = group.as_ref().map_or(0, num_kills);
         let mut child = self.enter(&target).await?;
         let pipes = child.stdin.take().zip(child.stdout.take());
         let (mut stdin, mut stdout) = pipes.ok_or_else(rank_ended)?;
@@ -103,9 +108,20 @@ impl ExecServer {
             pending::<()>().await;
         };
         let reading = async {
-            while let Some(output) = read_output(&mut stdout).await
-                && outputs.send(output).await.is_ok()
-            {}
+            while let Some(output) = read_output(&mut stdout).await {
+                if matches!(output, Output::ExitCode(1..))
+                    && let Some(group) = &group
+                    && num_kills(group) > num_earlier_kills
+                    && let Some(reason) = group.out_of_memory_reason(Subgroup::Exec)
+                {
+                    // The client's terminal may be in raw mode.
+                    let line = format!("muster: {reason}\r\n");
+                    let _ = outputs.send(Output::Stderr(line.into())).await;
+                }
+                if outputs.send(output).await.is_err() {
+                    break;
+                }
+            }
         };
         tokio::select! {
             () = writing => {}
@@ -163,7 +179,7 @@ impl ExecServer {
             Status::failed_precondition(format!("cannot start a process in the job: {error}"))
         };
         if let Some(group) = launch.registry.group(&(order.job.clone(), order.process)) {
-            group.add(&mut command).map_err(failed)?;
+            group.add(Subgroup::Exec, &mut command).map_err(failed)?;
         }
         if let Some(account) = account {
             account.configure(&mut command, None);

@@ -1,5 +1,5 @@
 //! Enforces the CPU and memory requests of jobs with control groups, version 1 or 2. A rank without
-//! requests stays in the worker's own group.
+//! requests gets a group without limits, through which its processes are found and killed.
 //!
 //! `hierarchy` creates and removes the directories, and `group` is the group of one rank.
 
@@ -17,10 +17,10 @@ use tokio_util::task::TaskTracker;
 
 use crate::memory::cgroups::Version;
 use group::MemoryLimit;
-use hierarchy::{Controller, write};
+use hierarchy::{Controller, SUBTREE_FILE, write};
 
 pub(crate) use group::RankGroup;
-pub(crate) use hierarchy::remove_abandoned;
+pub(crate) use hierarchy::{Subgroup, remove_abandoned};
 
 /// The period over which the kernel measures a group's CPU time, and the least quota that it accepts.
 const CPU_PERIOD_US: u64 = 100_000;
@@ -47,20 +47,22 @@ pub(crate) struct Limiter {
     /// Completes when the worker has warned that it cannot enforce a limit.
     warning: Arc<Once>,
     removals: TaskTracker,
-}
-
-impl Default for Limiter {
-    fn default() -> Self {
-        Self {
-            warning: Arc::new(Once::new()),
-            removals: TaskTracker::new(),
-        }
-    }
+    /// Whether ranks without requests get no group. Nothing would remove the groups of a local run
+    /// that is killed.
+    is_local_run: bool,
 }
 
 impl Limiter {
-    /// Creates a group with those of the limits that this machine can enforce, if there are any.
-    /// The first time that it cannot enforce one, passes a message to `warn`.
+    pub(crate) fn new(is_local_run: bool) -> Self {
+        Self {
+            warning: Arc::new(Once::new()),
+            removals: TaskTracker::new(),
+            is_local_run,
+        }
+    }
+
+    /// Creates a group, if possible, with those of the limits that this machine can enforce. The
+    /// first time that it cannot enforce one, passes a message to `warn`.
     pub(crate) fn create(
         &self,
         key: &v1::RankKey,
@@ -92,7 +94,18 @@ impl Limiter {
                 ));
             });
         }
-        (memory.is_some() || cpu.is_some()).then_some(RankGroup { memory, cpu })
+        let unlimited = if memory.is_some() || cpu.is_some() {
+            None
+        } else if self.is_local_run {
+            return None;
+        } else {
+            Some(hierarchy::create(Controller::None, &name, |_, _| Ok(())).ok()?)
+        };
+        Some(RankGroup {
+            memory,
+            cpu,
+            unlimited,
+        })
     }
 
     /// Kills a group's processes and removes it. This runs in the background, because recovery waits
@@ -118,6 +131,8 @@ fn limit_memory(version: Version, folder: &Path, bytes: u64) -> io::Result<()> {
     match version {
         Version::V1 => {
             write(folder, "memory.limit_in_bytes", bytes)?;
+            // Before Linux 5.11, a limit may not cover the subgroups by default.
+            let _ = write(folder, "memory.use_hierarchy", 1);
             // A group inherits a disabled OOM killer, and would then hang at its limit.
             let _ = write(folder, "memory.oom_control", 0);
             write(folder, "memory.memsw.limit_in_bytes", bytes)
@@ -125,6 +140,7 @@ fn limit_memory(version: Version, folder: &Path, bytes: u64) -> io::Result<()> {
         }
         Version::V2 => {
             write(folder, "memory.max", bytes)?;
+            write(folder, SUBTREE_FILE, "+memory")?;
             match write(folder, "memory.swap.max", 0) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
                 result => result,

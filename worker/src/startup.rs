@@ -62,7 +62,7 @@ pub(crate) async fn prepare(
     let listening = listen_for_ranks().await;
     let (listener, listener_address) = listening.map_err(Error::io("cannot listen for ranks"))?;
     let state_error = || Error::state_folder(&options.state);
-    let limiter = Limiter::default();
+    let limiter = Limiter::new(options.exits_on_stdin_close);
     let inherited = take_over(&folder, &class, &limiter)
         .await
         .map_err(state_error())?;

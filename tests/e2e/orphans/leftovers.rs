@@ -31,6 +31,25 @@ fn is_stopped(pid: u32) -> bool {
     })
 }
 
+/// Kills the processes that run these subcommands, all at once.
+pub(crate) fn kill_supervisors(cluster: &Cluster, victims: &[&str]) {
+    let mut processes = list_processes(&cluster.sandbox);
+    processes.retain(|(_, line)| victims.iter().any(|victim| line.ends_with(victim)));
+    assert!(!processes.is_empty());
+    // Stopping them first keeps one from cleaning up after the other. The keeper goes first,
+    // because the kernel resumes a stopped process group whose parent dies.
+    processes.sort_by_key(|(_, line)| !line.ends_with("keep"));
+    for (pid, _) in &processes {
+        cluster.sandbox.kill(*pid, Signal::STOP);
+        eventually(TIMEOUT, "a supervisor to stop", || {
+            is_stopped(*pid).then_some(())
+        });
+    }
+    for (pid, _) in &processes {
+        cluster.sandbox.kill(*pid, Signal::KILL);
+    }
+}
+
 fn assert_nothing_survives(victims: &[&str]) {
     let mut cluster = Cluster::with(BINARY, &["--gather-ms", "0", "--detect-ms", "10000"]);
     let folder = cluster.sandbox.path().join("project");
@@ -54,21 +73,7 @@ fn assert_nothing_survives(victims: &[&str]) {
     if victims.contains(&"worker") {
         kill_daemon(&mut cluster, daemon);
     }
-    let mut processes = list_processes(&cluster.sandbox);
-    processes.retain(|(_, line)| victims.iter().any(|victim| line.ends_with(victim)));
-    assert!(!processes.is_empty());
-    // Stopping them first keeps one from cleaning up after the other. The keeper goes first,
-    // because the kernel resumes a stopped process group whose parent dies.
-    processes.sort_by_key(|(_, line)| !line.ends_with("keep"));
-    for (pid, _) in &processes {
-        cluster.sandbox.kill(*pid, Signal::STOP);
-        eventually(TIMEOUT, "a supervisor to stop", || {
-            is_stopped(*pid).then_some(())
-        });
-    }
-    for (pid, _) in &processes {
-        cluster.sandbox.kill(*pid, Signal::KILL);
-    }
+    kill_supervisors(&cluster, victims);
     if victims.len() == 3 {
         start_daemon(&mut cluster, "a", LONG_ORPHAN_MS);
     }

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use crate::account::Account;
 use crate::isolation::{Isolation, Refusal};
-use crate::limits::{Limiter, Limits, RankGroup};
+use crate::limits::{Limiter, Limits, RankGroup, Subgroup};
 use crate::masking::MASK_ENV_VAR;
 use crate::probe::{Libraries, invoked_name};
 use crate::process_handle::ProcessIdentity;
@@ -168,7 +168,7 @@ fn job_command(
 ) -> io::Result<Command> {
     let mut command = Command::new(&launch.program);
     if let Some(group) = group {
-        group.add(&mut command)?;
+        group.add(Subgroup::Job, &mut command)?;
     }
     // Keep the program's name, so that users can find the ranks with `ps` or `pgrep`.
     command.arg0(invoked_name()).arg(subcommand);

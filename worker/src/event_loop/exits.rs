@@ -1,11 +1,11 @@
 //! Handles the exits of processes, and fails the jobs that exceed their memory limit.
 
-use muster_cluster::quantity::format_memory;
 use muster_proto::v1;
 use muster_worker_core::agent::{Input, ProcessKey, process_key};
 use v1::rank_report::Report;
 
 use super::EventLoop;
+use crate::limits::Subgroup;
 use crate::registry::Exit;
 
 /// A shell's exit code for a program that SIGKILL has ended.
@@ -58,13 +58,9 @@ impl EventLoop {
     /// If a process has exceeded its job's memory limit, kills it and returns the reason. The job
     /// fails, because it would have the same limit after a restart and on any other machine.
     pub(super) fn check_memory_limit(&mut self, key: &ProcessKey) -> Option<String> {
-        let bytes = self.launch.registry.group(key)?.exceeded_memory_bytes()?;
+        let group = self.launch.registry.group(key)?;
+        let reason = group.out_of_memory_reason(Subgroup::Job)?;
         let process = self.processes.get(key)?;
-        let reason = format!(
-            "out of memory: killed for exceeding the job's limit of {} per rank; raise \
-             workers.memory (--memory), or use less",
-            format_memory(bytes)
-        );
         if !process.kill.is_cancelled() {
             process.kill.cancel();
             let report = v1::RankReport {

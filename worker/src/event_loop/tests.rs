@@ -142,7 +142,7 @@ fn launch_options(folder: &Path) -> LaunchOptions {
         logs: folder.join("logs"),
         registry: Arc::new(ProcessRegistry::load(&folder.join("ranks")).unwrap()),
         state_folder: folder.to_owned(),
-        limiter: crate::limits::Limiter::default(),
+        limiter: crate::limits::Limiter::new(true),
         libraries: Libraries::default(),
         isolation: crate::isolation::Isolation::None,
         has_private_checkpoints: false,

@@ -7,17 +7,18 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use muster_cluster::quantity::format_memory;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
-use super::hierarchy::{self, PROCS_FILE};
+use super::hierarchy::{self, PROCS_FILE, Subgroup};
 use crate::kernel_file;
 use crate::memory::cgroups::parse_field;
 use crate::process_handle::is_keeper;
 
 /// The time that a keeper gets to remove its program's temporary files and exit.
-const KEEPER_TIMEOUT: Duration = Duration::from_secs(1);
+const KEEPER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which killed processes are waited for. One may be blocked on a disk or a device.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -33,6 +34,8 @@ const LIMIT_MARGIN_BYTES: u64 = 2 << 20;
 pub(crate) struct RankGroup {
     pub(super) memory: Option<MemoryLimit>,
     pub(super) cpu: Option<PathBuf>,
+    /// The only directory of a rank without limits.
+    pub(super) unlimited: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,41 +48,60 @@ impl RankGroup {
     /// Returns the group's distinct directories.
     pub(crate) fn folders(&self) -> BTreeSet<&Path> {
         let memory = self.memory.iter().map(|limit| limit.folder.as_path());
-        memory.chain(self.cpu.as_deref()).collect()
+        memory
+            .chain(self.cpu.as_deref())
+            .chain(self.unlimited.as_deref())
+            .collect()
     }
 
     /// Makes `command` start in this group. Call this before switching it to another account.
     ///
     /// # Errors
-    /// Returns an error if the group has been removed.
+    /// Returns an error if the group has limits and has been removed.
     #[allow(unsafe_code, reason = "runs between fork and exec")]
-    pub(crate) fn add(&self, command: &mut Command) -> io::Result<()> {
+    pub(crate) fn add(&self, subgroup: Subgroup, command: &mut Command) -> io::Result<()> {
+        let is_optional = self.unlimited.is_some();
         for folder in self.folders() {
-            let mut file = File::options().write(true).open(folder.join(PROCS_FILE))?;
+            let folder = subgroup.within(folder);
+            let open = |name: &str| File::options().write(true).open(folder.join(name));
+            // Version 1 can move the only thread instead, which avoids a slow system-wide lock.
+            let mut file = match open("tasks").or_else(|_| open(PROCS_FILE)) {
+                Err(_) if is_optional => continue,
+                file => file?,
+            };
+            let join = move || match file.write_all(b"0") {
+                Err(_) if is_optional => Ok(()),
+                result => result,
+            };
             // SAFETY: between fork and exec, the closure only makes a system call. It does not
             // allocate.
             unsafe {
-                command.pre_exec(move || file.write_all(b"0"));
+                command.pre_exec(join);
             }
         }
         Ok(())
     }
 
-    /// Returns the file that counts the OOM kills in this group, whichever limit caused them.
-    pub(crate) fn oom_kill_file(&self) -> Option<PathBuf> {
-        let folder = &self.memory.as_ref()?.folder;
+    /// Returns the file that counts the OOM kills in a subgroup, whichever limit caused them.
+    pub(crate) fn oom_kill_file(&self, subgroup: Subgroup) -> Option<PathBuf> {
+        let folder = subgroup.within(&self.memory.as_ref()?.folder);
         let files = ["memory.events", "memory.oom_control"].map(|name| folder.join(name));
         files.into_iter().find(|file| file.exists())
     }
 
-    /// Returns the group's memory limit if the kernel has killed a process for exceeding it.
-    pub(crate) fn exceeded_memory_bytes(&self) -> Option<u64> {
+    pub(crate) fn num_oom_kills(&self, subgroup: Subgroup) -> u64 {
+        let count = |file: PathBuf| parse_field(&kernel_file::read(file).ok()?, "oom_kill");
+        self.oom_kill_file(subgroup).and_then(count).unwrap_or(0)
+    }
+
+    /// Returns an explanation if the memory limit has killed a process of a subgroup.
+    pub(crate) fn out_of_memory_reason(&self, subgroup: Subgroup) -> Option<String> {
         let MemoryLimit { folder, bytes } = self.memory.as_ref()?;
-        let events = kernel_file::read(self.oom_kill_file()?).ok()?;
-        if parse_field(&events, "oom_kill")? == 0 {
+        if self.num_oom_kills(subgroup) == 0 {
             return None;
         }
         // The machine or an outer group may have run out instead.
+        let events = kernel_file::read(folder.join("memory.events")).unwrap_or_default();
         let has_reached_limit = match parse_field(&events, "oom") {
             Some(count) => count > 0,
             // Version 1 records only the peak.
@@ -90,7 +112,13 @@ impl RankGroup {
                 peak.is_ok_and(|peak| peak >= bytes.saturating_sub(LIMIT_MARGIN_BYTES))
             }),
         };
-        has_reached_limit.then_some(*bytes)
+        has_reached_limit.then(|| {
+            format!(
+                "out of memory: killed for exceeding the job's limit of {} per rank; raise \
+                 workers.memory (--memory), or use less",
+                format_memory(*bytes)
+            )
+        })
     }
 
     /// Kills all processes in the group, and blocks until it is removed.

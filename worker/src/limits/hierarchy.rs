@@ -3,6 +3,8 @@
 //!
 //! ```text
 //! OWN/muster-worker.PID.START/rank.N.JOB    one rank of the daemon with that pid and start time
+//!     job                                   the rank and its program
+//!     exec                                  the commands of `muster exec`
 //! OWN/muster-main                           version 2: the processes that were in OWN
 //! ```
 //!
@@ -26,15 +28,33 @@ use crate::process_handle::ProcessIdentity;
 
 const DAEMON_PREFIX: &str = "muster-worker.";
 pub(super) const PROCS_FILE: &str = "cgroup.procs";
-const SUBTREE_FILE: &str = "cgroup.subtree_control";
+pub(super) const SUBTREE_FILE: &str = "cgroup.subtree_control";
 
 /// The number of attempts at a change that races with new processes or with a removal.
 const NUM_ATTEMPTS: usize = 10;
+
+/// A child of a rank's group. Both share the rank's limits, but count their OOM kills separately.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Subgroup {
+    Job,
+    Exec,
+}
+
+impl Subgroup {
+    pub(super) fn within(self, folder: &Path) -> PathBuf {
+        folder.join(match self {
+            Self::Job => "job",
+            Self::Exec => "exec",
+        })
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Controller {
     Memory,
     Cpu,
+    /// Only tracks processes. Version 1 uses the `pids` hierarchy, where a group changes nothing.
+    None,
 }
 
 impl Controller {
@@ -42,16 +62,23 @@ impl Controller {
         match self {
             Self::Memory => "memory",
             Self::Cpu => "cpu",
+            Self::None => "pids",
         }
     }
 
     /// Returns the worker's group, if it has this controller.
     fn own_group(self) -> Option<(Version, PathBuf)> {
-        own_group(self.name()).filter(|(version, own)| {
-            *version == Version::V1
-                || kernel_file::read_to_string(own.join("cgroup.controllers"))
-                    .is_ok_and(|names| names.split_whitespace().any(|name| name == self.name()))
-        })
+        let (version, own) = own_group(self.name())?;
+        let has_controller = version == Version::V1
+            || self == Self::None
+            || kernel_file::read_to_string(own.join("cgroup.controllers"))
+                .is_ok_and(|names| names.split_whitespace().any(|name| name == self.name()));
+        // A container may see its host's hierarchy, where ranks would escape the container's
+        // limits. The first group is read twice, because the worker may be moving between them.
+        let is_member = [&own, &own.join(MAIN_GROUP), &own]
+            .into_iter()
+            .any(|group| pids(group).contains(&std::process::id()));
+        (has_controller && is_member).then_some((version, own))
     }
 }
 
@@ -82,7 +109,7 @@ pub(super) fn create(
     let created = retry(|| {
         create_folder(&parent)?;
         create_folder(&folder)?;
-        if version == Version::V2 {
+        if version == Version::V2 && controller != Controller::None {
             // With the CPU controller alone, a group that has processes would become threaded.
             let change = format!("+memory +{}", controller.name());
             enable_controllers(&own, &change)?;
@@ -92,7 +119,9 @@ pub(super) fn create(
             let num_cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
             set_cpu_weight(version, &parent, num_cpus as u64 * 1000)?;
         }
-        configure(version, &folder)
+        configure(version, &folder)?;
+        create_folder(&Subgroup::Job.within(&folder))?;
+        create_folder(&Subgroup::Exec.within(&folder))
     });
     if created.is_err() && is_new {
         remove(&folder);
@@ -141,14 +170,19 @@ fn remove_daemon_group(folder: &Path) {
 
 /// Removes the empty groups of daemons that were killed, except those for which `is_adopted` holds.
 pub(crate) fn remove_abandoned(is_adopted: impl Fn(&Path) -> bool) {
-    let own_groups = [Controller::Memory, Controller::Cpu].map(Controller::own_group);
+    let own_groups =
+        [Controller::Memory, Controller::Cpu, Controller::None].map(Controller::own_group);
     for (_, own) in own_groups.into_iter().flatten() {
         for parent in children(&own) {
             let has_exited =
                 |daemon: ProcessIdentity| ProcessIdentity::from_pid(daemon.pid) != Some(daemon);
             if daemon_of(&parent).is_some_and(has_exited) {
                 for folder in children(&parent).filter(|folder| !is_adopted(folder)) {
-                    let _ = fs::remove_dir(folder);
+                    // A running rank needs its empty subgroup too, once its own worker is back.
+                    let job = Subgroup::Job.within(&folder);
+                    if fs::remove_dir(&job).is_ok() || !job.exists() {
+                        remove(&folder);
+                    }
                 }
                 remove_daemon_group(&parent);
             }

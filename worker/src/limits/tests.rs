@@ -11,6 +11,7 @@ const LIMIT_BYTES: u64 = 32 << 20;
 
 fn folder_with(files: &[(&str, &str)]) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
+    fs::create_dir(folder.path().join("job")).unwrap();
     for (name, text) in files {
         fs::write(folder.path().join(name), text).unwrap();
     }
@@ -29,6 +30,7 @@ fn limits_are_written_with_and_without_swap_accounting() {
         ("cpu.weight", "150"),
         ("cpu.max", "150000 100000"),
         ("memory.max", "33554432"),
+        ("cgroup.subtree_control", "+memory"),
     ];
     for (version, files, swap) in [
         (
@@ -55,16 +57,18 @@ fn limits_are_written_with_and_without_swap_accounting() {
 fn only_a_kill_at_the_groups_own_limit_counts_against_the_job() {
     let v1 = |events, peak| {
         vec![
-            ("memory.oom_control", events),
+            ("job/memory.oom_control", events),
             ("memory.max_usage_in_bytes", peak),
         ]
     };
+    let v2 = |all, job| vec![("memory.events", all), ("job/memory.events", job)];
     for (files, expected) in [
         (v1("oom_kill_disable 0\noom_kill 1\n", "33554432\n"), true),
         (v1("oom_kill_disable 0\noom_kill 1\n", "4096\n"), false),
         (v1("oom_kill_disable 0\noom_kill 0\n", "33554432\n"), false),
-        (vec![("memory.events", "max 9\noom 1\noom_kill 1\n")], true),
-        (vec![("memory.events", "max 9\noom 0\noom_kill 1\n")], false),
+        (v2("oom 1\noom_kill 1\n", "oom_kill 1\n"), true),
+        (v2("oom 0\noom_kill 1\n", "oom_kill 1\n"), false),
+        (v2("oom 1\noom_kill 1\n", "oom_kill 0\n"), false),
         (vec![], false),
     ] {
         let folder = folder_with(&files);
@@ -72,7 +76,12 @@ fn only_a_kill_at_the_groups_own_limit_counts_against_the_job() {
             folder: folder.path().to_owned(),
             bytes: LIMIT_BYTES,
         });
-        let exceeded = RankGroup { memory, cpu: None }.exceeded_memory_bytes();
+        let group = RankGroup {
+            memory,
+            cpu: None,
+            unlimited: None,
+        };
+        let exceeded = group.out_of_memory_reason(Subgroup::Job);
         assert_eq!(exceeded.is_some(), expected, "{files:?}");
     }
 }
@@ -92,35 +101,49 @@ fn threads_fit_within_the_cpu_request() {
     );
 }
 
+async fn run_in(group: &RankGroup, subgroup: Subgroup, script: &str) {
+    let mut command = tokio::process::Command::new("sh");
+    command.args(["-c", &format!("(setsid sleep 60 &); {script}")]);
+    group.add(subgroup, &mut command).unwrap();
+    command.stdout(Stdio::null()).stderr(Stdio::null());
+    command.status().await.unwrap();
+}
+
 #[tokio::test]
 async fn kernel_enforces_the_limit_and_no_group_remains() {
     let own_groups = || fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let before = own_groups();
-    let (limiter, key) = (Limiter::default(), v1::RankKey::default());
-    assert_eq!(limiter.create(&key, Limits::default(), drop), None);
+    let (limiter, key) = (Limiter::new(false), v1::RankKey::default());
+    assert_eq!(
+        Limiter::new(true).create(&key, Limits::default(), drop),
+        None
+    );
     let limits = Limits {
         millicpus: Some(1000),
         memory_bytes: Some(LIMIT_BYTES),
     };
-    let Some(group) = limiter.create(&key, limits, |warning| eprintln!("{warning}")) else {
-        eprintln!("SKIPPED: cannot create control groups on this system");
-        return;
-    };
-    let mut command = tokio::process::Command::new("sh");
-    // `tail` keeps the whole line in memory. The line ends, in case the limit does not work.
-    command.args([
-        "-c",
-        "(setsid sleep 60 &); head -c 268435456 /dev/zero | tail",
-    ]);
-    group.add(&mut command).unwrap();
-    command.stdout(Stdio::null()).stderr(Stdio::null());
-    command.status().await.unwrap();
-    let exceeded = group.exceeded_memory_bytes();
-    limiter.remove(group.clone());
+    let mut groups = Vec::new();
+    if let Some(group) = limiter.create(&key, Limits::default(), drop) {
+        run_in(&group, Subgroup::Job, "true").await;
+        let folder = Subgroup::Job.within(group.unlimited.as_ref().unwrap());
+        assert!(!hierarchy::pids(&folder).is_empty());
+        groups.push(group);
+    }
+    groups.extend(limiter.create(&key, limits, |warning| eprintln!("SKIPPED: {warning}")));
+    if let Some(group) = groups.iter().find(|group| group.memory.is_some()) {
+        for subgroup in [Subgroup::Exec, Subgroup::Job] {
+            assert_eq!(group.out_of_memory_reason(subgroup), None);
+            // `tail` keeps the whole line in memory. The line ends, in case the limit does not work.
+            run_in(group, subgroup, "head -c 268435456 /dev/zero | tail").await;
+            assert!(group.out_of_memory_reason(subgroup).is_some());
+        }
+    }
+    for group in &groups {
+        limiter.remove(group.clone());
+    }
     limiter.finish().await;
 
-    assert_eq!(exceeded, group.memory.as_ref().map(|_| LIMIT_BYTES));
-    for folder in group.folders() {
+    for folder in groups.iter().flat_map(RankGroup::folders) {
         assert!(!folder.parent().unwrap().exists(), "{folder:?}");
     }
     assert_eq!(own_groups(), before);

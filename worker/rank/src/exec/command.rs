@@ -16,6 +16,7 @@ use anyhow::{Context as _, bail, ensure};
 use muster_program::hang::Observer;
 use muster_program::keeper::{Launch, kill_children_except};
 use muster_proto::v1;
+use rustix::fs::{Mode, OFlags};
 use rustix::io::retry_on_intr;
 use rustix::process::{self, Pid, Signal, WaitOptions};
 use rustix::pty::{self, OpenptFlags};
@@ -218,6 +219,9 @@ fn resize(terminal: &File, size: v1::TerminalSize) -> io::Result<()> {
 fn start_session(command: &mut Command, has_terminal: bool) {
     let enter = move || -> io::Result<()> {
         process::setsid()?;
+        // If memory runs out, the kernel must kill this command before the job's own processes.
+        let score = rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty());
+        let _ = score.and_then(|file| rustix::io::write(file, b"1000"));
         if has_terminal {
             process::ioctl_tiocsctty(rustix::stdio::stdin())?;
         }
