@@ -1,10 +1,11 @@
 """Long tests of a coordinator's disk: a million steps, a group that compresses, and a disk that stays full.
 
-COORDINATOR, WORKER and CLIENT name the binaries (default: `muster`), and STEPS shortens the long job.
+COORDINATOR, WORKER and CLIENT name the binaries (default: `muster`). STEPS and MEMBERS size the long run.
 The full disk is a tmpfs, so run this in a private mount namespace: `unshare --mount`.
 """
 
 import contextlib
+import filecmp
 import json
 import os
 import socket
@@ -13,6 +14,7 @@ import tempfile
 import threading
 import time
 import unittest
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -54,7 +56,8 @@ class DiskTest(unittest.TestCase):
         (self.folder / "data.csv").write_text("".join(rows))
         (self.folder / "job.toml").write_text(JOB)
 
-    def start_cluster(self, size):
+    def start_cluster(self, size, flags=("--compress-from-mib=1", "--gather-ms=0", "--detect-ms=10000")):
+        self.flags = flags
         self.addresses = {member: free_address() for member in range(1, size + 1)}
         addresses = ",".join(self.addresses.values())
         own = {"MUSTER_COORDINATOR": addresses, "MUSTER_STATE": self.folder / "state", "XDG_CONFIG_HOME": self.folder}
@@ -66,7 +69,7 @@ class DiskTest(unittest.TestCase):
     def start_member(self, member):
         peers = ",".join(f"{number}={address}" for number, address in self.addresses.items())
         arguments = [f"--id={member}", f"--data={member}", f"--peers={peers}", "--checkpoints=checkpoints"]
-        arguments += ["--compress-events", "--ready-json", "--gather-ms=0", "--detect-ms=10000"]
+        arguments += ["--ready-json", *self.flags]
         self.members[member] = self.spawn(member, COORDINATOR, "coordinator", *arguments)
         self.dashboards[member] = json.loads(self.members[member].stdout.readline())["dashboard"]
 
@@ -93,9 +96,12 @@ class DiskTest(unittest.TestCase):
     def has_logged(self, member, text):
         return text in (self.folder / f"{member}.log").read_text()
 
-    def read_curves(self, name):
-        with urllib.request.urlopen(f"{self.dashboards[1].rstrip('/')}/api/jobs/{name}/curves") as reply:
-            self.assertIn(b"loss", reply.read())
+    def has_curves(self, name):
+        try:
+            with urllib.request.urlopen(f"{self.dashboards[1].rstrip('/')}/api/jobs/{name}/curves") as reply:
+                return b"loss" in reply.read()
+        except urllib.error.HTTPError:
+            return False
 
     def assert_every_step(self, name, steps):
         count = 0
@@ -106,10 +112,10 @@ class DiskTest(unittest.TestCase):
                 self.assertEqual(event["step"], count)
         self.assertEqual(count, steps)
 
-    def mount_small_disk(self, member):
-        disk = self.folder / str(member)
-        disk.mkdir()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=400m", "disk", disk], check=True)
+    def mount_small_disk(self, name, size="400m"):
+        disk = self.folder / str(name)
+        disk.mkdir(exist_ok=True)
+        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "disk", disk], check=True)
         self.addCleanup(subprocess.run, ["umount", disk])
 
     @contextlib.contextmanager
@@ -136,23 +142,30 @@ class DiskTest(unittest.TestCase):
 
     def test_million_steps_take_under_100_mb(self):
         steps = int(os.environ.get("STEPS", "1000000"))
-        self.start_cluster(size=1)
+        self.start_cluster(size=int(os.environ.get("MEMBERS", "3")), flags=())
         self.submit("long", steps)
-        waiter, data, peak = self.spawn("wait", CLIENT, "wait", "long"), self.folder / "1", 0
+        waiter = self.spawn("wait", CLIENT, "wait", "long", "--timeout=300")
+        peaks = {self.folder / str(member): 0 for member in self.members}
         while waiter.poll() is None:
-            time.sleep(2)
+            time.sleep(1)
             # The metrics store grows only while someone looks at the curves.
-            if self.show("long")["step"] > 0:
-                self.read_curves("long")
-            peak = max(peak, allocated_bytes(data))
+            self.has_curves("long")
+            peaks = {data: max(peak, allocated_bytes(data)) for data, peak in peaks.items()}
         self.assertEqual(waiter.returncode, 0)
-        sizes = {part.name: allocated_bytes(part) for part in data.iterdir()}
-        print(f"\n{steps} steps: peak {peak} bytes, finally {sum(sizes.values())}: {sizes}", flush=True)
-        start = time.monotonic()
+        self.assertTrue(self.has_curves("long"))
+        for data, peak in peaks.items():
+            sizes = {part.name: allocated_bytes(part) for part in data.iterdir()}
+            print(f"{steps} steps: peak {peak} bytes, finally {sum(sizes.values())}: {sizes}", flush=True)
         self.assertIn(f"verified up to step {steps}:", self.muster("ledger", "long", "--verify").decode())
-        print(f"ledger --verify took {time.monotonic() - start:.1f} s", flush=True)
         self.assert_every_step("long", steps)
-        self.assertLess(peak, 100e6)
+        self.assertEqual(self.muster("metrics", "long").count(b"\n"), steps + 1)
+        print(self.muster("replay", "long", "--step=100", "--from-start").decode())
+        print(self.muster("diff", "long", "long", "--no-replay").decode())
+        self.muster("coordinator", "backup", "backup")
+        with open(self.folder / "long.jsonl", "wb") as events:
+            subprocess.run([CLIENT, "logs", "long", "--events"], stdout=events, check=True, **self.options)
+        self.assertTrue(filecmp.cmp(events.name, self.folder / "backup/events/long.jsonl", shallow=False))
+        self.assertLess(max(peaks.values()), 100e6)
 
     def test_killed_members_catch_up_with_the_same_events(self):
         self.start_cluster(size=3)
@@ -169,25 +182,38 @@ class DiskTest(unittest.TestCase):
         self.assertTrue(self.has_logged(3, "receiving a snapshot"))
         expected = self.muster("logs", "long", "--events")
         for address in self.addresses.values():
-            self.assertTrue(self.muster("logs", "long", "--events", "--stale", "--coordinator", address) == expected)
+            command = ["logs", "long", "--events", "--stale", "--coordinator", address]
+            wait_for(lambda command=command: self.muster(*command) == expected)
 
     def test_disk_that_stays_full_loses_no_step(self):
         self.mount_small_disk(1)
         self.start_cluster(size=1)
         self.submit("long", 100_000_000)
         wait_for(lambda: self.show("long")["step"] > 0)
-        self.read_curves("long")
+        wait_for(lambda: self.has_curves("long"))
         with self.full_disk(1):
             self.assertRaises(subprocess.CalledProcessError, self.submit, "new", 1)
             self.muster("cancel", "long")
             wait_for(lambda: self.show("long")["state"] == "cancelled")
             self.assert_every_step("long", self.show("long")["step"])
-            self.read_curves("long")
             self.muster("rm", "long", "--yes")
             wait_for(lambda: not os.listdir(self.folder / "1/events"))
         self.submit("new", 10)
         self.muster("wait", "new")
-        self.read_curves("new")
+        wait_for(lambda: self.has_curves("new"))
+
+    def test_curves_return_after_a_failed_write(self):
+        self.start_cluster(size=1)
+        self.kill(1)
+        self.mount_small_disk("1/history", size="16m")
+        self.start_member(1)
+        self.submit("long", 3000)
+        self.muster("wait", "long")
+        with tempfile.TemporaryFile(dir=self.folder / "1/history", buffering=0) as filler:
+            filler.write(bytes(16 << 20))
+            wait_for(lambda: not self.has_curves("long"))
+        self.submit("new", 10)
+        wait_for(lambda: self.has_curves("new") and self.has_curves("long"))
 
     def test_leader_with_a_full_disk_hands_over(self):
         def leader():
