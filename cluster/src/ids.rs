@@ -291,6 +291,15 @@ impl JobName {
         }
     }
 
+    /// Returns the name for a message that other users read, who must not learn the job's owner.
+    #[must_use]
+    pub fn anonymized(&self) -> String {
+        match self.as_str().split_once('@') {
+            Some((base, _)) => format!("{base}@*"),
+            None => self.to_string(),
+        }
+    }
+
     /// Returns the user in `NAME@USER`.
     #[must_use]
     pub fn user(&self) -> Option<&str> {
@@ -325,6 +334,7 @@ mod tests {
             let name = JobName::from_reference(text).unwrap();
             assert_eq!(name.base().as_str(), "train");
             assert_eq!(name.user(), Some("bob@x.org"));
+            assert_eq!(name.anonymized(), "train@*");
             assert!(JobName::unqualified(text).is_err() && WorkerName::new(text).is_err());
         }
         for bad in [

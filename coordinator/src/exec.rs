@@ -62,7 +62,13 @@ impl ExecService {
             check_role(&caller)?;
             return Err(Status::invalid_argument("the first message must be `open`"));
         };
-        request.job = caller.resolve_job(&self.driver, &request.job).await?;
+        request.job = match caller.resolve_job(&self.driver, &request.job).await {
+            Err(status) if status.code() == Code::PermissionDenied => {
+                let _ = self.auditor.refused(kind, &caller, &request).await;
+                return Err(status);
+            }
+            job => job?,
+        };
         // A client that receives an error decides itself whether to cancel its job.
         let (keep_job, is_job_kept) = oneshot::channel();
         let mut link = match self.open(kind, &caller, &request, is_job_kept).await {

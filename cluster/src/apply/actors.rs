@@ -4,6 +4,7 @@
 use super::{CommandResult, Effect, Refusal};
 use crate::access::{AccessCommand, Actor, AuditRecord, check_name};
 use crate::command::{Command, QueueCommand, RemovalCommand};
+use crate::ids::JobName;
 use crate::state::{ClusterState, StopReason};
 
 impl ClusterState {
@@ -30,15 +31,18 @@ impl ClusterState {
             } if !submission.fresh && !submission.has_no_processes => Some(&spec.owner),
             _ => None,
         };
-        let is_foreign = |name: &_| {
-            self.jobs.get(name).is_some_and(|job| {
-                // A job from before the cluster was secured may have an owner that no login can
-                // have.
-                let owner = &job.spec.owner;
-                !actor.can_access_job_of(owner)
-                    || continues_for
-                        .is_some_and(|submitter| submitter != owner && check_name(owner).is_ok())
-            })
+        let is_foreign = |name: &JobName| {
+            name.user()
+                .is_some_and(|user| !actor.can_access_job_of(user))
+                || self.jobs.get(name).is_some_and(|job| {
+                    // A job from before the cluster was secured may have an owner that no login can
+                    // have.
+                    let owner = &job.spec.owner;
+                    !actor.can_access_job_of(owner)
+                        || continues_for.is_some_and(|submitter| {
+                            submitter != owner && check_name(owner).is_ok()
+                        })
+                })
         };
         let response = match command.job().filter(is_foreign) {
             Some(job) => Err(Refusal::ForeignJob(job.to_string())),

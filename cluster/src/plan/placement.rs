@@ -79,6 +79,7 @@ pub(super) fn no_free_devices(
         + &restricted_workers(state, job);
     let explanation = match position.reserved_for {
         Some(earlier_job) if is_reserved && position.capacity >= job.spec.workers.min => {
+            let earlier_job = earlier_job.anonymized();
             format!("waiting for job {earlier_job}, which was submitted earlier{details}")
         }
         _ => shortage_message(job, kind, 0, position) + &details,
@@ -245,6 +246,7 @@ impl WorldRequest<'_> {
                 + &restricted_workers(state, job);
             // A job that already has a world may use all free devices, even reserved ones.
             if let Some(earlier_job) = self.position.reserved_for.filter(|_| !job.has_world()) {
+                let earlier_job = earlier_job.anonymized();
                 reason += &format!(
                     "; the other free devices are reserved for job {earlier_job}, which was \
                      submitted earlier"

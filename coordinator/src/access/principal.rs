@@ -81,8 +81,16 @@ impl Principal {
         let Some(name) = JobName::from_reference(text) else {
             return Ok(text.to_owned());
         };
+        self.check_reference(&name)?;
         let stored = coordinator.resolve_name(self.identity(), name);
         Ok(stored.map_err(Status::invalid_argument)?.to_string())
+    }
+
+    /// Refuses a name with a user whose jobs the caller may not access. The answer does not depend
+    /// on whether the job exists, which would reveal who owns a name.
+    pub(crate) fn check_reference(&self, name: &JobName) -> Result<(), Status> {
+        name.user()
+            .map_or(Ok(()), |user| self.check_job(name.as_str(), user))
     }
 
     /// Returns the view of a job, with a name that the caller can use in other requests.

@@ -45,6 +45,12 @@ impl ClientsService {
         caller: &Principal,
         text: &str,
     ) -> Result<JobName, Status> {
+        // The refusal must reach the audit log.
+        if let Some(name) = JobName::from_reference(text)
+            && caller.check_reference(&name).is_err()
+        {
+            return Ok(name);
+        }
         let name = caller.resolve_job(&self.driver, text).await?;
         convert::job_name(&name).map_err(invalid_argument)
     }
@@ -69,7 +75,11 @@ impl ClientsService {
             (submission.found).take_if(|found| found.provenance.is_foreign_to(&spec.owner));
         }
         if let Some(parent) = submission.branch.as_mut().and_then(|it| it.parent.as_mut()) {
+            caller.check_reference(parent)?;
             *parent = self.stored_name(caller, parent.as_str()).await?;
+        }
+        for dependency in spec.queue.after.keys() {
+            caller.check_reference(dependency)?;
         }
         if !spec.queue.after.is_empty() {
             let (actor, job) = (caller.identity().cloned(), spec.clone());

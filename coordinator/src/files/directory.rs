@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use muster_cluster::ids::JobName;
 use muster_cluster::state::Manifest;
 use muster_filestore::{chunks, names, peer};
 use muster_proto::v1;
@@ -90,6 +91,11 @@ impl Worker {
             token: peer::token(&self.secret).to_vec(),
             ticket: peer::ticket(&self.secret, folder).as_bytes().to_vec(),
         }
+    }
+
+    /// Whether its build can store the files of a job. Older builds reject `NAME@USER`.
+    pub(super) fn accepts_name(&self, job: &JobName) -> bool {
+        self.handles_job_files || job.user().is_none()
     }
 
     pub(super) fn has(&self, key: &v1::FileKey) -> bool {

@@ -1,4 +1,4 @@
-//! The end of a job's log: `--tail`, and `--follow` until the job ends.
+//! The end of a job's log: `--tail`, alone and with `--follow`.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
@@ -8,7 +8,7 @@ use muster_tests::eventually;
 use super::{TIMEOUT, UNTIL_ENDED, cluster_with_slots, end_script, queue_script, run_ok};
 
 #[test]
-fn tail_prints_the_last_lines_and_follow_ends_with_the_job() {
+fn tail_prints_the_last_lines_and_follow_continues_from_them() {
     let cluster = cluster_with_slots(2);
     // Rank 1's lines are further from the end than the first read reaches.
     let code = format!(
@@ -43,8 +43,8 @@ fn tail_prints_the_last_lines_and_follow_ends_with_the_job() {
         .map(Result::unwrap);
     assert_eq!(lines.next().unwrap(), "[g1 rank 0] 1500");
     end_script(&cluster, "j", 0);
-    assert_eq!(Vec::from_iter(lines), ["[g1 rank 0] last"]);
-    assert!(follower.wait().unwrap().success());
+    assert_eq!(lines.next().unwrap(), "[g1 rank 0] last");
+    run_ok(&cluster, "wait j");
 
     for options in ["", "--rank 1", "--json", "--events"] {
         let all = run_ok(&cluster, &format!("logs j {options}"));
@@ -55,4 +55,8 @@ fn tail_prints_the_last_lines_and_follow_ends_with_the_job() {
             assert_eq!(Vec::from_iter(tail.lines()), expected, "{options} {count}");
         }
     }
+    // The follower waits for the job's next submission.
+    assert!(follower.try_wait().unwrap().is_none());
+    follower.kill().unwrap();
+    follower.wait().unwrap();
 }

@@ -52,7 +52,8 @@ fn each_user_reaches_their_own_job_by_a_shared_name() {
         listed.contains("cluster: 0 jobs running, 3 queued") && !listed.contains("ada"),
         "{listed}"
     );
-    for name in ["ada/train", "train@ada", "cy@a-b.org/train"] {
+    // The answer does not show whether the other user has such a job.
+    for name in ["ada/train", "unused@ada", "cy@a-b.org/train"] {
         for command in [
             "logs",
             "cancel",
@@ -168,6 +169,10 @@ fn policy_sets_the_default_and_the_maximum_time_limit() {
     let submit = script(cluster, "j", "true");
     let limit_s = || show(cluster, "j")["time_limit_s"].as_f64();
     set_policy(cluster, "default_time_limit = '1h'\nmax_time_limit = '2h'");
+    assert_eq!(
+        json_as(cluster, "ada", "policy show")["max_time_limit_s"].as_f64(),
+        Some(7200.0)
+    );
     let refuse = |line: &str| {
         let output = run_as(cluster, "ada", &format!("{line} --time-limit 3h"));
         assert_fails(&output, 2, "above the maximum of 2h");

@@ -41,6 +41,8 @@ Every key is optional:
   grace_period = \"10m\"       # time after which a job that does not stop is killed
   max_priority = 0           # highest priority that a user may request
   max_jobs_per_user = 5000   # queued and running jobs
+  default_time_limit = \"8h\"  # for jobs without a time limit; default: the maximum
+  max_time_limit = \"3d\"      # longest time limit that a user may request
 
   [teams.vision]
   quota = 8                  # guaranteed devices, which others borrow while they are idle
@@ -173,6 +175,8 @@ fn to_json(policy: &v1::Policy) -> Value {
         "grace_period_s": seconds(policy.grace_ms),
         "max_priority": policy.max_priority,
         "max_jobs_per_user": policy.max_jobs_per_user,
+        "default_time_limit_s": policy.default_time_limit_ms.map(seconds),
+        "max_time_limit_s": policy.max_time_limit_ms.map(seconds),
         "resources": {
             "default_cpus": policy.default_millicpus.map(|millicpus| millicpus as f64 / 1000.0),
             "default_memory_bytes": policy.default_memory_bytes,

@@ -24,7 +24,7 @@ pub(crate) struct Logs {
     job: String,
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Keep printing new lines until the job has ended
+    /// Keep printing new lines as they arrive
     #[arg(long, short)]
     follow: bool,
     /// Start with only the last N lines
@@ -49,8 +49,7 @@ impl Logs {
             (false, None, false) => Contents::Merged,
             (false, rank, is_json) => Contents::Output { rank, is_json },
         };
-        let job = client.job(&self.job).await?;
-        let mut log = MergedLog::new(&client, &job, contents);
+        let mut log = MergedLog::new(&client, &self.job, contents);
         let is_open = match self.tail {
             Some(count) => Box::pin(log.tail(count)).await?.into_iter().all(print),
             None => Box::pin(log.read_existing(&mut print)).await?,

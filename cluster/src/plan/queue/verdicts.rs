@@ -81,8 +81,10 @@ fn allot(allocation: &Allocation<'_>, id: JobId, headroom: &mut u32) -> Action {
 
 fn explain_cause(cause: Cause<'_>) -> String {
     match cause {
-        Cause::Priority(job) => format!("for job {job}, which has a higher priority"),
-        Cause::FairShare(job) => format!("to give job {job} its fair share"),
+        Cause::Priority(job) => {
+            format!("for job {}, which has a higher priority", job.anonymized())
+        }
+        Cause::FairShare(job) => format!("to give job {} its fair share", job.anonymized()),
         Cause::Quota(team) => format!("to return devices to the quota of team {team}"),
         Cause::Cap(team) => format!("because team {team} is above its cap"),
     }
@@ -126,7 +128,7 @@ fn explain_obstacle(allocation: &Allocation<'_>, job: &Claimant<'_>, obstacle: O
             format!("waiting for {noun}: {num_free} free, {} needed", job.min)
         }
         Obstacle::Ahead(other) => {
-            let other = allocation.jobs[other].name;
+            let other = allocation.jobs[other].name.anonymized();
             format!("waiting for job {other}, which is ahead in the queue")
         }
         Obstacle::MinRunTime => format!(

@@ -2,10 +2,9 @@
 //! `muster train`. Existing records are merged by time. New records are printed as they arrive.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use muster_client::{Client, Error, Events, Logs, json};
-use muster_proto::{JobState, v1};
+use muster_proto::v1;
 use tokio::sync::mpsc;
 
 use crate::render::output::escape_lines;
@@ -15,13 +14,6 @@ use crate::render::show;
 /// The maximum number of records buffered for printing. A full buffer applies backpressure to the
 /// streams.
 const MAX_BUFFERED: usize = 256;
-
-/// The number of records that `--tail` first reads from each stream.
-const MIN_TAIL_RECORDS: u64 = 1024;
-
-/// The silence after which a follower checks whether the job has ended. It then waits once more,
-/// because a job's last lines arrive after its end.
-const QUIET_INTERVAL: Duration = Duration::from_secs(1);
 
 enum Record {
     Event(v1::EventRecord),
@@ -53,21 +45,19 @@ pub(super) enum Line {
 /// A position in a job's log. The `print` callbacks return false once the output is closed.
 pub(super) struct MergedLog<'a> {
     client: &'a Client,
-    job: &'a v1::JobView,
+    job: &'a str,
     contents: Contents,
     formatter: EventFormatter,
     /// The sequence number of the next event to print.
     next_event: u64,
     /// The sequence number of the next line of rank output to print.
     next_line: u64,
-    /// The number of lines printed since the first event that was read, if there was one.
-    num_since_event: Option<usize>,
-    /// The same for the first line of rank output.
-    num_since_output: Option<usize>,
+    /// The number of lines of rank output that were read.
+    num_output_lines: usize,
 }
 
 impl<'a> MergedLog<'a> {
-    pub(super) fn new(client: &'a Client, job: &'a v1::JobView, contents: Contents) -> Self {
+    pub(super) fn new(client: &'a Client, job: &'a str, contents: Contents) -> Self {
         Self {
             client,
             job,
@@ -75,21 +65,23 @@ impl<'a> MergedLog<'a> {
             formatter: EventFormatter::default(),
             next_event: 0,
             next_line: 0,
-            num_since_event: None,
-            num_since_output: None,
+            num_output_lines: 0,
         }
     }
 
-    /// Returns the last `count` lines. Not every record is printed, so this reads ever more of the
-    /// end of both streams, until each reaches back to the first of those lines.
+    /// Returns the last `count` lines. One rank's lines may be far from the end of the output, so
+    /// this reads ever more of it until it has enough.
     pub(super) async fn tail(&mut self, count: usize) -> Result<VecDeque<Line>, Error> {
-        let mut window = MIN_TAIL_RECORDS.max(count as u64);
+        let job = self.client.job(self.job).await?;
+        let mut window = count as u64;
         loop {
             *self = Self::new(self.client, self.job, self.contents);
-            self.next_event = self.job.num_events.saturating_sub(window);
-            self.next_line = self.job.num_output_lines.saturating_sub(window);
-            let has_all_events = self.next_event == 0 || self.events(false).is_none();
-            let has_all_output = self.next_line == 0 || self.output(false).is_none();
+            // Progress lines and the summary depend on all earlier events.
+            match self.contents {
+                Contents::Events => self.next_event = job.num_events.saturating_sub(window),
+                _ => self.next_line = job.num_output_lines.saturating_sub(window),
+            }
+            let has_all_output = self.next_line == 0;
             let mut lines = VecDeque::new();
             let mut keep = |line: Line| {
                 lines.push_back(line);
@@ -99,9 +91,7 @@ impl<'a> MergedLog<'a> {
                 true
             };
             self.read_existing(&mut keep).await?;
-            if (has_all_events || self.num_since_event >= Some(count))
-                && (has_all_output || self.num_since_output >= Some(count))
-            {
+            if has_all_output || self.num_output_lines >= count {
                 return Ok(lines);
             }
             window = window.saturating_mul(8);
@@ -142,42 +132,23 @@ impl<'a> MergedLog<'a> {
         }
     }
 
-    /// Prints new records until the job has ended and its output is quiet.
+    /// Prints new records as they arrive.
     pub(super) async fn follow(
         &mut self,
         print: &mut impl FnMut(Line) -> bool,
     ) -> Result<(), Error> {
-        let is_over =
-            |job: &v1::JobView| JobState::parse(&job.state).is_some_and(JobState::has_ended);
-        let (mut records, mut had_ended) = (self.subscribe(), is_over(self.job));
-        loop {
-            match tokio::time::timeout(QUIET_INTERVAL, records.recv()).await {
-                Ok(Some(record)) => {
-                    if !self.format(record?).into_iter().all(&mut *print) {
-                        return Ok(());
-                    }
-                }
-                Ok(None) => break,
-                Err(_) => {
-                    let has_ended = match self.client.job(&self.job.job).await {
-                        // The streams report a lasting outage.
-                        Err(Error::NoAnswer { .. }) => false,
-                        job => is_over(&job?),
-                    };
-                    if has_ended && had_ended {
-                        break;
-                    }
-                    had_ended = has_ended;
-                }
+        let mut records = self.subscribe();
+        while let Some(record) = records.recv().await {
+            if !self.format(record?).into_iter().all(&mut *print) {
+                break;
             }
         }
-        // A stream that was quiet may have been reconnecting.
-        self.read_existing(print).await.map(drop)
+        Ok(())
     }
 
     fn events(&self, follow: bool) -> Option<Events> {
         let is_shown = !matches!(self.contents, Contents::Output { .. });
-        is_shown.then(|| self.client.events(&self.job.job, self.next_event, follow))
+        is_shown.then(|| self.client.events(self.job, self.next_event, follow))
     }
 
     fn output(&self, follow: bool) -> Option<Logs> {
@@ -187,7 +158,7 @@ impl<'a> MergedLog<'a> {
             Contents::Output { rank, .. } => rank,
         };
         Some(self.client.logs(v1::LogsRequest {
-            job: self.job.job.clone(),
+            job: self.job.to_owned(),
             rank,
             follow,
             from: self.next_line,
@@ -226,10 +197,10 @@ impl<'a> MergedLog<'a> {
 
     /// Advances past a record, and returns its lines.
     fn format(&mut self, record: Record) -> Vec<Line> {
-        let lines = match record {
+        match record {
             Record::Line(line) => {
                 self.next_line = line.seq + 1;
-                self.num_since_output.get_or_insert(0);
+                self.num_output_lines += 1;
                 vec![match self.contents {
                     Contents::Output { .. } if line.num_missing > 0 => {
                         Line::Notice(show::log(&line))
@@ -242,7 +213,6 @@ impl<'a> MergedLog<'a> {
             }
             Record::Event(record) => {
                 self.next_event = record.seq + 1;
-                self.num_since_event.get_or_insert(0);
                 if self.contents == Contents::Events {
                     vec![Line::Json(record.json)]
                 } else {
@@ -254,15 +224,7 @@ impl<'a> MergedLog<'a> {
                         .collect()
                 }
             }
-        };
-        for count in self
-            .num_since_event
-            .iter_mut()
-            .chain(&mut self.num_since_output)
-        {
-            *count += lines.len();
         }
-        lines
     }
 }
 
