@@ -103,10 +103,14 @@ impl Files {
         tokio::join!(serving_ranks, holding);
     }
 
-    /// Waits until this worker's checkpoint files have enough copies elsewhere.
+    /// Waits until this worker's checkpoint files and outputs have enough copies elsewhere.
     pub(crate) async fn hand_over(&self) {
         let folders = self.store.listings();
         if folders.iter().all(|it| names::is_inputs_folder(&it.folder)) {
+            // A job that was sent its code may just have ended, which only the leader knows.
+            if !folders.is_empty() && self.max_output_bytes > 0 && self.status.is_connected() {
+                let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, self.status.leave()).await;
+            }
             return;
         }
         tracing::info!("waiting for other machines to copy this worker's checkpoint files");

@@ -107,6 +107,30 @@ fn due_jobs(coordinator: &Coordinator, busy: &BTreeSet<JobName>) -> Vec<(Arc<Job
     due
 }
 
+/// Returns the workers that are shutting down, and have no outputs left to store.
+pub(super) async fn free_to_leave(
+    driver: &Handle,
+    directory: &Directory,
+) -> Result<BTreeSet<String>, Status> {
+    let mut leaving: BTreeSet<String> = (directory.lock().workers.iter())
+        .filter(|(_, worker)| worker.is_leaving)
+        .map(|(name, _)| name.clone())
+        .collect();
+    if leaving.is_empty() {
+        return Ok(leaving);
+    }
+    let read = driver.read_local(move |coordinator, _| {
+        let names = coordinator.jobs_storing_outputs();
+        for job in names.filter_map(|name| coordinator.job(name)) {
+            for rank in job.ledger.iter().flat_map(|world| &world.ranks) {
+                leaving.remove(rank.location.worker.as_str());
+            }
+        }
+        leaving
+    });
+    read.await
+}
+
 /// Decrypts the secrets in an order. A worker that may not have them gets none.
 pub(super) fn open_secrets(mut order: Order, gate: Option<&Gate>, worker: &Principal) -> Order {
     if let Order::Send(send) = &mut order
@@ -210,8 +234,10 @@ impl Task {
         while last_seen.elapsed() < RECONNECT_TIMEOUT {
             tokio::time::sleep(POLL_INTERVAL).await;
             let online = self.driver.read_local(|it, _| it.online_workers()).await;
-            if online.is_ok_and(|online| online.contains(worker))
-                && self.directory.lock().workers.contains_key(worker)
+            let is_online = online.is_ok_and(|online| online.contains(worker));
+            // A worker that is shutting down sends no heartbeats.
+            if (self.directory.lock().workers.get(worker))
+                .is_some_and(|it| is_online || it.is_leaving)
             {
                 last_seen = Instant::now();
             }

@@ -142,6 +142,8 @@ impl Repair {
             return Ok(());
         }
         self.update_online(&self.driver.read_local(|it, _| it.online_workers()).await?);
+        // This is read first, so that the pass also sees the archives that have been recorded.
+        let leaving = super::outputs::free_to_leave(&self.driver, &self.directory).await?;
         // The files are listed before the jobs are read. A job's state is then never older than a
         // file, which could make the file look retired.
         let (listings, probed) = (
@@ -188,7 +190,7 @@ impl Repair {
         }
         let state = self.directory.lock();
         let is_pending = |it: &String| state.unsettled.contains(it) || self.copying.contains(it);
-        for worker in state.workers.values() {
+        for worker in leaving.iter().filter_map(|name| state.workers.get(name)) {
             if worker.is_leaving && !worker.files.keys().any(is_pending) {
                 worker.send(Order::Released(v1::FileDone {}));
             }

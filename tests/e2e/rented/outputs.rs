@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use muster_tests::{Network, S3, S3Fault, eventually};
+use muster_tests::{Network, S3, S3Fault, Signal, eventually};
 use serde_json::{Value, json};
 
 use super::fleet::{Fleet, SUBMITTER, TIMEOUT};
@@ -64,6 +64,25 @@ fn outputs_download_after_their_worker_is_destroyed() {
     eventually(TIMEOUT, "the second archive to be deleted", || {
         fleet.stored_files("w2").is_empty().then_some(())
     });
+}
+
+#[test]
+fn worker_stores_outputs_before_it_shuts_down() {
+    let Some(network) = Network::enter("worker_stores_outputs_before_it_shuts_down") else {
+        return;
+    };
+    let mut fleet = Fleet::new(network, &[]);
+    fleet.add_worker("w1");
+    submit(&fleet, "first", &[]);
+    // Unlike `show` and `wait`, `ps` does not make the leader start to store them.
+    eventually(TIMEOUT, "the job to complete", || {
+        let jobs = fleet.cluster.run_ok(&["ps"]);
+        jobs.contains("completed").then_some(())
+    });
+    fleet.cluster.sandbox.kill(fleet.pid("w1"), Signal::TERM);
+    assert_eq!(wait(&fleet), "");
+    fleet.destroy("w1");
+    assert_eq!(download(&fleet), "first");
 }
 
 /// Starts a cluster with one worker, and submits a job whose secret gives access to its bucket.

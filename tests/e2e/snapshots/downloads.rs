@@ -8,8 +8,8 @@ use std::process::Command;
 use muster_tests::Signal;
 
 use super::{
-    JOB, assert_contains, cluster, hide_project, project, start_worker, start_worker_with, submit,
-    wait_for_log, wait_for_output, write,
+    JOB, assert_contains, cluster, hide_project, project, restore_project, start_worker,
+    start_worker_with, submit, wait_for_log, wait_for_output, write,
 };
 use crate::isolation::{self, run_as, run_ok_as};
 
@@ -113,6 +113,31 @@ fn largest_outputs_are_left_out_of_the_stored_copy_with_a_notice() {
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert_contains(&String::from_utf8(output.stderr).unwrap(), &[notice]);
     assert_eq!(contents(&cluster.sandbox.path().join("rest")), ["small=1"]);
+}
+
+#[test]
+fn archive_with_fewer_files_does_not_replace_an_earlier_one() {
+    let mut cluster = cluster();
+    // Each run fails, so that the next submission resumes the job.
+    let script = "test -e log && seq 9999 > model || echo old > model; printf x >> log; exit 1";
+    write(&cluster, &[("job.toml", JOB), ("run.sh", script)]);
+    let sandbox = cluster.sandbox.path().to_owned();
+    start_worker_with(&mut cluster, "w", &["--max-stored-outputs=10kB"]);
+    cluster.wait_for_workers(1);
+    for _ in 0..2 {
+        let _ = cluster.run_ok(&["drain", "w"]);
+        submit(&cluster, &["--set=program.restarts=0"]);
+        hide_project(&cluster);
+        let _ = cluster.run_ok(&["drain", "w", "--undo"]);
+        assert_eq!(cluster.run(&["wait", "p"]).status.code(), Some(1));
+        restore_project(&cluster);
+    }
+    fs::remove_dir_all(sandbox.join("disk-w")).unwrap();
+    let output = cluster.run(&["download", "p", "-o", "saved"]);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    let expected = ["leaves out model", "from an earlier run on w: model"];
+    assert_contains(&String::from_utf8(output.stderr).unwrap(), &expected);
+    assert_eq!(contents(&sandbox.join("saved")), ["log=xx", "model=old"]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Decides when the health check runs, and reports its state to the leader. The leader places no
-//! process here during a check, or after a failed one. Running ranks are not affected.
+//! process here at start, after a failure or after a failed check, until a check passes. Running
+//! ranks are not affected.
 
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,9 @@ pub(super) struct Health {
     /// Whether a check must start. One that began before a failure does not count for it.
     is_due: bool,
     is_running: bool,
+    /// Whether new processes wait for the result. They do not wait for a periodic check, because a
+    /// large job might never find all of its workers between checks.
+    is_awaited: bool,
     checked_at: Instant,
     /// The reason why the last check failed; empty if it passed.
     failure: String,
@@ -32,6 +36,7 @@ impl Health {
             check,
             is_due: true,
             is_running: false,
+            is_awaited: false,
             checked_at: now,
             failure: String::new(),
         }
@@ -39,7 +44,7 @@ impl Health {
 
     pub(super) fn report(&self) -> v1::WorkerHealth {
         v1::WorkerHealth {
-            is_checking: self.is_due || self.is_running,
+            is_checking: self.is_due || self.is_awaited,
             failure: self.failure.clone(),
         }
     }
@@ -53,13 +58,14 @@ impl Health {
         };
         let starts = !self.is_running && (self.is_due || is_outdated);
         if starts {
+            self.is_awaited = self.is_due;
             (self.is_due, self.is_running) = (false, true);
         }
         starts
     }
 
     fn finish(&mut self, result: Result<(), String>, now: Instant) {
-        (self.is_running, self.checked_at) = (false, now);
+        (self.is_running, self.is_awaited, self.checked_at) = (false, false, now);
         self.failure = result.err().unwrap_or_default();
     }
 }
@@ -80,7 +86,6 @@ impl EventLoop {
                 // Sending fails only if the event loop has stopped.
                 let _ = events.send(TaskEvent::HealthChecked(result));
             });
-            self.report_health();
         }
     }
 
@@ -109,6 +114,7 @@ impl EventLoop {
         if is_failure {
             health.is_due = true;
             self.report_health();
+            self.poll_health();
         } else if let TaskEvent::FromCoordinator(FromCoordinator::Welcome(welcome)) = event
             && !welcome.reads_health
         {
@@ -166,7 +172,7 @@ mod tests {
         health.finish(Ok(()), at(0));
         assert_eq!(health.report(), v1::WorkerHealth::default());
         assert!(!health.start(idle, at(299)) && !health.start(busy, at(300)));
-        assert!(health.start(idle, at(300)));
+        assert!(health.start(idle, at(300)) && !health.report().is_checking);
 
         health.is_due = true;
         assert!(!health.start(idle, at(301)), "checks do not overlap");

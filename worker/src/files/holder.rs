@@ -36,6 +36,9 @@ const PLAN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a worker that is shutting down waits for a leader.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The time for which a worker tries to tell the leader that it has stored a job's outputs.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The number of ordered copies that are fetched at once.
 const MAX_FETCHES: usize = 2;
 
@@ -71,6 +74,10 @@ impl Status {
             trusts_folders,
             ..State::default()
         }))
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.0.borrow().reports.is_some()
     }
 
     pub(super) fn plan(&self, job: &str) -> Option<v1::CheckpointPlan> {
@@ -288,12 +295,19 @@ async fn fetch(
 /// Sends a file, or the reason why there is none, to the leader.
 async fn send(transfers: Arc<Transfers>, order: v1::SendFile, launch: LaunchOptions) {
     let (transfers, order, launch) = (&*transfers, &order, &launch);
+    // The outputs are stored once, even if the reply has to be sent again.
+    let (mut reply, mut patience) = (None, Duration::ZERO);
+    if let Some(store) = &order.store {
+        let stored = Box::pin(stored_outputs::store(transfers, order, store, launch)).await;
+        (reply, patience) = (Some(stored.encode_to_vec()), REPLY_TIMEOUT);
+    }
+    let reply = reply.as_deref();
     let relay = |mut client: Client| async move {
         let header = v1::FileChunk {
             transfer: order.transfer.clone(),
             ..v1::FileChunk::default()
         };
-        match open(transfers, order, launch).await {
+        match open(transfers, order, launch, reply).await {
             Ok(source) => client.relay(chunks::send(Some(header), source)).await,
             Err(error) => {
                 let failure = v1::FileChunk {
@@ -304,7 +318,7 @@ async fn send(transfers: Arc<Transfers>, order: v1::SendFile, launch: LaunchOpti
             }
         }
     };
-    if let Err(status) = transfers.leader.transfer(Duration::ZERO, relay).await {
+    if let Err(status) = transfers.leader.transfer(patience, relay).await {
         tracing::debug!("cannot send a file to the leader: {}", status.message());
     }
 }
@@ -313,10 +327,10 @@ async fn open(
     transfers: &Transfers,
     order: &v1::SendFile,
     launch: &LaunchOptions,
+    reply: Option<&[u8]>,
 ) -> io::Result<Box<dyn AsyncRead + Send + Unpin>> {
-    if let Some(store) = &order.store {
-        let reply = Box::pin(stored_outputs::store(transfers, order, store, launch)).await;
-        return Ok(Box::new(io::Cursor::new(reply.encode_to_vec())));
+    if let Some(reply) = reply {
+        return Ok(Box::new(io::Cursor::new(reply.to_vec())));
     }
     let Some(key) = &order.key else {
         return Ok(Box::new(outputs::open(order, launch).await?));
