@@ -339,7 +339,7 @@ fn submitter_reaches_only_their_own_jobs_and_the_audit_log_shows_the_attempts() 
         "bob submit other accepted",
         "bob cancel digits refused",
         "bob scale digits to 2 refused",
-        "bob cancel digits refused",
+        "bob cancel digits@ada refused",
         "ada cancel digits accepted",
     ];
     assert_eq!(lines, expected);
