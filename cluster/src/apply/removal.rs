@@ -121,9 +121,11 @@ impl Job {
     }
 
     /// Iterates over the names of the folders that the job may read: those of its checkpoints and,
-    /// until it ends, those that a setting such as `model.from` mentions.
+    /// while it is open or can resume, those that a setting such as `model.from` mentions.
     pub fn needed_folders(&self) -> impl Iterator<Item = &str> {
-        let settings = self.spec.table().iter().filter(|_| !self.has_ended());
+        let can_resume = !self.has_completed() && !self.manifests.is_empty();
+        let may_run = can_resume || !self.has_ended();
+        let settings = self.spec.table().iter().filter(move |_| may_run);
         let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"-_.@".contains(c);
         let words = settings.flat_map(move |(_, entry)| entry.text.split(is_separator));
         let checkpoints = self
