@@ -39,9 +39,9 @@ if [ "${1:-}" = --install-only ]; then
 fi
 if [ -x "$tools/bin/ruff" ]; then
     "$tools/bin/ruff" check --no-cache --config python/pyproject.toml --extend-exclude examples/gpt2 \
-        python benches examples scripts/docs scripts/test-summary.py tests/gpu/jobs tests/kubernetes worker/program/src/snapshot worker/program/src/hang ml/tables/testdata
+        python benches examples scripts/docs scripts/test-summary.py tests/gpu/jobs tests/kubernetes tests/team worker/program/src/snapshot worker/program/src/hang ml/tables/testdata
     "$tools/bin/ruff" format --no-cache --config python/pyproject.toml --check --extend-exclude examples/gpt2 \
-        python benches examples scripts/docs scripts/test-summary.py tests/gpu/jobs tests/kubernetes worker/program/src/snapshot worker/program/src/hang ml/tables/testdata
+        python benches examples scripts/docs scripts/test-summary.py tests/gpu/jobs tests/kubernetes tests/team worker/program/src/snapshot worker/program/src/hang ml/tables/testdata
 else
     skip "ruff is not installed; $install"
 fi
