@@ -215,17 +215,33 @@ fn check_class(assignment: &v1::Assignment, class: &NumericsClass) -> Result<(),
     } else {
         class
     };
-    match class.difference(&assigned) {
-        Some(difference) => Err(fatal(format!(
-            "this rank's executable or machine differs from what its worker registered: \
-             {difference}"
-        ))),
-        None => Ok(()),
+    let Some(difference) = class.difference(&assigned) else {
+        return Ok(());
+    };
+    let message = format!(
+        "this rank's executable or machine differs from what its worker registered: {difference}"
+    );
+    if class.libc == assigned.libc {
+        return Err(fatal(message));
     }
+    // The worker registers again after the library is replaced, but an assignment may already be
+    // on its way. The next one has the new class.
+    Err(RankError::Fault(message))
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn assignment_for_a_replaced_c_library_fails_only_the_process() {
+        let class = NumericsClass {
+            libc: "newer".to_owned(),
+            ..NumericsClass::default()
+        };
+        let result = check_class(&v1::Assignment::default(), &class);
+        assert!(matches!(result, Err(RankError::Fault(_))), "{result:?}");
+    }
 
     #[test]
     fn assignment_from_an_older_coordinator_fails_only_the_process() {
