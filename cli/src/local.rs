@@ -16,6 +16,7 @@ pub(crate) mod memory_limit;
 pub(crate) mod output;
 pub(crate) mod past_runs;
 mod previous_run;
+mod requests;
 mod restart_backoff;
 mod run;
 pub(crate) mod signals;
