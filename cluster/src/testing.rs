@@ -72,7 +72,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             "gpu_model" => spec.queue.gpu_model = Some(value.to_owned()),
             "cpus" => spec.queue.resources.millicpus = Some(parse_millicpus(value).unwrap()),
             "memory" => {
-                spec.queue.resources.memory_bytes = Some(parse_memory_bytes(value).unwrap())
+                spec.queue.resources.memory_bytes = Some(parse_memory_bytes(value).unwrap());
             }
             "gpus" => {
                 spec.queue.resources.gpus = Some(value.parse().unwrap());

@@ -13,7 +13,7 @@ use muster_cluster::job::queue::QueueSpec;
 use muster_cluster::job::spec::{
     CheckpointInterval, CheckpointSpec, MAX_STEPS, Partition, Redundancy, StopSpec, WorkersSpec,
 };
-use muster_cluster::job::{JobSpec, TrainingSettings};
+use muster_cluster::job::{Capacity, JobSpec, TrainingSettings};
 use muster_cluster::plan::Observed;
 use muster_cluster::policy::{Policy, Team};
 use muster_cluster::state::{
@@ -59,7 +59,10 @@ impl ControlPlane {
             let node = Node {
                 incarnation,
                 num_devices: u32::from(kind.is_cpu()),
-                capacity: Some(Default::default()),
+                capacity: Some(Capacity {
+                    millicpus: u64::from(per_worker) * 8_000,
+                    memory_bytes: u64::from(per_worker) * (64 << 30),
+                }),
                 gpus: devices.clone().filter_map(Device::cuda).map(gpu).collect(),
                 class: class(""),
                 host,

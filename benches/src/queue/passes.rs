@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use muster_cluster::device::DeviceSpec;
-use muster_cluster::job::Affects;
 use muster_cluster::job::queue::QueueSpec;
+use muster_cluster::job::{Affects, Resources};
 use muster_cluster::plan::{CloseDirective, ObservedWorld, Timeouts, plan};
 
 use super::control_plane::{ControlPlane, job_name};
@@ -25,14 +25,46 @@ struct Case {
     has_policy: bool,
     /// The sizes of the running jobs, which repeat until the cluster is full.
     running: &'static [u32],
+    requests: Requests,
 }
 
-const CASES: [Case; 5] = [
+/// The jobs' requests for more than devices.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Requests {
+    None,
+    /// One waiting job requests memory.
+    OneJob,
+    /// All jobs request memory, in eight sizes.
+    Memory,
+    /// Each must also stay on one machine.
+    SingleMachine,
+}
+
+impl Requests {
+    fn of_job(self, index: usize) -> Resources {
+        if self == Self::None || (self == Self::OneJob && index > 0) {
+            return Resources::default();
+        }
+        Resources {
+            memory_bytes: Some((1 + index as u64 % 8) * (8 << 30)),
+            single_machine: self == Self::SingleMachine,
+            ..Resources::default()
+        }
+    }
+}
+
+const CASES: [Case; 11] = [
     Case::new("no policy, full", false, SMALL),
     Case::new("no policy, empty", false, &[]),
     Case::new("policy, full", true, SMALL),
     Case::new("policy, full of one-device jobs", true, &[1]),
     Case::new("policy, empty", true, &[]),
+    Case::new("no policy, full, one request", false, SMALL).with(Requests::OneJob),
+    Case::new("policy, full, one request", true, SMALL).with(Requests::OneJob),
+    Case::new("policy, full, memory", true, SMALL).with(Requests::Memory),
+    Case::new("policy, empty, memory", true, &[]).with(Requests::Memory),
+    Case::new("policy, full, single machine", true, SMALL).with(Requests::SingleMachine),
+    Case::new("policy, empty, single machine", true, &[]).with(Requests::SingleMachine),
 ];
 
 impl Case {
@@ -41,7 +73,12 @@ impl Case {
             name,
             has_policy,
             running,
+            requests: Requests::None,
         }
+    }
+
+    const fn with(self, requests: Requests) -> Self {
+        Self { requests, ..self }
     }
 
     /// Builds the state. The running jobs are half an hour old, and belong to half of the teams.
@@ -59,15 +96,19 @@ impl Case {
         }
         let mut submit = |plane: &mut ControlPlane, index, size: u32, teams: &[&str]| {
             plane.observed.wall_ms += 1;
+            let plain = QueueSpec {
+                resources: self.requests.of_job(index),
+                ..Default::default()
+            };
             if !self.has_policy {
-                return plane.submit(index, (size, size), device, QueueSpec::default());
+                return plane.submit(index, (size, size), device, plain);
             }
             let mut draw = |count: usize| (rng.uniform() * count as f64) as usize;
             let queue = QueueSpec {
                 priority: draw(10) as i32,
                 team: Some(teams[draw(teams.len())].to_owned()),
                 time_limit_ms: Some(HOUR_MS + 60_000 * draw(1_380) as u64),
-                ..QueueSpec::default()
+                ..plain
             };
             let min = [size, size.div_ceil(4)][draw(2)];
             plane.submit(index, (min, size), device, queue)
@@ -115,7 +156,8 @@ pub(crate) fn run(num_passes: usize) -> Result<String, String> {
         ("1,250 with 8 GPUs", DeviceSpec::Cuda(None)),
         ("10,000 with 1 slot", DeviceSpec::Cpu),
     ] {
-        for case in &CASES {
+        let applies = |case: &&Case| case.requests == Requests::None || !device.is_cpu();
+        for case in CASES.iter().filter(applies) {
             let ControlPlane {
                 state, observed, ..
             } = &case.build(device)?;
@@ -140,4 +182,22 @@ pub(crate) fn run(num_passes: usize) -> Result<String, String> {
         }
     }
     Ok(table)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "a measurement, which takes a minute without optimization"]
+    fn passes_with_requests() {
+        for case in &CASES {
+            let ControlPlane {
+                state, observed, ..
+            } = &case.build(DeviceSpec::Cuda(None)).unwrap();
+            println!("{}", case.name);
+            let plan = plan(state, observed, Timeouts::default(), observed.wall_ms);
+            println!("= {} {}", plan.commands.len(), plan.closing.len());
+        }
+    }
 }

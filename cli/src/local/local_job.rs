@@ -162,7 +162,8 @@ impl LocalJob<'_> {
         self.request.snapshot = (!self.options.hosts.is_empty()).then_some(self.options.snapshot);
         let request = &self.request;
         let num_machines = self.rendezvous.map_or(1, |it| it.num_tasks);
-        super::requests::check(request.job.spec.resources(), self.workers, num_machines).map_err(Failure::bad_input)?;
+        super::requests::check(request.job.spec.resources(), self.workers, num_machines)
+            .map_err(Failure::bad_input)?;
         // Only a program that manages its own checkpoints has a restart limit.
         let has_managed_state = request.job.spec.restarts.is_none();
         let folder = self.options.runs_dir(has_managed_state)?;

@@ -13,7 +13,8 @@ use super::output::WORKER_NAME_PREFIX;
 pub(super) fn check(wanted: &Resources, num_workers: u32, num_machines: u32) -> Result<(), String> {
     let num_cpus = std::thread::available_parallelism().map_or(1, usize::from) as u64;
     let total_bytes = || Memory::of_this_process().total_bytes.unwrap_or_default();
-    let is_own = |name: &str| (0..num_workers).any(|index| name == format!("{WORKER_NAME_PREFIX}{index}"));
+    let is_own =
+        |name: &str| (0..num_workers).any(|index| name == format!("{WORKER_NAME_PREFIX}{index}"));
     let (problem, setting) = if let Some(gpus @ 2..) = wanted.gpus {
         let problem = format!("gpus is {gpus}, but a local run gives each rank one GPU");
         (problem, "gpus=1".to_owned())
@@ -34,7 +35,9 @@ pub(super) fn check(wanted: &Resources, num_workers: u32, num_machines: u32) -> 
     } else {
         return Ok(());
     };
-    Err(format!("workers.{problem}; pass --set workers.{setting}, or use `muster submit` with a cluster"))
+    Err(format!(
+        "workers.{problem}; pass --set workers.{setting}, or use `muster submit` with a cluster"
+    ))
 }
 
 #[cfg(test)]

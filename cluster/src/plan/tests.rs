@@ -142,4 +142,5 @@ scenarios! {
     gpus_per_process
     gpus_per_process_shrink
     single_machine
+    single_machine_preempts
 }

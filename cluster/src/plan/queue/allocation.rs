@@ -2,9 +2,8 @@
 //! logged, so that a preemption that does not free enough devices can be undone.
 
 use std::collections::BTreeSet;
-use std::rc::Rc;
 
-use super::inventory::{DeviceSet, GroupId, Inventory};
+use super::inventory::{DeviceSets, GroupId, Inventory};
 use crate::device::NumericsClass;
 use crate::ids::{JobName, ProcessId, WorkerName};
 use crate::job::GroupSpec;
@@ -34,7 +33,15 @@ pub(super) struct Allocation<'a> {
     pub(super) rooms: Vec<Room<'a>>,
     /// For each group, an index into `rooms`.
     pub(super) group_workers: Vec<usize>,
+    pub(super) tally: Option<Tally>,
     changes: Vec<Change>,
+}
+
+/// A running count of the devices that are available to one job in some groups.
+pub(super) struct Tally {
+    pub(super) job: JobId,
+    pub(super) groups: Vec<GroupId>,
+    pub(super) num_available: u64,
 }
 
 /// The CPUs and memory of one worker that no job holds.
@@ -43,6 +50,8 @@ pub(super) struct Room<'a> {
     pub(super) free: Amount,
     /// The free amount, plus that of the processes that have yet to leave.
     pub(super) available: Amount,
+    /// The jobs that had a seat on the worker before this pass, once for each seat.
+    pub(super) running_jobs: Vec<JobId>,
     /// The jobs that this pass has assigned a process on the worker.
     pub(super) assigned_jobs: BTreeSet<JobId>,
 }
@@ -66,7 +75,7 @@ pub(super) struct Claimant<'a> {
     /// The number of devices up to which the job grows.
     pub(super) num_wanted: u32,
     /// The pools that the job can start in, or the one that it runs in.
-    pub(super) sets: Vec<Rc<DeviceSet<'a>>>,
+    pub(super) sets: DeviceSets<'a>,
     /// The groups of the job's last successful claim, if devices are counted per worker.
     pub(super) usable_groups: Vec<GroupId>,
     /// The job's devices: first those of ranks, then those of standbys, and then new ones.
@@ -193,6 +202,7 @@ impl<'a> Allocation<'a> {
             worker: worker.name,
             free: free.room(worker),
             available: free.room(worker),
+            running_jobs: Vec::new(),
             assigned_jobs: BTreeSet::new(),
         });
         let unassigned = inventory.groups.iter().map(|group| Unassigned {
@@ -211,6 +221,7 @@ impl<'a> Allocation<'a> {
                 .iter()
                 .map(|group| group.worker.id)
                 .collect(),
+            tally: None,
             changes: Vec::new(),
         }
     }
@@ -286,6 +297,8 @@ impl<'a> Allocation<'a> {
 
     /// Updates the counts for a seat that its job gains (1) or loses (-1).
     fn count_seat(&mut self, job: JobId, index: usize, change: i32) {
+        let group = self.jobs[job].seats[index].group;
+        let num_before = self.num_tallied_on_worker(group);
         let job = &mut self.jobs[job];
         let (account, seat) = (&mut self.accounts[job.account], job.seats[index]);
         job.num_held = job.num_held.saturating_add_signed(change);
@@ -308,5 +321,17 @@ impl<'a> Allocation<'a> {
                 }
             }
         }
+        let num_after = self.num_tallied_on_worker(group);
+        if let Some(tally) = &mut self.tally {
+            tally.num_available = tally.num_available + num_after - num_before;
+        }
+    }
+
+    /// Returns the part of the tally that is on the worker of `group`.
+    fn num_tallied_on_worker(&self, group: Option<GroupId>) -> u64 {
+        self.tally.as_ref().zip(group).map_or(0, |(tally, group)| {
+            let own = self.on_same_worker(&tally.groups, group);
+            u64::from(self.num_available_to(tally.job, own))
+        })
     }
 }

@@ -60,14 +60,18 @@ impl Reservations {
         if !is_imminent && allocation.needs_packing(job) {
             reservation.start_ms = release_by_deadline(allocation, job, claim);
         } else if !is_imminent {
-            let holders = allocation.jobs.iter().filter_map(|holder| {
-                let seats = holder.seats.iter();
-                let num_held = seats.filter(|seat| seat.is_held_in(claim.groups)).count();
-                Some((
-                    holder.deadline_ms.filter(|_| num_held > 0)?,
-                    num_held as u32,
-                ))
-            });
+            let holders = allocation
+                .jobs_on(claim.groups)
+                .into_iter()
+                .filter_map(|id| {
+                    let holder = &allocation.jobs[id];
+                    let seats = holder.seats.iter();
+                    let num_held = seats.filter(|seat| seat.is_held_in(claim.groups)).count();
+                    Some((
+                        holder.deadline_ms.filter(|_| num_held > 0)?,
+                        num_held as u32,
+                    ))
+                });
             let mut holders: Vec<(u64, u32)> = holders.collect();
             holders.sort_unstable();
             let mut num_available = allocation.num_available(claim.groups);
@@ -103,6 +107,9 @@ impl Reservations {
         job: JobId,
         claim: Claim<'_>,
     ) -> Vec<GroupId> {
+        if self.all.is_empty() {
+            return claim.groups.to_vec();
+        }
         let is_usable = |group: &GroupId| {
             self.by_group[*group].is_none_or(|index| {
                 let reservation = &self.all[index];
@@ -193,27 +200,23 @@ fn release_by_deadline(
     job: JobId,
     claim: Claim<'_>,
 ) -> Option<u64> {
-    let holders = allocation
-        .jobs
-        .iter()
-        .enumerate()
-        .filter_map(|(id, holder)| {
-            let deadline_ms = holder
+    let others = allocation.jobs_on(claim.groups).into_iter();
+    let holders = others.filter_map(|id| {
+        let holder = &allocation.jobs[id];
+        Some((
+            holder
                 .deadline_ms
-                .filter(|_| id != job && holder.num_held > 0)?;
-            let mut groups = holder.seats.iter().filter_map(|seat| seat.group);
-            let shares_worker =
-                groups.any(|group| !allocation.on_same_worker(claim.groups, group).is_empty());
-            shares_worker.then_some((deadline_ms, id))
-        });
+                .filter(|_| id != job && holder.num_held > 0)?,
+            id,
+        ))
+    });
     let mut holders: Vec<(u64, JobId)> = holders.collect();
     holders.sort_unstable();
     let cause = Cause::Priority(allocation.jobs[job].name);
-    for (deadline_ms, holder) in holders {
-        allocation.suspend(holder, cause);
-        if !claim.lacks_devices(allocation) {
-            return Some(deadline_ms);
-        }
-    }
-    None
+    allocation.with_tally(Some(job), claim.groups, |allocation| {
+        holders.into_iter().find_map(|(deadline_ms, holder)| {
+            allocation.suspend(holder, cause);
+            (!claim.lacks_devices(allocation)).then_some(deadline_ms)
+        })
+    })
 }

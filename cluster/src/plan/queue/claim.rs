@@ -42,11 +42,7 @@ impl Claim<'_> {
     }
 
     pub(super) fn lacks_devices(&self, allocation: &Allocation<'_>) -> bool {
-        let num_available = match self.job() {
-            Some(job) => allocation.num_available_to(job, self.groups),
-            None => allocation.num_available(self.groups),
-        };
-        num_available < self.num_devices
+        (self.job()).is_some_and(|job| !allocation.has_room(job, self.groups, self.num_devices))
     }
 
     /// Returns the claim's job, if it needs more than any one device for each process.
@@ -161,7 +157,7 @@ impl Claim<'_> {
     }
 
     /// Returns the job that asks for the devices.
-    fn job(&self) -> Option<JobId> {
+    pub(super) fn job(&self) -> Option<JobId> {
         match self.purpose {
             Purpose::Start(job) | Purpose::StartLater(job) | Purpose::Grow(job) => Some(job),
             Purpose::Cap => None,

@@ -1,14 +1,16 @@
 //! Describes the jobs that compete for devices, and their teams, at the start of a pass.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use super::allocation::{Account, Allocation, Claimant, Occupant, Seat};
 use super::decision::{Action, Decision};
-use super::inventory::{DeviceSet, Inventory};
-use crate::plan::devices::Kind;
+use super::inventory::{DeviceSet, DeviceSets, Inventory};
+use super::oversized;
+use crate::plan::devices::{Kind, choose_kind};
 use crate::plan::footprint::{self, Footprint, machine_for};
 use crate::plan::rank_status::{RankStatus, RunningJob};
+use crate::plan::requirements::Demand;
 use crate::plan::standby;
 use crate::policy::{Policy, Team};
 use crate::state::{DeviceLocation, Job, LedgerEntry, Phase, World};
@@ -27,6 +29,7 @@ pub(super) fn add_all<'a, 'j: 'a>(
     let (policy, now_ms) = (allocation.policy, allocation.now_ms);
     let (accounts, account_ids) = add_accounts(allocation, decisions);
     allocation.jobs.reserve(decisions.len());
+    let (mut known_sets, no_sets) = (BTreeMap::new(), DeviceSets::default());
     for (index, decision) in decisions.iter_mut().enumerate() {
         let (job, is_active) = (decision.job, decision.action == Action::Unrestricted);
         let account = account_ids[index];
@@ -54,7 +57,7 @@ pub(super) fn add_all<'a, 'j: 'a>(
             last_class: job.class_of_checkpoint(),
             min: job.spec.workers.min * footprint.num_devices,
             num_wanted: job.spec.workers.max * footprint.num_devices,
-            sets: Vec::new(),
+            sets: Rc::clone(&no_sets),
             seats: Vec::new(),
             num_held: 0,
             has_run_long_enough: job.queue.running_since_ms.is_none_or(is_old),
@@ -66,13 +69,17 @@ pub(super) fn add_all<'a, 'j: 'a>(
         };
         let account = &mut allocation.accounts[account];
         match &job.world {
-            None if is_active => match sets_to_start_in(inventory, job) {
-                Ok(sets) => claimant.sets = sets,
-                Err(action) => {
-                    decision.action = action;
-                    continue;
+            None if is_active => {
+                let demand = Demand::new(job, inventory.cluster.2);
+                let known = known_sets.entry((demand, job.queue.eviction.is_some()));
+                match known.or_insert_with(|| sets_to_start_in(inventory, job)) {
+                    Ok(sets) => claimant.sets = Rc::clone(sets),
+                    Err(action) => {
+                        decision.action = action.clone();
+                        continue;
+                    }
                 }
-            },
+            }
             None => continue,
             Some(world) if is_active && job.phase == Phase::Running => {
                 let num_leaving = add_running(&mut claimant, inventory, world, now_ms);
@@ -98,6 +105,14 @@ pub(super) fn add_all<'a, 'j: 'a>(
         allocation.jobs.push(claimant);
     }
     (allocation.jobs).sort_by_cached_key(|claimant| decisions[claimant.decision].turn.precedence);
+    if allocation.is_per_worker() {
+        for (id, job) in allocation.jobs.iter().enumerate() {
+            for group in job.seats.iter().filter_map(|seat| seat.group) {
+                let room = &mut allocation.rooms[allocation.group_workers[group]];
+                room.running_jobs.push(id);
+            }
+        }
+    }
     if policy.fair_share {
         add_past_usage(allocation, inventory, &accounts);
     }
@@ -176,7 +191,12 @@ fn add_past_usage(
         }
     }
     // Idle devices of a kind that no job wants must not change the shares.
-    let sets = allocation.jobs.iter().flat_map(|job| &job.sets);
+    let mut seen = BTreeSet::new();
+    let lists = allocation.jobs.iter().map(|job| &job.sets[..]);
+    // Equal jobs share one list.
+    let sets = lists
+        .filter(|sets| sets.len() == 1 || seen.insert(sets.as_ptr()))
+        .flatten();
     let num_devices = sets.map(|set| set.capacity).max().unwrap_or(1);
     let warm_up_ms = WARM_UP_HALF_LIVES * policy.half_life_ms as f64;
     for account in &mut allocation.accounts {
@@ -188,8 +208,9 @@ fn add_past_usage(
 fn sets_to_start_in<'a>(
     inventory: &mut Inventory<'a>,
     job: &'a Job,
-) -> Result<Vec<Rc<DeviceSet<'a>>>, Action> {
-    let (kind, min) = (inventory.choose_kind(job), job.spec.workers.min);
+) -> Result<DeviceSets<'a>, Action> {
+    let (cluster, min) = (inventory.cluster, job.spec.workers.min);
+    let (kind, _) = choose_kind(cluster, job, job.class_of_checkpoint(), inventory.clock);
     let size = job.spec.resources().devices_per_process();
     let all = inventory.sets_for(job, kind);
     let sets = all.iter().filter(|set| set.capacity >= min * size);
@@ -200,10 +221,10 @@ fn sets_to_start_in<'a>(
         sets.retain(has_own_class);
     }
     if !sets.is_empty() {
-        return Ok(sets);
+        return Ok(sets.into());
     }
     let capacity = all.iter().map(|set| set.capacity / size).max();
-    if let Some(reason) = inventory.explain_oversized(job, kind, capacity.unwrap_or(0)) {
+    if let Some(reason) = oversized::explain(cluster.2, job, kind, capacity.unwrap_or(0)) {
         return Err(Action::Wait(reason));
     }
     let spec = &job.spec.queue;
@@ -296,28 +317,21 @@ fn add_running<'a>(
     let class = job.ledger.last().and_then(|entry| entry.class.as_ref());
     if let Some(first) = world.ranks.first().map(|rank| &rank.location) {
         let is_local = (running.workers.get(&first.worker)).is_some_and(|worker| worker.is_local);
-        let sets = inventory
-            .sets_for(job, Kind::of(first.device, &job.spec))
-            .iter();
-        let own = sets.filter(|set| Some(set.pool.class) == class && set.pool.is_local == is_local);
-        claimant.sets = own.cloned().collect();
-        if job.spec.resources().single_machine {
-            let node = running.state.nodes.get(&first.worker);
-            keep_own_machine(claimant, node.and_then(|node| machine_for(&job.spec, node)));
+        let node = running.state.nodes.get(&first.worker);
+        let machine = node.and_then(|node| machine_for(&job.spec, node));
+        let all = inventory.sets_for(job, Kind::of(first.device, &job.spec));
+        let is_in_pool = |set: &&Rc<DeviceSet<'_>>| {
+            Some(set.pool.class) == class && set.pool.is_local == is_local
+        };
+        let own = all.iter().filter(|set| set.machine == machine);
+        claimant.sets = own.filter(is_in_pool).cloned().collect();
+        let min = claimant.min;
+        let can_stay = claimant.num_held > 0 || claimant.sets.iter().any(|set| set.capacity >= min);
+        if job.spec.resources().single_machine && !can_stay {
+            // The job has lost its machine, and competes for any other.
+            let large = all.iter().filter(|set| set.capacity >= min);
+            claimant.sets = large.filter(is_in_pool).cloned().collect();
         }
     }
     num_leaving
-}
-
-/// Restricts a running job to its machine. A job that has lost the machine competes for any other.
-fn keep_own_machine(claimant: &mut Claimant<'_>, machine: Option<&str>) {
-    let (min, sets) = (claimant.min, &mut claimant.sets);
-    let can_stay = sets
-        .iter()
-        .any(|set| set.machine == machine && set.capacity >= min);
-    if can_stay || claimant.num_held > 0 {
-        sets.retain(|set| set.machine == machine);
-    } else {
-        sets.retain(|set| set.capacity >= min);
-    }
 }

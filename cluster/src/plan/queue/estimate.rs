@@ -29,15 +29,15 @@ pub(super) fn start_times(allocation: &Allocation<'_>, queue: &Queue) -> Vec<Opt
             }
             other => *other == Some(Obstacle::Cap),
         };
-        let set = job.sets.iter().max_by_key(|set| set.capacity)?;
+        let sets = job.sets.iter().take_while(|set| set.machine.is_none());
+        let set = sets.max_by_key(|set| set.capacity)?;
         if waits_for_cap || (timelines.len() == MAX_TIMELINES && !timelines.contains_key(&set.id)) {
             return None;
         }
         let timeline = timelines.entry(set.id);
         let timeline = timeline.or_insert_with(|| {
             // The timeline counts devices, so it predicts nothing if more than their number matters.
-            let depends_on_workers = set.machine.is_some()
-                || job.footprint.num_devices > 1
+            let depends_on_workers = job.footprint.num_devices > 1
                 || allocation.num_available_to(*id, &set.groups)
                     < allocation.num_available(&set.groups);
             match depends_on_workers {

@@ -4,19 +4,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use super::oversized;
 use crate::device::{Device, DeviceSpec};
 use crate::ids::WorkerName;
-use crate::plan::devices::{self, Devices, Kind};
+use crate::plan::devices::{Devices, Kind};
 use crate::plan::footprint::{Amount, Footprint, machine_for, needs_counts_per_worker};
 use crate::plan::observed::Observed;
-use crate::plan::requirements::{Demand, Requirements};
+use crate::plan::requirements::Requirements;
 use crate::plan::timeouts::Timeouts;
 use crate::plan::workers::{Pool, Resource, Worker, Workers};
 use crate::state::{ClusterState, Job};
 
 /// An index into [`Inventory::groups`].
 pub(super) type GroupId = usize;
+
+/// The sets that a job can choose from. Equal jobs share the list, which may have a set per machine.
+pub(super) type DeviceSets<'a> = Rc<[Rc<DeviceSet<'a>>]>;
 
 /// The devices of the workers that are connected or expected back.
 #[derive(Debug)]
@@ -26,12 +28,10 @@ pub(super) struct Inventory<'a> {
     pub(super) groups: Vec<Group<'a>>,
     /// The group of each resource; `None` if no new process can start on it.
     pub(super) resource_groups: Vec<Option<GroupId>>,
-    kinds: BTreeMap<Demand<'a>, Kind<'a>>,
     sets: BTreeMap<Requirements<'a>, Vec<Rc<DeviceSet<'a>>>>,
     num_sets: usize,
     /// Whether each worker has its own groups, which are then consecutive.
     pub(super) is_per_worker: bool,
-    oversized: BTreeMap<Demand<'a>, Option<String>>,
 }
 
 /// Interchangeable devices, represented by the first of them.
@@ -134,11 +134,9 @@ impl<'a> Inventory<'a> {
             clock,
             groups,
             resource_groups,
-            kinds: BTreeMap::new(),
             sets: BTreeMap::new(),
             num_sets: 0,
             is_per_worker: distinctions.is_per_worker,
-            oversized: BTreeMap::new(),
         }
     }
 
@@ -146,32 +144,6 @@ impl<'a> Inventory<'a> {
     pub(super) fn group_of(&self, worker: &WorkerName, device: Device) -> Option<GroupId> {
         let (_, resource) = self.cluster.2.find(worker, device)?;
         self.resource_groups[resource.id]
-    }
-
-    /// Returns the kind of device for a job that has no world.
-    pub(super) fn choose_kind(&mut self, job: &'a Job) -> Kind<'a> {
-        let kind = self.kinds.entry(Demand::new(job, self.cluster.2));
-        *kind.or_insert_with(|| {
-            let last_class = job.class_of_checkpoint();
-            devices::choose_kind(self.cluster, job, last_class, self.clock).0
-        })
-    }
-
-    /// Explains why a job's requests leave room for only `num_ranks`; see [`oversized::explain`].
-    pub(super) fn explain_oversized(
-        &mut self,
-        job: &'a Job,
-        kind: Kind<'a>,
-        num_ranks: u32,
-    ) -> Option<String> {
-        if job.runs_on_older_workers() && !job.spec.resources().single_machine {
-            return None;
-        }
-        let workers = self.cluster.2;
-        let reason = self.oversized.entry(Demand::new(job, workers));
-        reason
-            .or_insert_with(|| oversized::explain(workers, job, kind, num_ranks))
-            .clone()
     }
 
     /// Returns the devices of one kind that a job can use, with one set per pool, or per machine if

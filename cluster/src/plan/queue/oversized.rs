@@ -16,6 +16,9 @@ pub(super) fn explain(
     num_ranks: u32,
 ) -> Option<String> {
     let wanted = job.spec.resources();
+    if job.runs_on_older_workers() && !wanted.single_machine {
+        return None;
+    }
     let (mut offers, mut outdated) = (Vec::new(), None);
     for worker in workers.all() {
         let devices = workers.resources_of(worker).iter();

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::allocation::{Allocation, Claimant, JobId, Occupant, Room};
+use super::allocation::{Allocation, Claimant, JobId, Occupant, Room, Tally};
 use super::inventory::GroupId;
 use crate::ids::WorkerName;
 
@@ -56,6 +56,57 @@ impl<'a> Allocation<'a> {
         num_processes.saturating_mul(self.jobs[job].footprint.num_devices)
     }
 
+    /// Whether at least `num_devices` of these groups are available to a job.
+    pub(super) fn has_room(&self, job: JobId, groups: &[GroupId], num_devices: u32) -> bool {
+        if let Some(tally) = &self.tally {
+            debug_assert_eq!((tally.job, tally.groups.len()), (job, groups.len()));
+            return tally.num_available >= u64::from(num_devices);
+        }
+        if !self.is_per_worker() {
+            return self.num_available(groups) >= num_devices;
+        }
+        let (size, mut sum) = (self.jobs[job].footprint.num_devices, 0u32);
+        self.by_worker(groups).any(|own| {
+            sum = sum.saturating_add(self.num_fitting(job, own) * size);
+            sum >= num_devices
+        })
+    }
+
+    /// Runs a search that calls [`Self::has_room`] after each release, only for this job and these
+    /// groups. The calls take constant time, instead of visiting every worker.
+    pub(super) fn with_tally<T>(
+        &mut self,
+        job: Option<JobId>,
+        groups: &[GroupId],
+        search: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        if let Some(job) = job.filter(|_| self.is_per_worker()) {
+            let counts = self.by_worker(groups).map(|own| self.num_fitting(job, own));
+            let num_processes: u64 = counts.map(u64::from).sum();
+            self.tally = Some(Tally {
+                job,
+                groups: groups.to_vec(),
+                num_available: num_processes * u64::from(self.jobs[job].footprint.num_devices),
+            });
+        }
+        let result = search(self);
+        self.tally = None;
+        result
+    }
+
+    /// Returns the jobs that may have seats on the workers of these groups, in ascending order.
+    pub(super) fn jobs_on(&self, groups: &[GroupId]) -> Vec<JobId> {
+        if !self.is_per_worker() {
+            return (0..self.jobs.len()).collect();
+        }
+        let rooms = self.by_worker(groups).map(|own| self.room_of(own[0]));
+        let jobs = rooms.flat_map(|room| room.running_jobs.iter().chain(&room.assigned_jobs));
+        let mut jobs: Vec<JobId> = jobs.copied().collect();
+        jobs.sort_unstable();
+        jobs.dedup();
+        jobs
+    }
+
     /// Returns the groups of the workers that have room for a process of a job.
     pub(super) fn groups_with_room(&self, job: JobId, groups: &[GroupId]) -> Vec<GroupId> {
         let workers = self.by_worker(groups);
@@ -73,24 +124,25 @@ impl<'a> Allocation<'a> {
         let previous = claimant.seats.last().and_then(|seat| seat.group);
         let num_missing =
             claimant.num_wanted.saturating_sub(claimant.num_held) / footprint.num_devices;
-        let workers = self.by_worker(groups);
-        let workers = workers.filter(|own| self.num_fitting(job, own) > 0);
-        let best = workers.max_by_key(|own| {
-            let (room, num_fitting) = (self.room_of(own[0]), self.num_fitting(job, own));
-            let num_free: u32 = own
-                .iter()
-                .map(|group| self.unassigned[*group].num_free)
-                .sum();
-            WorkerScore {
-                is_free: footprint.num_fitting(num_free, room.free) > 0,
+        let score = |own: &'g [GroupId]| -> Option<(WorkerScore, &'g [GroupId])> {
+            let room = self.room_of(*own.first()?);
+            let num_fitting = Some(self.num_fitting(job, own)).filter(|count| *count > 0)?;
+            let counts = own.iter().map(|group| self.unassigned[*group].num_free);
+            let score = WorkerScore {
+                is_free: footprint.num_fitting(counts.sum(), room.free) > 0,
                 may_have_state: claimant.may_have_state_on(room.worker),
                 has_previous_process: previous.is_some_and(|group| own.contains(&group)),
                 num_useful: num_fitting.min(num_missing),
                 num_fitting: Reverse(num_fitting),
                 group: Reverse(own[0]),
-            }
-        });
-        best.unwrap_or_default()
+            };
+            Some((score, own))
+        };
+        // Most processes join the previous one, which needs no search.
+        let same = previous.and_then(|group| score(self.on_same_worker(groups, group)));
+        let best = (same.filter(|(score, _)| score.is_free))
+            .or_else(|| self.by_worker(groups).filter_map(score).max());
+        best.map(|(_, own)| own).unwrap_or_default()
     }
 
     /// Completes the assignment of a job's newest process, to the worker of `groups`. The process
@@ -184,8 +236,12 @@ impl<'a> Allocation<'a> {
 
     /// Counts the processes of a job that fit in `groups`, which belong to one worker.
     fn num_fitting(&self, job: JobId, groups: &[GroupId]) -> u32 {
-        let available = self.room_of(groups[0]).available;
-        (self.jobs[job].footprint).num_fitting(self.num_available(groups), available)
+        match self.num_available(groups) {
+            0 => 0,
+            count => {
+                (self.jobs[job].footprint).num_fitting(count, self.room_of(groups[0]).available)
+            }
+        }
     }
 
     fn room_of(&self, group: GroupId) -> &Room<'a> {

@@ -45,9 +45,9 @@ struct ShrinkScore {
 }
 
 impl Victims {
-    pub(super) fn new(allocation: &Allocation<'_>) -> Self {
+    pub(super) fn new(allocation: &Allocation<'_>, ids: impl Iterator<Item = JobId>) -> Self {
         let jobs = &allocation.jobs;
-        let running = (0..jobs.len()).filter(|job| jobs[*job].has_world);
+        let running = ids.filter(|job| jobs[*job].has_world);
         let mut running: Vec<JobId> = running.collect();
         running.sort_by_cached_key(|job| {
             let since_ms = jobs[*job].running_since_ms;
@@ -102,21 +102,50 @@ impl Victims {
     /// Releases devices until the claim fits, and returns whether it does. If not, the caller
     /// decides whether to undo the releases.
     pub(super) fn make_room(&mut self, allocation: &mut Allocation<'_>, claim: Claim<'_>) -> bool {
-        let mark = allocation.mark();
         if self.num_examined > MAX_CANDIDATES_PER_PASS {
             return claim.fits(allocation);
         }
-        let fits = self.preempt(allocation, claim);
-        if let Some(job) = claim.job_to_pack(allocation).filter(|_| fits) {
-            // Releases on a worker that still has no room for a process were useless.
-            let groups = &allocation.groups_with_room(job, claim.groups);
-            allocation.undo(mark);
-            if !self.preempt(allocation, Claim { groups, ..claim }) {
-                allocation.undo(mark);
-                return self.preempt(allocation, claim);
-            }
+        // A job that must stay on one machine makes a claim for each. If all of them examined every
+        // job, they would use up the work of the pass. Jobs elsewhere matter only to an account's limit.
+        let is_for_machine = (claim.job())
+            .is_some_and(|job| allocation.jobs[job].job.spec.resources().single_machine);
+        let examines_all = claim.exceeds_account_limit(allocation)
+            && self.num_examined < MAX_CANDIDATES_PER_PASS / 10;
+        if !is_for_machine || examines_all {
+            return self.preempt_where_useful(allocation, claim);
         }
+        let jobs = allocation.jobs_on(claim.groups);
+        let mut local = Self::new(allocation, jobs.iter().copied());
+        let starting = jobs
+            .iter()
+            .copied()
+            .filter(|job| !allocation.jobs[*job].has_world);
+        (local.guaranteed, local.borrowers) =
+            starting.partition(|job| self.guaranteed.contains(job));
+        local.elastic = jobs;
+        let fits = local.preempt_where_useful(allocation, claim);
+        self.num_examined += local.num_examined;
         fits
+    }
+
+    fn preempt_where_useful(&mut self, allocation: &mut Allocation<'_>, claim: Claim<'_>) -> bool {
+        let mark = allocation.mark();
+        if allocation.is_per_worker() {
+            self.num_examined += claim.groups.len();
+        }
+        let mut attempt = |allocation: &mut Allocation<'_>, claim: Claim<'_>| {
+            allocation.undo(mark);
+            allocation.with_tally(claim.job(), claim.groups, |allocation| {
+                self.preempt(allocation, claim)
+            })
+        };
+        let fits = attempt(allocation, claim);
+        let Some(job) = claim.job_to_pack(allocation).filter(|_| fits) else {
+            return fits;
+        };
+        // Releases on a worker that still has no room for a process were useless.
+        let groups = &allocation.groups_with_room(job, claim.groups);
+        attempt(allocation, Claim { groups, ..claim }) || attempt(allocation, claim)
     }
 
     fn preempt(&mut self, allocation: &mut Allocation<'_>, claim: Claim<'_>) -> bool {
@@ -140,7 +169,6 @@ impl Victims {
             let Some(cause) = claim.suspension_cause(allocation, job) else {
                 continue;
             };
-            self.num_examined += scan_cost(allocation, claim);
             if useful_seat(allocation, claim, job).is_some() {
                 allocation.suspend(job, cause);
                 suspended.push((job, cause));
@@ -220,7 +248,6 @@ impl Victims {
         scores.extend((self.elastic.iter()).filter_map(|job| score(allocation, *job)));
         let mut scores = BinaryHeap::from(scores);
         while let Some(ShrinkScore { job, .. }) = scores.pop() {
-            self.num_examined += scan_cost(allocation, claim);
             if shrink_by_one(allocation, claim, job) {
                 if claim.fits(allocation) {
                     return true;
@@ -229,15 +256,6 @@ impl Victims {
             }
         }
         false
-    }
-}
-
-/// Returns the work of checking a claim against each worker, as a number of candidates.
-fn scan_cost(allocation: &Allocation<'_>, claim: Claim<'_>) -> usize {
-    if allocation.is_per_worker() {
-        claim.groups.len()
-    } else {
-        0
     }
 }
 

@@ -17,9 +17,11 @@ use super::claim::{Claim, Purpose};
 use super::inventory::DeviceSet;
 use super::preemption::Victims;
 
-/// The number of per-worker groups that one pass examines in vain for an account's jobs with equal
-/// requirements. Its later jobs with those requirements are not considered for backfill.
-const MAX_GROUPS_EXAMINED: usize = 50_000;
+/// The number of per-worker groups that one pass examines in vain. After that, it skips a request if
+/// one of the same account with equal requirements has failed.
+const MAX_GROUPS_EXAMINED: usize = 250_000;
+/// The work of making a claim, as a number of groups.
+const GROUPS_PER_CLAIM: usize = 8;
 
 /// The reason why a job gets no devices.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,8 +52,8 @@ struct Requests {
     first_at_cap: Option<JobId>,
     /// For each set of devices, the job that waits for the team's other jobs to leave its quota.
     first_at_quota: BTreeMap<usize, JobId>,
-    /// For each set of devices, the first job that could not start, and the groups examined so far.
-    failed_starts: BTreeMap<usize, (JobId, usize)>,
+    /// For each set of per-worker groups, the first job that could not start or grow.
+    first_failed: BTreeMap<(usize, Turn), JobId>,
 }
 
 /// The properties of a claim that decide whether preemption can satisfy it, apart from its size.
@@ -72,6 +74,8 @@ struct Service<'s, 'a> {
     requests: Vec<Requests>,
     /// The smallest number of devices for which each kind of claim has failed.
     failures: BTreeMap<ClaimKey, u32>,
+    /// The work for failed requests, which [`MAX_GROUPS_EXAMINED`] limits.
+    num_examined: usize,
     queue: Queue,
 }
 
@@ -79,10 +83,11 @@ struct Service<'s, 'a> {
 pub(super) fn serve(allocation: &mut Allocation<'_>) -> Queue {
     let (accounts, jobs) = (0..allocation.accounts.len(), 0..allocation.jobs.len());
     let mut service = Service {
-        victims: Victims::new(allocation),
+        victims: Victims::new(allocation, jobs.clone()),
         reservations: Reservations::new(allocation),
         requests: accounts.clone().map(|_| Requests::default()).collect(),
         failures: BTreeMap::new(),
+        num_examined: 0,
         queue: Vec::new(),
         allocation,
     };
@@ -226,7 +231,13 @@ impl<'a> Service<'_, 'a> {
 
     /// Adds a job to the queue, and returns whether it was assigned its minimum.
     fn start(&mut self, job: JobId) -> bool {
-        let obstacle = self.try_start_within_budget(job).err();
+        let obstacle = match self.earlier_failure(job, Turn::Start) {
+            Some(first) => Some(Obstacle::Ahead(first)),
+            None => self
+                .try_start(job)
+                .err()
+                .inspect(|_| self.record_failure(job, Turn::Start)),
+        };
         self.queue.push((job, obstacle));
         let claimant = &self.allocation.jobs[job];
         if obstacle.is_some() {
@@ -239,31 +250,35 @@ impl<'a> Service<'_, 'a> {
         obstacle.is_none()
     }
 
-    fn try_start_within_budget(&mut self, job: JobId) -> Result<(), Obstacle> {
+    /// Returns a job whose similar request has failed, if the pass has no time to try another.
+    fn earlier_failure(&self, job: JobId, turn: Turn) -> Option<JobId> {
         let claimant = &self.allocation.jobs[job];
-        let Some(set) = claimant
+        let set = claimant
             .sets
             .first()
-            .filter(|_| self.allocation.is_per_worker())
-        else {
-            return self.try_start(job);
-        };
-        let (account, set) = (claimant.account, set.id);
-        let num_groups: usize = claimant.sets.iter().map(|set| set.groups.len()).sum();
-        if let Some((first, num_examined)) = self.requests[account].failed_starts.get(&set)
-            && *num_examined > MAX_GROUPS_EXAMINED
+            .filter(|_| self.num_examined > MAX_GROUPS_EXAMINED)?;
+        let first_failed = &self.requests[claimant.account].first_failed;
+        first_failed.get(&(set.id, turn)).copied()
+    }
+
+    fn record_failure(&mut self, job: JobId, turn: Turn) {
+        let claimant = &self.allocation.jobs[job];
+        if self.allocation.is_per_worker()
+            && let Some(set) = claimant.sets.first()
         {
-            return Err(Obstacle::Ahead(*first));
+            let first_failed = &mut self.requests[claimant.account].first_failed;
+            first_failed.entry((set.id, turn)).or_insert(job);
+            let costs = claimant
+                .sets
+                .iter()
+                .map(|set| GROUPS_PER_CLAIM + set.groups.len());
+            self.num_examined += costs.sum::<usize>();
         }
-        self.try_start(job).inspect_err(|_| {
-            let failed = self.requests[account].failed_starts.entry(set);
-            failed.or_insert((job, 0)).1 += num_groups;
-        })
     }
 
     fn try_start(&mut self, job: JobId) -> Result<(), Obstacle> {
         let claimant = &self.allocation.jobs[job];
-        let (account, min, mut sets) = (claimant.account, claimant.min, claimant.sets.clone());
+        let (account, min, mut sets) = (claimant.account, claimant.min, claimant.sets.to_vec());
         let (requests, team) = (&self.requests[account], &self.allocation.accounts[account]);
         let (quota, cap, num_needed) = (team.quota, team.cap, team.num_held + min);
         let at_quota = sets.iter().find_map(|set| {
@@ -283,7 +298,7 @@ impl<'a> Service<'_, 'a> {
         }
         let may_use_quota = min <= quota && at_quota.is_none();
         // Prefer a pool that needs no preemption, and then the numerics class of the checkpoint.
-        sets.sort_by_key(|set| {
+        sets.sort_by_cached_key(|set| {
             let num_available = self.allocation.num_available_to(job, &set.groups);
             let keeps_class = Some(set.pool.class) == claimant.last_class;
             Reverse((num_available >= min, keeps_class, num_available))
@@ -341,9 +356,13 @@ impl<'a> Service<'_, 'a> {
         else {
             return;
         };
+        if self.earlier_failure(job, Turn::Grow).is_some() {
+            return;
+        }
         let claim = self.claim(Purpose::Grow(job), job, &set);
-        if self.take_unreserved(job, &set, claim) {
-            self.request_growth(job);
+        match self.take_unreserved(job, &set, claim) {
+            true => self.request_growth(job),
+            false => self.record_failure(job, Turn::Grow),
         }
     }
 
@@ -364,8 +383,9 @@ impl<'a> Service<'_, 'a> {
     /// Reserves devices in every pool of a job. See [`Reservations::reserve`] for the result.
     fn reserve(&mut self, job: JobId) -> bool {
         let mut is_imminent = false;
-        for set in self.allocation.jobs[job].sets.clone() {
-            let claim = self.claim(Purpose::Start(job), job, &set);
+        let sets = Rc::clone(&self.allocation.jobs[job].sets);
+        for set in &*sets {
+            let claim = self.claim(Purpose::Start(job), job, set);
             is_imminent |=
                 (self.reservations).reserve(self.allocation, &mut self.victims, job, claim);
         }
@@ -420,9 +440,7 @@ impl<'a> Service<'_, 'a> {
         if self.allocation.is_per_worker() {
             self.allocation.jobs[job].usable_groups = claim.groups.to_vec();
         }
-        self.allocation.jobs[job]
-            .sets
-            .retain(|own| own.id == set.id);
+        self.allocation.jobs[job].sets = Rc::new([Rc::clone(set)]);
         true
     }
 }

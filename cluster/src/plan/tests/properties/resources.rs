@@ -10,6 +10,7 @@ use super::{Cluster, Event, events};
 use crate::command::Command;
 use crate::ids::{JobName, RankId};
 use crate::job::Capacity;
+use crate::plan::queue::{Action, schedule};
 use crate::plan::{CloseReport, Timeouts, plan};
 use crate::policy::Policy;
 use crate::state::{OutcomeKind, Phase};
@@ -238,12 +239,62 @@ fn check_large_job_starts(randoms: &[u32]) -> Result<(), TestCaseError> {
     Err(TestCaseError::fail("the large job did not start"))
 }
 
+/// Checks that jobs without requests get the same decisions if a held job makes the queue count per
+/// worker.
+fn check_other_jobs_are_unaffected(events: Vec<Event>, policy: &str) -> Result<(), TestCaseError> {
+    let decide = |cluster: &Cluster| -> Vec<String> {
+        let all = schedule(
+            &cluster.state,
+            &cluster.observed,
+            Timeouts::default(),
+            cluster.now_ms,
+        );
+        let others = all.iter().filter(|it| it.name.as_str() != "held");
+        let texts = others.map(|it| match &it.action {
+            Action::Allot(own) => format!("{:?}", (it.name, own.limit, &own.leaving, &it.status)),
+            action => format!("{:?}", (it.name, action, &it.status)),
+        });
+        texts.collect()
+    };
+    let mut cluster = Cluster::with_capacities();
+    cluster.state.policy = Arc::new(Policy::parse(policy, "policy").unwrap());
+    for (kind, index, random) in events {
+        let name = format!("j{}", u32::from(index) + 4 * (random >> 31));
+        if cluster
+            .state
+            .open_jobs()
+            .any(|(other, _)| other.as_str() == name)
+        {
+            cluster.resource_event((kind, index, random));
+        } else {
+            let lists: &[&[&str]] = &[
+                &["", "workers.min=6", "workers.max=3", "workers.device=cuda"],
+                &["", "priority=1", "time_limit=10m"],
+                &["user=a team=a", "user=b team=b"],
+            ];
+            cluster.submit_random(&name, random, lists);
+        }
+        let (state, expected) = (cluster.state.clone(), decide(&cluster));
+        let settings = ["memory=1GiB", "hold=true", "priority=-1", "user=c"];
+        prop_assert!(cluster.apply(submit("held", &settings)));
+        prop_assert_eq!(decide(&cluster), expected);
+        cluster.state = state;
+        cluster.settle()?;
+    }
+    Ok(())
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn no_worker_is_oversubscribed(events in events(120), policy in 0..POLICIES.len()) {
         check_events(events, POLICIES[policy])?;
+    }
+
+    #[test]
+    fn counting_per_worker_does_not_affect_other_jobs(events in events(40), policy in 0..POLICIES.len()) {
+        check_other_jobs_are_unaffected(events, POLICIES[policy])?;
     }
 
     /// The 12 earlier jobs end first, and then at most the 16 that started on other devices meanwhile.
