@@ -8,6 +8,7 @@ mean of the baseline's steps before and after it.
 """
 
 import argparse
+import math
 import os
 import statistics
 import tempfile
@@ -16,6 +17,13 @@ from dataclasses import replace
 
 from finetuning import BATCH_SIZES, WARM_UP_STEPS, Case, run
 from report.tables import format_header, format_row
+
+
+def median_interval(values: list[float]) -> tuple[float, float]:
+    """Return a 95 % confidence interval for the median, from order statistics. It treats the values as independent."""
+    ordered = sorted(values)
+    index = max(0, math.floor((len(ordered) - 1.96 * math.sqrt(len(ordered))) / 2) - 1)
+    return ordered[index], ordered[-1 - index]
 
 
 def measure(case: Case, baseline: str) -> dict[str, str]:
@@ -31,6 +39,7 @@ def measure(case: Case, baseline: str) -> dict[str, str]:
     return {
         "step without recording, s": f"{statistics.median(old.step_s.values()):.2f}",
         "added time: median (quartiles)": f"{median:+.1%} ({low:+.1%} to {high:+.1%})",
+        "95 % interval of the median": " to ".join(f"{end:+.1%}" for end in median_interval(added)),
         "added bytes of events per step": f"{(new.event_bytes - old.event_bytes) / case.num_steps:.0f}",
     }
 

@@ -11,6 +11,8 @@ use crate::metadata::ShardMetadata;
 /// The number of 64-bit words in a row of [`checksum`].
 const ROW_WORDS: usize = 512;
 const ROW_LEN: usize = 2 * ROW_WORDS;
+/// The number of rows that share one multiplication per column, which is the slowest operation.
+const GROUP_ROWS: usize = 4;
 
 static COLUMN_KEYS: [u64; ROW_WORDS] = {
     let (mut keys, mut column) = ([0; ROW_WORDS], 0);
@@ -62,31 +64,44 @@ impl Method {
 #[must_use]
 pub fn checksum(start: usize, values: &[f32]) -> u64 {
     let (rows, rest) = values.as_chunks::<ROW_LEN>();
-    let first = start / ROW_LEN;
-    let mut total = 0_u64;
-    for (index, row) in (first..).zip(rows) {
-        total = total.wrapping_add(row_term(index, row));
+    let (groups, single_rows) = rows.as_chunks::<GROUP_ROWS>();
+    let (mut index, mut total) = (start / ROW_LEN, 0_u64);
+    for group in groups {
+        total = total.wrapping_add(rows_term(index, group));
+        index += GROUP_ROWS;
+    }
+    for row in single_rows {
+        total = total.wrapping_add(rows_term(index, std::array::from_ref(row)));
+        index += 1;
     }
     if !rest.is_empty() {
         let mut padded = [0.0; ROW_LEN];
         padded[..rest.len()].copy_from_slice(rest);
-        total = total.wrapping_add(row_term(first + rows.len(), &padded));
+        total = total.wrapping_add(rows_term(index, &[padded]));
     }
     total
 }
 
-fn row_term(index: usize, row: &[f32; ROW_LEN]) -> u64 {
-    let words: &[[u8; 8]] = bytemuck::cast_slice(row.as_slice());
+/// Returns the term of consecutive rows, starting with row `first`.
+fn rows_term<const N: usize>(first: usize, rows: &[[f32; ROW_LEN]; N]) -> u64 {
+    let rows: [&[[u8; 8]; ROW_WORDS]; N] = rows.each_ref().map(bytemuck::cast_ref);
     muster_tensor::vectorized(
         #[inline(always)]
-        || {
-            let (mut sum, mut weighted) = (0_u64, 0_u64);
-            for (word, column_key) in words.iter().zip(&COLUMN_KEYS) {
-                let word = u64::from_le_bytes(*word);
-                sum = sum.wrapping_add(word);
-                weighted = weighted.wrapping_add(word.wrapping_mul(*column_key));
+        move || {
+            let (mut row_sums, mut total) = ([0_u64; N], 0_u64);
+            for (column, column_key) in COLUMN_KEYS.iter().enumerate() {
+                let mut column_sum = 0_u64;
+                for (row_sum, row) in row_sums.iter_mut().zip(&rows) {
+                    let word = u64::from_le_bytes(row[column]);
+                    *row_sum = row_sum.wrapping_add(word);
+                    column_sum = column_sum.wrapping_add(word);
+                }
+                total = total.wrapping_add(column_sum.wrapping_mul(*column_key));
             }
-            weighted.wrapping_add(fold(sum).wrapping_mul(key(index as u64)))
+            for (index, row_sum) in (first..).zip(row_sums) {
+                total = total.wrapping_add(fold(row_sum).wrapping_mul(key(index as u64)));
+            }
+            total
         },
     )
 }
@@ -159,6 +174,17 @@ mod tests {
             let scaled: Vec<f32> = values().iter().map(|value| value * factor).collect();
             assert!(seen.insert(checksum(0, &scaled)), "{factor}");
         }
+    }
+
+    #[test]
+    fn grouped_rows_have_the_same_terms_as_single_rows() {
+        let values = values().repeat(GROUP_ROWS + 1);
+        let rows = values.chunks(ROW_LEN).zip(3..);
+        let terms = rows.map(|(row, index)| checksum(index * ROW_LEN, row));
+        assert_eq!(
+            checksum(3 * ROW_LEN, &values),
+            terms.fold(0, u64::wrapping_add)
+        );
     }
 
     #[test]
