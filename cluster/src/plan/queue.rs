@@ -162,8 +162,10 @@ fn needs_allotment(state: &ClusterState, decisions: &[Decision<'_>]) -> bool {
         || active(decisions).any(|decision| {
             let job = decision.job;
             let may_backfill = is_any_running && job.spec.queue.time_limit_ms.is_some();
+            // An allotment would end the brief wait for more workers, on which local runs rely.
+            let starts_alone = decisions.len() == 1 && !decision.has_world;
             Some(priority(decision)) != first_priority
-                || needs_counts_per_worker(&job.spec)
+                || (needs_counts_per_worker(&job.spec) && !starts_alone)
                 || (!decision.has_world && (may_backfill || job.queue.eviction.is_some()))
         })
 }
