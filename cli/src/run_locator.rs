@@ -77,12 +77,17 @@ impl RunLocator {
         if job.user().is_some() && (path.exists() || self.cluster.has_no_cluster()) {
             return Ok(literal_path);
         }
-        self.locate_job(name).or_else(|failure| {
+        self.locate_job(name).or_else(|mut failure| {
             if path.is_dir() {
-                Ok(literal_path)
-            } else {
-                Err(failure)
+                return Ok(literal_path);
             }
+            if name.contains('/') {
+                failure.text = format!(
+                    "no file or folder is named {name:?}, so it was read as USER/JOB: {}",
+                    failure.text
+                );
+            }
+            Err(failure)
         })
     }
 

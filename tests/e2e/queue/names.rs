@@ -153,7 +153,12 @@ fn jobs_with_one_name_and_folder_resume_fork_and_rewind_separately() {
         *step
     );
     ok_as(cluster, "bob", "wait digits");
-    run_ok(cluster, "export bob/digits --output bob.safetensors");
+    run_ok(cluster, "export bob/digits bob.safetensors");
+    assert_fails(
+        &run_as(cluster, "bob", "evaluate runs/typo"),
+        2,
+        "no file or folder is named",
+    );
     let rewound = json_as(cluster, "bob", &format!("rewind digits --to {step} --hold"));
     assert_eq!(rewound["job"], "digits@bob");
     ok_as(cluster, "bob", "cancel digits");
