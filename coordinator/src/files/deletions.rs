@@ -78,7 +78,8 @@ impl Deletions {
         let failure = failures.get(&(key.to_owned(), machine.to_owned()));
         let failure = failure.filter(|it| it.count > NUM_SILENT_FAILURES);
         let unreachable = unreachable_reason(machine, online).map(str::to_owned);
-        unreachable.or(failure.map(|it| it.reason.clone()))
+        unreachable
+            .or(failure.map(|it| format!("the deletion failed and will be retried: {}", it.reason)))
     }
 
     fn failures(&self) -> MutexGuard<'_, Failures> {
@@ -172,7 +173,7 @@ impl Deletions {
         let read = (self.driver).read_local(|it, _| (open_inputs(it), it.online_workers()));
         let (used, online) = read.await?;
         let (worker, action) = match machine {
-            JobFiles::SHARED_STORAGE => (any_of(&online), JobFilesAction::DeleteShared),
+            JobFiles::SHARED_STORAGE => (self.any_of(&online), JobFilesAction::DeleteShared),
             worker => (worker, JobFilesAction::DeleteLocal),
         };
         let mut order = Vec::new();
@@ -192,6 +193,20 @@ impl Deletions {
         Ok(errors.map(|it| (!it.is_empty()).then_some(it)).collect())
     }
 
+    /// Picks a worker at random, because only some may have the credentials of a bucket.
+    fn any_of<'a>(&self, online: &'a BTreeSet<String>) -> &'a str {
+        let (state, mut able) = (self.directory.lock(), Vec::from_iter(online));
+        able.retain(|name| {
+            state
+                .workers
+                .get(*name)
+                .is_some_and(|it| it.handles_job_files)
+        });
+        let number = muster_security::random().map_or(0, usize::from_le_bytes);
+        let worker = able.get(number % able.len().max(1)).copied();
+        worker.or(online.first()).map_or("", String::as_str)
+    }
+
     fn is_fetching(&self, worker: &str, files: &JobFiles) -> bool {
         let folders = Vec::from_iter(files.folders.iter().map(|it| names::manifest_folder(it)));
         let state = self.directory.lock();
@@ -206,11 +221,4 @@ fn unreachable_reason(machine: &str, online: &BTreeSet<String>) -> Option<&'stat
         _ if machine.starts_with(MEMBER_PREFIX) || online.contains(machine) => None,
         _ => Some("it is offline, and deletes them when it returns"),
     }
-}
-
-/// Picks a worker at random, because only some may have the credentials of a bucket.
-fn any_of(workers: &BTreeSet<String>) -> &str {
-    let number = muster_security::random().map_or(0, usize::from_le_bytes);
-    let worker = workers.iter().nth(number % workers.len().max(1));
-    worker.map_or("", String::as_str)
 }

@@ -70,7 +70,8 @@ pub(super) struct Worker {
     name: String,
     address: String,
     secret: peer::Secret,
-    handles_job_files: bool,
+    /// Whether its build can measure and delete the files of jobs.
+    pub(super) handles_job_files: bool,
     /// The receivers of its answers to `JobFilesOrder`, by id.
     waiting: BTreeMap<u64, oneshot::Sender<Vec<v1::JobFilesResult>>>,
     next_order: u64,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::command::RemovalCommand;
-use muster_cluster::ids::JobName;
+use muster_cluster::ids::{JobName, WorkerName};
 use muster_cluster::state::JobFiles;
 use muster_coordinator_core::catalog::{Catalog, CatalogEntry};
 use muster_filestore::{chunks, names, on_thread};
@@ -225,7 +225,8 @@ impl DiskUse {
     ) -> Result<(), Status> {
         let invalid = |error: convert::BadMessage| Status::invalid_argument(error.to_string());
         let id = convert::request_id(&request.request_id).map_err(invalid)?;
-        let worker = convert::worker_name(&request.worker).map_err(invalid)?;
+        let worker = WorkerName::new(&request.worker)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let driver = &self.deletions.driver;
         let online = driver
             .read_linearizable(|it, _| it.online_workers())

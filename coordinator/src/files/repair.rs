@@ -45,6 +45,8 @@ struct Cluster {
     jobs: BTreeMap<String, KnownJob>,
     /// The workers that are not draining, each with the only user whose jobs it accepts, if any.
     available: BTreeMap<String, Option<String>>,
+    /// The folders of removed jobs with those names, which are about to be deleted.
+    removed: BTreeSet<String>,
 }
 
 /// A job whose name a folder has.
@@ -76,7 +78,12 @@ impl Cluster {
             .iter()
             .filter(|it| !state.draining.contains(it.0));
         let available = available.map(|(name, node)| (name.to_string(), node.only_owner.clone()));
+        let removed = state.deletions.values();
+        let removed = removed
+            .filter(|it| jobs.contains_key(it.job.as_str()))
+            .flat_map(|it| &it.folders);
         Self {
+            removed: removed.map(|it| names::manifest_folder(it)).collect(),
             jobs: jobs.into_iter().filter_map(find).collect(),
             available: available.collect(),
         }
@@ -271,6 +278,12 @@ impl Repair {
         folder: String,
         files: Files,
     ) -> Result<(), Status> {
+        if cluster.removed.contains(&folder) {
+            for worker in self.directory.lock().workers.values_mut() {
+                worker.num_unknown_files.remove(&folder);
+            }
+            return Ok(());
+        }
         let known = names::job_of(&folder).and_then(|name| cluster.jobs.get(name));
         let (Some(known), Some(id)) = (known, FolderId::of_folder(&folder)) else {
             for (worker, names) in files.iter().filter(|_| !names::is_inputs_folder(&folder)) {

@@ -119,10 +119,10 @@ fn rm_deletes_only_the_files_that_muster_wrote_for_a_finished_job() {
         "{}",
         site.run("alice", &["rm", "-y", "script", "model", "reader"])
     );
-    wait_until_gone(
-        &site,
-        &["/script-", "job-", "/model", "/reader", "inputs-", "run.sh"],
-    );
+    wait_until_gone(&site, &["/script-", "job-", "/model", "/reader", "run.sh"]);
+    // The record of the folder's identity from the first submission expires later.
+    let inputs = site.output_of("c1", "find $DISK/data/files -type f -size +1k | wc -l");
+    assert_eq!(inputs.trim(), "0");
     assert_eq!(fs::read_dir(folder).unwrap().count(), 1);
     assert!(linked.join("data").exists() && site.laptop().join("script/run.sh").exists());
 
