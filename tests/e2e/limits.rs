@@ -128,7 +128,7 @@ fn command_that_runs_out_of_memory_does_not_harm_the_job() {
     assert!(message.contains(CAUSE), "{message}");
 
     fs::write(cluster.sandbox.path().join("go"), "").unwrap();
-    cluster.run_ok(&["wait", "host"]);
+    assert!(cluster.run_ok(&["wait", "host"]).contains("completed"));
     assert_eq!(cluster.events_of_kind("host", "generation").len(), 1);
     wait_until_removed(&groups);
 }
