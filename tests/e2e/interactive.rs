@@ -165,6 +165,10 @@ fn commands_get_free_names_and_job_files_still_follow_dashes() {
     for (line, code, text) in [
         ("submit -- remote-tool 1", 0, "job remote-tool is queued"),
         ("submit -- remote-tool 2", 0, "job remote-tool-2 is queued"),
+        ("cancel remote-tool", 0, "remote-tool"),
+        ("submit -- remote-tool 3", 0, "job remote-tool-3 is queued"),
+        ("submit -- remote-tool 1", 0, "job remote-tool "),
+        ("submit train.py", 2, "`muster submit -- train.py`"),
         ("submit --array 0-1 -- env", 0, "job env-1 is queued"),
         ("submit -- job.toml", 0, "job file is queued"),
         ("submit job.toml --nproc 2", 2, "only to a command"),

@@ -52,7 +52,7 @@ class Interactive(unittest.TestCase):
         token = self.muster("token create --role submitter --user alice", user="admin")
         self.muster(f"login {address} --token {token}")
         # Unlike bash, sh does not repair the terminal after a command.
-        self.tmux("new-session", "-d", "-x", "150", "-y", "40", "env PS1='local> ' sh")
+        self.tmux("new-session", "-d", "-x", "150", "-y", "40", "exec env PS1='local> ' sh")
         self.addCleanup(self.tmux, "kill-server")
         self.expect("^local>")
         self.tty = self.tmux("display-message", "-p", "#{pane_tty}")

@@ -184,7 +184,7 @@ async fn stalled_command_blocks_nothing_else_and_still_ends_when_revoked() {
         assert!(num_sent < 256, "16 MiB of input met no back-pressure");
     }
     assert_eq!(
-        cluster.run_ok(&["exec", "idle", "--", "echo", "ok"]),
+        run_ok_as(&cluster, "ada", &["exec", "idle", "--", "echo", "ok"]),
         "ok\n"
     );
     let _ = cluster.run_ok(&["token", "revoke", "--user", "ada"]);

@@ -105,7 +105,7 @@ impl Submit {
         if let [request] = &mut requests[..]
             && self.may_rename()
         {
-            avoid_active_names(&client, request).await?;
+            avoid_used_names(&client, request).await?;
         }
         let mut names = Names::new(&client);
         for request in &mut requests {
@@ -133,6 +133,17 @@ impl Submit {
     /// Generates the job for a command, if there is one.
     fn apply_command(&mut self) -> Result<(), Failure> {
         match &self.command[..] {
+            [] if self
+                .job
+                .file
+                .extension()
+                .is_some_and(|it| it == "py" || it == "sh") =>
+            {
+                let file = self.job.file.display();
+                return Err(Failure::bad_input(format!(
+                    "{file} is a script, not a job file; run `muster submit -- {file}`"
+                )));
+            }
             [] => {}
             // `--` may also precede a job file.
             [file] if file.ends_with(".toml") => self.job.file = file.into(),
@@ -234,16 +245,23 @@ impl Submit {
     }
 }
 
-/// Numbers a script's name while an unfinished job has it, as `muster run` does. A job with
-/// checkpoints keeps its name, by which it resumes.
-async fn avoid_active_names(client: &Client, request: &mut JobRequest) -> Result<(), Failure> {
+/// Numbers a script's name if the user's job with that name is unfinished, or has the results of
+/// another command. A job with checkpoints keeps its name, by which it resumes.
+async fn avoid_used_names(client: &Client, request: &mut JobRequest) -> Result<(), Failure> {
     if request.job.spec.restarts.is_none() {
         return Ok(());
     }
     let (base, mut number) = (request.job.spec.name.to_string(), 1);
-    while let Some(job) = unless_refused(client.job(request.job.spec.name.as_str()).await)?
-        && !JobState::parse(&job.state).is_some_and(JobState::has_ended)
-    {
+    loop {
+        let spec = &request.job.spec;
+        let name_use = Box::pin(NameUse::find(client, spec.name.as_str())).await;
+        let Some(NameUse::Own(job)) = unless_refused(name_use)? else {
+            break;
+        };
+        let has_ended = JobState::parse(&job.state).is_some_and(JobState::has_ended);
+        if has_ended && job.identity == spec.work.identity {
+            break;
+        }
         number += 1;
         // A name has at most 63 characters.
         let name = quoted(&format!("{base:.56}-{number}"));

@@ -6,7 +6,6 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -115,25 +114,11 @@ fn wait_for_launch(link: &Link, rank: Pid) -> anyhow::Result<Launch> {
         if let Some(launch) = Launch::of_rank(rank) {
             return Ok(launch);
         }
-        // A rank that has outlived an upgrade of its worker may never publish its launch.
-        ensure!(
-            !is_other_build(rank),
-            "the rank was started before this worker was upgraded, and its environment is unknown; \
-             restart the job"
-        );
         if link.events.recv_timeout(START_POLL_INTERVAL).is_ok() {
             return Err(Hangup.into());
         }
     }
     bail!("the job's program has not started yet; see `muster logs`")
-}
-
-fn is_other_build(rank: Pid) -> bool {
-    let executable = |pid: Pid| {
-        let file = fs::metadata(format!("/proc/{}/exe", pid.as_raw_pid())).ok()?;
-        Some((file.dev(), file.ino()))
-    };
-    executable(rank).is_some_and(|file| Some(file) != executable(process::getpid()))
 }
 
 /// Returns the command for `words`, or for a shell if there are none. Its streams are pipes.
