@@ -89,7 +89,12 @@ fn rm_deletes_only_the_files_that_muster_wrote_for_a_finished_job() {
     );
 
     let setting = format!("program.command=['sh', 'run.sh', '{folder}']");
-    submit_script(&site, "reader", "exec sleep 9999", &["--set", &setting]);
+    submit_script(
+        &site,
+        "reader",
+        "echo sleeping; exec sleep 9999",
+        &["--set", &setting],
+    );
     assert_refused(&site, "alice", &["rm", "script"], "pass --yes");
     assert_refused(&site, "bob", &["rm", "-y", "script"], "belongs to user");
     assert_refused(
@@ -113,6 +118,12 @@ fn rm_deletes_only_the_files_that_muster_wrote_for_a_finished_job() {
     assert_refused(&site, "admin", &["nodes", "--remove", "w2"], "is online");
     assert_eq!(site.json(&["ps", "--json"]).len(), 4);
 
+    // An upload that is read after its job has ended stays, because a new job may need it.
+    eventually(TIMEOUT, "the start of the reader", || {
+        site.run("alice", &["logs", "reader"])
+            .contains("sleeping")
+            .then_some(())
+    });
     site.run("alice", &["cancel", "reader"]);
     site.try_run("alice", &["wait", "reader"]);
     print!(
