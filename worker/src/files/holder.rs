@@ -64,7 +64,9 @@ struct State {
 impl State {
     fn report(&self, report: Report) {
         // The next stream repeats the report.
-        let _ = self.reports.as_ref().map(|reports| reports.send(report));
+        if let Some(reports) = &self.reports {
+            let _ = reports.send(report);
+        }
     }
 }
 
