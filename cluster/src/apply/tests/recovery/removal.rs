@@ -65,7 +65,7 @@ fn removal_is_checked_again_when_it_is_applied() {
         assert!(cluster.remove(other, false).contains("submitted again"));
     }
     let takeover = submit_with("b", ALICE, |it| {
-        it.found = Some(Box::new(found(ALICE, FIRST, 100)))
+        it.found = Some(Box::new(found(ALICE, FIRST, 100)));
     });
     cluster.apply(takeover).unwrap();
     assert!(cluster.remove(files, false).contains("another job needs"));
