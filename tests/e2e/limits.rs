@@ -117,15 +117,16 @@ fn command_that_runs_out_of_memory_does_not_harm_the_job() {
     }
     let mut cluster = Cluster::with(BINARY, &["--gather-ms", "0"]);
     cluster.start_worker_as("a", "a", &["--allow-exec"]);
-    // The job has the largest process, which the kernel would choose by default.
-    let script = "(head -c 73400320 /dev/zero; echo $$ >pid; await go) | tail >/dev/null";
-    write_job(&cluster, "host", script, MEMORY);
+    // The job has the largest process, which the kernel would choose by default. The sizes
+    // allow for an inherited `oom_score_adj` of 500.
+    let script = "(head -c 200M /dev/zero; echo $$ >pid; await go) | tail >/dev/null";
+    write_job(&cluster, "host", script, "workers.memory = '384MiB'");
     cluster.submit("host.toml", &[]);
     let groups = worker_groups(&read_line(&cluster, "pid"));
     let output = cluster.run(&["exec", "host", "--", "sh", "-c", ALLOCATE]);
     let message = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(137), "{message}");
-    assert!(message.contains(CAUSE), "{message}");
+    assert!(message.contains("limit of 384MiB"), "{message}");
 
     fs::write(cluster.sandbox.path().join("go"), "").unwrap();
     assert!(cluster.run_ok(&["wait", "host"]).contains("completed"));
