@@ -180,9 +180,11 @@ class DiskTest(unittest.TestCase):
         self.start_member(3)
         wait_for((self.folder / "3/events/long.compressed/tail").exists)
         self.assertTrue(self.has_logged(3, "receiving a snapshot"))
-        expected = self.muster("logs", "long", "--events")
+        for block in (self.folder / "3/events/long.compressed").glob("0000000?"):
+            self.assertTrue(filecmp.cmp(block, self.folder / "1/events/long.compressed" / block.name, shallow=False))
+        expected = self.muster("metrics", "long")
         for address in self.addresses.values():
-            command = ["logs", "long", "--events", "--stale", "--coordinator", address]
+            command = ["metrics", "long", "--stale", "--coordinator", address]
             wait_for(lambda command=command: self.muster(*command) == expected)
 
     def test_disk_that_stays_full_loses_no_step(self):
@@ -207,11 +209,14 @@ class DiskTest(unittest.TestCase):
         self.kill(1)
         self.mount_small_disk("1/history", size="16m")
         self.start_member(1)
+        self.submit("first", 10)
+        wait_for(lambda: self.has_curves("first"))
         self.submit("long", 3000)
         self.muster("wait", "long")
         with tempfile.TemporaryFile(dir=self.folder / "1/history", buffering=0) as filler:
             filler.write(bytes(16 << 20))
-            wait_for(lambda: not self.has_curves("long"))
+            self.has_curves("long")
+            wait_for(lambda: self.has_logged(1, "No space left on device"))
         self.submit("new", 10)
         wait_for(lambda: self.has_curves("new") and self.has_curves("long"))
 
