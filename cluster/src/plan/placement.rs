@@ -94,7 +94,9 @@ fn shortage_message(
     num_free: u32,
     position: QueuePosition<'_>,
 ) -> String {
-    let (min, noun) = (job.spec.workers.min, kind.noun());
+    let size = job.spec.resources().devices_per_process();
+    let (min, noun) = (job.spec.workers.min * size, kind.noun());
+    let num_free = num_free * size;
     match position.capacity {
         capacity if (1..min).contains(&capacity) => {
             format!("waiting for {noun}: {min} needed, but the cluster has only {capacity}")

@@ -80,6 +80,9 @@ pub(super) struct Claimant<'a> {
     pub(super) usable_groups: Vec<GroupId>,
     /// The job's devices: first those of ranks, then those of standbys, and then new ones.
     pub(super) seats: Vec<Seat<'a>>,
+    /// The worker and the healthy devices of each process that a GPU fault has ended, if it had
+    /// more than one device's resources. Only the job itself can reuse them.
+    pub(super) lost_processes: Vec<(usize, Vec<GroupId>)>,
     /// The number of seats that are not released.
     pub(super) num_held: u32,
     /// The numerics class of the job's checkpoint.

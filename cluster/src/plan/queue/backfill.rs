@@ -46,6 +46,22 @@ impl Reservations {
         if (claim.groups.iter()).all(|group| self.by_group[*group].is_some()) {
             return false;
         }
+        // A job that waits behind another for a worker's CPUs or memory reserves nothing there.
+        let is_open = |group: &GroupId| {
+            let other = self
+                .of_room(allocation, job, *group)
+                .filter(|it| it.job != job);
+            other.is_none_or(|it| it.is_unaffected_by(allocation, job, claim.purpose))
+        };
+        let groups: Vec<GroupId> = claim.groups.iter().copied().filter(is_open).collect();
+        if groups.iter().all(|group| self.by_group[*group].is_some()) {
+            return false;
+        }
+        let claim = Claim {
+            groups: &groups,
+            ..claim
+        };
+        let needs_no_preemption = allocation.is_per_worker() && claim.fits(allocation);
         let mut reservation = Reservation {
             job,
             num_devices: claim.num_devices,
@@ -97,7 +113,7 @@ impl Reservations {
             }
         }
         self.all.push(reservation);
-        is_imminent
+        is_imminent && !needs_no_preemption
     }
 
     /// Returns the groups of a claim that the job may use.

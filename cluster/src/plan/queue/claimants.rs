@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use super::allocation::{Account, Allocation, Claimant, Occupant, Seat};
 use super::decision::{Action, Decision};
-use super::inventory::{DeviceSet, DeviceSets, Inventory};
+use super::inventory::{DeviceSet, DeviceSets, GroupId, Inventory};
 use super::oversized;
 use crate::plan::devices::{Kind, choose_kind};
 use crate::plan::footprint::{self, Footprint, machine_for};
@@ -59,6 +59,7 @@ pub(super) fn add_all<'a, 'j: 'a>(
             num_wanted: job.spec.workers.max * footprint.num_devices,
             sets: Rc::clone(&no_sets),
             seats: Vec::new(),
+            lost_processes: Vec::new(),
             num_held: 0,
             has_run_long_enough: job.queue.running_since_ms.is_none_or(is_old),
             has_stable_size: !job.has_world() || resized_ms.is_none_or(is_old),
@@ -268,6 +269,10 @@ fn add_running<'a>(
     let (mut vacant, mut num_leaving) = (Vec::new(), 0);
     for (rank, placement, is_staying) in standby::ranks(&running, world) {
         let (location, process) = (&placement.location, placement.process);
+        if !is_staying && !claimant.footprint.is_one_device() {
+            let lost = lost_to_fault(inventory, location);
+            claimant.lost_processes.extend(lost);
+        }
         if is_staying {
             add_seats(&mut claimant.seats, location, Occupant::Rank(process));
         } else if !running.has_exited(rank, placement) {
@@ -334,4 +339,17 @@ fn add_running<'a>(
         }
     }
     num_leaving
+}
+
+/// Returns the worker and the healthy devices of a process, if one of its GPUs is faulty.
+fn lost_to_fault(
+    inventory: &Inventory<'_>,
+    location: &DeviceLocation,
+) -> Option<(usize, Vec<GroupId>)> {
+    let worker = inventory.cluster.2.get(&location.worker)?;
+    let has_fault = location.devices().any(|it| worker.node.fault(it).is_some());
+    let healthy = location
+        .devices()
+        .filter_map(|it| inventory.group_of(worker.name, it));
+    has_fault.then(|| (worker.id, healthy.collect()))
 }

@@ -107,6 +107,21 @@ impl<'a> Allocation<'a> {
         jobs
     }
 
+    /// Makes the resources of a job's lost processes available (1), or unavailable again (-1).
+    pub(super) fn count_lost_processes(&mut self, job: JobId, change: i32) {
+        let claimant = &self.jobs[job];
+        for (worker, groups) in &claimant.lost_processes {
+            let room = &mut self.rooms[*worker];
+            room.available = room
+                .available
+                .plus(change.into(), claimant.footprint.amount);
+            for group in groups {
+                let count = &mut self.unassigned[*group].num_releasing;
+                *count = count.saturating_add_signed(change);
+            }
+        }
+    }
+
     /// Returns the groups of the workers that have room for a process of a job.
     pub(super) fn groups_with_room(&self, job: JobId, groups: &[GroupId]) -> Vec<GroupId> {
         let workers = self.by_worker(groups);

@@ -18,7 +18,7 @@ use super::inventory::DeviceSet;
 use super::preemption::Victims;
 
 /// The number of per-worker groups that one pass examines in vain. After that, it skips a request if
-/// one of the same account with equal requirements has failed.
+/// one of the same account with equal requirements has failed. Successful starts have the same limit.
 const MAX_GROUPS_EXAMINED: usize = 250_000;
 /// The work of making a claim, as a number of groups.
 const GROUPS_PER_CLAIM: usize = 8;
@@ -54,6 +54,8 @@ struct Requests {
     first_at_quota: BTreeMap<usize, JobId>,
     /// For each set of per-worker groups, the first job that could not start or grow.
     first_failed: BTreeMap<(usize, Turn), JobId>,
+    /// For each such set, the last job that started, and whether a later one has been postponed.
+    last_started: BTreeMap<usize, (JobId, bool)>,
 }
 
 /// The properties of a claim that decide whether preemption can satisfy it, apart from its size.
@@ -76,6 +78,8 @@ struct Service<'s, 'a> {
     failures: BTreeMap<ClaimKey, u32>,
     /// The work for failed requests, which [`MAX_GROUPS_EXAMINED`] limits.
     num_examined: usize,
+    /// The work for successful starts.
+    num_examined_for_starts: usize,
     queue: Queue,
 }
 
@@ -88,6 +92,7 @@ pub(super) fn serve(allocation: &mut Allocation<'_>) -> Queue {
         requests: accounts.clone().map(|_| Requests::default()).collect(),
         failures: BTreeMap::new(),
         num_examined: 0,
+        num_examined_for_starts: 0,
         queue: Vec::new(),
         allocation,
     };
@@ -156,8 +161,12 @@ impl<'a> Service<'_, 'a> {
                 false => Purpose::Start(job),
             };
             let claim = self.claim(purpose, job, &set);
-            if !self.take(job, &set, claim) && !claim.exceeds_account_limit(self.allocation) {
-                self.reserve(job);
+            self.allocation.count_lost_processes(job, 1);
+            if !self.take(job, &set, claim) {
+                self.allocation.count_lost_processes(job, -1);
+                if !claim.exceeds_account_limit(self.allocation) {
+                    self.reserve(job);
+                }
             }
         }
         self.request_growth(job);
@@ -231,13 +240,7 @@ impl<'a> Service<'_, 'a> {
 
     /// Adds a job to the queue, and returns whether it was assigned its minimum.
     fn start(&mut self, job: JobId) -> bool {
-        let obstacle = match self.earlier_failure(job, Turn::Start) {
-            Some(first) => Some(Obstacle::Ahead(first)),
-            None => self
-                .try_start(job)
-                .err()
-                .inspect(|_| self.record_failure(job, Turn::Start)),
-        };
+        let obstacle = self.try_start_within_budget(job).err();
         self.queue.push((job, obstacle));
         let claimant = &self.allocation.jobs[job];
         if obstacle.is_some() {
@@ -268,12 +271,36 @@ impl<'a> Service<'_, 'a> {
         {
             let first_failed = &mut self.requests[claimant.account].first_failed;
             first_failed.entry((set.id, turn)).or_insert(job);
-            let costs = claimant
-                .sets
-                .iter()
-                .map(|set| GROUPS_PER_CLAIM + set.groups.len());
-            self.num_examined += costs.sum::<usize>();
+            self.num_examined += cost_of_claims(&claimant.sets);
         }
+    }
+
+    fn try_start_within_budget(&mut self, job: JobId) -> Result<(), Obstacle> {
+        let claimant = &self.allocation.jobs[job];
+        let (account, sets) = (claimant.account, Rc::clone(&claimant.sets));
+        let Some(set) = sets.first().filter(|_| self.allocation.is_per_worker()) else {
+            return self.try_start(job);
+        };
+        if let Some(first) = self.earlier_failure(job, Turn::Start) {
+            return Err(Obstacle::Ahead(first));
+        }
+        if self.num_examined_for_starts > MAX_GROUPS_EXAMINED
+            && let Some(entry) = self.requests[account].last_started.get_mut(&set.id)
+        {
+            // The job starts in a later pass. Until then, a reservation keeps its place.
+            let (last, is_reserved) = (entry.0, std::mem::replace(&mut entry.1, true));
+            if !is_reserved {
+                self.reserve(job);
+            }
+            return Err(Obstacle::Ahead(last));
+        }
+        self.try_start(job)
+            .inspect_err(|_| self.record_failure(job, Turn::Start))?;
+        self.num_examined_for_starts += cost_of_claims(&sets);
+        self.requests[account]
+            .last_started
+            .insert(set.id, (job, false));
+        Ok(())
     }
 
     fn try_start(&mut self, job: JobId) -> Result<(), Obstacle> {
@@ -443,4 +470,10 @@ impl<'a> Service<'_, 'a> {
         self.allocation.jobs[job].sets = Rc::new([Rc::clone(set)]);
         true
     }
+}
+
+/// Returns the work of making a claim for each set, as a number of groups.
+fn cost_of_claims(sets: &[Rc<DeviceSet<'_>>]) -> usize {
+    let costs = sets.iter().map(|set| GROUPS_PER_CLAIM + set.groups.len());
+    costs.sum()
 }
