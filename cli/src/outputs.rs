@@ -259,6 +259,15 @@ impl Source<'_> {
         };
         let entries = view.outputs.iter().rev().filter(|it| it.worker == worker);
         let entries: Vec<&v1::StoredOutputs> = entries.collect();
+        let is_current = view.outcome.is_some() && !view.is_storing_outputs;
+        let wrote_nothing =
+            (entries.first()).is_some_and(|it| it.file.is_none() && it.problem.is_empty());
+        if is_current && wrote_nothing && live_id.is_none() {
+            result = Ok(Fetched::Files {
+                files: Staged::new(),
+                directory_id: entries[0].directory_id,
+            });
+        }
         for (age, &stored) in entries.iter().enumerate() {
             if stored.file.is_none() || live_id == Some(stored.directory_id) {
                 continue;
@@ -274,7 +283,7 @@ impl Source<'_> {
                     if !entries[0].problem.is_empty() {
                         problems.push(stored_outputs::problem(entries[0]));
                     }
-                    if age > 0 || view.outcome.is_none() || view.is_storing_outputs {
+                    if age > 0 || !is_current {
                         problems.push(format!("the files of {worker} are from an earlier run"));
                     }
                 }

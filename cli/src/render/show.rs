@@ -65,7 +65,8 @@ pub(crate) fn jobs(jobs: &[v1::JobView], now_s: u64, width: Option<usize>) -> St
         row
     };
     let rows: Vec<Vec<String>> = jobs.iter().enumerate().map(row).collect();
-    let reasons = summaries.iter().map(queue::reason);
+    let reasons = summaries.iter().map(queue::reason).zip(jobs);
+    let reasons = reasons.map(|(reason, job)| super::stored_outputs::add_to_reason(reason, job));
     add_reasons(&table(&header, &rows), reasons, width.unwrap_or(usize::MAX))
 }
 

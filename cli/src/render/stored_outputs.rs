@@ -1,4 +1,4 @@
-//! Describes the stored outputs of a finished program, for `muster show` and `muster wait`.
+//! Describes the stored outputs of a finished program, for `muster show`, `ps` and `wait`.
 
 use std::collections::BTreeMap;
 
@@ -39,6 +39,15 @@ pub(crate) fn warnings(job: &v1::JobView) -> impl Iterator<Item = String> {
             "warning: {problem}; run `muster download {name}` while that machine is online"
         )))
     })
+}
+
+/// Extends a job's reason in `muster ps` while its machines are still needed.
+pub(crate) fn add_to_reason(reason: String, job: &v1::JobView) -> String {
+    match (job.is_storing_outputs, reason.is_empty()) {
+        (false, _) => reason,
+        (true, true) => "storing outputs".to_owned(),
+        (true, false) => format!("{reason}; storing outputs"),
+    }
 }
 
 /// Describes the problem of an entry that has one.

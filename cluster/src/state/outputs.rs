@@ -44,7 +44,7 @@ pub struct StoredOutputs {
 pub struct OutputsRecord {
     /// The world with which the run ended.
     pub generation: Generation,
-    /// One entry for each worker that has an archive or a problem.
+    /// One entry for each worker that has a working directory or a problem.
     pub stored: Vec<StoredOutputs>,
 }
 

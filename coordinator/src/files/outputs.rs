@@ -155,7 +155,8 @@ impl Task {
             replies.spawn(async move { task.store_on(worker.as_str()).await });
         }
         let mut stored: Vec<StoredOutputs> = replies.join_all().await;
-        stored.retain(|it| it.file.is_some() || !it.problem.is_empty());
+        // A working directory without outputs is recorded too, to show that nothing is missing.
+        stored.retain(|it| it.file.is_some() || !it.problem.is_empty() || it.directory_id != 0);
         stored.sort_by(|a, b| a.worker.cmp(&b.worker));
         for StoredOutputs {
             worker, problem, ..
@@ -165,7 +166,8 @@ impl Task {
                 continue;
             }
             let text = format!("not all outputs on {worker} are stored: {problem}");
-            tracing::warn!(job = job.spec.name.as_str(), "{}", text.escape_debug());
+            let text = text.replace(char::is_control, " ");
+            tracing::warn!(job = job.spec.name.as_str(), "{text}");
             let key = Some(v1::RankKey {
                 job: job.spec.name.to_string(),
                 generation: job.generation.0,

@@ -113,6 +113,7 @@ fn outputs_reach_the_bucket_despite_a_new_leader() {
     let mut fleet = submit_with_bucket(network, &s3);
     wait_for_stalled_upload(&s3);
     assert_eq!(show(&fleet)["storing_outputs"], true);
+    assert!(fleet.cluster.run_ok(&["ps"]).contains("storing outputs"));
     fleet.cluster.kill_coordinator();
     fleet.cluster.start_coordinator_with(&["--secure"]);
     assert_eq!(wait(&fleet), "");

@@ -141,6 +141,18 @@ fn archive_with_fewer_files_does_not_replace_an_earlier_one() {
 }
 
 #[test]
+fn lost_directory_without_outputs_is_no_error() {
+    let mut cluster = cluster();
+    write(&cluster, &[("job.toml", JOB), ("run.sh", "true")]);
+    submit(&cluster, &[]);
+    hide_project(&cluster);
+    start_worker(&mut cluster, "w");
+    let _ = cluster.run_ok(&["wait", "p"]);
+    fs::remove_dir_all(cluster.sandbox.path().join("disk-w")).unwrap();
+    let _ = cluster.run_ok(&["download", "p"]);
+}
+
+#[test]
 fn two_accounts_share_a_work_folder_that_did_not_exist() {
     let Some(mut cluster) = isolation::cluster_with_accounts() else {
         return;
