@@ -356,16 +356,20 @@ impl<'a> Pass<'a> {
             false => self.reservations.unreserved(),
         };
         let command = standby::next(running, available, || {
-            let locate = |free| standby::best_location(running, free);
-            match allotment.filter(|allotment| !allotment.groups.is_empty()) {
-                _ if is_short => locate(available),
-                _ if self.num_searches_left == 0 => None,
-                Some(allotment) => {
-                    // The allotted devices may be on workers where the job's processes fail.
-                    standby::best_location(running, &self.allotted_devices(allotment))
-                        .or_else(|| locate(self.reservations.free()))
-                }
-                None => locate(available),
+            if !is_short && self.num_searches_left == 0 {
+                return None;
+            }
+            let locate = |free: &devices::Devices<'_>| standby::best_location(running, free);
+            let allotment = allotment.filter(|allotment| !allotment.groups.is_empty());
+            // The allotted devices may be on workers where the job's processes fail.
+            let allotted = || locate(&self.allotted_devices(allotment?));
+            match self.schedule.unpromised(available) {
+                // Elsewhere, the standby could be preempted and started again in every pass.
+                Some(unpromised) => allotted()
+                    .or_else(|| locate(&unpromised))
+                    .or_else(|| locate(is_short.then_some(available)?)),
+                None if is_short || allotment.is_none() => locate(available),
+                None => allotted().or_else(|| locate(self.reservations.free())),
             }
         });
         if let Some(command @ Command::StartStandby { .. }) = &command {

@@ -69,9 +69,23 @@ pub(super) struct Schedule<'a> {
     pub(super) is_allotted: bool,
     /// The group of each resource, if the queue has allotted the devices.
     groups: Vec<Option<GroupId>>,
+    /// For each group, whether a new process was assigned to its worker. Empty unless the queue has
+    /// allotted the devices per worker.
+    is_promised: Vec<bool>,
 }
 
 impl Schedule<'_> {
+    /// Returns the free devices of the workers that no job counts on, if the queue has allotted the
+    /// devices per worker.
+    pub(super) fn unpromised<'w>(&self, free: &Devices<'w>) -> Option<Devices<'w>> {
+        (!self.is_promised.is_empty()).then(|| {
+            free.filtered(|resource, count| match self.groups[resource.id] {
+                Some(group) if !self.is_promised[group] => count,
+                _ => 0,
+            })
+        })
+    }
+
     /// Returns the free devices from which an allotment adds to its job.
     pub(super) fn permitted<'w>(&self, allotment: &Allotment, free: &Devices<'w>) -> Devices<'w> {
         let mut limits = allotment.group_limits.clone();
@@ -117,7 +131,7 @@ pub(super) fn schedule_on<'a: 'w, 'w>(
     let free = Devices::free(workers, jobs.iter().map(|(_, job)| job.as_ref()));
     let mut decisions = gates::decide((state, observed), &jobs, wall_ms);
     let is_allotted = needs_allotment(state, &decisions);
-    let mut groups = Vec::new();
+    let (mut groups, mut is_promised) = (Vec::new(), Vec::new());
     if is_allotted || active(&decisions).any(|decision| !decision.has_world) {
         let mut inventory = Inventory::new((state, observed), &free, clock);
         let mut allocation = Allocation::new(&state.policy, &inventory, &free, wall_ms);
@@ -136,6 +150,9 @@ pub(super) fn schedule_on<'a: 'w, 'w>(
             for decision in decisions.iter_mut().filter(|decision| !decision.has_world) {
                 decision.turn.position = Some(decision.status.position);
             }
+            let workers = allocation.group_workers.iter();
+            let rooms = workers.filter_map(|worker| allocation.rooms.get(*worker));
+            is_promised = rooms.map(|room| !room.assigned_jobs.is_empty()).collect();
             groups = inventory.resource_groups;
         }
     }
@@ -143,6 +160,7 @@ pub(super) fn schedule_on<'a: 'w, 'w>(
         decisions,
         is_allotted,
         groups,
+        is_promised,
     };
     (schedule, free)
 }

@@ -238,7 +238,7 @@ fn has_free_device(running: &RunningJob<'_>, free: &Devices<'_>) -> bool {
 }
 
 /// The devices of ranks that have exited. They belong to the job until its next world, so only its
-/// standbys may use them.
+/// standbys may use them, unless the queue has promised them to another job.
 struct FreedDevices<'a> {
     footprint: Footprint,
     num_ranks: BTreeMap<&'a WorkerName, i64>,
@@ -252,7 +252,9 @@ impl<'a> FreedDevices<'a> {
         let exited = ranks.filter(|(rank, placement)| running.has_exited(*rank, placement));
         let mut num_ranks = BTreeMap::new();
         let mut gpus = BTreeSet::new();
-        for (_, placement) in exited {
+        for (_, placement) in
+            exited.filter(|(_, placement)| !running.is_preempted(placement.process))
+        {
             let location = &placement.location;
             *num_ranks.entry(&location.worker).or_default() += 1;
             for index in location.devices().filter_map(Device::cuda) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use super::allocation::{Account, Allocation, Claimant, Occupant, Seat};
+use super::allocation::{Account, Allocation, Claimant, Occupant, Room, Seat};
 use super::decision::{Action, Decision};
 use super::inventory::{DeviceSet, DeviceSets, GroupId, Inventory};
 use super::oversized;
@@ -68,7 +68,7 @@ pub(super) fn add_all<'a, 'j: 'a>(
             expected_end_ms: deadline_ms,
             suspended: None,
         };
-        let account = &mut allocation.accounts[account];
+        let (account, rooms) = (&mut allocation.accounts[account], &mut allocation.rooms);
         match &job.world {
             None if is_active => {
                 let demand = Demand::new(job, inventory.cluster.2);
@@ -83,7 +83,7 @@ pub(super) fn add_all<'a, 'j: 'a>(
             }
             None => continue,
             Some(world) if is_active && job.phase == Phase::Running => {
-                let num_leaving = add_running(&mut claimant, inventory, world, now_ms);
+                let num_leaving = add_running(&mut claimant, inventory, rooms, world, now_ms);
                 account.num_held += claimant.num_held;
                 account.num_occupied += claimant.num_held + num_leaving;
             }
@@ -96,7 +96,7 @@ pub(super) fn add_all<'a, 'j: 'a>(
                 }
                 for location in job.locations().filter(|_| !footprint.amount.is_zero()) {
                     if let Some(worker) = inventory.cluster.2.get(&location.worker) {
-                        let room = &mut allocation.rooms[worker.id];
+                        let room = &mut rooms[worker.id];
                         room.available = room.available.plus(1, footprint.amount);
                     }
                 }
@@ -251,47 +251,14 @@ fn sets_to_start_in<'a>(
 fn add_running<'a>(
     claimant: &mut Claimant<'a>,
     inventory: &mut Inventory<'a>,
+    rooms: &mut [Room<'a>],
     world: &'a World,
     now_ms: u64,
 ) -> u32 {
     let job = claimant.job;
     let running = RunningJob::new(claimant.name, job, inventory.cluster, inventory.clock);
     let size = claimant.footprint.num_devices;
-    let add_seats = |seats: &mut Vec<Seat<'a>>, location: &DeviceLocation, occupant: Occupant| {
-        for device in location.devices() {
-            seats.push(Seat {
-                group: inventory.group_of(&location.worker, device),
-                occupant,
-                released: None,
-            });
-        }
-    };
-    let (mut vacant, mut num_leaving) = (Vec::new(), 0);
-    for (rank, placement, is_staying) in standby::ranks(&running, world) {
-        let (location, process) = (&placement.location, placement.process);
-        if !is_staying && !claimant.footprint.is_one_device() {
-            let lost = lost_to_fault(inventory, location);
-            claimant.lost_processes.extend(lost);
-        }
-        if is_staying {
-            add_seats(&mut claimant.seats, location, Occupant::Rank(process));
-        } else if !running.has_exited(rank, placement) {
-            num_leaving += size;
-        } else if !running.must_leave(&location.worker) {
-            // The job keeps the device until its next world, unless a standby replaces the rank.
-            let is_usable = |device| inventory.group_of(&location.worker, device).is_some();
-            if location.devices().all(is_usable) {
-                add_seats(&mut vacant, location, Occupant::Standby(process));
-            }
-        }
-    }
-    for (process, location) in &job.standbys {
-        add_seats(&mut claimant.seats, location, Occupant::Standby(*process));
-    }
-    claimant
-        .seats
-        .extend(vacant.into_iter().skip(job.standbys.len() * size as usize));
-    claimant.num_held = claimant.seats.len() as u32;
+    let num_leaving = add_processes(claimant, inventory, rooms, &running, world);
 
     let (min, max) = running.bounds();
     // The user may raise `workers.min` above the size of a running world. That preempts nobody.
@@ -338,6 +305,64 @@ fn add_running<'a>(
             claimant.sets = large.filter(is_in_pool).cloned().collect();
         }
     }
+    num_leaving
+}
+
+/// Adds the seats of a job's ranks and standbys. See [`add_running`] for the result.
+fn add_processes<'a>(
+    claimant: &mut Claimant<'a>,
+    inventory: &Inventory<'_>,
+    rooms: &mut [Room<'_>],
+    running: &RunningJob<'_>,
+    world: &World,
+) -> u32 {
+    let (job, size) = (claimant.job, claimant.footprint.num_devices);
+    // The workers of the standbys that have not taken the place of an exited rank there.
+    let mut unmatched: Vec<_> = job.standbys.values().map(|it| &it.worker).collect();
+    let add_seats = |seats: &mut Vec<Seat<'a>>, location: &DeviceLocation, occupant: Occupant| {
+        for device in location.devices() {
+            seats.push(Seat {
+                group: inventory.group_of(&location.worker, device),
+                occupant,
+                released: None,
+            });
+        }
+    };
+    let (mut vacant, mut num_leaving) = (Vec::new(), 0);
+    for (rank, placement, is_staying) in standby::ranks(running, world) {
+        let (location, process) = (&placement.location, placement.process);
+        if is_staying {
+            add_seats(&mut claimant.seats, location, Occupant::Rank(process));
+        } else if !running.has_exited(rank, placement) {
+            num_leaving += size;
+        } else if inventory.is_per_worker
+            && let Some(index) = unmatched.iter().position(|it| **it == location.worker)
+            && let Some(worker) = running.workers.get(&location.worker)
+        {
+            // The job lists both processes, but they share their CPUs and memory.
+            unmatched.swap_remove(index);
+            let room = &mut rooms[worker.id];
+            room.available = room.available.plus(1, claimant.footprint.amount);
+            continue;
+        } else if !running.must_leave(&location.worker) {
+            // The job keeps the device until its next world, unless a standby replaces the rank.
+            let is_usable = |device| inventory.group_of(&location.worker, device).is_some();
+            if location.devices().all(is_usable) {
+                add_seats(&mut vacant, location, Occupant::Standby(process));
+            }
+        }
+        if !is_staying && !claimant.footprint.is_one_device() {
+            let lost = lost_to_fault(inventory, location);
+            claimant.lost_processes.extend(lost);
+        }
+    }
+    for (process, location) in &job.standbys {
+        add_seats(&mut claimant.seats, location, Occupant::Standby(*process));
+    }
+    claimant
+        .seats
+        .extend(vacant.into_iter().skip(unmatched.len() * size as usize));
+    claimant.num_held = claimant.seats.len() as u32;
     num_leaving
 }
 

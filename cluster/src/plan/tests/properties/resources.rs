@@ -274,6 +274,7 @@ fn check_other_jobs_are_unaffected(events: Vec<Event>, policy: &str) -> Result<(
             ];
             cluster.submit_random(&name, random, lists);
         }
+        cluster.observed.wall_ms = cluster.now_ms;
         let (state, expected) = (cluster.state.clone(), decide(&cluster));
         let settings = ["memory=1GiB", "hold=true", "priority=-1", "user=c"];
         prop_assert!(cluster.apply(submit("held", &settings)));
@@ -282,6 +283,21 @@ fn check_other_jobs_are_unaffected(events: Vec<Event>, policy: &str) -> Result<(
         cluster.settle()?;
     }
     Ok(())
+}
+
+/// The exited rank and its replacement were both counted, so another job preempted the replacement
+/// in every pass.
+#[test]
+fn replacement_shares_the_cpus_of_an_exited_rank() {
+    let events = vec![
+        (9, 1, 3_670_235_197),
+        (1, 0, 1_185_541_632),
+        (1, 0, 0),
+        (0, 0, 5),
+        (8, 0, 1),
+        (1, 1, 71_633_922),
+    ];
+    check_events(events, POLICIES[1]).unwrap();
 }
 
 proptest! {
