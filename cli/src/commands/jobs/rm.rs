@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time after which the deletion continues without this command.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Delete finished jobs with their checkpoints, outputs, working directories and history
+/// Delete finished jobs with their checkpoints, outputs and history
 #[derive(Debug, Args)]
 #[command(
     after_help = "This cannot be undone. The folder from which a job was submitted is never deleted. Workers that are offline delete their files when they return.\n\nExample: muster rm digits"
