@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use muster_client::Client;
 use muster_cluster::text::format_count;
@@ -19,6 +20,9 @@ use crate::render::stored_outputs;
 
 /// The directory for files that differ between workers, with one subdirectory per worker.
 const BY_WORKER_DIR: &str = "by-worker";
+
+/// The time between two checks that a worker is still online during a download.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the default destination of a job's outputs. Snapshots leave it out.
 pub(crate) fn default_folder(job: &str) -> PathBuf {
@@ -249,20 +253,23 @@ impl Source<'_> {
         problems: &mut Vec<String>,
     ) -> io::Result<Fetched> {
         let (view, worker) = (self.view, self.worker);
+        let entries = view.outputs.iter().rev().filter(|it| it.worker == worker);
+        let entries: Vec<&v1::StoredOutputs> = entries.collect();
+        let is_current = view.outcome.is_some() && !view.is_storing_outputs;
+        let is_stored = is_current && entries.first().is_some_and(|it| it.problem.is_empty());
         let mut result = match is_online {
-            true => self.read(None, into, problems).await,
+            true => tokio::select! {
+                fetched = Box::pin(self.read(None, into, problems)) => fetched,
+                () = Box::pin(self.until_offline()), if is_stored => Ok(Fetched::Offline),
+            },
             false => Ok(Fetched::Offline),
         };
         let live_id = match &result {
             Ok(Fetched::Files { directory_id, .. }) => Some(*directory_id),
             _ => None,
         };
-        let entries = view.outputs.iter().rev().filter(|it| it.worker == worker);
-        let entries: Vec<&v1::StoredOutputs> = entries.collect();
-        let is_current = view.outcome.is_some() && !view.is_storing_outputs;
-        let wrote_nothing =
-            (entries.first()).is_some_and(|it| it.file.is_none() && it.problem.is_empty());
-        if is_current && wrote_nothing && live_id.is_none() {
+        // The job wrote no files on this worker.
+        if is_stored && entries[0].file.is_none() && live_id.is_none() {
             result = Ok(Fetched::Files {
                 files: Staged::new(),
                 directory_id: entries[0].directory_id,
@@ -293,6 +300,18 @@ impl Source<'_> {
             }
         }
         result
+    }
+
+    /// Returns once the worker misses its heartbeats, long before a request to it would time out.
+    async fn until_offline(&self) {
+        let is_online = |node: &v1::NodeView| node.worker == self.worker && node.connected;
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let reply = self.client.nodes().await;
+            if reply.is_ok_and(|reply| !reply.nodes.iter().any(is_online)) {
+                return;
+            }
+        }
     }
 
     /// Downloads and unpacks a stored archive, or else the worker's own files.
