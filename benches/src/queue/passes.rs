@@ -183,21 +183,3 @@ pub(crate) fn run(num_passes: usize) -> Result<String, String> {
     }
     Ok(table)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    #[ignore = "a measurement, which takes a minute without optimization"]
-    fn passes_with_requests() {
-        for case in &CASES {
-            let ControlPlane {
-                state, observed, ..
-            } = &case.build(DeviceSpec::Cuda(None)).unwrap();
-            println!("{}", case.name);
-            let plan = plan(state, observed, Timeouts::default(), observed.wall_ms);
-            println!("= {} {}", plan.commands.len(), plan.closing.len());
-        }
-    }
-}

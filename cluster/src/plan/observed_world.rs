@@ -37,6 +37,8 @@ pub struct ObservedWorld {
     pub total_steps: u64,
     /// The time at which the job had enough workers for its next world and began to wait for more.
     pub waiting_for_ranks_since_ms: Option<u64>,
+    /// The time at which a standby last ended while the queue was shrinking the job.
+    pub standby_preempted_ms: Option<u64>,
     /// The progress of each standby.
     pub standbys: BTreeMap<ProcessId, Standby>,
     /// The workers on which the job's processes exit before they take part in a step.

@@ -27,6 +27,10 @@ pub const MAX_WORLDS_WITHOUT_PROGRESS: u32 = 5;
 /// a large cluster does not delay heartbeats. The next pass follows as soon as they are committed.
 const MAX_WORKERS_SEARCHED: usize = 50_000;
 
+/// The time for which a job starts no standby after one was preempted. The queue keeps no state, so
+/// it could otherwise start and preempt one in every other pass.
+const PREEMPTED_STANDBY_DELAY_MS: u64 = 5_000;
+
 /// The leader's decisions for all jobs.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
@@ -40,6 +44,8 @@ pub struct Plan {
     pub unresponsive: BTreeMap<JobName, BTreeSet<ProcessId>>,
     /// The jobs whose logical shards should be rebalanced if the imbalance persists.
     pub imbalanced: BTreeSet<JobName>,
+    /// The jobs that end a standby while the queue shrinks them.
+    pub preempted_standbys: BTreeSet<JobName>,
     /// The place in the queue of each job that waits or is limited.
     pub queue: BTreeMap<JobName, QueueStatus>,
 }
@@ -356,7 +362,9 @@ impl<'a> Pass<'a> {
             false => self.reservations.unreserved(),
         };
         let command = standby::next(running, available, || {
-            if !is_short && self.num_searches_left == 0 {
+            let since_ms = (running.observed_world).and_then(|it| it.standby_preempted_ms);
+            let must_wait = |ms| running.now_ms.saturating_sub(ms) < PREEMPTED_STANDBY_DELAY_MS;
+            if since_ms.is_some_and(must_wait) || (!is_short && self.num_searches_left == 0) {
                 return None;
             }
             let locate = |free: &devices::Devices<'_>| standby::best_location(running, free);
@@ -375,6 +383,8 @@ impl<'a> Pass<'a> {
         if let Some(command @ Command::StartStandby { .. }) = &command {
             self.num_searches_left = self.num_searches_left.saturating_sub(1);
             self.reservations.take(running.job, command);
+        } else if command.is_some() && allotment.is_some_and(|it| !it.leaving.is_empty()) {
+            self.plan.preempted_standbys.insert(running.name.clone());
         }
         self.plan.commands.extend(command);
     }
@@ -399,6 +409,9 @@ impl Plan {
     pub fn record_in(&self, observed_world: &mut ObservedWorld, job: &JobName, now_ms: u64) {
         if let Some(CloseDirective::Now(_)) = self.closing.get(job) {
             observed_world.closing_since_ms.get_or_insert(now_ms);
+        }
+        if self.preempted_standbys.contains(job) {
+            observed_world.standby_preempted_ms = Some(now_ms);
         }
         let update_since = |is_active: bool, since: &mut Option<u64>| {
             *since = is_active.then(|| since.unwrap_or(now_ms));

@@ -299,6 +299,7 @@ fn shrink_by_one(allocation: &mut Allocation<'_>, claim: Claim<'_>, job: JobId) 
         let later = later.take_while(|seat| !is_rank(*seat));
         seats.extend(later.filter(|seat| victim.seats[*seat].released.is_none()));
     }
+    let standbys = seats[1..].to_vec();
     victim.extend_to_whole_groups(&mut seats);
     victim.extend_to_whole_processes(&mut seats);
     if (victim.replica_groups.is_some() || victim.footprint.num_devices > 1)
@@ -313,6 +314,15 @@ fn shrink_by_one(allocation: &mut Allocation<'_>, claim: Claim<'_>, job: JobId) 
         _ => claim.may_interrupt(victim),
     };
     if victim.num_held < victim.min + seats.len() as u32 || (restarts && !may_restart) {
+        return false;
+    }
+    // Standbys exit at once, so the next pass must still find a reason to remove the rank.
+    let mark = allocation.mark();
+    for seat in &standbys {
+        allocation.release(job, *seat, cause);
+    }
+    if !standbys.is_empty() && claim.shrink_cause(allocation, job).is_none() {
+        allocation.undo(mark);
         return false;
     }
     for seat in seats {
