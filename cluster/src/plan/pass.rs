@@ -383,7 +383,9 @@ impl<'a> Pass<'a> {
         if let Some(command @ Command::StartStandby { .. }) = &command {
             self.num_searches_left = self.num_searches_left.saturating_sub(1);
             self.reservations.take(running.job, command);
-        } else if command.is_some() && allotment.is_some_and(|it| !it.leaving.is_empty()) {
+        } else if let Some(Command::EndStandby { process, .. }) = &command
+            && standby::is_ended_by_queue(running, *process)
+        {
             self.plan.preempted_standbys.insert(running.name.clone());
         }
         self.plan.commands.extend(command);

@@ -85,6 +85,14 @@ pub(super) fn next(
     })
 }
 
+/// Returns whether a standby ends because the queue shrinks its job, or withholds the other devices
+/// of its replica group.
+pub(super) fn is_ended_by_queue(running: &RunningJob<'_>, process: ProcessId) -> bool {
+    let is_usable = unusable_reason(running, process, &running.job.standbys[&process]).is_none();
+    let lacks_group = is_usable && running.job.spec.groups().is_some();
+    (running.limit).is_some_and(|limit| lacks_group || !limit.leaving.is_empty())
+}
+
 /// Returns the reason why a standby can never join a world, if any.
 fn unusable_reason(
     running: &RunningJob<'_>,

@@ -309,6 +309,27 @@ fn replacement_shares_the_cpus_of_an_exited_rank() {
     check_events(events, POLICIES[1]).unwrap();
 }
 
+#[test]
+fn standby_of_an_incomplete_group_does_not_restart_at_once() {
+    let events = vec![
+        (1, 2, 1_433_071_490),
+        (9, 3, 120_274_919),
+        (9, 0, 2_703_030_174),
+        (8, 0, 379_722_540),
+        (9, 0, 1_407_546_847),
+        (23, 3, 3_852_279_691),
+        (6, 3, 943_542_128),
+        (29, 3, 243_005_637),
+        (17, 3, 3_851_782_619),
+        (14, 1, 1_549_625_851),
+        (27, 2, 1_776_400_901),
+        (4, 2, 1_410_180_253),
+        (13, 3, 3_838_172_338),
+        (26, 3, 1_245_015_221),
+    ];
+    check_events(events, POLICIES[2]).unwrap();
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
