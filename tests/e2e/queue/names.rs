@@ -95,6 +95,31 @@ fn each_user_reaches_their_own_job_by_a_shared_name() {
 }
 
 #[test]
+fn rm_of_a_shared_name_deletes_only_the_users_own_job() {
+    let cluster = &team();
+    let submit = script(cluster, "train", "true");
+    for user in USERS {
+        ok_as(cluster, user, &submit);
+        ok_as(cluster, user, "cancel train");
+    }
+    let usage = ok_as(cluster, "bob", "du");
+    assert!(
+        usage.contains("train@bob") && !usage.contains("ada"),
+        "{usage}"
+    );
+    assert!(ok_as(cluster, "bob", "rm --yes train").contains("removed job train@bob"));
+    // The bare name now means Ada's job.
+    for name in ["train", "ada/train"] {
+        let output = run_as(cluster, "bob", &format!("rm --yes --any-owner {name}"));
+        assert_fails(&output, 2, "belongs to another user");
+    }
+    assert_fails(&run(cluster, "rm --yes train"), 2, "pass --any-owner");
+    assert_eq!(show(cluster, "train")["owner"], "ada");
+    run_ok(cluster, "rm --yes --any-owner ada/train");
+    assert_eq!(show(cluster, "train")["owner"], USERS[2]);
+}
+
+#[test]
 fn simultaneous_arrays_and_their_dependents_stay_apart() {
     let cluster = &team();
     let submit = &(script(cluster, "a", "true") + " --array 0-3");
