@@ -188,14 +188,12 @@ fn two_users_cannot_read_control_or_impersonate_each_others_jobs() {
         "{log}"
     );
 
-    let forbidden: [&[&str]; 7] = [
+    let forbidden: [&[&str]; 5] = [
         &["cancel", "of-ann"],
         &["scale", "of-ann", "1"],
         &["show", "of-ann"],
         &["logs", "of-ann"],
         &["stacks", "of-ann"],
-        &["submit", "of-ann.toml"],
-        &["submit", "of-ann.toml", "--fresh"],
     ];
     for arguments in forbidden {
         let output = run_as(&cluster, "ben", arguments);
@@ -207,6 +205,14 @@ fn two_users_cannot_read_control_or_impersonate_each_others_jobs() {
     }
     assert!(!run_ok_as(&cluster, "ben", &["ps"]).contains("of-ann"));
     assert!(run_ok_as(&cluster, "ann", &["ps"]).contains("of-ann"));
+    // With the same name, Ben gets a job of his own. Ann's rank keeps running.
+    for flag in [None, Some("--fresh")] {
+        let mut arguments = vec!["submit", "of-ann.toml", "--hold"];
+        arguments.extend(flag);
+        assert!(run_ok_as(&cluster, "ben", &arguments).contains("of-ann@ben"));
+        assert!(!run_ok_as(&cluster, "ben", &["logs", "of-ann"]).contains("ids 42001"));
+        run_ok_as(&cluster, "ben", &["cancel", "of-ann"]);
+    }
 
     // The rank cannot enter the state directory, but still finds the next daemon.
     cluster.sandbox.kill(worker, Signal::KILL);

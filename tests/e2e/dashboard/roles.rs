@@ -173,16 +173,22 @@ fn local_dashboard_has_the_role_of_its_login() {
         .assert_refused(403, "viewer vera is not allowed");
     assert_eq!(site.get("/api/session", "").json()["user"], "vera");
     // An admin without the key, viewer, another submitter, admin. The cluster has no hooks, and
-    // the admin submits the name that the submitter has just taken.
+    // the admin and the submitter each get a job with the same name.
     expect![[r#"
         403 200 200 200 POST /api/check
         403 403 403 400 POST /api/hooks/test
-        403 403 200 403 POST /api/jobs
+        403 403 200 200 POST /api/jobs
         403 403 403 200 POST /api/jobs/{job}/cancel
         403 403 403 200 POST /api/jobs/{job}/scale
         403 403 403 200 POST /api/workers/{worker}/drain
     "#]]
     .assert_eq(&statuses(&callers, &body, |rule| rule == Rule::Write));
+    for (job, owner) in [("digits", "bob"), ("digits@carol", "carol")] {
+        assert_eq!(
+            site.get(&format!("/api/jobs/{job}"), "").json()["owner"],
+            owner
+        );
+    }
     let (site, header) = &callers[3];
     let renamed = json!({ "text": text.replace("name = \"digits\"", "name = \"of-carol\"") });
     assert_eq!(
