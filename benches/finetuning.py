@@ -141,9 +141,11 @@ def run(
                 num_bytes, step = memory_bytes(process.pid), current_step(log)
                 peak_bytes[step] = max(peak_bytes.get(step, 0), num_bytes)
             time.sleep(SAMPLING_INTERVAL_S)
+        exit_code = process.wait()
         if turns:
+            # From now on, the other job does not wait for its turn.
             Path(turns, "exit").touch()
-        if process.wait() != 0 or kills != Path(folder, "killed").exists():
+        if exit_code != 0 or kills != Path(folder, "killed").exists():
             sys.exit(f"{' '.join(command)} failed:\n{log.read_text()}")
         lines = CLOCK_LINE.findall(log.read_text())
         events = [line for path in Path(folder).rglob("events/*.jsonl") for line in path.read_bytes().splitlines()]
