@@ -10,7 +10,7 @@ from typing import Any
 
 import muster
 import torch
-from muster import _memory
+from muster._tensors import memory
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -19,7 +19,7 @@ NUM_TENSORS = 100
 device, num_bytes, num_steps = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 if device == "simulated":
     # Muster then handles CPU tensors as it does those on a GPU.
-    _memory._HOST_DEVICE_TYPE = "none"
+    memory._HOST_DEVICE_TYPE = "none"
 
 
 class Ballast(torch.optim.Optimizer):

@@ -62,7 +62,7 @@ def reserve_heap_as_muster_does(model: nn.Module) -> None:
 
     Call this after the first step. Before it, the optimizer's state would fill the reserve.
     """
-    from muster._memory import reserve_heap
+    from muster._tensors.memory import reserve_heap
 
     reserve_heap(parameter for parameter in model.parameters() if parameter.requires_grad)
 

@@ -11,11 +11,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
-from muster._checksum import VectorChecksum
 from muster._host.tree import Node, children
 from muster._reduction.all_reduce import AllReduce, Term, Worker
 from muster._reduction.gradient_area import GradientArea
 from muster._reduction.group import Group
+from muster._tensors.checksum import VectorChecksum
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 

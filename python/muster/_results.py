@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from muster._dtensor import whole
 from muster._serialize import dumps, load, loads
+from muster._tensors.dtensor import whole
 
 
 @dataclass

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from muster._checks.sharded_models import check_sharding
-from muster._clipping import clip_gradients
 from muster._data.phases import Phase, Steps, create_source
 from muster._data.sources import LoaderSource
 from muster._host.launcher import bench_plan, is_in_group
@@ -22,6 +21,7 @@ from muster._loop.step import Step
 from muster._state.moving_average import protect_from_swaps
 from muster._state.optimizers import reject_wrappers
 from muster._state.state import Unfreezable
+from muster._tensors.clipping import clip_gradients
 
 
 class Run(OuterLoop):

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import muster
 import torch
-from muster._dtensor import local
+from muster._tensors.dtensor import local
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 

@@ -9,7 +9,7 @@ import muster
 import torch
 from loops import DATA, classify
 from muster._serialize import dumps
-from muster._subclasses import flatten
+from muster._tensors.subclasses import flatten
 from torch import nn
 
 # As float32 values: a signaling NaN, a NaN with a payload, infinity, a denormal number and negative zero.

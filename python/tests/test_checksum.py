@@ -5,8 +5,7 @@ from unittest import mock
 
 import torch
 from audit_case import DEVICE, AuditCase
-from muster import _checksum
-from muster._checksum import MatrixChecksum, VectorChecksum, split_into_parts, to_integer
+from muster._tensors.checksum import MatrixChecksum, VectorChecksum, split_into_parts, to_integer
 
 
 def checksum(vector, is_strict=False):
@@ -30,7 +29,7 @@ class ChecksumTest(unittest.TestCase):
         for length in 5, 7 * 1024, 9 * 1024 + 5:
             vector, arrived = torch.randn(length), torch.zeros(length)
             expected = checksum(vector)
-            with mock.patch.multiple(_checksum, _PART_HEIGHT=3, _CPU_BLOCK_WORDS=1024):
+            with mock.patch.multiple("muster._tensors.checksum", _PART_HEIGHT=3, _CPU_BLOCK_WORDS=1024):
                 in_parts = VectorChecksum(length, vector.device)
                 for start in reversed(range(0, length, 1000)):
                     arrived[start:] = vector[start:]

@@ -5,7 +5,7 @@ import unittest
 
 import muster
 import torch
-from muster._clipping import gradient_norm
+from muster._tensors.clipping import gradient_norm
 
 
 def norm_of(gradients):

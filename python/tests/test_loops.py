@@ -254,7 +254,7 @@ class TrainingLoopTest(unittest.TestCase):
             train(job, shards=3)
             expected = weights(job)
             with (
-                mock.patch("muster._memory._HOST_DEVICE_TYPE", "none"),
+                mock.patch("muster._tensors.memory._HOST_DEVICE_TYPE", "none"),
                 mock.patch("muster._reduction.exchange.is_on_device") as on_device,
             ):
                 for host_type in (RecoveredHost, FastForwardHost):

@@ -113,7 +113,7 @@ class PrecisionTest(unittest.TestCase):
     def test_tensors_copied_as_on_a_gpu_give_identical_results(self):
         expected = muster_loop(torch.bfloat16, OPTIMIZERS[0], shards=4)
         self.addCleanup(torch.use_deterministic_algorithms, False)
-        with mock.patch("muster._memory._HOST_DEVICE_TYPE", "none"):
+        with mock.patch("muster._tensors.memory._HOST_DEVICE_TYPE", "none"):
             self.assert_same(muster_loop(torch.bfloat16, OPTIMIZERS[0], shards=4, crashes=[2]), expected)
 
     def test_updates_below_the_precision_accumulate_across_restarts(self):
@@ -137,7 +137,7 @@ class PrecisionTest(unittest.TestCase):
             parameter.data.neg_()
 
         self.addCleanup(torch.use_deterministic_algorithms, False)
-        with mock.patch("muster._memory._HOST_DEVICE_TYPE", "none"):
+        with mock.patch("muster._tensors.memory._HOST_DEVICE_TYPE", "none"):
             for crashes in ([], range(1, 8)):
                 self.assertEqual(train_with_tiny_updates(8, negate, negate, crashes), [1, 1])
 

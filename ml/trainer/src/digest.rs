@@ -60,7 +60,7 @@ impl Method {
 /// Returns the term of the `values` at offset `start` of a vector, which is a multiple of 1024.
 ///
 /// The vector is read as a matrix of 64-bit words. The sum of each row and of each column is
-/// multiplied by its own odd key. `muster/_checksum.py` computes the same value.
+/// multiplied by its own odd key. `muster/_tensors/checksum.py` computes the same value.
 #[must_use]
 pub fn checksum(start: usize, values: &[f32]) -> u64 {
     let (rows, rest) = values.as_chunks::<ROW_LEN>();

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate, islice
 from typing import Any
 
-from muster._dtensor import mesh_of
+from muster._tensors.dtensor import mesh_of
 
 # An autograd node. PyTorch has no common base class for them.
 Node = Any

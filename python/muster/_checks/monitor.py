@@ -13,10 +13,10 @@ from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 
 from muster._checks.loss_graph import LossAnalysis, reads_samples
 from muster._checks.warnings import Warnings
-from muster._dtensor import local
-from muster._memory import is_on_device
 from muster._results import Results
 from muster._state.state import State
+from muster._tensors.dtensor import local
+from muster._tensors.memory import is_on_device
 
 # The number of steps between the checks that visit the whole autograd graph or all parameters.
 _FULL_CHECK_INTERVAL = 64

@@ -5,8 +5,8 @@ from typing import Any
 
 from torch import nn
 
-from muster._dtensor import mesh_of
 from muster._host.launcher import is_in_group
+from muster._tensors.dtensor import mesh_of
 
 _USE_FSDP2 = "shard the model with torch.distributed.fsdp.fully_shard (FSDP2), and use `muster run --group-size K`"
 

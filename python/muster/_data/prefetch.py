@@ -28,7 +28,7 @@ import torch
 
 from muster._data.transfer import Message, receive, receive_exactly
 from muster._host.signals import STOP_SIGNALS, install_noop_handler
-from muster._memory import reuse_freed_memory
+from muster._tensors.memory import reuse_freed_memory
 
 # The step and shard that identify a batch.
 BatchKey = tuple[int, int]

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from muster._memory import create_file
+from muster._tensors.memory import create_file
 
 _LENGTH = struct.Struct("<Q")
 

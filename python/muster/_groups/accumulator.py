@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from muster._checksum import to_integer
 from muster._data.sources import MicroBatch
-from muster._dtensor import local, mesh_of
 from muster._groups.checksum import PartChecksum
 from muster._groups.loss_scaling import LossScaler
 from muster._groups.members import Members
@@ -18,6 +16,8 @@ from muster._groups.state import GroupState
 from muster._groups.sums import PartialSums
 from muster._host.tree import Node
 from muster._results import Results
+from muster._tensors.checksum import to_integer
+from muster._tensors.dtensor import local, mesh_of
 
 if TYPE_CHECKING:
     from muster._groups.step import GroupStep

@@ -6,10 +6,10 @@ from typing import Any
 import torch
 
 from muster._checks.warnings import Warnings
-from muster._dtensor import local
 from muster._groups.members import Members
 from muster._groups.state import GroupState, checksums
 from muster._serialize import dumps
+from muster._tensors.dtensor import local
 
 
 class Agreement:

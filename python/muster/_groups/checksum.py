@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from muster._checksum import MatrixChecksum
 from muster._groups.state import GroupState
+from muster._tensors.checksum import MatrixChecksum
 
 
 class PartChecksum:

@@ -15,7 +15,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from muster._data.sources import MicroBatch
-from muster._dtensor import local
 from muster._groups.accumulator import Accumulator
 from muster._groups.elastic_support import (
     UnavailableGradient,
@@ -30,6 +29,7 @@ from muster._groups.step import GroupStep
 from muster._host.tree import Node, children
 from muster._reduction.schedule import plan_additions
 from muster._results import Results
+from muster._tensors.dtensor import local
 
 
 class ElasticAccumulator(Accumulator):

@@ -15,13 +15,13 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from muster._dtensor import local, mesh_of
 from muster._groups import file_format
 from muster._groups.file_format import Entry, as_bytes, from_bytes
 from muster._groups.hashing import MODULUS, hash_term
 from muster._groups.layout import DUPLICATE, OWNER, REPLICA, Layout, Part, distribute_like
 from muster._serialize import dumps, loads, require_serializable
-from muster._subclasses import is_wrapper
+from muster._tensors.dtensor import local, mesh_of
+from muster._tensors.subclasses import is_wrapper
 
 _OTHER_MODEL = "restore the model and optimizer that saved it, or start over with --fresh"
 

@@ -8,12 +8,12 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from muster._dtensor import local
 from muster._groups.layout import distribute_like
 from muster._groups.members import Members
 from muster._groups.results import Mean
 from muster._groups.state import GroupState
 from muster._reduction.gradients import Gradients, NotFinite
+from muster._tensors.dtensor import local
 
 # The alignment of PyTorch's allocator. A kernel's order of summation, as in clipping, can depend on it.
 _ALIGNMENT = 64

@@ -12,7 +12,6 @@ from torch import Tensor
 from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import StreamSource
-from muster._dtensor import local
 from muster._groups.hashing import MODULUS, hash_term
 from muster._groups.layout import Layout
 from muster._groups.members import Members
@@ -21,6 +20,7 @@ from muster._host.numerics import numerics
 from muster._loop.identity import FORCE_VARIABLE, Identity
 from muster._serialize import dumps
 from muster._state.experiment import INITIAL_WEIGHTS, Experiment
+from muster._tensors.dtensor import local
 
 # The length of a trial reduction. NCCL uses more of its rings for a longer one.
 _TRIAL_ELEMENTS_ON_CPU, _TRIAL_ELEMENTS_ON_GPU = 1 << 12, 1 << 22

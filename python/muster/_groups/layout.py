@@ -13,9 +13,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from muster._dtensor import local, mesh_of
 from muster._groups.hashing import hash_term
 from muster._state.export import safetensors_dtype
+from muster._tensors.dtensor import local, mesh_of
 
 # The roles of a part's holders. A DTensor's placements declare a replica to be equal to the owner's part. A duplicate
 # only has the same name, so its values are compared before it is dropped.

@@ -11,7 +11,6 @@ from torch import Tensor, nn
 from torch.distributed.tensor import _random as dtensor_random
 
 from muster._checks.warnings import Warnings
-from muster._clipping import gradient_norm
 from muster._data.phases import UNKNOWN_STEPS
 from muster._data.sources import DatasetSource
 from muster._groups import files, saving
@@ -34,8 +33,9 @@ from muster._host.rank import COMBINE, COMPUTE, EVALUATE, EVALUATED, FINISH, LOA
 from muster._loop.first_rank import FirstRank
 from muster._loop.outer import OuterLoop
 from muster._loop.step import Step
-from muster._memory import create_file, release_freed_memory
 from muster._reduction.group import GroupError
+from muster._tensors.clipping import gradient_norm
+from muster._tensors.memory import create_file, release_freed_memory
 
 # The commands that run the program's code. All members get them, so only these may use collectives.
 _ACTIONS = {

@@ -9,8 +9,8 @@ import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from muster._dtensor import local
 from muster._state.weights import tensor_fingerprints
+from muster._tensors.dtensor import local
 
 # PyTorch uses these only for new parameter groups and for warnings.
 _IGNORED = ("defaults", "_opt_called", "_step_count", "_warned_capturable_if_run_uncaptured")

@@ -4,12 +4,12 @@ from typing import Any
 
 import torch
 
-from muster._dtensor import local
 from muster._groups import files
 from muster._groups.results import Mean
 from muster._groups.state import GroupState
 from muster._results import Results
 from muster._serialize import dumps, loads
+from muster._tensors.dtensor import local
 
 
 def write_state(path: str, state: GroupState, origin: dict[str, Any]) -> int:

@@ -10,16 +10,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from muster._dtensor import local, mesh_of
 from muster._groups.fsdp import FsdpModules
 from muster._groups.layout import Layout
 from muster._groups.optimizer_attributes import OptimizerAttributes
-from muster._memory import allocate_vector, as_integers, is_on_device
 from muster._serialize import dumps, loads
 from muster._state.optimizers import OptimizerState
 from muster._state.state import State
 from muster._state.structure import FrozenParameters
 from muster._state.weights import Baseline, tensor_fingerprints
+from muster._tensors.dtensor import local, mesh_of
+from muster._tensors.memory import allocate_vector, as_integers, is_on_device
 
 # The space for an appendix, in addition to what it reserves.
 _APPENDIX_BYTES = 1 << 20

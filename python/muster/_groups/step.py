@@ -8,9 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from muster._checksum import to_integer
 from muster._data.sources import MicroBatch, ShardData, Source
-from muster._dtensor import whole
 from muster._groups.accumulator import Accumulator
 from muster._groups.checksum import PartChecksum
 from muster._groups.gradients import GroupGradients
@@ -22,6 +20,8 @@ from muster._loop.step import MAX_EXCHANGED_BYTES, Step, StepContext
 from muster._reduction.gradients import NotFinite
 from muster._replay.session import REPLAY
 from muster._results import Results
+from muster._tensors.checksum import to_integer
+from muster._tensors.dtensor import whole
 
 
 class GroupStep(Step):

@@ -9,11 +9,11 @@ from torch import Tensor
 
 from muster._groups.connection import Command, Settings
 from muster._host.tree import Node, parent_and_sibling
-from muster._memory import allocate_vector
 from muster._reduction.all_reduce import AllReduce, Bucket, Term, Worker
 from muster._reduction.gradient_area import GradientArea
 from muster._reduction.group import AbortListener, Group
 from muster._reduction.reducer import Reducer, Views
+from muster._tensors.memory import allocate_vector
 
 
 class PartialSums:

@@ -7,7 +7,6 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from muster._dtensor import mesh_of
 from muster._groups.elastic_support import elastic_problems
 from muster._groups.members import Members, positions_in
 from muster._groups.state import GroupState
@@ -16,6 +15,7 @@ from muster._reduction.resident import resident_problem
 from muster._state.bitsandbytes import is_from_bitsandbytes
 from muster._state.optimizer_modes import find_modes
 from muster._state.optimizer_slots import parameters_of
+from muster._tensors.dtensor import mesh_of
 
 
 def check_support(state: GroupState, members: Members, data_mesh: Any, is_elastic: bool) -> None:

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from muster._host.launcher import require_ranks
 from muster._host.tree import parent_and_sibling
-from muster._memory import create_file, map_file
+from muster._tensors.memory import create_file, map_file
 
 # The actions that a host can request. The values are part of the wire protocol.
 COMPUTE, UPDATE, LOAD_STATE, FINISH, EVALUATE, EVALUATED, COMBINE, COMMAND, CONTINUE = range(1, 10)

@@ -13,10 +13,10 @@ from torch.utils.data import DataLoader
 
 from muster._data.loader import Batches
 from muster._data.samples import IndexedDataset, count_samples
-from muster._dtensor import whole
 from muster._host.rank import ShardResult
 from muster._results import Results, concatenate, means, to_transferable
 from muster._serialize import dumps, loads
+from muster._tensors.dtensor import whole
 
 Measure = Callable[[Any], Mapping[str, Any]]
 ComputeMetrics = Callable[[dict[str, Any]], Mapping[str, float | torch.Tensor]]

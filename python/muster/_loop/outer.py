@@ -13,10 +13,8 @@ import torch
 from muster._checks.devices import warn_about_large_objects, warn_if_unassigned
 from muster._checks.variables import LoopVariables
 from muster._checks.warnings import Warnings
-from muster._clipping import gradient_norm
 from muster._data.phases import PhaseSchedule
 from muster._data.sources import DatasetSource
-from muster._dtensor import local
 from muster._host.console import claim_progress_display, has_progress_bar
 from muster._host.launcher import bench_plan, check_plan, diff_plan, is_on_rank
 from muster._host.numerics import numerics
@@ -36,18 +34,20 @@ from muster._host.rank import (
     Status,
     create_host,
 )
-from muster._host_reads import HostReads
 from muster._loop.evaluation import ON_REQUEST, DatasetEvaluator, Evaluation, Evaluator
 from muster._loop.first_rank import FirstRank
 from muster._loop.identity import Identity
 from muster._loop.step import Step, StepContext
-from muster._memory import is_on_device
 from muster._probe.profiler import BETWEEN_STEPS, EVALUATION, MUSTER, PROFILER, REDUCTION, UPDATING
 from muster._random import seed
 from muster._reduction.exchange import Exchange, GroupExchange, HostExchange
 from muster._reduction.resident import Resident, resident_problem
 from muster._state.state import State
 from muster._state.weights import Baseline
+from muster._tensors.clipping import gradient_norm
+from muster._tensors.dtensor import local
+from muster._tensors.host_reads import HostReads
+from muster._tensors.memory import is_on_device
 
 if TYPE_CHECKING:
     from muster._probe.recorder import Recorder

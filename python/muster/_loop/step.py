@@ -13,12 +13,9 @@ from muster._checks.monitor import LoopMonitor
 from muster._checks.warnings import Warnings
 from muster._data.phases import PhaseSchedule
 from muster._data.samples import BatchPosition
-from muster._dtensor import whole
 from muster._host.rank import COMPUTE, UPDATE, Host, Reply, ShardResult
-from muster._host_reads import HostReads
 from muster._loop.identity import Identity
 from muster._loop.spikes import SpikeCheck, is_unmeasured, shard_values
-from muster._memory import is_on_device
 from muster._probe.profiler import COMPUTING, DATA, MUSTER, PROFILER, UPDATING
 from muster._reduction.exchange import Exchange
 from muster._reduction.gradients import Gradients
@@ -26,6 +23,9 @@ from muster._reduction.tied_weights import find_tied_layers, summing_in_place
 from muster._replay.session import REPLAY
 from muster._results import Results, add, concatenate, means, sums, to_transferable
 from muster._state.state import State
+from muster._tensors.dtensor import whole
+from muster._tensors.host_reads import HostReads
+from muster._tensors.memory import is_on_device
 
 if TYPE_CHECKING:
     from muster._probe.recorder import Recorder

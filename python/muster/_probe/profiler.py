@@ -15,7 +15,7 @@ import torch
 
 from muster._probe.records import Records
 from muster._state.state import State
-from muster._timestamps import Timestamp, record_timestamp
+from muster._tensors.timestamps import Timestamp, record_timestamp
 
 DATA = "data"
 COMPUTING = "compute"

@@ -11,7 +11,7 @@ import numpy
 import torch
 from torch import Tensor
 
-from muster._subclasses import largest_part
+from muster._tensors.subclasses import largest_part
 
 _MAX_TEXT_LENGTH = 60
 _MAX_NAMED_ITEMS = 32

@@ -15,12 +15,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from muster._checksum import VectorChecksum
 from muster._reduction.compact_area import CompactArea
 from muster._reduction.gradient_area import Area, GradientArea
 from muster._reduction.group import Group
 from muster._reduction.reducer import Reducer, Views
 from muster._reduction.schedule import Holdings
+from muster._tensors.checksum import VectorChecksum
 
 _BUCKET_SIZE = (16 << 20) // 4
 

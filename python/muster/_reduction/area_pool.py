@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 import torch
 
-from muster._memory import allocate_vector
 from muster._reduction.compact_area import CompactArea
 from muster._reduction.gradient_area import Area, GradientArea, NamedParameters
+from muster._tensors.memory import allocate_vector
 
 
 class AreaPool:

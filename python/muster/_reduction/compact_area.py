@@ -8,8 +8,8 @@ from itertools import accumulate, groupby
 import torch
 from torch import Tensor
 
-from muster._memory import allocate_vector, num_values
 from muster._reduction.gradient_area import Area, NamedParameters
+from muster._tensors.memory import allocate_vector, num_values
 
 
 class CompactArea(Area):

@@ -9,17 +9,17 @@ import torch
 from torch import Tensor
 
 from muster._checks.warnings import Warnings
-from muster._checksum import NOT_FINITE, VectorChecksum, to_integer
 from muster._host.tree import Node, parent_and_sibling
-from muster._host_reads import HostReads
-from muster._memory import is_on_device, pin
 from muster._reduction.all_reduce import AllReduce, Term, Worker
 from muster._reduction.area_pool import AreaPool
 from muster._reduction.gradient_area import HAS_GRADIENT_HOOK, Area, GradientArea
 from muster._reduction.group import Group, GroupError
 from muster._reduction.overlap import CHANGED_BY_LOOP, Overlap
 from muster._state.state import State
-from muster._timestamps import ShardTimer
+from muster._tensors.checksum import NOT_FINITE, VectorChecksum, to_integer
+from muster._tensors.host_reads import HostReads
+from muster._tensors.memory import is_on_device, pin
+from muster._tensors.timestamps import ShardTimer
 
 # The number of reductions without overlap after one that had to be repeated.
 _OVERLAP_BACKOFF = 1000

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from muster._checksum import split_into_parts
-from muster._memory import is_on_device, like
+from muster._tensors.checksum import split_into_parts
+from muster._tensors.memory import is_on_device, like
 
 # This hook requires PyTorch 2.1 or later.
 HAS_GRADIENT_HOOK = hasattr(Tensor, "register_post_accumulate_grad_hook")

@@ -15,13 +15,13 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from muster._dtensor import local
-from muster._host_reads import HostReads
-from muster._memory import is_on_device
 from muster._reduction.gradient_area import Area, GradientArea
 from muster._results import Results
 from muster._state.state import State
 from muster._state.weights import set_gradient
+from muster._tensors.dtensor import local
+from muster._tensors.host_reads import HostReads
+from muster._tensors.memory import is_on_device
 
 _MAX_LISTED_SAMPLES = 8
 

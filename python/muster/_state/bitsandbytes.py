@@ -11,8 +11,8 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from muster._memory import is_on_device
 from muster._state.optimizer_slots import parameters_of
+from muster._tensors.memory import is_on_device
 
 
 def is_from_bitsandbytes(value: Any) -> bool:

@@ -9,9 +9,9 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from muster._host_reads import HostReads
-from muster._memory import is_on_device
 from muster._results import Results
+from muster._tensors.host_reads import HostReads
+from muster._tensors.memory import is_on_device
 
 # The dtypes that float32 cannot hold exactly.
 _WIDE_DTYPES = (torch.int32, torch.int64, torch.float64)

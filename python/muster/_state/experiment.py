@@ -14,9 +14,9 @@ from torch.utils.data import Subset, TensorDataset
 from muster._data.preview import SampleReader, spread
 from muster._data.samples import unwrap_all
 from muster._data.sources import Source
-from muster._dtensor import local
 from muster._state.fingerprints import Fingerprint, fingerprint, matches
 from muster._state.state import State
+from muster._tensors.dtensor import local
 
 # The number of samples that identify a dataset. Two folds of a 10-fold split differ in at least three of them.
 _NUM_SAMPLES = 32

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from muster._state.buffers import fits_float32
-from muster._subclasses import flatten, is_wrapper
+from muster._tensors.subclasses import flatten, is_wrapper
 
 # Safetensors names of PyTorch dtypes. The keys are strings, because older PyTorch versions do not
 # have all of these dtypes.

@@ -19,7 +19,7 @@ from torch import Generator, Tensor, nn
 from torch.optim import Optimizer
 
 from muster._state.weights import tensor_fingerprints
-from muster._subclasses import flatten, wrapper_of
+from muster._tensors.subclasses import flatten, wrapper_of
 
 _MAX_DEPTH = 6
 

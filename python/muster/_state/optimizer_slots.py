@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn, optim
 
-from muster._memory import is_on_device
 from muster._serialize import dumps, require_serializable
 from muster._state.optimizer_copy import copy_optimizer, describe_attributes
 from muster._state.optimizer_modes import find_modes
 from muster._state.weights import set_gradient
-from muster._subclasses import Wrapper, flatten, wrapper_of
+from muster._tensors.memory import is_on_device
+from muster._tensors.subclasses import Wrapper, flatten, wrapper_of
 
 # These optimizers are elementwise, so the trial step can use tiny stand-ins for the real parameters.
 ELEMENTWISE = (

@@ -14,15 +14,15 @@ import torch
 from torch import Tensor
 from torch.optim import Adam, AdamW, Optimizer
 
-from muster._memory import is_on_device, release_pages
-from muster._placement import map_tensors
 from muster._serialize import dumps
 from muster._state.bitsandbytes import disable_paging
 from muster._state.optimizer_modes import NUM_SWITCHES, find_modes, switching
 from muster._state.optimizer_slots import find_layout, global_state, parameters_of
 from muster._state.sharding import SHARDED, OptimizerShards
 from muster._state.weights import HalfWeight, Weight
-from muster._subclasses import flatten, is_wrapper, wrapper_of
+from muster._tensors.memory import is_on_device, release_pages
+from muster._tensors.placement import map_tensors
+from muster._tensors.subclasses import flatten, is_wrapper, wrapper_of
 
 UNFREEZE_ADVICE = "declare it with muster.Run(..., unfreeze=[module or parameter]), so that memory is reserved for it"
 

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from muster._memory import is_on_device, release_pages
 from muster._state.optimizer_slots import ELEMENTWISE, Slot, parameters_of
+from muster._tensors.memory import is_on_device, release_pages
 
 NUM_SEGMENTS = 32
 

@@ -11,7 +11,7 @@ from itertools import chain
 import torch
 from torch import Tensor
 
-from muster._memory import map_file, pin
+from muster._tensors.memory import map_file, pin
 
 Plan = dict[str, list[dict[str, int]]]
 _Piece = tuple[int, Tensor, Tensor]

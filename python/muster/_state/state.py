@@ -21,8 +21,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from muster._memory import is_on_device, map_file, num_values, release_freed_memory, reserve_heap, split
-from muster._placement import device_bytes, place_like
 from muster._serialize import dumps, dumps_loadable, loads, require_serializable
 from muster._state.appendix import Appendix
 from muster._state.bitsandbytes import prepare_layers
@@ -37,6 +35,8 @@ from muster._state.sharding import Gather, OptimizerShards, cut, shardable_slots
 from muster._state.snapshot import Plan, SnapshotBuffer
 from muster._state.structure import FrozenParameters, ModuleMembers, probe
 from muster._state.weights import Baseline, Weight, create_weight, discarding_changes
+from muster._tensors.memory import is_on_device, map_file, num_values, release_freed_memory, reserve_heap, split
+from muster._tensors.placement import device_bytes, place_like
 
 Unfreezable: TypeAlias = nn.Module | Tensor
 

@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from muster._dtensor import local
-from muster._memory import as_integers
-from muster._subclasses import largest_part
+from muster._tensors.dtensor import local
+from muster._tensors.memory import as_integers
+from muster._tensors.subclasses import largest_part
 
 
 class ModuleMembers:

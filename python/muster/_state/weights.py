@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from muster._memory import as_integers, is_on_device, release_pages
-from muster._subclasses import largest_part
+from muster._tensors.memory import as_integers, is_on_device, release_pages
+from muster._tensors.subclasses import largest_part
 
 HALF_DTYPES = (torch.bfloat16, torch.float16)
 _DEVICE_TYPES = ["cpu", "cuda"]

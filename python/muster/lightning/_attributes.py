@@ -19,7 +19,7 @@ from torchmetrics import Metric
 
 from muster._adapter.owners import Attribute, local_keys
 from muster._checks.clocks import clock_of
-from muster._memory import is_on_device
+from muster._tensors.memory import is_on_device
 from muster.lightning._code import is_library, reads_collection
 from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import pack_placed, unpack_placed

@@ -19,11 +19,11 @@ from muster._adapter.run import AdapterRun
 from muster._data.phases import UNKNOWN_STEPS, Steps
 from muster._host.console import claim_progress_display
 from muster._loop.step import Step
-from muster._memory import is_on_device
 from muster._serialize import dumps
 from muster._state.experiment import numeric_settings
 from muster._state.optimizer_modes import NUM_SWITCHES
 from muster._state.structure import probe
+from muster._tensors.memory import is_on_device
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._code import may_unfreeze, may_update_moving_average, references_name
 from muster.lightning._data import IndexedData, IterableData, Layout

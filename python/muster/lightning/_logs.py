@@ -11,7 +11,7 @@ from lightning.pytorch.trainer.connectors.logger_connector.result import _Metada
 from lightning.pytorch.utilities.data import extract_batch_size
 from torch import Tensor
 
-from muster._dtensor import whole
+from muster._tensors.dtensor import whole
 from muster.lightning._merge import Merger, weighted_mean
 from muster.lightning._metrics import Metrics
 

@@ -4,8 +4,8 @@ from typing import Any
 
 import torch
 
-from muster._placement import place, placement_of
 from muster._serialize import dumps_loadable, loads, require_serializable
+from muster._tensors.placement import place, placement_of
 
 
 def pack(name: str, value: Any) -> bytes:

@@ -16,9 +16,9 @@ from torch import Tensor
 
 from muster._adapter.run import AdapterRun
 from muster._adapter.splitting import SplitMode, Splitting
-from muster._dtensor import whole
 from muster._loop.step import Step
 from muster._serialize import dumps, loads
+from muster._tensors.dtensor import whole
 from muster.lightning._attributes import Snapshot
 from muster.lightning._data import IndexedData, IterableData
 from muster.lightning._effects import Record, StepEffects

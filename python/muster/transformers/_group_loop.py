@@ -11,10 +11,10 @@ from torch.utils.data import DataLoader
 
 from muster._adapter.groups import GroupAdapterRun, broadcast, saving_optimizers
 from muster._data.sources import Source
-from muster._dtensor import whole
 from muster._groups.fsdp import FsdpModules
 from muster._host.console import print_line
 from muster._loop.step import Step
+from muster._tensors.dtensor import whole
 from muster.transformers import _trl, _update
 from muster.transformers._batches import count_labels
 from muster.transformers._checkpoints import Checkpoints

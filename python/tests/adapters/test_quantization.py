@@ -12,7 +12,7 @@ import muster.lightning
 import muster.transformers
 import torch
 import transformers
-from muster._subclasses import flatten
+from muster._tensors.subclasses import flatten
 from safetensors.torch import load_file
 from test_ordinary_trainers import ROWS, Model, fit, through_a_kill
 from torch import nn

@@ -16,11 +16,11 @@ import muster
 import torch
 import torch.nn.functional as F
 from kills import kill_point
-from muster import _memory
 from muster._host.rank import Rank
 from muster._reduction import all_reduce, exchange, nccl, reducer
 from muster._reduction.group import Group
 from muster._reduction.resident import Resident
+from muster._tensors import memory
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -53,7 +53,7 @@ if settings.device == "sim":
     sys.path.append(os.path.dirname(__file__))
     from simulated_device import counters
 elif settings.device == "unshared":
-    settings.device, _memory._HOST_DEVICE_TYPE = "cpu", "none"
+    settings.device, memory._HOST_DEVICE_TYPE = "cpu", "none"
 all_reduce._BUCKET_SIZE = 40 * settings.width
 num_exchanges = num_second_stages = 0
 if settings.ranks_per_machine:

@@ -9,8 +9,8 @@ import muster
 import torch
 from loops import captured_warnings
 from muster._checks.devices import warn_if_unassigned
-from muster._memory import pin
 from muster._state.optimizer_slots import _create_proxy, find_layout
+from muster._tensors.memory import pin
 from restart_simulation import run_program
 from simulated_device import DEVICE
 from torch import nn

@@ -12,8 +12,8 @@ from launcher import LauncherTest
 WRAPPER = f"""
 import os, runpy, sys
 os.environ["KILLS"] = os.environ["PIPELINE_KILLS"]
-from muster import _memory
-_memory._HOST_DEVICE_TYPE = "none"
+from muster._tensors import memory
+memory._HOST_DEVICE_TYPE = "none"
 sys.path.append({str(Path(__file__).resolve().parents[1])!r})
 runpy.run_module("pipeline_loop")
 """

@@ -12,11 +12,11 @@ from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
-from muster._dtensor import local
 from muster._groups import export, file_format, hashing
 from muster._groups.files import GradientReader, StateReader, _encode, hash_terms, write_gradients, write_state
 from muster._groups.layout import Layout, distribute_like
 from muster._state.export import write
+from muster._tensors.dtensor import local
 from torch import nn
 
 try:

@@ -161,3 +161,16 @@ fn dist_profile_fully_optimizes_every_package_that_the_release_profile_does_not(
     assert!(!raised.is_empty());
     assert_eq!(overrides("dist"), raised);
 }
+
+#[test]
+fn python_package_has_at_most_ten_top_level_modules() {
+    let entries = std::fs::read_dir(root().join("python/muster")).unwrap();
+    let modules: Vec<PathBuf> = entries
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension() == Some("py".as_ref()))
+        .collect();
+    assert!(
+        modules.len() <= 10,
+        "move some of these into subpackages: {modules:#?}"
+    );
+}

@@ -17,9 +17,7 @@ macro_rules! embed {
 /// The path and text of each file. A test checks this list. A build script that watched the folder
 /// would rebuild the binary whenever Python writes bytecode there.
 static FILES: &[(&str, &str)] = embed! {
-    "__init__.py" "_checksum.py" "_clipping.py" "_dtensor.py" "_host_reads.py" "_memory.py"
-    "_placement.py" "_random.py" "_results.py" "_run.py" "_serialize.py" "_subclasses.py"
-    "_timestamps.py" "_training.py" "py.typed"
+    "__init__.py" "_random.py" "_results.py" "_run.py" "_serialize.py" "_training.py" "py.typed"
     "_adapter/__init__.py" "_adapter/attributes.py" "_adapter/changes.py" "_adapter/codec.py"
     "_adapter/constant_noise.py" "_adapter/folders.py" "_adapter/groups.py" "_adapter/lists.py"
     "_adapter/main_process.py" "_adapter/overrides.py" "_adapter/owners.py" "_adapter/reports.py"
@@ -56,6 +54,9 @@ static FILES: &[(&str, &str)] = embed! {
     "_state/optimizer_modes.py" "_state/optimizer_slots.py" "_state/optimizers.py"
     "_state/settings.py" "_state/sharding.py" "_state/snapshot.py" "_state/state.py"
     "_state/structure.py" "_state/weights.py"
+    "_tensors/__init__.py" "_tensors/checksum.py" "_tensors/clipping.py" "_tensors/dtensor.py"
+    "_tensors/host_reads.py" "_tensors/memory.py" "_tensors/placement.py" "_tensors/subclasses.py"
+    "_tensors/timestamps.py"
     "accelerate/__init__.py" "accelerate/_accelerator.py" "accelerate/_batches.py"
     "accelerate/_checkpoints.py" "accelerate/_collectives.py" "accelerate/_counters.py"
     "accelerate/_data.py" "accelerate/_epochs.py" "accelerate/_monitor.py" "accelerate/_objects.py"

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from muster._memory import is_on_device
+from muster._tensors.memory import is_on_device
 
 
 def placement_of(value: Any) -> list[bool]:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from muster._memory import is_on_device
+from muster._tensors.memory import is_on_device
 
 # The digest of a gradient with NaN or infinite values.
 NOT_FINITE = "non-finite"

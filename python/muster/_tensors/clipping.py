@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from muster._dtensor import local
-from muster._memory import is_on_device
+from muster._tensors.dtensor import local
+from muster._tensors.memory import is_on_device
 
 # The largest element is scaled to this, so that the squares of one block fit in 63 bits.
 _FULL_SCALE = 1 << 20

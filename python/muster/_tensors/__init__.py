@@ -1,0 +1,7 @@
+"""Tensor and device utilities. They import nothing from the rest of the package.
+
+- ``memory``: tensors in shared memory. ``placement`` restores the devices of deserialized tensors.
+- ``dtensor`` and ``subclasses``: the plain tensors inside a sharded or quantized tensor.
+- ``checksum`` and ``clipping``: the checksum and the norm of gradients.
+- ``host_reads`` and ``timestamps``: reading from a device, and timing it, with few synchronizations.
+"""
