@@ -1,4 +1,5 @@
-//! Passes the checked-out commit to the compiler as `GIT_COMMIT`, which is empty if it is unknown.
+//! Passes the checked-out commit to the compiler as `GIT_COMMIT`, which is empty if it is unknown,
+//! and sets the linker options of debug builds.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,6 +14,14 @@ fn git(arguments: &[&str]) -> Option<String> {
 }
 
 fn main() {
+    // The tests start the binary thousands of times, and each start of a position-independent
+    // executable applies its relocations. Release builds keep address randomization.
+    let is_debug = std::env::var("PROFILE").is_ok_and(|profile| profile == "debug");
+    let is_glibc = std::env::var("TARGET").is_ok_and(|target| target.ends_with("-linux-gnu"));
+    if is_debug && is_glibc {
+        println!("cargo::rustc-link-arg-bins=-no-pie");
+    }
+
     let commit = git(&["rev-parse", "--short=8", "HEAD"]).unwrap_or_default();
     println!("cargo::rustc-env=GIT_COMMIT={commit}");
 

@@ -31,17 +31,32 @@ use crate::startup::block_on;
 /// once and `muster worker --join ADDRESS --token TOKEN` on every machine, then run
 /// `muster submit JOB.toml`.
 #[derive(Debug, Parser)]
-#[command(
-    version = crate::version::CURRENT.as_str(),
-    max_term_width = 100,
-    help_template = help::template(&Command::augment_subcommands(clap::Command::new("muster")))
-)]
+#[command(version = crate::version::CURRENT.as_str(), max_term_width = 100)]
 pub(crate) struct Arguments {
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
+impl Arguments {
+    /// Parses this process's command line, or prints the help or an error and exits.
+    pub(crate) fn from_command_line() -> Self {
+        // Only the help needs the definitions of all subcommands, which are slow to build.
+        Self::try_parse().unwrap_or_else(|error| {
+            let with_help = Self::command_with_help().try_get_matches();
+            with_help.err().unwrap_or(error).exit()
+        })
+    }
+
+    /// Returns the definition of the command line, with the grouped list of subcommands.
+    fn command_with_help() -> clap::Command {
+        let mut built = Self::command();
+        built.build();
+        Self::command().help_template(help::template(&built))
+    }
+}
+
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum Command {
     Init(init::Init),
     Train(train::Train),

@@ -29,8 +29,6 @@ mod version;
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
-
 use commands::{Arguments, Command};
 use failure::Failure;
 
@@ -43,7 +41,7 @@ fn main() -> ExitCode {
 
 fn run() -> ExitCode {
     muster_telemetry::version::set_commit(version::COMMIT);
-    let arguments = Arguments::parse();
+    let arguments = Arguments::from_command_line();
     let service = match &arguments.command {
         Command::Coordinator(_) => Some("muster-coordinator"),
         Command::Worker(_) => Some("muster-worker"),

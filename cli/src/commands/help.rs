@@ -60,10 +60,10 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Other", &["completions", "help"]),
 ];
 
-/// The summary of `help`, which clap adds only after the template is set.
+/// The summary of `help`, in place of clap's own.
 const HELP_SUMMARY: &str = "Print this message or the help of a command";
 
-/// Returns the top-level help template for the subcommands of `root`.
+/// Returns the top-level help template for the subcommands of `root`, which must be built.
 pub(super) fn template(root: &Command) -> String {
     let styles = root.get_styles();
     let (header, literal) = (styles.get_header(), styles.get_literal());
@@ -75,6 +75,7 @@ pub(super) fn template(root: &Command) -> String {
         for name in names {
             let summary = root
                 .find_subcommand(name)
+                .filter(|_| *name != "help")
                 .map_or_else(|| HELP_SUMMARY.to_owned(), summary);
             text += &format!("  {literal}{name:width$}{literal:#}  {summary}\n");
         }
@@ -121,7 +122,7 @@ mod tests {
 
     #[test]
     fn short_and_long_help_list_the_groups_within_100_columns() {
-        let mut root = Arguments::command();
+        let mut root = Arguments::command_with_help();
         for help in [root.render_help(), root.render_long_help()] {
             let help = help.to_string();
             for (heading, names) in GROUPS {

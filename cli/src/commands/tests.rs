@@ -184,7 +184,7 @@ fn coordinator_addresses_are_split_at_commas() {
 
 #[test]
 fn internal_commands_are_hidden() {
-    let help = Arguments::command().render_help().to_string();
+    let help = Arguments::command_with_help().render_help().to_string();
     assert!(
         !help.contains("  rank") && help.contains("  train"),
         "{help}"
@@ -199,7 +199,10 @@ fn workers_is_an_alias_of_nodes_and_not_of_worker() {
 
 #[test]
 fn grouped_help_keeps_subcommand_help_and_typo_suggestions() {
-    let message = |words: &[&str]| Arguments::try_parse_from(words).unwrap_err().to_string();
+    let message = |words: &[&str]| {
+        let matches = Arguments::command_with_help().try_get_matches_from(words);
+        matches.unwrap_err().to_string()
+    };
     let help = message(&["muster", "help", "scale"]);
     assert!(
         help.contains("Usage: muster scale") && !help.contains("Observe:"),
