@@ -123,13 +123,7 @@ pub(crate) async fn collect(
     }
     let (nodes, view) = (client.nodes().await?.nodes, client.job(job).await?);
     let failed = |error| Failure::failed(format!("{}: {error}", destination.display()));
-    // Stage the files on the destination's disk, without creating a folder that may stay empty.
-    let absolute = std::path::absolute(destination).map_err(failed)?;
-    let existing = absolute.ancestors().find(|path| path.exists());
-    let staging = tempfile::Builder::new()
-        .prefix(".muster-download-")
-        .tempdir_in(existing.unwrap_or(&absolute))
-        .map_err(failed)?;
+    let staging = create_staging_folder(destination).map_err(failed)?;
     let last_ranks = ledger
         .worlds
         .last()
@@ -186,6 +180,16 @@ pub(crate) async fn collect(
     }
     durable::sync_names(destination, &collected.files).map_err(failed)?;
     Ok(collected)
+}
+
+/// Creates a temporary folder on the destination's disk, but not the destination, which may stay
+/// empty.
+fn create_staging_folder(destination: &Path) -> io::Result<tempfile::TempDir> {
+    let absolute = std::path::absolute(destination)?;
+    let existing = absolute.ancestors().find(|path| path.exists());
+    tempfile::Builder::new()
+        .prefix(".muster-download-")
+        .tempdir_in(existing.unwrap_or(&absolute))
 }
 
 /// Checks that a worker without a working directory has the same `folder` as this machine, so that

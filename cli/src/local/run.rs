@@ -102,12 +102,7 @@ impl Run<'_> {
             self.served_checkpoints =
                 Some(ServedCheckpoints::new(rendezvous.host().await?, folder)?);
         }
-        let _queue_reporter = self.rendezvous.map(|_| {
-            AbortOnDropHandle::new(tokio::spawn(report_queue_reason(
-                client.clone(),
-                job.clone(),
-            )))
-        });
+        let _queue_reporter = self.rendezvous.map(|_| spawn_queue_reporter(&client, &job));
         let inputs = tokio::select! {
             uploaded = inputs::upload(&client, self.request) => uploaded?,
             _ = signals.next() => return Ok(self.report_early_interrupt()),
@@ -462,6 +457,11 @@ impl Run<'_> {
             arguments: arguments.map(str::to_owned).to_vec(),
         }
     }
+}
+
+fn spawn_queue_reporter(client: &Client, job: &str) -> AbortOnDropHandle<()> {
+    let report = report_queue_reason(client.clone(), job.to_owned());
+    AbortOnDropHandle::new(tokio::spawn(report))
 }
 
 /// While a job is queued, prints the reason, such as a mismatch between its machines.

@@ -342,35 +342,14 @@ pub(crate) fn format_metrics(metrics: &BTreeMap<String, f64>) -> String {
 }
 
 impl EventFormatter {
-    /// Formats the final summary of a run.
-    fn summary(&self, event: &Event) -> Vec<String> {
-        let EventKind::Finished {
-            state,
-            step,
-            steps_run,
-            steps_skipped,
-            arena_hash,
-            trace,
-            metrics,
-            goodput,
-            rank_time,
-            wall_s,
-            peak_memory_bytes,
-            reason,
-            path,
-            ..
-        } = &event.what
-        else {
-            return Vec::new();
-        };
-        let detail = if reason.is_empty() {
-            String::new()
-        } else {
-            format!(": {reason}")
-        };
-        // A failed run has usually completed a few steps since its last checkpoint.
-        let last_step = self.progress.step.max(*step);
-        let mut lines = vec![format!("{} {state} at step {last_step}{detail}", event.job)];
+    /// Formats the last and best validation metrics, and warns if the model did not learn.
+    fn metric_lines(
+        &self,
+        metrics: &BTreeMap<String, f64>,
+        state: &str,
+        last_step: u64,
+    ) -> Vec<String> {
+        let mut lines = Vec::new();
         let (mut metrics, mut best) = (metrics.clone(), BTreeMap::new());
         let best_step = metrics.remove("best_step");
         for name in Score::METRICS.into_iter().filter(|_| best_step.is_some()) {
@@ -411,6 +390,39 @@ impl EventFormatter {
         {
             lines.push(format!("warning     {problem}"));
         }
+        lines
+    }
+
+    /// Formats the final summary of a run.
+    fn summary(&self, event: &Event) -> Vec<String> {
+        let EventKind::Finished {
+            state,
+            step,
+            steps_run,
+            steps_skipped,
+            arena_hash,
+            trace,
+            metrics,
+            goodput,
+            rank_time,
+            wall_s,
+            peak_memory_bytes,
+            reason,
+            path,
+            ..
+        } = &event.what
+        else {
+            return Vec::new();
+        };
+        let detail = if reason.is_empty() {
+            String::new()
+        } else {
+            format!(": {reason}")
+        };
+        // A failed run has usually completed a few steps since its last checkpoint.
+        let last_step = self.progress.step.max(*step);
+        let mut lines = vec![format!("{} {state} at step {last_step}{detail}", event.job)];
+        lines.extend(self.metric_lines(metrics, state, last_step));
         #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
         let rate = *steps_run as f64 / wall_s.max(f64::MIN_POSITIVE);
         let decimals = if rate < 10.0 { 2 } else { 0 };

@@ -153,28 +153,7 @@ impl ClusterState {
             let replaces_job = has_no_processes
                 && (is_changed(&job.spec, &spec) || spec.queue.time_limit_ms.is_some());
             if !job.has_ended() && !replaces_job {
-                if job.spec.work.identity != spec.work.identity {
-                    return Err(Refusal::SettingsMismatch { job: name, changes });
-                }
-                // Running ranks cannot start to encrypt, and the submitter must not assume they do.
-                if spec.is_encrypted() && !job.spec.is_encrypted() {
-                    let changes = vec![encryption_change(spec.table())];
-                    return Err(Refusal::SettingsMismatch { job: name, changes });
-                }
-                // Running ranks keep the state layout and the device kind that they started with.
-                let WorkersSpec {
-                    redundancy,
-                    partition,
-                    device,
-                    ..
-                } = job.spec.workers;
-                job.spec.workers = WorkersSpec {
-                    redundancy,
-                    partition,
-                    device,
-                    ..spec.workers
-                };
-                return Ok(Effect::AlreadyRunning { job: name });
+                return resubmit_running(job, &spec, changes);
             }
             if let Phase::Ended(outcome) = &job.phase
                 && outcome.kind == OutcomeKind::Completed
@@ -208,6 +187,33 @@ impl ClusterState {
         self.open.insert(name.clone());
         Ok(Effect::Queued { job: name, from })
     }
+}
+
+/// Applies the worker settings of a new submission to a job that is still running.
+fn resubmit_running(job: &mut Job, spec: &JobSpec, changes: Vec<Change>) -> CommandResult {
+    let name = spec.name.clone();
+    if job.spec.work.identity != spec.work.identity {
+        return Err(Refusal::SettingsMismatch { job: name, changes });
+    }
+    // Running ranks cannot start to encrypt, and the submitter must not assume they do.
+    if spec.is_encrypted() && !job.spec.is_encrypted() {
+        let changes = vec![encryption_change(spec.table())];
+        return Err(Refusal::SettingsMismatch { job: name, changes });
+    }
+    // Running ranks keep the state layout and the device kind that they started with.
+    let WorkersSpec {
+        redundancy,
+        partition,
+        device,
+        ..
+    } = job.spec.workers;
+    job.spec.workers = WorkersSpec {
+        redundancy,
+        partition,
+        device,
+        ..spec.workers
+    };
+    Ok(Effect::AlreadyRunning { job: name })
 }
 
 /// Returns the change from an unencrypted job to one with the table `new`.

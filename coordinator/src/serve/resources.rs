@@ -69,20 +69,13 @@ pub(super) async fn open(
     let start = recovered.start.index;
     let has_snapshot = start > GENESIS_INDEX;
     let load = || snapshots::load(&snapshot_folder, start, &options.resolve_job);
-    let snapshot = has_snapshot.then(load);
-    let snapshot = snapshot.transpose()?;
+    let snapshot = has_snapshot.then(load).transpose()?;
 
     let disk = open_disk(&data).map_err(io_error(&data))?;
     store.use_reserve(&disk);
     let (reports, receiver) = mpsc::unbounded_channel();
-    // Send errors are ignored below, because the driver may have stopped.
-    let (event_files, logs, cleanup) = open_job_files(
-        &data,
-        start,
-        snapshot.as_ref(),
-        disk.clone(),
-        reports.clone(),
-    )?;
+    let (event_files, logs, cleanup) =
+        open_job_files(&data, start, snapshot.as_ref(), disk.clone(), &reports)?;
     let compression = Compression::default();
     compression.start(event_files.lengths());
     let core_options = CoreOptions {
@@ -97,20 +90,13 @@ pub(super) async fn open(
             reason,
         })?
         .with_timeouts(options.timeouts);
-    let store_reports = reports.clone();
-    let report = move |report| {
-        let _ = store_reports.send(BackgroundReport::Store(report));
-    };
+    let report = reporter(&reports, BackgroundReport::Store);
     let store = StoreThread::spawn(store, report).map_err(io_error(&folder))?;
-    let snapshot_reports = reports.clone();
-    let on_written = move |result| {
-        let _ = snapshot_reports.send(BackgroundReport::SnapshotWritten(result));
-    };
     let snapshotter = Snapshotter::spawn(
         snapshot_folder.clone(),
         event_files.clone(),
         disk.clone(),
-        on_written,
+        reporter(&reports, BackgroundReport::SnapshotWritten),
     );
     let snapshotter = snapshotter.map_err(io_error(&data))?;
     let storage = Storage {
@@ -148,6 +134,16 @@ pub(super) async fn open(
     })
 }
 
+/// Returns a callback that sends a background thread's results to the driver.
+fn reporter<T>(
+    reports: &mpsc::UnboundedSender<BackgroundReport>,
+    wrap: fn(T) -> BackgroundReport,
+) -> impl Fn(T) + use<T> {
+    let reports = reports.clone();
+    // The driver may have stopped.
+    move |result| drop(reports.send(wrap(result)))
+}
+
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
     let path = path.to_owned();
     move |source| Error::Io { path, source }
@@ -170,14 +166,13 @@ fn open_job_files(
     start: u64,
     snapshot: Option<&Snapshot>,
     disk: Disk,
-    reports: mpsc::UnboundedSender<BackgroundReport>,
+    reports: &mpsc::UnboundedSender<BackgroundReport>,
 ) -> Result<(EventFiles, Logs, Cleanup), Error> {
     let lengths = snapshot.map(event_lengths).unwrap_or_default();
     let (logs, events) = (data.join("logs"), data.join("events"));
     crate::logs::rename_rotated_files(&logs, &events).map_err(io_error(&logs))?;
-    let event_files = EventFiles::open(&events, start, lengths, disk, move |error| {
-        let _ = reports.send(BackgroundReport::EventFilesFailed(error));
-    })?;
+    let on_failure = reporter(reports, BackgroundReport::EventFilesFailed);
+    let event_files = EventFiles::open(&events, start, lengths, disk, on_failure)?;
     let logs = Logs::open(&logs).map_err(io_error(&logs))?;
     let cleanup = Cleanup::default();
     if let Some(snapshot) = snapshot {

@@ -121,6 +121,20 @@ pub(crate) fn inherit(
             "{from:?} has model.heads = {saved}; remove that key from the job"
         )));
     }
+    let objective =
+        Objective::from_table(&card.table()).map_err(|error| invalid(error.to_string()))?;
+    inherit_settings(draft, source, &card, objective, overrides);
+    Ok(Some(card))
+}
+
+/// Adds the model and data settings of `card` that the job does not set itself to `overrides`.
+fn inherit_settings(
+    draft: &JobDraft,
+    source: &Path,
+    card: &ModelCard,
+    saved_objective: Objective,
+    overrides: &mut Vec<Override>,
+) {
     let options = FAMILIES
         .iter()
         .filter(|family| family.name() == card.family)
@@ -132,8 +146,6 @@ pub(crate) fn inherit(
     let mut keys: Vec<String> = model_keys
         .chain(INHERITED_DATA_KEYS.map(|name| format!("data.{name}")))
         .collect();
-    let saved_objective =
-        Objective::from_table(&card.table()).map_err(|error| invalid(error.to_string()))?;
     let keeps_objective = keeps_objective(draft, saved_objective);
     if keeps_objective {
         // The cards of earlier releases do not record their objective.
@@ -152,15 +164,14 @@ pub(crate) fn inherit(
         .or(draft.value("data.targets"))
         .is_some();
     // A label that unsupervised learning left out is still the label.
-    if !selects_label && has_label(source, &card) {
+    if !selects_label && has_label(source, card) {
         keys.push("data.label".to_owned());
         keys.extend(keeps_objective.then(|| "data.targets".to_owned()));
     }
-    crate::images::adjust_inherited_keys(source, &card, &mut keys);
+    crate::images::adjust_inherited_keys(source, card, &mut keys);
     let unset = keys.iter().filter(|key| draft.value(key).is_none());
     overrides
         .extend(unset.filter_map(|key| Some(Override::inherited(key, card.settings.get(key)?))));
-    Ok(Some(card))
 }
 
 /// Whether the job's own keys are compatible with the saved model's objective.

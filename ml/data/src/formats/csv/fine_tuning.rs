@@ -94,9 +94,18 @@ impl Preprocessing {
         if settings.classes.iter().collect::<HashSet<_>>() == classes.iter().collect() {
             settings.classes = classes.to_vec();
         }
+        self.copy_scaling(&mut settings, inspection);
+        let window = settings.series.map_or(1, |series| series.window as usize);
+        inspection.parse_settings = crate::settings::serialize(&settings);
+        inspection.num_features = self.num_features() * window;
+        Ok(())
+    }
+
+    /// Copies the model's means, standard deviations, scales and target offsets into `settings`.
+    fn copy_scaling(&self, settings: &mut ParseSettings, inspection: &mut Inspection) {
         if settings.standardize && !self.deviations.is_empty() {
             settings.statistics = Some((self.means.clone(), self.deviations.clone()));
-            if crate::settings::serialize(&settings).len() > MAX_SETTINGS_BYTES {
+            if crate::settings::serialize(settings).len() > MAX_SETTINGS_BYTES {
                 settings.statistics = None;
                 inspection.warnings.push(
                     "model.from has too many means and standard deviations to store in a \
@@ -118,9 +127,5 @@ impl Preprocessing {
                     .extend(saved.offset.map(|offset| (*index, offset)));
             }
         }
-        let window = settings.series.map_or(1, |series| series.window as usize);
-        inspection.parse_settings = crate::settings::serialize(&settings);
-        inspection.num_features = self.num_features() * window;
-        Ok(())
     }
 }
