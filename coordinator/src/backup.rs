@@ -124,7 +124,7 @@ pub(crate) async fn send(
         term: snapshot_meta.term,
     }))
     .await?;
-    let bytes = tokio::task::spawn_blocking(move || snapshots::encode(&snapshot)).await;
+    let bytes = crate::task::spawn_blocking(move || snapshots::encode(&snapshot)).await;
     let bytes = bytes.map_err(|error| Status::internal(error.to_string()))?;
     for piece in bytes.chunks(CHUNK_BYTES) {
         send_chunk(Piece::File(piece.to_vec())).await?;

@@ -78,7 +78,7 @@ async fn delete_curves(store: &LazyMetricsStore, removed: Arc<RemovedJobs>) -> i
         return Ok(());
     };
     let delete = move || store.delete_jobs(|key| removed.contains(key));
-    (tokio::task::spawn_blocking(delete).await?).map_err(io::Error::other)
+    (crate::task::spawn_blocking(delete).await?).map_err(io::Error::other)
 }
 
 #[cfg(test)]

@@ -462,7 +462,7 @@ impl Clients for ClientsService {
         let (path, length) = self.event_files.stream(&key);
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_RECORDS);
         let driver = self.driver.clone();
-        tokio::spawn(async move {
+        crate::task::spawn(async move {
             let sent = tokio::select! {
                 sent = follow::send_events(path, length, &request, &sender) => sent,
                 status = driver.leadership_lost(epoch), if consistency == Consistency::Linearizable => Err(status),

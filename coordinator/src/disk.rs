@@ -117,7 +117,7 @@ impl Disk {
         };
         let disk = self.clone();
         // The task fails only while the runtime shuts down.
-        let _ = tokio::task::spawn_blocking(move || disk.refresh()).await;
+        let _ = crate::task::spawn_blocking(move || disk.refresh()).await;
         let consequence = match self.pressure() {
             Pressure::None => return Ok(()),
             Pressure::Low => "accepts no new jobs",

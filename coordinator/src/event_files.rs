@@ -209,7 +209,7 @@ impl EventFiles {
         let _guard = self.deletion.lock().await;
         let list = move || list_jobs(&folder, |job| removed.contains(job));
         let mut result = Ok(());
-        for jobs in tokio::task::spawn_blocking(list)
+        for jobs in crate::task::spawn_blocking(list)
             .await??
             .chunks(MAX_DELETIONS)
         {

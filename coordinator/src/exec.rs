@@ -25,6 +25,7 @@ use v1::exec_output::Output;
 
 use crate::access::Principal;
 use crate::driver_handle::{Call, Handle};
+use crate::task;
 use audit::{Auditor, Kind};
 use tickets::{MAX_BUFFERED_MESSAGES, Tickets, WorkerLink};
 
@@ -84,7 +85,7 @@ impl ExecService {
         };
         let (sender, receiver) = mpsc::channel(MAX_BUFFERED_MESSAGES);
         let driver = self.driver.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let result = tokio::select! {
                 () = relay_inputs(inputs, link.inputs.clone()) => Ok(()),
                 result = relay_outputs(&mut link, &sender) => result,
@@ -164,7 +165,7 @@ impl ExecService {
     fn cancel_unless_kept(&self, caller: &Principal, job: &str, is_kept: oneshot::Receiver<()>) {
         let Ok(job) = JobName::new(job) else { return };
         let (driver, actor) = (self.driver.clone(), caller.actor());
-        tokio::spawn(async move {
+        task::spawn(async move {
             if is_kept.await.is_err() {
                 let reason = StopReason::Cancelled;
                 // The job may have ended already.

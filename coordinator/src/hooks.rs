@@ -127,7 +127,7 @@ pub(crate) async fn watch(
             event_files.wait_written().await;
             let (folder, until) = (event_files.folder().to_owned(), delivered.get());
             let undelivered =
-                tokio::task::spawn_blocking(move || undelivered_messages(&folder, until)).await;
+                crate::task::spawn_blocking(move || undelivered_messages(&folder, until)).await;
             let undelivered = undelivered.unwrap_or_default().into_iter();
             for message in undelivered.filter(|message| conditions.admit(message)) {
                 queues.iter().for_each(|queue| queue.push(&message));

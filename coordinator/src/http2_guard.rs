@@ -63,7 +63,7 @@ pub(crate) fn admit(
 ) -> impl Stream<Item = io::Result<GuardedConnection>> {
     let (sender, receiver) = accept::queue();
     let max_files = accept::max_files();
-    tokio::spawn(accept::run(
+    crate::task::spawn(accept::run(
         listener, refusals, users, acceptor, max_files, sender,
     ));
     ReceiverStream::new(receiver)

@@ -42,7 +42,7 @@ impl LazyMetricsStore {
     fn start_opening(&self) {
         let Self { folder, opened } = self.clone();
         let previous = opened.send_replace(None);
-        tokio::task::spawn_blocking(move || {
+        crate::task::spawn_blocking(move || {
             let is_reported = matches!(previous, Some(Err(_)));
             // This unlocks the folder, unless a request still uses the store.
             drop(previous);

@@ -61,6 +61,7 @@ mod serve;
 mod snapshots;
 pub mod store;
 mod system;
+mod task;
 mod traces;
 mod workers;
 

@@ -25,6 +25,7 @@ pub(crate) use self::replication::member_request_key;
 use self::stored::ROTATED_SUFFIX;
 pub(crate) use self::stored::rename_rotated_files;
 use crate::event_files::{delete_jsonl, list_jsonl};
+use crate::task;
 
 /// A job's file is rotated once it exceeds this size, replacing the previously rotated file.
 const MAX_FILE_BYTES: u64 = 8 << 20;
@@ -116,7 +117,7 @@ impl Logs {
             move |stem: &str| removed.contains(stem.strip_suffix(ROTATED_SUFFIX).unwrap_or(stem));
         let folder = self.0.folder.clone();
         let delete = move || delete_jsonl(&folder, &list_jsonl(&folder, is_obsolete)?);
-        tokio::task::spawn_blocking(delete).await?
+        task::spawn_blocking(delete).await?
     }
 
     /// Assigns sequence numbers to lines that ranks printed, and stores them.
@@ -270,7 +271,7 @@ impl Logs {
 
     async fn read_tail(&self, job: &str, from: u64) -> io::Result<Vec<v1::LogRecord>> {
         let paths = ["", ROTATED_SUFFIX].map(|suffix| self.path(job, suffix));
-        tokio::task::spawn_blocking(move || stored::read_tail(&paths, from)).await?
+        task::spawn_blocking(move || stored::read_tail(&paths, from)).await?
     }
 }
 

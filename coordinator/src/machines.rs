@@ -144,7 +144,7 @@ async fn backfill(
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Status> {
-    let result = tokio::task::spawn_blocking(work).await;
+    let result = crate::task::spawn_blocking(work).await;
     let result = result.map_err(|_| Status::internal("cannot write to the metrics store"))?;
     result.map_err(|error| Status::internal(error.to_string()))
 }

@@ -24,6 +24,7 @@ use crate::hooks::{self, Hook};
 use crate::snapshots;
 use crate::store::thread::SyncStats;
 use crate::system::free_bytes;
+use crate::task;
 
 /// Timeout for a leadership transfer. It is shorter than the client's request timeout, so that the
 /// client receives the outcome.
@@ -112,7 +113,7 @@ impl Operators for OperatorsService {
         self.event_files.wait_written().await;
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let event_files = self.event_files.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let _pin = pin;
             if let Err(status) = backup::send(snapshot_with_meta, &event_files, &sender).await {
                 // The client may have disconnected.
@@ -136,7 +137,7 @@ async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupRepl
     let last_change = driver.request(Call::LastLeaderChange).await?;
     let storage_copy = storage.clone();
     let index = status.snapshot;
-    let usage = tokio::task::spawn_blocking(move || DiskUsage::measure(&storage_copy, index)).await;
+    let usage = task::spawn_blocking(move || DiskUsage::measure(&storage_copy, index)).await;
     let usage = usage.map_err(|error| Status::internal(error.to_string()))?;
     let views = members
         .iter()

@@ -25,6 +25,7 @@ use crate::driver_handle::Handle;
 use crate::event_files::EventFiles;
 use crate::logs::Logs;
 use crate::options::MAX_MESSAGE_BYTES;
+use crate::task;
 
 mod receive;
 mod send;
@@ -146,7 +147,7 @@ impl Peers {
                     address: address.clone(),
                     messages,
                     redirects,
-                    connection: tokio::spawn(connection.run(receiver)).abort_handle(),
+                    connection: task::spawn(connection.run(receiver)).abort_handle(),
                 };
                 self.peers.insert(*id, peer);
             }
@@ -188,7 +189,7 @@ impl Peers {
         };
         let reports = self.reports.clone();
         tracing::info!("sending member {} a snapshot of entry {index}", to.0);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let sent = transfer.run().await;
             if let Err(reason) = &sent {
                 tracing::warn!("cannot send the snapshot to member {}: {reason}", to.0);

@@ -26,7 +26,7 @@ pub(crate) async fn catalog(driver: &Handle) -> Result<Catalog, Status> {
         let snapshot = coordinator.snapshot();
         move || Catalog::new(&snapshot, &parent, &resolve_job)
     });
-    let listing = tokio::task::spawn_blocking(read.await?);
+    let listing = crate::task::spawn_blocking(read.await?);
     (listing.await).map_err(|error| Status::internal(error.to_string()))
 }
 

@@ -110,7 +110,7 @@ impl Enforcer {
             );
         }
         let enforcer = self.clone();
-        let planned = tokio::task::spawn_blocking(move || {
+        let planned = crate::task::spawn_blocking(move || {
             enforcer.measure(limits, &mut jobs);
             (retention::plan(limits, jobs, now_ms, notified_ms), catalog)
         });

@@ -27,6 +27,7 @@ use crate::error::Error;
 use crate::hooks::DeliveredUntil;
 use crate::http2_guard::{self, AllowedUsers, RefusalCounter};
 use crate::options::{DiskOptions, Options};
+use crate::task;
 
 /// Keepalive ping interval and timeout for idle clients. Pings are needed because a client whose
 /// machine disappears never closes its connection.
@@ -91,14 +92,7 @@ pub async fn serve_with_disk(
     shutdown: CancellationToken,
     ready: impl FnOnce(SocketAddr, Option<Arc<Keyring>>),
 ) -> Result<(), Error> {
-    let listen_error = |source| Error::Listen {
-        address: options.listen,
-        source,
-    };
-    let listener = TcpListener::bind(options.listen)
-        .await
-        .map_err(listen_error)?;
-    let address = listener.local_addr().map_err(listen_error)?;
+    let (listener, address) = listen(options.listen).await?;
     let preparing = async {
         access::formation::form(&mut options, &security.preshared, &listener, address).await?;
         access::setup::prepare(&options, &security, address).await
@@ -130,9 +124,15 @@ pub async fn serve_with_disk(
     let mut tasks = JoinSet::new();
     let (event_files, logs) = (components.event_files.clone(), components.logs.clone());
     let cleanup = &components.cleanup;
-    tasks.spawn(cleanup.task(event_files.clone(), logs.clone(), metrics_store.clone()));
+    tasks.spawn(task::boxed(cleanup.task(
+        event_files.clone(),
+        logs.clone(),
+        metrics_store.clone(),
+    )));
     if let Some(min_bytes) = disk.compress_from_bytes {
-        tasks.spawn(components.compression.task(event_files.clone(), min_bytes));
+        tasks.spawn(task::boxed(
+            components.compression.task(event_files.clone(), min_bytes),
+        ));
     }
     let (finished_sender, finished_receiver) = mpsc::unbounded_channel();
     let (driver, handle) = Driver::new(components, finished_sender);
@@ -173,7 +173,7 @@ pub async fn serve_with_disk(
     ready(address, keyring);
     // Run the driver (the state machine's task) on the same thread pool as the services. When a
     // service wakes the driver, the driver then usually runs on that service's thread.
-    let driver = tokio::spawn(driver.run(initial_outputs, handle, shutdown));
+    let driver = task::spawn(driver.run(initial_outputs, handle, shutdown));
     let mut driver = AbortOnDropHandle::new(driver);
     // No graceful server shutdown: it would wait forever, because a worker's streams stay open
     // while it runs.
@@ -187,4 +187,12 @@ pub async fn serve_with_disk(
         },
         result = server => Ok(result?),
     }
+}
+
+/// Binds a listener, and returns it with its actual address.
+async fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), Error> {
+    let to_error = |source| Error::Listen { address, source };
+    let listener = TcpListener::bind(address).await.map_err(to_error)?;
+    let bound = listener.local_addr().map_err(to_error)?;
+    Ok((listener, bound))
 }

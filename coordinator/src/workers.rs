@@ -28,6 +28,7 @@ use crate::access::{Gate, Principal, secrets};
 use crate::driver_handle::{Call, DirectiveSender, Handle, directive_queue};
 use crate::http2_guard::RefusalCounter;
 use crate::logs::Logs;
+use crate::task;
 
 /// Maximum number of acknowledgements queued for one stream.
 const MAX_QUEUED_ACKS: usize = 64;
@@ -181,7 +182,7 @@ impl Workers for WorkersService {
         } else if let Some(conflict) = registration::find_name_conflict(&self.driver, &worker).await
         {
             let driver = self.driver.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let refusal = registration::wait_for_conflict(conflict, &driver, &worker);
                 match refusal.await {
                     Some(reason) => refuse(reason),
@@ -199,7 +200,7 @@ impl Workers for WorkersService {
             });
         } else {
             control.register(hello, directives).await?;
-            tokio::spawn(control.forward());
+            task::spawn(control.forward());
         }
         let gate = self.gate.clone();
         let replies = ReceiverStream::new(receiver).map(move |mut message| {
@@ -236,7 +237,7 @@ impl Workers for WorkersService {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_ACKS);
         // The end of the reply stream tells a worker that is exiting that all its output is stored.
         let (reader_guard, mut reader_done) = oneshot::channel::<()>();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let leadership_lost = handle.leadership_lost(epoch);
             tokio::pin!(leadership_lost);
             loop {
@@ -265,7 +266,7 @@ impl Workers for WorkersService {
                 }
             }
         });
-        tokio::spawn(async move {
+        task::spawn(async move {
             read_bulk(items, jobs, &driver, &logs, epoch).await;
             drop(reader_guard);
         });

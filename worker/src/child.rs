@@ -235,7 +235,7 @@ pub(crate) async fn adopt(
 /// waits for the exit report.
 fn kill_leftovers(key: &v1::RankKey, token: String, launch: &LaunchOptions) {
     let leftovers = Leftovers::new(key, token, &launch.logs);
-    tokio::task::spawn_blocking(move || leftovers.kill());
+    crate::task::spawn_blocking(move || leftovers.kill());
 }
 
 impl Supervisor {

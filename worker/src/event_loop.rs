@@ -188,7 +188,7 @@ impl EventLoop {
             entry.exit,
         );
         self.processes.insert(process_key(&key), process);
-        tokio::spawn(adopted);
+        crate::task::spawn(adopted);
     }
 
     fn supervisor(&self, process: &Process) -> Supervisor {

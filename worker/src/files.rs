@@ -91,7 +91,7 @@ impl Files {
             while let Some((hello, stream)) = requests.recv().await {
                 if let Some(job) = ranks::authenticate(&self.launch.registry, &hello) {
                     let (transfers, status) = (Arc::clone(&transfers), Arc::clone(&self.status));
-                    tokio::spawn(ranks::serve(transfers, status, job, stream));
+                    crate::task::spawn(ranks::serve(transfers, status, job, stream));
                 }
             }
         };

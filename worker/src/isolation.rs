@@ -128,7 +128,7 @@ impl Isolation {
             Self::PerOwner { min_uid } => *min_uid,
         };
         let name = owner.to_owned();
-        let lookup = tokio::task::spawn_blocking(move || Account::by_name(&name));
+        let lookup = crate::task::spawn_blocking(move || Account::by_name(&name));
         let account = async { tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await?? }.await;
         let account = account.map_err(|error| Refusal::Temporary(lookup_failed(&error)))?;
         match account {

@@ -71,6 +71,7 @@ mod startup;
 mod state_folder;
 mod tail;
 mod takeover;
+mod task;
 mod task_event;
 
 pub use error::Error;

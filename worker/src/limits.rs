@@ -112,7 +112,7 @@ impl Limiter {
     /// for the rank's exit report.
     pub(crate) fn remove(&self, group: RankGroup) {
         let removal = self.removals.token();
-        tokio::task::spawn_blocking(move || {
+        crate::task::spawn_blocking(move || {
             group.kill_and_remove();
             drop(removal);
         });

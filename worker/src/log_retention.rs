@@ -51,7 +51,7 @@ impl LogSweeper {
         }
         let running = running.map(|(job, process)| log_path(&folder.join(job), *process));
         let (folder, running, now) = (folder.to_owned(), running.collect(), SystemTime::now());
-        let task = tokio::task::spawn_blocking(move || {
+        let task = crate::task::spawn_blocking(move || {
             if let Err(error) = sweep(&folder, &running, limits, now) {
                 tracing::warn!(folder = %folder.display(), %error, "cannot delete old rank logs");
             }

@@ -108,7 +108,7 @@ impl Members {
         if is_changed {
             // A slow disk must not delay the directives that follow the welcome.
             let members = Arc::clone(self);
-            tokio::task::spawn_blocking(move || members.store());
+            crate::task::spawn_blocking(move || members.store());
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use crate::task;
 use crate::task_event::{EventSender, TaskEvent};
 
 /// The timeout for a connection to send its hello.
@@ -40,7 +41,7 @@ pub(crate) async fn accept(
             Ok((stream, _)) => {
                 let (events, cancel) = (events.clone(), cancel.clone());
                 let file_requests = file_requests.clone();
-                tokio::spawn(async move {
+                task::spawn(async move {
                     tokio::select! {
                         () = cancel.cancelled() => {}
                         () = serve(stream, events, file_requests) => {}
@@ -102,7 +103,7 @@ async fn serve(stream: TcpStream, events: EventSender, file_requests: FileReques
             key.process, key.job
         ));
     }
-    tokio::spawn(write(writer, messages));
+    task::spawn(write(writer, messages));
     // The other fields of the key change when the job's ranks change, so compare only the job and
     // process number.
     let is_own_key = |other: Option<&v1::RankKey>| {

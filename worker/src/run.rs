@@ -14,6 +14,7 @@ use crate::machine::UsageReporter;
 use crate::options::Options;
 use crate::shutdown::Shutdown;
 use crate::startup::{self, Prepared};
+use crate::task;
 use crate::task_event::TaskEvent;
 use crate::{coordinator_link, devices, rank_listener};
 
@@ -79,7 +80,7 @@ async fn run_tasks(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         event_loop.adopt(entry, handle);
     }
     let ready_to_register = event_loop.ready_to_register();
-    tokio::spawn(rank_listener::accept(
+    task::spawn(rank_listener::accept(
         listener,
         events.clone(),
         file_requests,
@@ -90,12 +91,12 @@ async fn run_tasks(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         .map_err(Error::state_folder(&options.state))?;
     let join = options.join.clone();
     let (served_files, file_host) = (Arc::clone(&files), host_options.clone());
-    tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
+    task::spawn(cancel.clone().run_until_cancelled_owned(async move {
         let connector = identity.connector(&events).await;
         let renewing = connector.clone().keep_renewing(join);
-        tokio::spawn(cancel.clone().run_until_cancelled_owned(renewing));
+        task::spawn(cancel.clone().run_until_cancelled_owned(renewing));
         let serving = served_files.run(connector.clone(), file_host, file_request_receiver);
-        tokio::spawn(cancel.clone().run_until_cancelled_owned(serving));
+        task::spawn(cancel.clone().run_until_cancelled_owned(serving));
         ready_to_register.cancelled().await;
         coordinator_link::maintain_connection(
             resolver,

@@ -74,7 +74,7 @@ struct ProcessSnapshot {
 /// Returns the dump of a rank's process and its descendants.
 pub(crate) async fn dump(pid: u32) -> Vec<String> {
     // Reading `/proc` can block if the process is stuck in the kernel.
-    let scan = tokio::task::spawn_blocking(move || {
+    let scan = crate::task::spawn_blocking(move || {
         let account = Account::of_process(pid)?;
         let process_tree = process_tree(pid).into_iter();
         let process_tree: Vec<_> = process_tree.map(|pid| snapshot(pid, &account)).collect();

@@ -307,7 +307,7 @@ async fn take_over(
             limiter.remove(group);
         }
         let leftovers = Leftovers::new(&key, token, &folder.logs());
-        tokio::task::spawn_blocking(move || leftovers.kill()).await?;
+        crate::task::spawn_blocking(move || leftovers.kill()).await?;
     }
     limiter.finish().await;
     registry.retain(|_| false);

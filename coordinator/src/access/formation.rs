@@ -247,7 +247,7 @@ async fn answer_questions(listener: &TcpListener) -> std::convert::Infallible {
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
-        tokio::spawn(timeout(ATTEMPT_TIMEOUT, async move {
+        crate::task::spawn(timeout(ATTEMPT_TIMEOUT, async move {
             let mut question = [0; QUESTION.len()];
             if stream.read_exact(&mut question).await.is_ok() && question == QUESTION {
                 // The other member asks again if the answer is lost.

@@ -124,7 +124,7 @@ impl Gate {
             return Err(self.unknown(&format!("the key of {actor} is not registered")));
         }
         if session.admit() {
-            tokio::spawn(self.clone().close_when_revoked(proof, Arc::clone(session)));
+            crate::task::spawn(self.clone().close_when_revoked(proof, Arc::clone(session)));
         }
         Ok(Principal::Identified(actor, certificate))
     }

@@ -52,7 +52,7 @@ impl ClientsService {
                 }
             };
         // The database library (sled) may panic if the disk fails.
-        let read = tokio::task::spawn_blocking(read).await;
+        let read = crate::task::spawn_blocking(read).await;
         let read = read.map_err(|_| Status::internal("cannot read the metrics store"))?;
         let mut reply =
             read.map_err(|error| Status::internal(muster_cluster::error_chain(&error)))?;

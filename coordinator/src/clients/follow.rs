@@ -93,7 +93,7 @@ async fn read<T: Send + 'static>(
     // The semaphore is never closed.
     let _permit = FILE_PERMITS.acquire().await;
     let path = path.to_owned();
-    tokio::task::spawn_blocking(move || operation(EventFile::open(&path)?)).await?
+    crate::task::spawn_blocking(move || operation(EventFile::open(&path)?)).await?
 }
 
 #[cfg(test)]

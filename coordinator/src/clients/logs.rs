@@ -41,7 +41,7 @@ impl ClientsService {
         };
         let (stored, mut live) = lines.map_err(read_error)?;
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_RECORDS);
-        tokio::spawn(async move {
+        crate::task::spawn(async move {
             let is_wanted = |record: &v1::LogRecord| {
                 // Missing lines may be those of any rank.
                 let is_of_rank = |rank| rank == record.rank || record.num_missing > 0;

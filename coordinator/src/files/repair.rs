@@ -457,7 +457,7 @@ impl Repair {
         {
             let (directory, mirror) = (self.directory.clone(), self.mirror.clone());
             let upload = upload(directory, mirror, source.worker, key, file.bytes);
-            self.upload = Some(tokio::spawn(upload));
+            self.upload = Some(crate::task::spawn(upload));
         }
     }
 }

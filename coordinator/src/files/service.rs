@@ -343,7 +343,7 @@ impl Files for FilesService {
         let registration = self.directory.register(hello, order_sender)?;
         let (sender, receiver) = mpsc::channel(MAX_BUFFERED_ORDERS);
         let (driver, gate) = (self.driver.clone(), self.gate.clone());
-        tokio::spawn(async move {
+        crate::task::spawn(async move {
             let receiving = async {
                 while let Ok(Some(v1::HolderReport { report })) = reports.message().await
                     && report.is_none_or(|report| registration.record(report))

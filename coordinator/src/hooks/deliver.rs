@@ -65,7 +65,7 @@ impl Drop for Queue {
 impl Queue {
     pub(super) fn start(hook: Hook) -> Self {
         let pending = Arc::<(PendingMessages, Notify)>::default();
-        let delivery_task = tokio::spawn(deliver_all(hook.clone(), Arc::clone(&pending)));
+        let delivery_task = crate::task::spawn(deliver_all(hook.clone(), Arc::clone(&pending)));
         Self {
             hook,
             pending,
@@ -182,7 +182,7 @@ async fn run_command(script: &str, input: &str) -> Result<(), DeliveryError> {
     let stderr_bytes = Arc::<Mutex<Vec<u8>>>::default();
     let captured = Arc::clone(&stderr_bytes);
     // A background process started by the hook may keep stderr open for a long time.
-    let stderr_reader = tokio::spawn(async move {
+    let stderr_reader = crate::task::spawn(async move {
         let Some(mut stderr) = stderr else { return };
         let mut bytes = [0; 4096];
         while let Ok(read @ 1..) = stderr.read(&mut bytes).await {

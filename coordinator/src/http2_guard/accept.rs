@@ -114,7 +114,7 @@ pub(super) async fn run(
         };
         if let Some(acceptor) = &acceptor {
             let (slot, policy) = (probation.enter(from.ip()), (acceptor.clone(), users));
-            tokio::spawn(handshake::run(
+            crate::task::spawn(handshake::run(
                 stream,
                 accepted,
                 policy,

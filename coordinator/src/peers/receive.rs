@@ -189,7 +189,7 @@ impl Coordinators for CoordinatorsService {
         let folder = self.snapshots.clone();
         let resolve_job = Arc::clone(&self.resolve_job);
         let finish = move || incoming.finish(&folder, index, &resolve_job);
-        let result = tokio::task::spawn_blocking(finish).await;
+        let result = crate::task::spawn_blocking(finish).await;
         let result = result.map_err(|error| Status::internal(error.to_string()))?;
         let snapshot = Box::new(result.map_err(Status::data_loss)?);
         let call = PeerCall::Snapshot {

@@ -32,6 +32,7 @@ use crate::options::{MAX_MESSAGE_BYTES, Options};
 use crate::other_members::OtherMembers;
 use crate::peers::CoordinatorsService;
 use crate::retention::Enforcer;
+use crate::task;
 use crate::workers::WorkersService;
 use crate::{files, machines};
 
@@ -68,18 +69,18 @@ impl Services<'_> {
             driver: self.driver.clone(),
             connector: self.connector.clone(),
         };
-        tasks.spawn(self.logs.replicate(other_members.clone()));
-        tasks.spawn(crate::disk_monitor::run(self.driver.clone()));
+        tasks.spawn(task::boxed(self.logs.replicate(other_members.clone())));
+        tasks.spawn(task::boxed(crate::disk_monitor::run(self.driver.clone())));
         let has_hooks = !self.options.hooks.is_empty();
         if has_hooks {
-            tasks.spawn(hooks::watch(
+            tasks.spawn(task::boxed(hooks::watch(
                 self.options.hooks.clone(),
                 self.driver.clone(),
                 self.event_files.clone(),
                 self.storage.data.clone(),
                 self.delivered.clone(),
                 finished,
-            ));
+            )));
         }
         let enforcer = Enforcer {
             driver: self.driver.clone(),
@@ -87,12 +88,19 @@ impl Services<'_> {
             logs: self.logs.clone(),
             delivered: has_hooks.then(|| self.delivered.clone()),
         };
-        tasks.spawn(enforcer.run());
+        tasks.spawn(task::boxed(enforcer.run()));
         if let Some(gate) = &self.gate {
-            tasks.spawn(access::sync::run(gate.clone(), self.founding.clone()));
+            tasks.spawn(task::boxed(access::sync::run(
+                gate.clone(),
+                self.founding.clone(),
+            )));
         }
         let (metrics_store, delivered) = (self.metrics_store.clone(), self.delivered.clone());
-        tasks.spawn(machines::sample(metrics_store, other_members, delivered));
+        tasks.spawn(task::boxed(machines::sample(
+            metrics_store,
+            other_members,
+            delivered,
+        )));
     }
 
     /// Builds the gRPC services, and starts the tasks that belong to them.
@@ -124,7 +132,7 @@ impl Services<'_> {
             gate.clone(),
             event_files.clone(),
         );
-        tasks.spawn(file_tasks);
+        tasks.spawn(task::boxed(file_tasks));
         let clients = ClientsService {
             driver: driver.clone(),
             event_files: event_files.clone(),
@@ -144,7 +152,7 @@ impl Services<'_> {
         };
         let exec = ExecServer::new(ExecService::new(driver.clone()));
         let (health_reporter, health_service) = tonic_health::server::health_reporter();
-        tasks.spawn(report_leader_health(health_reporter, driver));
+        tasks.spawn(task::boxed(report_leader_health(health_reporter, driver)));
         let routes = Routes::default()
             .add_service(
                 AccessServer::new(access)

@@ -70,6 +70,12 @@ impl Shared {
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Control<WorldLinks>) -> T) -> T {
         let mut control = self.lock();
         let value = change(&mut control);
+        self.send_effects(control);
+        value
+    }
+
+    /// The part of [`Self::update`] that is not generic, and so is compiled only once.
+    fn send_effects(&self, mut control: MutexGuard<'_, Control<WorldLinks>>) {
         let effects = control.take_effects();
         // Send under the lock to keep records in order; the channel never blocks. The sender thread
         // runs until the process exits.
@@ -88,7 +94,6 @@ impl Shared {
         if effects.should_exit {
             self.exit_now();
         }
-        value
     }
 
     /// Waits until `ready` returns a value. `ready` is called again after each change.

@@ -7,6 +7,7 @@ use v1::to_worker::Message as FromCoordinator;
 
 use super::EventLoop;
 use crate::exec::Target;
+use crate::task;
 use crate::task_event::TaskEvent;
 
 /// The interval at which a request checks whether its rank's process has started.
@@ -17,7 +18,7 @@ impl EventLoop {
         let process = self.processes.get(&(order.job.clone(), order.process));
         if process.is_some_and(|process| process.pid.is_none()) {
             let events = self.events.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 tokio::time::sleep(START_POLL_INTERVAL).await;
                 let _ = events.send(TaskEvent::FromCoordinator(FromCoordinator::OpenExec(order)));
             });
@@ -31,7 +32,7 @@ impl EventLoop {
             order,
         };
         let serving = Box::pin(self.exec.clone().serve(target));
-        tokio::spawn(async move {
+        task::spawn(async move {
             if let Err(status) = serving.await {
                 tracing::debug!("an exec connection failed: {}", status.message());
             }

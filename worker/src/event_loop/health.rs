@@ -81,7 +81,7 @@ impl EventLoop {
             && health.start(self.processes.is_empty(), Instant::now())
         {
             let (check, events) = (health.check.clone(), self.events.clone());
-            tokio::spawn(async move {
+            crate::task::spawn(async move {
                 let result = check.run().await;
                 // Sending fails only if the event loop has stopped.
                 let _ = events.send(TaskEvent::HealthChecked(result));

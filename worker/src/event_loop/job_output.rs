@@ -48,7 +48,7 @@ impl EventLoop {
             let (key, pid) = (process.key.borrow().clone(), process.pid);
             if let Some(pid) = pid.filter(|_| key.job == job) {
                 let (sender, masker) = (sender.clone(), process.masker.clone());
-                tokio::spawn(async move {
+                crate::task::spawn(async move {
                     let lines = stacks::dump(pid).await;
                     let lines = lines.iter().map(|line| masker.mask(line)).collect();
                     send_lines(&sender, &key, lines).await;

@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::masking::Masker;
 use crate::probe::{ProbeResult, probe};
 use crate::secrets::JobInputs;
+use crate::task;
 use crate::task_event::TaskEvent;
 
 /// Exponential backoff for failed probes of the rank executable. A probe can fail while a system
@@ -83,7 +84,7 @@ impl EventLoop {
         );
         let run = child::with_span(run, key.clone(), trace);
         self.processes.insert(process_key(&key), process);
-        tokio::spawn(run);
+        task::spawn(run);
     }
 
     /// Returns the reason no rank can be started right now, or `None` if one can.
@@ -125,7 +126,7 @@ impl EventLoop {
         );
         self.is_probing = true;
         let (program, events) = (self.launch.program.clone(), self.events.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             let probe_result = Box::new(probe(&program).await);
             // Sending fails only if the event loop has stopped.
             let _ = events.send(TaskEvent::ProbeFinished(probe_result));

@@ -25,6 +25,7 @@ use super::transfers::Transfers;
 use super::{job_files, outputs, peers, stored_outputs};
 use crate::child::LaunchOptions;
 use crate::host::{self, HostOptions};
+use crate::task;
 
 /// The bounds of the delay before the stream is opened again.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -236,18 +237,22 @@ async fn hold(
         let transfers = Arc::clone(transfers);
         match order {
             Some(Order::Fetch(order)) => {
-                tasks.spawn(fetch(
+                tasks.spawn(task::boxed(fetch(
                     transfers,
                     order,
                     Arc::clone(&fetches),
                     reports.clone(),
-                ));
+                )));
             }
-            Some(Order::Send(order)) => drop(tasks.spawn(send(transfers, order, launch.clone()))),
+            Some(Order::Send(order)) => {
+                drop(tasks.spawn(task::boxed(send(transfers, order, launch.clone()))))
+            }
             Some(Order::JobFiles(order)) => {
                 let report = job_files::run(order, transfers.store.clone(), launch.clone());
                 let reports = reports.clone();
-                tasks.spawn(async move { drop(reports.send(Report::JobFiles(report.await))) });
+                tasks.spawn(task::boxed(async move {
+                    drop(reports.send(Report::JobFiles(report.await)))
+                }));
             }
             Some(Order::Remove(key)) => {
                 if let Err(error) = on_thread(move || transfers.store.remove(&key)).await {

@@ -19,7 +19,7 @@ const CA_BUNDLE_ENV_VAR: &str = "CURL_CA_BUNDLE";
 pub(super) async fn post(url: &str, json: String) -> Result<StatusCode, String> {
     let needs_certificates = url.starts_with("https://");
     // This reads the certificates from disk, so renewing them needs no restart.
-    let client = tokio::task::spawn_blocking(move || client(needs_certificates)).await;
+    let client = crate::task::spawn_blocking(move || client(needs_certificates)).await;
     let request = client.map_err(|error| error.to_string())??.post(url);
     let request = request.header(CONTENT_TYPE, "application/json").body(json);
     Ok(request.send().await.map_err(describe)?.status())
