@@ -12,19 +12,20 @@ pub const WEYL: [u32; 2] = [0x9E37_79B9, 0xBB67_AE85];
 /// Returns four random words for a counter and a key.
 #[inline]
 #[must_use]
-pub fn philox(mut counter: [u32; 4], mut key: [u32; 2]) -> [u32; 4] {
-    for round in 0..ROUNDS {
-        if round > 0 {
-            key = [key[0].wrapping_add(WEYL[0]), key[1].wrapping_add(WEYL[1])];
-        }
-        let first = u64::from(MULTIPLIERS[0]) * u64::from(counter[0]);
-        let second = u64::from(MULTIPLIERS[1]) * u64::from(counter[2]);
+pub const fn philox(mut counter: [u32; 4], mut key: [u32; 2]) -> [u32; 4] {
+    // Without optimization, an iterator would cost more than the arithmetic.
+    let mut round = 0;
+    while round < ROUNDS {
+        let first = MULTIPLIERS[0] as u64 * counter[0] as u64;
+        let second = MULTIPLIERS[1] as u64 * counter[2] as u64;
         counter = [
             (second >> 32) as u32 ^ counter[1] ^ key[0],
             second as u32,
             (first >> 32) as u32 ^ counter[3] ^ key[1],
             first as u32,
         ];
+        key = [key[0].wrapping_add(WEYL[0]), key[1].wrapping_add(WEYL[1])];
+        round += 1;
     }
     counter
 }

@@ -101,10 +101,11 @@ fn check_detected(bugs: &[(PlantedBug, &str)]) {
     for (bug, expected) in bugs {
         // One coordinator is enough, and faster, for bugs that involve only ranks.
         let size = bug.needs_segments().then_some(1);
-        // Few seeds trigger these bugs. The search starts at a known one, to save time.
+        // Few seeds trigger these bugs. The search starts at a known one, to save time. If a change
+        // to the simulation makes this test slow, update them from its output.
         let first = match bug {
-            PlantedBug::IgnoreGeneration => 45,
-            PlantedBug::IgnoreHistory => 17,
+            PlantedBug::IgnoreGeneration => 304,
+            PlantedBug::IgnoreHistory => 70,
             PlantedBug::DiscardPartialSums => 77,
             PlantedBug::ReleaseSegmentsEarly => 29,
             _ => 0,
