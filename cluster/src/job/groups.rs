@@ -21,9 +21,8 @@ impl GroupSpec {
     /// Returns `None` if the table does not set a group size.
     #[must_use]
     pub fn from_table(table: &Table) -> Option<Self> {
-        let size = table.get("program.group_size")?.parse::<u32>().ok();
         Some(Self {
-            size: size.filter(|size| *size > 0)?,
+            size: table.group_size().filter(|size| *size > 0)?,
             has_shadows: table.get("program.shadows") != Some("false"),
             is_elastic: table.get("program.elastic_group") == Some("true"),
         })

@@ -12,6 +12,8 @@ use super::variables;
 
 /// The key that only the job of a user's program has.
 const PROGRAM_KEY: &str = "program.command";
+/// The key that only a job with replica groups has.
+const GROUP_SIZE_KEY: &str = "program.group_size";
 
 /// Values by key, such as `model.layers`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,6 +21,8 @@ pub struct Table {
     entries: BTreeMap<String, Entry>,
     /// Whether [`PROGRAM_KEY`] is set. The planner asks this for every open job in every pass.
     has_program: bool,
+    /// The parsed value of [`GROUP_SIZE_KEY`], for the same reason.
+    group_size: Option<u32>,
 }
 
 /// A value in a table.
@@ -58,12 +62,19 @@ impl Table {
     /// Sets a key.
     pub fn set(&mut self, key: &str, text: impl fmt::Display, affects: Affects) {
         let text = text.to_string();
+        if key == GROUP_SIZE_KEY {
+            self.group_size = text.parse().ok();
+        }
         self.entries.insert(key.to_owned(), Entry { text, affects });
         self.has_program |= key == PROGRAM_KEY;
     }
 
     pub(super) fn has_program(&self) -> bool {
         self.has_program
+    }
+
+    pub(super) fn group_size(&self) -> Option<u32> {
+        self.group_size
     }
 
     /// Returns the text of a key, if it applies.
@@ -75,6 +86,9 @@ impl Table {
     /// Removes a key.
     pub fn remove(&mut self, key: &str) -> Option<Entry> {
         self.has_program &= key != PROGRAM_KEY;
+        if key == GROUP_SIZE_KEY {
+            self.group_size = None;
+        }
         self.entries.remove(key)
     }
 
@@ -229,6 +243,9 @@ impl FromIterator<(String, Entry)> for Table {
         let entries = BTreeMap::from_iter(entries);
         Self {
             has_program: entries.contains_key(PROGRAM_KEY),
+            group_size: entries
+                .get(GROUP_SIZE_KEY)
+                .and_then(|entry| entry.text.parse().ok()),
             entries,
         }
     }
@@ -304,6 +321,18 @@ mod tests {
             table.set(key, text, *affects);
         }
         table
+    }
+
+    #[test]
+    fn group_size_follows_its_entry() {
+        let mut table = table(&[(GROUP_SIZE_KEY, "4", Affects::Steps)]);
+        assert_eq!(table.group_size(), Some(4));
+        assert_eq!(table.settings(), table);
+        table.set(GROUP_SIZE_KEY, "many", Affects::Steps);
+        assert_eq!(table.group_size(), None);
+        table.set(GROUP_SIZE_KEY, 2, Affects::Steps);
+        table.remove(GROUP_SIZE_KEY);
+        assert_eq!(table, Table::default());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! A table of the workers and their devices, built once per planning pass. The rest of the pass
 //! reads it by index, instead of searching several large maps for every rank.
 
+use std::cell::Cell;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,6 +22,8 @@ const GRACE_PERIODS: u64 = 30;
 pub(super) struct Workers<'a> {
     /// The names of `all`, in one array for a fast binary search.
     names: Vec<WorkerName>,
+    /// The index of the last name that was found. A job's lookups mostly repeat one worker.
+    last_found: Cell<usize>,
     all: Vec<Worker<'a>>,
     resources: Vec<Resource<'a>>,
     /// The users who have a worker that accepts only their jobs.
@@ -97,6 +100,7 @@ impl<'a> Workers<'a> {
         let grace_ms = timeouts.detect_ms.saturating_mul(GRACE_PERIODS);
         let mut table = Self {
             names: Vec::with_capacity(state.nodes.len()),
+            last_found: Cell::new(0),
             all: Vec::with_capacity(state.nodes.len()),
             resources: Vec::with_capacity(state.nodes.len()),
             only_owners: BTreeSet::new(),
@@ -158,7 +162,10 @@ impl<'a> Workers<'a> {
     }
 
     pub(super) fn get(&self, name: &WorkerName) -> Option<&Worker<'a>> {
-        Some(&self.all[self.names.binary_search(name).ok()?])
+        if self.names.get(self.last_found.get()) != Some(name) {
+            self.last_found.set(self.names.binary_search(name).ok()?);
+        }
+        Some(&self.all[self.last_found.get()])
     }
 
     /// Returns all resources, indexed by id.

@@ -288,9 +288,9 @@ fn add_running<'a>(
 
     let class = job.ledger.last().and_then(|entry| entry.class.as_ref());
     if let Some(first) = world.ranks.first().map(|rank| &rank.location) {
-        let is_local = (running.workers.get(&first.worker)).is_some_and(|worker| worker.is_local);
-        let node = running.state.nodes.get(&first.worker);
-        let machine = node.and_then(|node| machine_for(&job.spec, node));
+        let worker = running.workers.get(&first.worker);
+        let is_local = worker.is_some_and(|worker| worker.is_local);
+        let machine = worker.and_then(|worker| machine_for(&job.spec, worker.node));
         let all = inventory.sets_for(job, Kind::of(first.device, &job.spec));
         let is_in_pool = |set: &&Rc<DeviceSet<'_>>| {
             Some(set.pool.class) == class && set.pool.is_local == is_local
