@@ -59,7 +59,7 @@ use super::timeouts::Timeouts;
 use super::workers::Workers;
 use crate::state::ClusterState;
 use allocation::Allocation;
-use inventory::{GroupId, Inventory};
+use inventory::{Distinctions, GroupId, Inventory};
 
 /// The queue's decisions for all open jobs.
 pub(super) struct Schedule<'a> {
@@ -129,11 +129,14 @@ pub(super) fn schedule_on<'a: 'w, 'w>(
     let wall_ms = state.stamp_ms.max(observed.wall_ms);
     let jobs: Vec<_> = state.open_jobs().collect();
     let free = Devices::free(workers, jobs.iter().map(|(_, job)| job.as_ref()));
-    let mut decisions = gates::decide((state, observed), &jobs, wall_ms);
+    // Collect these while each job is in the CPU's cache.
+    let mut distinctions = Distinctions::default();
+    let jobs = jobs.into_iter().inspect(|&(_, job)| distinctions.add(job));
+    let mut decisions = gates::decide((state, observed), jobs, wall_ms);
     let is_allotted = needs_allotment(state, &decisions);
     let (mut groups, mut is_promised) = (Vec::new(), Vec::new());
     if is_allotted || active(&decisions).any(|decision| !decision.has_world) {
-        let mut inventory = Inventory::new((state, observed), &free, clock);
+        let mut inventory = Inventory::new((state, observed), &free, &distinctions, clock);
         let mut allocation = Allocation::new(&state.policy, &inventory, &free, wall_ms);
         claimants::add_all(&mut allocation, &mut inventory, &mut decisions);
         let queue = match is_allotted {

@@ -42,7 +42,7 @@ pub enum Action {
     /// The queue sets no limit. The job may still have to wait for suitable devices.
     Unrestricted,
     /// The job starts or continues with a number of devices.
-    Allot(Allotment),
+    Allot(Box<Allotment>),
     /// The job stays in the queue, for this reason.
     Wait(String),
     /// The job stops after a checkpoint.

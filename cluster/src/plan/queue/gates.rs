@@ -16,11 +16,11 @@ use crate::text::format_count;
 /// Returns a decision for each job, in the same order. A job that passes is unrestricted.
 pub(super) fn decide<'a>(
     (state, observed): (&ClusterState, &Observed),
-    jobs: &[(&'a JobName, &'a Arc<Job>)],
+    jobs: impl ExactSizeIterator<Item = (&'a JobName, &'a Arc<Job>)>,
     wall_ms: u64,
 ) -> Vec<Decision<'a>> {
     let has_caps = state.policy.teams.values().any(|team| team.cap.is_some());
-    let decide = |&(name, job): &(&'a JobName, &'a Arc<Job>)| {
+    let decide = |(name, job): (&'a JobName, &'a Arc<Job>)| {
         let action = match job.phase {
             Phase::Queued => {
                 (check_queued(name, job)).or_else(|| has_caps.then(|| check_cap(state, job))?)

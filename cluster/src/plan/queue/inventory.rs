@@ -60,7 +60,7 @@ pub(super) struct DeviceSet<'a> {
 
 /// The properties of workers and GPUs that some open job depends on.
 #[derive(Default)]
-struct Distinctions<'a> {
+pub(super) struct Distinctions<'a> {
     labels: BTreeSet<(&'a String, &'a String)>,
     excluded_workers: BTreeSet<&'a WorkerName>,
     gpu_indices: BTreeSet<u32>,
@@ -68,21 +68,17 @@ struct Distinctions<'a> {
 }
 
 impl<'a> Distinctions<'a> {
-    fn of_open_jobs(state: &'a ClusterState) -> Self {
-        let mut all = Self::default();
-        for (_, job) in state.open_jobs() {
-            all.labels.extend(&job.spec.queue.labels);
-            all.excluded_workers.extend(job.excluded_workers.keys());
-            let resources = job.spec.resources();
-            if !resources.is_empty() {
-                all.excluded_workers.extend(&resources.exclude);
-                all.is_per_worker |= needs_counts_per_worker(&job.spec);
-            }
-            if let DeviceSpec::Cuda(index) = job.spec.workers.device {
-                all.gpu_indices.extend(index);
-            }
+    pub(super) fn add(&mut self, job: &'a Job) {
+        self.labels.extend(&job.spec.queue.labels);
+        self.excluded_workers.extend(job.excluded_workers.keys());
+        let resources = job.spec.resources();
+        if !resources.is_empty() {
+            self.excluded_workers.extend(&resources.exclude);
+            self.is_per_worker |= needs_counts_per_worker(&job.spec);
         }
-        all
+        if let DeviceSpec::Cuda(index) = job.spec.workers.device {
+            self.gpu_indices.extend(index);
+        }
     }
 }
 
@@ -90,9 +86,10 @@ impl<'a> Inventory<'a> {
     pub(super) fn new(
         (state, observed): (&'a ClusterState, &'a Observed),
         free: &Devices<'a>,
+        distinctions: &Distinctions<'a>,
         clock: (Timeouts, u64),
     ) -> Self {
-        let (distinctions, workers) = (Distinctions::of_open_jobs(state), free.workers);
+        let workers = free.workers;
         let (mut groups, mut ids) = (Vec::new(), BTreeMap::new());
         let mut resource_groups = vec![None; workers.resources().len()];
         for worker in (workers.all().iter()).filter(|worker| worker.counts_as_capacity) {

@@ -69,14 +69,14 @@ fn allot(allocation: &Allocation<'_>, id: JobId, headroom: &mut u32) -> Action {
         .seats
         .iter()
         .filter(|seat| matches!(seat.occupant, Occupant::Rank(_)));
-    Action::Allot(Allotment {
+    Action::Allot(Box::new(Allotment {
         limit: job.num_processes(limit),
         group_limits,
         is_full: limit as usize <= ranks.count(),
         leaving: released.filter_map(Seat::process).collect(),
         cause: cause.map(explain_cause).unwrap_or_default(),
         groups,
-    })
+    }))
 }
 
 fn explain_cause(cause: Cause<'_>) -> String {
