@@ -94,5 +94,5 @@ for versions in ${sets:-newest oldest}; do
     [ "$mode $versions" != "--quick newest" ] || tests="$tests $quick_tests_of_newest"
     echo "== $versions: $packages"
     # shellcheck disable=SC2086 # several tests
-    (export PYTHONPATH="$PWD/python" && cd python/tests/adapters && OMP_NUM_THREADS=1 "$folder/bin/python" -m unittest $tests)
+    (export PYTHONPATH="$PWD/python" && cd python/tests/adapters && OMP_NUM_THREADS=1 "$folder/bin/python" ../run_suite.py $tests)
 done

@@ -34,4 +34,4 @@ fi
 unset PYTHONDONTWRITEBYTECODE
 export PYTHONPATH="$PWD/python:$PWD/python/tests" OMP_NUM_THREADS=1
 cd python/tests/groups
-exec "$target/adapters/newest/bin/python" -m unittest "$@"
+exec "$target/adapters/newest/bin/python" ../run_suite.py "$@"

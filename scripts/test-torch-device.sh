@@ -48,4 +48,4 @@ unset PYTHONDONTWRITEBYTECODE
 export PYTHONPATH="$PWD/python:$PWD/python/tests:$PWD/python/tests/adapters" OMP_NUM_THREADS=1
 cd python/tests/devices
 # shellcheck disable=SC2086 # several tests
-exec "$python" -m unittest $tests
+exec "$python" ../run_suite.py $tests

@@ -213,6 +213,7 @@ def _start(address, arguments):
 
 
 def _serve(descriptor, modules):
+    gc.disable()
     for module in modules:
         importlib.import_module(module)
     import torch
@@ -221,6 +222,7 @@ def _serve(descriptor, modules):
     torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 0.1)
     # Otherwise, garbage collection in a child would touch, and so copy, every object of the imported modules.
     gc.freeze()
+    gc.enable()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(fileno=descriptor) as listener:
         while True:

@@ -20,12 +20,14 @@ PR_SET_CHILD_SUBREAPER = 36
 
 
 def main(descriptor, modules):
+    gc.disable()
     for module in modules:
         importlib.import_module(module)
     # In PyTorch 2, creating the first optimizer imports about as much as torch itself.
     torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 0.1)
     # Otherwise, garbage collection in a child would touch, and so copy, every object of the imported modules.
     gc.freeze()
+    gc.enable()
     print("ready", flush=True)
     with fork_for_each_client(descriptor) as connection:
         _, streams, _, _ = socket.recv_fds(connection, 1, 3)
