@@ -18,7 +18,8 @@ fn main() {
     // executable applies its relocations. Release builds keep address randomization.
     let is_debug = std::env::var("PROFILE").is_ok_and(|profile| profile == "debug");
     let is_glibc = std::env::var("TARGET").is_ok_and(|target| target.ends_with("-linux-gnu"));
-    if is_debug && is_glibc {
+    let features = std::env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
+    if is_debug && is_glibc && !features.contains("crt-static") {
         println!("cargo::rustc-link-arg-bins=-no-pie");
     }
 

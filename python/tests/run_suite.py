@@ -1,6 +1,6 @@
 """Like ``python -m unittest``, but excludes the imported modules from garbage collection.
 
-The frameworks create millions of objects on import. Each collection, and each run's search for schedulers, would visit
+The frameworks create many objects on import. Each collection, and each run's search for schedulers, would visit
 them all.
 """
 

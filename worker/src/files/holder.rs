@@ -245,13 +245,13 @@ async fn hold(
                 )));
             }
             Some(Order::Send(order)) => {
-                drop(tasks.spawn(task::boxed(send(transfers, order, launch.clone()))))
+                tasks.spawn(task::boxed(send(transfers, order, launch.clone())));
             }
             Some(Order::JobFiles(order)) => {
                 let report = job_files::run(order, transfers.store.clone(), launch.clone());
                 let reports = reports.clone();
                 tasks.spawn(task::boxed(async move {
-                    drop(reports.send(Report::JobFiles(report.await)))
+                    drop(reports.send(Report::JobFiles(report.await)));
                 }));
             }
             Some(Order::Remove(key)) => {
