@@ -195,9 +195,7 @@ pub(crate) fn run(command: Command) -> Outcome {
             output::print_lines([schema.reference()]);
         }
         Command::Completions { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Arguments::command(), "muster", &mut script);
-            output::print_lines([String::from_utf8_lossy(&script).into_owned()]);
+            output::print_lines([completion_script(shell)]);
         }
         Command::Train(train) => return block_on(train.run()),
         Command::Run(run) => return block_on(run.run()),
@@ -250,6 +248,18 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::NcclRank(rank) => return rank.run(),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn completion_script(shell: clap_complete::Shell) -> String {
+    // Clap would copy the deferred subcommands into `help` before it defines them.
+    let mut root = Arguments::command().mut_subcommands(|mut command| {
+        command.set_bin_name(format!("muster {}", command.get_name()));
+        command.build();
+        command
+    });
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut root, "muster", &mut script);
+    String::from_utf8_lossy(&script).into_owned()
 }
 
 #[cfg(test)]

@@ -183,6 +183,16 @@ fn coordinator_addresses_are_split_at_commas() {
 }
 
 #[test]
+fn completions_of_help_have_summaries_and_nested_commands() {
+    let script = completion_script(clap_complete::Shell::Fish);
+    for expected in [r#"-a "train" -d 'Train"#, r#"-a "backup""#] {
+        let is_match =
+            |line: &str| line.contains("using_subcommand help;") && line.contains(expected);
+        assert!(script.lines().any(is_match), "{expected}");
+    }
+}
+
+#[test]
 fn internal_commands_are_hidden() {
     let help = Arguments::command_with_help().render_help().to_string();
     assert!(
