@@ -70,7 +70,7 @@ pub(crate) struct Member {
 /// The port that a member will listen on.
 struct Port {
     number: u16,
-    /// Reserves the port until the member is started. The socket does not listen, because the first
+    /// Reserves the port until the member is ready. The socket does not listen, because the first
     /// member of a secure group would wait for it to respond.
     _reserved: Option<Socket>,
 }
@@ -86,6 +86,8 @@ impl Port {
     fn free(host: IpAddr) -> std::io::Result<Self> {
         let any_port = SocketAddr::new(host, 0);
         let socket = Socket::new(Domain::for_address(any_port), Type::STREAM, None)?;
+        // This lets the member bind the port while it is reserved.
+        socket.set_reuse_address(true)?;
         socket.bind(&any_port.into())?;
         let address = socket.local_addr()?.as_socket();
         Ok(Self {
@@ -109,7 +111,6 @@ impl CoordinatorGroup {
         for (id, port) in (1..).zip(ports) {
             let mut spec = self.child_spec(id, port.number, &peers);
             spec.arguments.extend(self.security_arguments(id)?);
-            drop(port);
             let ready = start_coordinator(&mut spec, supervisor).await?;
             members.push(Member {
                 id,

@@ -26,6 +26,7 @@ use crate::driver::Driver;
 use crate::error::Error;
 use crate::hooks::DeliveredUntil;
 use crate::http2_guard::{self, AllowedUsers, RefusalCounter};
+use crate::in_use::bind_when_free;
 use crate::options::{DiskOptions, Options};
 use crate::task;
 
@@ -192,7 +193,7 @@ pub async fn serve_with_disk(
 /// Binds a listener, and returns it with its actual address.
 async fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), Error> {
     let to_error = |source| Error::Listen { address, source };
-    let listener = TcpListener::bind(address).await.map_err(to_error)?;
+    let listener = bind_when_free(address).await.map_err(to_error)?;
     let bound = listener.local_addr().map_err(to_error)?;
     Ok((listener, bound))
 }

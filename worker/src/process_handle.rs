@@ -6,6 +6,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
@@ -102,16 +103,11 @@ impl ProcessHandle {
         let _ = pidfd_send_signal(&self.handle, signal);
     }
 
-    /// Whether the process has definitely exited. An unrelated read error does not count as proof.
+    /// Whether all threads of the process have exited. `/proc` shows a zombie as soon as the main
+    /// thread has, while the others still hold the process's memory and files.
     fn has_exited(&self) -> bool {
-        let ProcessIdentity { pid, start_time } = self.identity;
-        match fs::read(format!("/proc/{pid}/stat")) {
-            Ok(stat) => parse_start_time(&stat) != Some(start_time),
-            Err(error) => {
-                let is_gone = error.raw_os_error() == Some(Errno::SRCH.raw_os_error());
-                is_gone || error.kind() == io::ErrorKind::NotFound
-            }
-        }
+        let mut handles = [PollFd::new(&self.handle, PollFlags::IN)];
+        poll(&mut handles, Some(&Timespec::default())) == Ok(1)
     }
 
     /// Waits until the process has exited.

@@ -19,6 +19,7 @@ use crate::disk::Disk;
 use crate::driver::Components;
 use crate::error::Error;
 use crate::event_files::{Compression, EventFiles, event_lengths};
+use crate::in_use;
 use crate::lazy_metrics_store::LazyMetricsStore;
 use crate::logs::Logs;
 use crate::operators::Storage;
@@ -52,7 +53,9 @@ pub(super) async fn open(
 
     // Open the store first: its lock stops a second coordinator from touching anything else.
     let folder = data.join("log");
-    let (mut store, recovered, meta) = Store::open(&folder)?;
+    let open_store = || async { Store::open(&folder) };
+    let is_in_use = |error: &StoreError| matches!(error, StoreError::InUse { .. });
+    let (mut store, recovered, meta) = in_use::retry(open_store, is_in_use).await?;
     let member = bootstrap::member_options(
         options,
         connector,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::{Client, Connector, Options};
-use muster_coordinator::{AllowedUsers, local_address};
+use muster_coordinator::{AllowedUsers, bind_when_free, local_address};
 use muster_dashboard::{ParsedJob, WriteAccess, metrics};
 use muster_security::Keyring;
 use rustix::process::{Resource, getrlimit};
@@ -157,9 +157,11 @@ impl Dashboard {
             Some(address) => resolve_listen_address(address).await,
         };
         let address = address.map_err(Failure::bad_input)?;
-        match TcpListener::bind(address) {
-            Ok(listener) => Ok(Self::Bound(listener)),
-            Err(_) if is_supervised => Ok(Self::DefaultPort),
+        if is_supervised {
+            return Ok(TcpListener::bind(address).map_or(Self::DefaultPort, Self::Bound));
+        }
+        match bind_when_free(address).await {
+            Ok(listener) => Ok(Self::Bound(listener.into_std()?)),
             Err(error) => Err(Failure::bad_input(format!(
                 "--dashboard {address}: cannot listen on this address: {error}"
             ))),
@@ -277,7 +279,7 @@ pub(crate) async fn serve_metrics(
              these metrics need no login; scrape a coordinator, which serves the metrics of all workers"
         )));
     }
-    let listener = tokio::net::TcpListener::bind(resolved).await;
+    let listener = bind_when_free(resolved).await;
     let listener = listener.map_err(|error| {
         Failure::bad_input(format!(
             "--metrics {address}: cannot listen on this address: {error}"
