@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use muster_tests::{Sandbox, eventually};
+use muster_tests::{ReservedPort, Sandbox, eventually};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -192,11 +192,8 @@ fn slurm_tasks_divide_the_gpus_of_a_machine() {
 #[test]
 fn launchers_of_several_nodes_choose_their_own_gpus() {
     let sandbox = Sandbox::new(BINARY);
-    let port = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port();
+    let reserved = ReservedPort::any();
+    let port = reserved.address.port();
     let [first, second] = [(0, 2), (1, 3)].map(|(rank, num_gpus)| {
         let options =
             format!("--nnodes 2 --node-rank {rank} --master-port {port} --nproc-per-node gpu");

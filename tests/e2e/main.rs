@@ -51,6 +51,7 @@ mod recovery; // restores, rollbacks, rebuilt clusters and power losses
 mod redundancy; // sharding and replication of optimizer state
 mod released; // backward compatibility
 mod rented; // machines with private disks
+mod restarts;
 mod resume;
 mod retention; // removal of finished jobs
 mod secure; // mutual TLS, tokens and roles

@@ -3,12 +3,11 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::fs;
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use muster_tests::{Cluster, Sandbox, eventually};
+use muster_tests::{Cluster, ReservedPort, Sandbox, eventually};
 
 use crate::dashboard::http_get;
 
@@ -46,8 +45,8 @@ fn mode(path: &Path) -> u32 {
 #[test]
 fn token_in_variables_reaches_only_the_ranks() {
     let mut cluster = Cluster::without_processes(MUSTER);
-    let dashboard = TcpListener::bind("127.0.0.1:0").unwrap().local_addr();
-    let dashboard = dashboard.unwrap().to_string();
+    let port = ReservedPort::any();
+    let dashboard = port.address.to_string();
     cluster.start_coordinator_with(&["--dashboard", &dashboard]);
     cluster.start_worker("w", 1);
     let wait_for_token = |token: &str| {

@@ -19,6 +19,7 @@ use serde_json::Value;
 use crate::failpoints::Failpoints;
 use crate::network::{Machine, Network};
 use crate::outcome::parse_hashes;
+use crate::port::ReservedPort;
 use crate::sandbox::Sandbox;
 use crate::wait::eventually;
 
@@ -44,6 +45,8 @@ pub struct Cluster {
     pub environment: Vec<(String, String)>,
     /// The simulated machine of each process, if network namespaces are used.
     pub machines: Option<Machines>,
+    /// Keeps other tests off the coordinator's default port while it is down.
+    _port: ReservedPort,
 }
 
 /// The simulated machines of a cluster, by process name.
@@ -74,14 +77,16 @@ impl Cluster {
     /// Creates a cluster without starting its coordinator.
     #[must_use]
     pub fn without_processes(binary: &str) -> Self {
+        let port = ReservedPort::any();
         Self {
             sandbox: Sandbox::new(binary),
-            address: "127.0.0.1:0".to_owned(),
+            address: port.address.to_string(),
             children: Vec::new(),
             coordinator: 0,
             settings: Vec::new(),
             environment: Vec::new(),
             machines: None,
+            _port: port,
         }
     }
 

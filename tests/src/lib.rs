@@ -11,6 +11,7 @@
 //! 8. [`baseline_hashes`]: the hashes of a fault-free run, to compare against.
 //! 9. [`eventually`]: waits for a condition instead of a fixed time.
 //! 10. [`S3`]: an S3 server that can be made slow or faulty.
+//! 11. [`ReservedPort`]: a port that no other test can take before its server starts.
 //!
 //! Helpers panic on failure, like assertions, and print the program's output.
 
@@ -22,6 +23,7 @@ mod group;
 mod linearizability;
 mod network;
 mod outcome;
+mod port;
 mod s3;
 mod sandbox;
 mod secure;
@@ -36,6 +38,7 @@ pub use group::{Group, find_leader, group_status};
 pub use linearizability::{Model, Operation, linearizable};
 pub use network::{Machine, Network};
 pub use outcome::{TrainOutcome, parse_hashes};
+pub use port::ReservedPort;
 pub use rustix::process::Signal;
 pub use s3::{S3, S3Fault};
 pub use sandbox::{Sandbox, list_processes};

@@ -1,11 +1,14 @@
 //! A temporary directory for one test, and the processes that belong to it. Processes are
 //! identified by their environment, not their parent, so orphaned daemons and ranks are included.
 
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use tempfile::TempDir;
 
 use crate::failpoints::{PausedRank, Point};
@@ -130,21 +133,24 @@ impl Sandbox {
         }
     }
 
-    /// Kills every process of this sandbox, and waits until none is left.
+    /// Kills every process of this sandbox, and waits until they have released their ports and locks.
     ///
     /// # Panics
-    /// Panics if a process survives SIGKILL for ten seconds.
+    /// Panics if a process survives SIGKILL for a minute.
     pub fn kill_all(&self) {
+        let mut exiting = BTreeMap::new();
         // Repeat, because a process may spawn a child between the scan and the kill.
         eventually(
-            Duration::from_secs(10),
+            Duration::from_secs(60),
             "all processes of the sandbox to exit",
             || {
                 let remaining = list_processes(self);
                 for (pid, _) in &remaining {
+                    exiting.extend(open_pidfd(*pid).map(|pidfd| (*pid, pidfd)));
                     let _ = send_signal(*pid, Signal::KILL);
                 }
-                remaining.is_empty().then_some(())
+                exiting.retain(|_, pidfd| !has_exited(pidfd));
+                (remaining.is_empty() && exiting.is_empty()).then_some(())
             },
         );
     }
@@ -174,8 +180,19 @@ pub(crate) fn send_signal(pid: u32, signal: Signal) -> Option<()> {
     kill_process(pid, signal).ok()
 }
 
+fn open_pidfd(pid: u32) -> Option<OwnedFd> {
+    pidfd_open(Pid::from_raw(pid.cast_signed())?, PidfdFlags::empty()).ok()
+}
+
+/// Whether all threads of a process have exited.
+fn has_exited(pidfd: &OwnedFd) -> bool {
+    let mut pidfds = [PollFd::new(pidfd, PollFlags::IN)];
+    poll(&mut pidfds, Some(&Timespec::default())) == Ok(1)
+}
+
 /// Returns the id and command line of each live process that was started with this sandbox's state
-/// directory, sorted by id. Zombies are excluded.
+/// directory, sorted by id. A process is excluded once its main thread begins to exit, although it
+/// may still hold ports and locks.
 ///
 /// # Panics
 /// Panics if `/proc` cannot be read.

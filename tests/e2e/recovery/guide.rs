@@ -129,7 +129,7 @@ fn guide_recovers_a_finished_job_after_each_loss() {
         restored.contains("queued or running in the backup: digits"),
         "{restored}"
     );
-    let coordinator = run_block(&mut cluster, RESTORE, 1, &[]).parse().unwrap();
+    run_block(&mut cluster, RESTORE, 1, &[]);
     eventually(TIMEOUT, "the coordinator", || {
         cluster.run(&["ps"]).status.success().then_some(())
     });
@@ -152,7 +152,6 @@ fn guide_recovers_a_finished_job_after_each_loss() {
     assert!(steps.iter().all(|step| step["history"] == 1), "{steps:?}");
     assert!(run_block(&mut cluster, ROLLBACK, 0, &[]).contains("completed"));
 
-    cluster.sandbox.kill(coordinator, Signal::KILL);
     cluster.sandbox.kill_all();
     fs::remove_dir_all(cluster.data()).unwrap();
     cluster.start_coordinator_with(&options);
