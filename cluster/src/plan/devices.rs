@@ -29,8 +29,8 @@ pub(super) struct Devices<'a> {
 }
 
 impl<'a> Devices<'a> {
-    /// Returns the devices that no process of these jobs occupies.
-    pub(super) fn free<'j>(workers: &'a Workers<'a>, jobs: impl Iterator<Item = &'j Job>) -> Self {
+    /// Returns all devices of the usable workers.
+    pub(super) fn all(workers: &'a Workers<'a>) -> Self {
         let mut free = Self {
             workers,
             counts: vec![0; workers.resources().len()],
@@ -41,10 +41,6 @@ impl<'a> Devices<'a> {
             for resource in workers.resources_of(worker) {
                 free.counts[resource.id] = resource.capacity.into();
             }
-        }
-        for job in jobs {
-            job.locations()
-                .for_each(|location| free.take(job, location));
         }
         free
     }
@@ -96,6 +92,13 @@ impl<'a> Devices<'a> {
     /// Marks the devices, CPUs and memory of one of a job's processes as in use.
     pub(super) fn take(&mut self, job: &Job, location: &DeviceLocation) {
         self.add_process(job, location, -1);
+    }
+
+    /// Marks the devices of a job's processes as used.
+    pub(super) fn occupy(&mut self, job: &Job) {
+        for location in job.locations() {
+            self.take(job, location);
+        }
     }
 
     /// Marks a job's devices as free before all its processes are replaced.

@@ -128,10 +128,12 @@ pub(super) fn schedule_on<'a: 'w, 'w>(
 ) -> (Schedule<'a>, Devices<'w>) {
     let wall_ms = state.stamp_ms.max(observed.wall_ms);
     let jobs: Vec<_> = state.open_jobs().collect();
-    let free = Devices::free(workers, jobs.iter().map(|(_, job)| job.as_ref()));
     // Collect these while each job is in the CPU's cache.
-    let mut distinctions = Distinctions::default();
-    let jobs = jobs.into_iter().inspect(|&(_, job)| distinctions.add(job));
+    let (mut free, mut distinctions) = (Devices::all(workers), Distinctions::default());
+    let jobs = jobs.into_iter().inspect(|&(_, job)| {
+        free.occupy(job);
+        distinctions.add(job);
+    });
     let mut decisions = gates::decide((state, observed), jobs, wall_ms);
     let is_allotted = needs_allotment(state, &decisions);
     let (mut groups, mut is_promised) = (Vec::new(), Vec::new());

@@ -18,10 +18,10 @@ pub(super) struct Requirements<'a> {
     /// The job's owner, if some worker accepts only that user.
     owner: Option<&'a str>,
     avoids_older_builds: bool,
-    labels: &'a Labels,
-    /// `None` for the default, which is then faster to compare.
+    // These are `None` if empty, which is faster to compare.
+    labels: Option<&'a Labels>,
     resources: Option<&'a Resources>,
-    excluded_workers: &'a BTreeMap<WorkerName, String>,
+    excluded_workers: Option<&'a BTreeMap<WorkerName, String>>,
 }
 
 /// Everything that decides whether a queued job can be placed, and on which kind of device.
@@ -39,9 +39,9 @@ impl<'a> Requirements<'a> {
             kind,
             owner: workers.only_owners.get(job.spec.owner.as_str()).copied(),
             avoids_older_builds: workers.has_older_builds && !job.runs_on_older_workers(),
-            labels: &job.spec.queue.labels,
+            labels: Some(&job.spec.queue.labels).filter(|labels| !labels.is_empty()),
             resources: Some(job.spec.resources()).filter(|resources| !resources.is_empty()),
-            excluded_workers: &job.excluded_workers,
+            excluded_workers: Some(&job.excluded_workers).filter(|workers| !workers.is_empty()),
         }
     }
 }

@@ -22,7 +22,8 @@ const GRACE_PERIODS: u64 = 30;
 pub(super) struct Workers<'a> {
     /// The names of `all`, in one array for a fast binary search.
     names: Vec<WorkerName>,
-    /// The index of the last name that was found. A job's lookups mostly repeat one worker.
+    /// The index of the last name that was found. A job's lookups mostly repeat one worker or go on
+    /// to the next, because ranks are placed in the order of the names.
     last_found: Cell<usize>,
     all: Vec<Worker<'a>>,
     resources: Vec<Resource<'a>>,
@@ -162,10 +163,11 @@ impl<'a> Workers<'a> {
     }
 
     pub(super) fn get(&self, name: &WorkerName) -> Option<&Worker<'a>> {
-        if self.names.get(self.last_found.get()) != Some(name) {
-            self.last_found.set(self.names.binary_search(name).ok()?);
-        }
-        Some(&self.all[self.last_found.get()])
+        let last = self.last_found.get();
+        let nearby = (last..last + 2).find(|index| self.names.get(*index) == Some(name));
+        let index = nearby.or_else(|| self.names.binary_search(name).ok())?;
+        self.last_found.set(index);
+        Some(&self.all[index])
     }
 
     /// Returns all resources, indexed by id.
