@@ -31,6 +31,7 @@ pub(crate) async fn retry<T, E, F: Future<Output = Result<T, E>>>(
             Err(error) if is_in_use(&error) && Instant::now() < deadline => {}
             result => return result,
         }
+        // The kernel has no notification for a port that becomes free, so poll.
         sleep(RETRY_DELAY).await;
     }
 }

@@ -136,12 +136,12 @@ impl Sandbox {
     /// Kills every process of this sandbox, and waits until they have released their ports and locks.
     ///
     /// # Panics
-    /// Panics if a process survives SIGKILL for a minute.
+    /// Panics if a process survives SIGKILL for ten seconds.
     pub fn kill_all(&self) {
         let mut exiting = BTreeMap::new();
         // Repeat, because a process may spawn a child between the scan and the kill.
         eventually(
-            Duration::from_secs(60),
+            Duration::from_secs(10),
             "all processes of the sandbox to exit",
             || {
                 let remaining = list_processes(self);

@@ -22,8 +22,8 @@ const GRACE_PERIODS: u64 = 30;
 pub(super) struct Workers<'a> {
     /// The names of `all`, in one array for a fast binary search.
     names: Vec<WorkerName>,
-    /// The index of the last name that was found. A job's lookups mostly repeat one worker or go on
-    /// to the next, because ranks are placed in the order of the names.
+    /// The index of the last name that was found. A lookup is usually for the same worker or the
+    /// next one, because ranks are placed in name order.
     last_found: Cell<usize>,
     all: Vec<Worker<'a>>,
     resources: Vec<Resource<'a>>,
