@@ -7,6 +7,7 @@
 //! stopped the job. See ADR 42.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::ops::RangeInclusive;
 
 use crate::ids::{History, Step};
@@ -110,6 +111,30 @@ impl Retirement<'_> {
         } else {
             Verdict::Unknown
         }
+    }
+}
+
+/// The reason why the deletion of a whole job leaves files in place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeepReason {
+    /// Someone has added them to a checkpoint folder, or has replaced the folder with a link.
+    NotWritten,
+    /// They are newer than the record that orders the deletion.
+    Newer,
+    /// They belong to another job.
+    OtherJob,
+    /// The job's account cannot see whether they exist.
+    Unreachable,
+}
+
+impl fmt::Display for KeepReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NotWritten => "it has files that Muster did not write",
+            Self::Newer => "it has work that is newer than the job's record",
+            Self::OtherJob => "it has files of another job",
+            Self::Unreachable => "the job's account cannot see whether it exists",
+        })
     }
 }
 

@@ -18,7 +18,7 @@ use rustix::fs::statvfs;
 use rustix::process::geteuid;
 
 use self::slot::Slot;
-pub use self::slot::{remove_tree, used_bytes};
+pub use self::slot::used_bytes;
 use crate::error::is_out_of_space;
 
 /// Unused entries are evicted while the cache exceeds `1 / DISK_SHARE_DIVISOR` of its file system.

@@ -1,6 +1,10 @@
 //! Detection of network file systems, whose files other machines probably see too.
 
+use std::io;
+use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
+
+use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 
 /// The `statfs` magic numbers of network and cluster file systems.
 const NETWORK_FILE_SYSTEMS: [u32; 17] = [
@@ -33,6 +37,30 @@ pub fn is_network_file_system(path: &Path) -> bool {
     (path.ancestors())
         .find_map(|ancestor| rustix::fs::statfs(ancestor).ok())
         .is_some_and(|stats| NETWORK_FILE_SYSTEMS.contains(&(stats.f_type as u32)))
+}
+
+/// Opens a directory as a handle for other calls, which needs no permission to read it.
+pub(crate) fn open_folder(path: &Path) -> io::Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(path, flags, Mode::empty())?)
+}
+
+/// Returns a number that identifies the mount of an open directory. Unlike the device number, it
+/// also distinguishes a bind mount of the same file system.
+pub(crate) fn mount_id(folder: BorrowedFd<'_>) -> io::Result<u64> {
+    if let Ok(status) = rustix::fs::statx(folder, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)
+        && status.stx_mask & StatxFlags::MNT_ID.bits() != 0
+    {
+        return Ok(status.stx_mnt_id);
+    }
+    // Before Linux 5.8, only /proc has the id. Some sandboxes have neither.
+    let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", folder.as_raw_fd()));
+    let info = info.unwrap_or_default();
+    let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:"));
+    match id.and_then(|id| id.trim().parse().ok()) {
+        Some(id) => Ok(id),
+        None => Ok(rustix::fs::fstat(folder)?.st_dev),
+    }
 }
 
 #[cfg(test)]

@@ -229,7 +229,7 @@ fn create_temporary(folder: &Path, name: &str) -> Result<(PathBuf, File), Error>
 }
 
 /// Returns the name that a temporary file was created for, or `None` for any other file.
-fn target_name(temporary: &str) -> Option<&str> {
+pub(crate) fn target_name(temporary: &str) -> Option<&str> {
     let rest = temporary.strip_prefix('.')?.strip_suffix(".tmp")?;
     rest.rsplit_once('.').map(|(name, _process)| name)
 }

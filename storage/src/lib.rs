@@ -3,12 +3,13 @@
 //! [`open()`] returns the [`Store`] at a path or URL. A write that has returned is durable and
 //! atomic, every request to a bucket has a time limit, and no error contains a secret. A process
 //! that opens no URL starts no threads and loads no certificates. Other local files are made
-//! durable with [`durable`].
+//! durable with [`durable`]. Every folder is deleted by [`deletion`].
 
 pub mod archive;
 mod bucket;
 pub mod cache;
 mod credentials;
+pub mod deletion;
 pub mod durable;
 mod error;
 mod file_system;
@@ -17,6 +18,7 @@ pub mod local_copy;
 mod location;
 mod open;
 mod store;
+mod temporary;
 mod variables;
 
 pub use bucket::PROBE_PREFIX;
@@ -25,3 +27,4 @@ pub use file_system::is_network_file_system;
 pub use folder::Folder;
 pub use open::{check_location, open, open_parent, open_with};
 pub use store::{Children, Object, Store};
+pub use temporary::TemporaryFolder;

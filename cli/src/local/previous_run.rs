@@ -8,15 +8,19 @@
 //!        <--entry by entry--                  <--one rename--
 //! ```
 //! `replaced` is therefore always complete, no matter when the command is interrupted. The next
-//! command moves back anything in `replacing` and deletes anything in `removed`.
+//! command moves back anything in `replacing` and deletes anything in `removed`. Mount points and
+//! the checkpoints of other jobs stay in `removed`, and each command warns of them.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 
-use muster_cluster::job::is_url;
+use muster_cluster::ids::FolderId;
+use muster_cluster::retirement::KeepReason;
+use muster_job::checkpoint::{self, Description};
 use muster_proto::event::{Event, EventKind};
+use muster_storage::deletion::{self, Entry};
 
 use crate::failure::Failure;
 
@@ -28,6 +32,9 @@ const STAGING_DIR: &str = "replacing";
 
 /// The subdirectory that holds a run while it is being deleted.
 const TRASH_DIR: &str = "removed";
+
+/// The subdirectory that holds a run's checkpoint folder, unless the job names another place.
+const CHECKPOINTS_DIR: &str = "checkpoints";
 
 /// The entries of the job's directory that are not part of a run.
 const RESERVED_ENTRIES: [&str; 4] = ["lock", BACKUP_DIR, STAGING_DIR, TRASH_DIR];
@@ -121,32 +128,70 @@ impl PreviousRun {
 
     /// Rolls back an interrupted move and completes an interrupted deletion.
     fn recover(&self) -> io::Result<()> {
-        let (staging_dir, trash_dir) = (self.folder.join(STAGING_DIR), self.folder.join(TRASH_DIR));
+        let staging_dir = self.folder.join(STAGING_DIR);
         if staging_dir.exists() {
             move_all(&list(&staging_dir)?, &self.folder)?;
             fs::remove_dir(&staging_dir)?;
         }
-        if trash_dir.exists() {
-            warn_if_not_removed(&trash_dir, fs::remove_dir_all(&trash_dir));
-        }
+        self.empty_trash();
         Ok(())
+    }
+
+    /// Deletes a part of a run. Returns the checkpoint folders of other jobs, which are kept.
+    fn delete(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
+        let job = self.job_name();
+        deletion::delete(path, |entry| is_other_jobs_checkpoints(entry, &job))
+    }
+
+    fn empty_trash(&self) {
+        match self.delete(&self.folder.join(TRASH_DIR)) {
+            Ok(kept) => {
+                for path in kept {
+                    warn_of_kept(&path, KeepReason::OtherJob);
+                }
+            }
+            Err(error) => tracing::warn!("{error}"),
+        }
+    }
+
+    /// Moves a part of a run beside whatever earlier deletions have left in the trash.
+    fn move_to_trash(&self, path: &Path) -> io::Result<()> {
+        let trash_dir = self.folder.join(TRASH_DIR);
+        // This creates no directory, because the disk may be full.
+        let mut destination = trash_dir.clone();
+        let mut number = 0;
+        while destination.symlink_metadata().is_ok() {
+            number += 1;
+            destination = trash_dir.join(number.to_string());
+        }
+        fs::rename(path, destination)
     }
 
     /// Permanently deletes the backed-up run and its checkpoints, wherever they are stored. `new`
     /// is the newer run's checkpoint directory, which is kept.
     pub(super) fn remove(&self, new: &Path) {
-        let (backup_dir, trash_dir) = (self.backup_dir(), self.folder.join(TRASH_DIR));
+        let backup_dir = self.backup_dir();
+        // A copy of this directory has the same checkpoint folder, and may have been resumed since.
+        let history = self.read_events(&backup_dir).map(|it| it.history).max();
+        let objection = |found: &Description| {
+            (Some(found.manifest.history.0) > history).then_some(KeepReason::Newer)
+        };
         for old in self.checkpoint_folders(&backup_dir) {
-            if old != new && old.is_dir() {
-                warn_if_not_removed(&old, fs::remove_dir_all(&old));
-            } else if let Some(url) = old.to_str().filter(|url| old != new && is_url(url)) {
-                warn_if_not_removed(&old, remove_objects(url));
+            if old == new {
+                continue;
+            }
+            match checkpoint::remove_folder(&old, objection) {
+                Ok(None) => {}
+                Ok(Some(reason)) => warn_of_kept(&old, reason),
+                Err(error) => tracing::warn!("{error}"),
             }
         }
         // Rename first, so that a partly deleted run is never mistaken for a complete one.
-        match fs::rename(&backup_dir, &trash_dir) {
-            Ok(()) => warn_if_not_removed(&trash_dir, fs::remove_dir_all(&trash_dir)),
-            Err(error) => warn_if_not_removed(&backup_dir, Err(error)),
+        match self.move_to_trash(&backup_dir) {
+            Ok(()) => self.empty_trash(),
+            // The user deleted the backup to free disk space.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!("cannot delete {backup_dir:?}: {error}"),
         }
     }
 
@@ -199,15 +244,21 @@ impl PreviousRun {
         Ok(entries)
     }
 
-    /// Deletes the current run.
+    /// Deletes the current run. Whatever must stay is moved out of the next run's way.
     fn remove_current(&self) -> io::Result<()> {
-        for entry in self.entries()? {
-            match entry.is_dir() {
-                true => fs::remove_dir_all(&entry)?,
-                false => fs::remove_file(&entry)?,
-            }
+        let mut leftovers = self.entries()?;
+        leftovers.retain(|entry| !self.delete(entry).is_ok_and(|kept| kept.is_empty()));
+        if leftovers.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let trash_dir = self.folder.join(TRASH_DIR);
+        fs::create_dir_all(&trash_dir)?;
+        let destination = tempfile::Builder::new()
+            .prefix("run-")
+            .tempdir_in(trash_dir)?;
+        let moved = move_all(&leftovers, &destination.keep());
+        self.empty_trash();
+        moved
     }
 
     fn job_name(&self) -> String {
@@ -257,23 +308,20 @@ fn move_all(entries: &[PathBuf], destination: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Logs a failed deletion as a warning, because leftovers are harmless. A missing path is not an
-/// error.
-fn warn_if_not_removed(path: &Path, result: io::Result<()>) {
-    if let Err(error) = result
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        tracing::warn!("cannot remove {}: {error}", path.display());
-    }
+/// Whether an entry is the checkpoint folder of a job that was pointed at this job's directory.
+fn is_other_jobs_checkpoints(entry: Entry<'_>, job: &str) -> bool {
+    let owner = entry.name().rsplit_once('-').map(|(owner, _id)| owner);
+    entry.is_folder
+        && entry
+            .path
+            .parent()
+            .is_some_and(|it| it.ends_with(CHECKPOINTS_DIR))
+        && FolderId::of_folder(entry.name()).is_some()
+        && owner != Some(job)
 }
 
-/// Deletes the checkpoints under a prefix in a bucket.
-fn remove_objects(url: &str) -> io::Result<()> {
-    let store = muster_storage::open(url)?;
-    for object in store.children()?.objects {
-        store.delete(&object.name)?;
-    }
-    Ok(store.remove_unfinished(&|_: &str| true).map(drop)?)
+fn warn_of_kept(path: &Path, reason: KeepReason) {
+    tracing::warn!("keeping {path:?}: {reason}");
 }
 
 #[cfg(test)]
@@ -404,6 +452,28 @@ mod tests {
         assert!(!old.exists() && new.exists());
         previous.restore().unwrap();
         assert_eq!(fixture.current_run_name(), "second");
+    }
+
+    #[test]
+    fn files_of_users_and_other_jobs_survive_repeated_fresh_starts() {
+        let fixture = Fixture::new();
+        let (old, event) = fixture.checkpoint("0000000a", 1);
+        let own = old.join("step-00000005-params-0123456789abcdef.safetensors");
+        fs::write(&own, "").unwrap();
+        fs::write(old.join("notes.txt"), "").unwrap();
+        for run in ["first", "second"] {
+            fixture.write_run(run, &[STEP, &event]);
+            fs::create_dir_all(fixture.folder.join("checkpoints/other-0000000c")).unwrap();
+            let previous = PreviousRun::back_up(&fixture.folder).unwrap().unwrap();
+            previous.remove(&fixture.checkpoints.join("digits-0000000b"));
+            assert!(!fixture.folder.join(BACKUP_DIR).exists());
+        }
+        assert!(old.join("notes.txt").exists() && !own.exists());
+        let trash_dir = fixture.folder.join(TRASH_DIR);
+        for run in [trash_dir.join("1"), trash_dir] {
+            assert!(run.join("checkpoints/other-0000000c").exists());
+            assert!(!run.join("coordinator").exists());
+        }
     }
 
     #[test]

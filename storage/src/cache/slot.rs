@@ -11,11 +11,14 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use crate::deletion::delete_all;
 use crate::durable;
+use crate::file_system::{mount_id, open_folder};
 
 /// The place of an entry, which may be absent, partial or complete.
 #[derive(Debug)]
@@ -102,7 +105,7 @@ impl Slot {
             durable::sync_tree(&self.size_path())?;
         }
         let path = self.path();
-        remove_tree(&path)?;
+        delete_all(&path)?;
         fs::create_dir(&path)?;
         fill(&path)?;
         // Sync first, or a power loss could leave an entry that is marked complete but is not.
@@ -121,7 +124,7 @@ impl Slot {
             // In this order, an interrupted removal leaves a partial entry that is found again.
             ignore_missing(fs::remove_file(self.size_path()))?;
             durable::sync_folder(&self.kind_folder)?;
-            remove_tree(&self.path())?;
+            delete_all(&self.path()).inspect_err(|error| tracing::warn!("{error}"))?;
             fs::remove_file(self.lock_path())?;
             Ok(true)
         };
@@ -153,52 +156,25 @@ pub(super) fn open_or_create(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// Returns the disk space that a directory tree uses.
+/// Returns the disk space that a directory tree uses, without what is linked or mounted in it.
 ///
 /// # Errors
 /// Fails if a directory cannot be read.
 pub fn used_bytes(root: &Path) -> io::Result<u64> {
+    let mount_of = |folder: &Path| mount_id(open_folder(folder)?.as_fd());
+    let own_mount = mount_of(root)?;
     let mut bytes = 0;
-    walk(root, |_, metadata| {
-        bytes += metadata.blocks() * 512;
-        Ok(())
-    })?;
-    Ok(bytes)
-}
-
-/// Removes a directory tree if it exists, even if it contains read-only directories.
-/// Does not follow links.
-///
-/// # Errors
-/// Fails if an entry cannot be removed.
-pub fn remove_tree(root: &Path) -> io::Result<()> {
-    ignore_missing(fs::remove_dir_all(root)).or_else(|_| {
-        walk(root, |path, metadata| {
-            if metadata.is_dir() {
-                fs::set_permissions(path, fs::Permissions::from_mode(0o700))?;
-            }
-            Ok(())
-        })?;
-        fs::remove_dir_all(root)
-    })
-}
-
-/// Visits `root` and everything in it, each directory before its contents. Does not follow links.
-fn walk(
-    root: &Path,
-    mut visit: impl FnMut(&Path, &fs::Metadata) -> io::Result<()>,
-) -> io::Result<()> {
     let mut pending = vec![root.to_owned()];
     while let Some(path) = pending.pop() {
         let metadata = fs::symlink_metadata(&path)?;
-        visit(&path, &metadata)?;
-        if metadata.is_dir() {
+        bytes += metadata.blocks() * 512;
+        if metadata.is_dir() && mount_of(&path)? == own_mount {
             for child in fs::read_dir(&path)? {
                 pending.push(child?.path());
             }
         }
     }
-    Ok(())
+    Ok(bytes)
 }
 
 fn ignore_missing(result: io::Result<()>) -> io::Result<()> {

@@ -223,7 +223,7 @@ pub fn keep() -> ExitCode {
     kill_children_except(&[]);
     if let Some(folder) = temporary_folder {
         // The rank has usually removed it already.
-        let _ = std::fs::remove_dir_all(folder);
+        muster_storage::deletion::delete_or_warn(folder.as_ref());
     }
     ExitCode::SUCCESS
 }

@@ -65,7 +65,7 @@ struct ProgramRunner<'a> {
     /// The log files of the running program.
     logs: Option<RankLogs>,
     /// The folder for the running program's hang probe, and its error file if it has no log files.
-    error_folder: Option<tempfile::TempDir>,
+    error_folder: Option<muster_storage::TemporaryFolder>,
     /// The number of worlds that ended in a failure; `None` until this rank joins a world.
     num_failures: Option<u64>,
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use muster_client::{Client, Connector, Options};
 use muster_program::node::Node;
 use muster_rank::CHECKPOINT_SERVER_ENV_VAR;
+use muster_storage::deletion::delete_or_warn;
 use tokio::time::{Instant, sleep_until};
 
 use super::connection::{Connection, RunState, Tokens, WorkerSettings};
@@ -127,7 +128,7 @@ impl Follower {
         let code = code?;
         if code == 0 {
             // The logs of a successful run are not needed.
-            let _ = std::fs::remove_dir_all(folder.join(&self.name));
+            delete_or_warn(&folder.join(&self.name));
             let _ = std::fs::remove_dir(&folder);
         }
         if let Some(error) = current.error.filter(|_| self.local.is_some()) {
@@ -266,7 +267,7 @@ fn remove_expired_folders(workers_dir: &Path) {
     for entry in entries.flatten() {
         let modified = entry.metadata().and_then(|metadata| metadata.modified());
         if modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > RETENTION)) {
-            let _ = std::fs::remove_dir_all(entry.path());
+            delete_or_warn(&entry.path());
         }
     }
 }

@@ -1,17 +1,16 @@
 //! Deletes the checkpoint files that a commit retires from a folder or a bucket. The rule is
 //! [`muster_cluster::retirement`]. Also deletes the folders of removed jobs.
 
-use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use muster_cluster::Step;
-use muster_cluster::retirement::{Commits, RecentFiles, Retirement, Verdict};
+use muster_cluster::retirement::{Commits, KeepReason, RecentFiles, Retirement, Verdict};
 use muster_cluster::state::{JobFiles, Manifest};
-use muster_storage::{PROBE_PREFIX, Store};
+use muster_cluster::{Step, error_chain};
+use muster_storage::{PROBE_PREFIX, Store, deletion};
 
 use super::branch::MARK_SUFFIX;
-use super::{CheckpointError, description, files};
+use super::{CheckpointError, Description, description, files};
 
 /// A job's newest commit.
 #[derive(Debug)]
@@ -94,45 +93,94 @@ pub fn remove_replaced(manifest: &Manifest) -> Result<(), CheckpointError> {
     delete_all(&*store, folder, data.chain(descriptions))
 }
 
-/// Deletes the files that Muster has written to one of a removed job's folders, and then the folder
-/// if it is empty. Deletes nothing if the folder is a link, or describes another job's checkpoint.
-/// Returns whether nothing is left.
+/// Deletes the files that Muster has written to a job's checkpoint folder, and then the folder if
+/// it is empty. Deletes nothing if the folder is a link, or if `objection` has a reason to keep one
+/// of its checkpoints. Returns the reason why files are left, if any are.
 ///
 /// # Errors
 /// Returns an error if the folder cannot be read or a file cannot be removed.
-pub fn remove_job_folder(folder: &Path, job: &JobFiles) -> Result<bool, CheckpointError> {
-    use ErrorKind::{NotADirectory, NotFound, PermissionDenied};
-    let is_local = !files::is_bucket(folder);
-    match is_local.then(|| folder.symlink_metadata()) {
-        Some(Ok(metadata)) if !metadata.is_dir() => return Ok(false),
-        // The job could not have written to a folder that its account cannot reach.
-        Some(Err(it)) if [NotFound, NotADirectory, PermissionDenied].contains(&it.kind()) => {
-            return Ok(true);
-        }
-        _ => {}
+pub fn remove_folder(
+    folder: &Path,
+    objection: impl Fn(&Description) -> Option<KeepReason>,
+) -> io::Result<Option<KeepReason>> {
+    if let Some(reason) = inspect_folder(folder, objection)? {
+        return Ok(Some(reason));
     }
-    let store = files::open(folder)?;
-    let children = store.children()?;
-    let descriptions = description::read_all(&*store, folder, &children.objects)?;
-    let has_foreign = descriptions
-        .iter()
-        .any(|(_, it)| match it.provenance.job_id {
+    // Muster creates no read-only folder, so a person has protected this one.
+    if folder
+        .metadata()
+        .is_ok_and(|it| it.permissions().readonly())
+    {
+        let message = format!("cannot delete {folder:?}: it is read-only");
+        return Err(io::Error::new(ErrorKind::PermissionDenied, message));
+    }
+    let delete = |is_deleted: fn(&str) -> bool| {
+        deletion::delete(folder, |entry| {
+            let is_own_file = !entry.is_folder && is_deleted(entry.name());
+            entry.path != folder && !is_own_file
+        })
+    };
+    // The descriptions go last, because they identify the files that a crash leaves behind.
+    delete(|name| files::parse_step(name).is_some())?;
+    let kept = delete(is_written_by_muster)?;
+    Ok((!kept.is_empty()).then_some(KeepReason::NotWritten))
+}
+
+/// Returns the reason for which [`remove_folder`] would delete nothing, if there is one.
+///
+/// # Errors
+/// Returns an error if the folder or one of its descriptions cannot be read.
+pub fn inspect_folder(
+    folder: &Path,
+    objection: impl Fn(&Description) -> Option<KeepReason>,
+) -> io::Result<Option<KeepReason>> {
+    if !files::is_bucket(folder) {
+        match folder.symlink_metadata() {
+            Ok(metadata) if !metadata.is_dir() => return Ok(Some(KeepReason::NotWritten)),
+            Err(error) if error.kind() == ErrorKind::NotADirectory => return Ok(None),
+            _ => {}
+        }
+    }
+    let with_causes = |error: CheckpointError| io::Error::other(error_chain(&error));
+    let store = files::open(folder).map_err(with_causes)?;
+    let objects = store.children()?.objects;
+    let described = description::read_all(&*store, folder, &objects).map_err(with_causes)?;
+    // A description that was skipped for its permissions may be the one that forbids the deletion.
+    for object in &objects {
+        let is_skipped = description::parse_step(&object.name).is_some()
+            && described.iter().all(|(name, _)| *name != object.name);
+        if is_skipped
+            && let Err(error) = store.read_range(&object.name, 0, &mut [0])
+            && error.kind() == ErrorKind::PermissionDenied
+        {
+            return Err(error.into());
+        }
+    }
+    Ok(described.iter().find_map(|(_, it)| objection(it)))
+}
+
+/// Like [`remove_folder`], for one of the folders of a removed job.
+///
+/// # Errors
+/// Returns the same errors as [`remove_folder`].
+pub fn remove_job_folder(folder: &Path, job: &JobFiles) -> Result<bool, io::Error> {
+    let kept = remove_folder(folder, |it| {
+        let is_foreign = match it.provenance.job_id {
             Some(id) => id != job.id,
             None => it.provenance.is_foreign_to(&job.owner),
-        });
-    if has_foreign {
-        return Ok(false);
+        };
+        is_foreign.then_some(KeepReason::OtherJob)
+    });
+    match kept {
+        Err(error)
+            if error.kind() == ErrorKind::PermissionDenied
+                && !folder.exists()
+                && !files::is_bucket(folder) =>
+        {
+            Ok(true)
+        }
+        kept => Ok(kept?.is_none()),
     }
-    let names = children.objects.iter().map(|object| object.name.as_str());
-    let (mut own, others): (Vec<&str>, Vec<&str>) = names.partition(|it| is_written_by_muster(it));
-    own.sort_by_key(|name| files::parse_step(name).is_none());
-    delete_all(&*store, folder, own)?;
-    store.remove_unfinished(&is_written_by_muster)?;
-    if is_local {
-        // This fails if the folder has other files, or if another machine was faster.
-        let _ = fs::remove_dir(folder);
-    }
-    Ok(others.is_empty() && children.folders.is_empty())
 }
 
 fn is_written_by_muster(name: &str) -> bool {

@@ -7,7 +7,8 @@ use muster_cluster::error_chain;
 use muster_cluster::state::JobFiles;
 use muster_proto::frame;
 use muster_proto::v1::{self, JobFilesAction};
-use muster_storage::cache::{Cache, remove_tree, used_bytes};
+use muster_storage::cache::{Cache, used_bytes};
+use muster_storage::deletion::delete_all;
 use muster_trainer::checkpoint;
 
 use super::work_folder::{CACHE_KIND, WorkFolder, cache_key};
@@ -47,7 +48,7 @@ fn handle(
         match action {
             _ if !path.ends_with(name) || path.symlink_metadata().is_err() => {}
             JobFilesAction::Measure => result.work_bytes += used_bytes(path).map_err(with_path)?,
-            JobFilesAction::DeleteLocal => remove_tree(path).map_err(with_path)?,
+            JobFilesAction::DeleteLocal => delete_all(path)?,
             JobFilesAction::DeleteShared => {}
         }
     }

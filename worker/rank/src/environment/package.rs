@@ -99,9 +99,7 @@ pub(super) fn hash(hasher: &mut blake3::Hasher) {
 pub(super) fn write(site_packages: &Path) -> io::Result<()> {
     let package = site_packages.join("muster");
     // Overwriting would also change uv's cache, to which installed files are hard links.
-    if package.exists() {
-        fs::remove_dir_all(&package)?;
-    }
+    muster_storage::deletion::delete_all(&package)?;
     for (name, text) in FILES {
         let file = package.join(name);
         fs::create_dir_all(file.parent().unwrap_or(&package))?;

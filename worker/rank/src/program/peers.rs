@@ -1,15 +1,14 @@
 //! The information that ranks exchange before they start their programs, and the environment that
 //! each rank derives from it.
 
-use std::fs::Permissions;
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::PermissionsExt as _;
 
 use muster_program::environment::{Framework, LaunchSettings, RankPosition, variables};
 use muster_program::keeper::Launch;
 use muster_program::node::{LOCAL_RANK_MACRO, SHARDS_FILE_ENV_VAR};
 use muster_proto::v1;
 use muster_rank_engine::RankError;
+use muster_storage::TemporaryFolder;
 
 use super::ProgramRunner;
 
@@ -57,12 +56,8 @@ impl PeerInfo {
 }
 
 /// Creates a private folder for a program's error file, in which secrets are not masked.
-fn create_error_folder() -> Option<tempfile::TempDir> {
-    let folder = tempfile::Builder::new()
-        .prefix("muster-error-")
-        .permissions(Permissions::from_mode(0o700))
-        .tempdir();
-    folder.ok()
+fn create_error_folder() -> Option<TemporaryFolder> {
+    TemporaryFolder::new("muster-error-").ok()
 }
 
 impl ProgramRunner<'_> {
@@ -164,6 +159,8 @@ impl ProgramRunner<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
     #[test]

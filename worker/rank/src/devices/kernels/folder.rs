@@ -162,7 +162,7 @@ pub(super) fn remove_unused(current: &Path, now: SystemTime) {
     };
     for path in entries.filter_map(|entry| Some(entry.ok()?.path())) {
         if path != current && is_unused(&path, now).unwrap_or(false) {
-            let removed = fs::remove_dir_all(&path);
+            let removed = muster_storage::deletion::delete_all(&path);
             let path = path.display();
             match removed {
                 Ok(()) => tracing::info!(%path, "removed an unused kernel cache"),
