@@ -10,6 +10,7 @@
 mod actors;
 mod admission;
 mod drain;
+mod ending;
 mod outputs;
 mod queue;
 mod recovery;
@@ -20,14 +21,13 @@ mod submit;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::stored_text::{STOPPED_WHILE_QUEUED, joined, with_changes};
+use self::stored_text::{joined, with_changes};
 use crate::access::{AccessCommand, Actor};
 use crate::command::{Command, StampedCommand};
 use crate::device::{Device, NumericsClass};
 use crate::ids::{Generation, JobName, ProcessId, RequestId, WorkerName};
 use crate::state::{
-    ClusterState, DeviceLocation, Job, LedgerEntry, Manifest, Outcome, OutcomeKind, Phase, Shift,
-    StopReason, SuspectShards, World,
+    ClusterState, DeviceLocation, Job, LedgerEntry, Manifest, Phase, Shift, SuspectShards, World,
 };
 
 pub use crate::response::{CommandResult, Effect, Refusal};
@@ -217,6 +217,9 @@ impl ClusterState {
                 Ok(Effect::ManifestRejected { job, step })
             }
             Command::RecordOutputs { job, record } => self.record_outputs(&job, record),
+            Command::EndBeforeStoring { job, generation } => {
+                self.end_before_storing(&job, generation)
+            }
             Command::RecordHolders { job, holders } => {
                 self.job_mut(&job)?.record_holders(&holders);
                 Ok(Effect::Registered)
@@ -241,36 +244,6 @@ impl ClusterState {
             .ok_or_else(|| Refusal::UnknownJob(name.to_string()))
     }
 
-    fn stop(&mut self, name: &JobName, reason: StopReason) -> CommandResult {
-        let stamp_ms = self.stamp_ms;
-        let job = self.job_mut(name)?;
-        match &job.phase {
-            Phase::Ended(outcome) => Err(Refusal::AlreadyEnded {
-                job: name.clone(),
-                outcome_name: outcome.kind.as_str(),
-            }),
-            Phase::Queued => {
-                let outcome =
-                    job.outcome_at_checkpoint(reason.into(), STOPPED_WHILE_QUEUED.to_owned());
-                job.end(outcome);
-                self.open.remove(name);
-                Ok(Effect::Stopping {
-                    job: name.clone(),
-                    is_stopped: true,
-                })
-            }
-            Phase::Running | Phase::Stopping(_) => {
-                job.phase = Phase::Stopping(reason);
-                job.queue.eviction = None;
-                job.queue.stopping_since_ms.get_or_insert(stamp_ms);
-                Ok(Effect::Stopping {
-                    job: name.clone(),
-                    is_stopped: false,
-                })
-            }
-        }
-    }
-
     /// Starts a world and appends it to the ledger, the job's hash-chained list of worlds.
     fn start_world(
         &mut self,
@@ -292,7 +265,7 @@ impl ClusterState {
         } else {
             job.is_valid_restart(&world)
         };
-        if !is_valid || world.generation != job.generation.next() || job.has_ended() {
+        if !is_valid || world.generation != job.generation.next() || job.outcome().is_some() {
             return Err(Refusal::Stale {
                 job: name.clone(),
                 command: "a new world",
@@ -446,41 +419,6 @@ impl ClusterState {
             job: name.clone(),
             step,
         })
-    }
-
-    fn finish(
-        &mut self,
-        name: &JobName,
-        generation: Generation,
-        mut outcome: Outcome,
-    ) -> CommandResult {
-        let stamp_ms = self.stamp_ms;
-        let job = self.job_mut(name)?;
-        // Only a running world can end a job. A resubmitted job keeps its generation until it gets
-        // a new world, and a duplicate outcome from the previous world must not end it.
-        if generation != job.generation || !job.has_world() {
-            return Err(Refusal::Stale {
-                job: name.clone(),
-                command: "an outcome",
-                actual: generation,
-                current: job.generation,
-            });
-        }
-        if let Some(eviction) = &mut job.queue.eviction
-            && outcome.kind != OutcomeKind::Completed
-            && outcome.program_failure.is_none()
-        {
-            outcome.reason = joined(&eviction.reason, &outcome.reason);
-            // Even if its checkpoint failed, a suspended job resumes, from the previous one.
-            if eviction.requeues {
-                eviction.reason = outcome.reason;
-                job.requeue(stamp_ms);
-                return Ok(Effect::Suspended { job: name.clone() });
-            }
-        }
-        job.end(outcome);
-        self.open.remove(name);
-        Ok(Effect::Finished { job: name.clone() })
     }
 
     /// Returns the number of job processes that occupy CPU slots on each worker.

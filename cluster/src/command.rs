@@ -173,7 +173,14 @@ pub enum Command {
         /// The result for each of its workers.
         record: OutputsRecord,
     },
-    /// Ends a job.
+    /// Ends a job without waiting for its outputs, because no second machine can store them.
+    EndBeforeStoring {
+        /// A job that is storing its outputs. Nothing changes for another one.
+        job: JobName,
+        /// The generation with which its program ended.
+        generation: Generation,
+    },
+    /// Ends a job, or has it store its outputs first.
     Finish {
         /// A job that has a world.
         job: JobName,
@@ -306,6 +313,7 @@ impl Command {
             | Command::RejectManifest { job, .. }
             | Command::RecordHolders { job, .. }
             | Command::RecordOutputs { job, .. }
+            | Command::EndBeforeStoring { job, .. }
             | Command::Finish { job, .. }
             | Command::Recovery(
                 RecoveryCommand::AdoptCheckpoints { job, .. }
@@ -354,7 +362,7 @@ impl Command {
 /// The current version of the rules by which a submission is accepted or refused. Each log entry
 /// records the version that it was proposed with, so that the log replays to the same state in
 /// every later build.
-pub const SUBMISSION_RULES_VERSION: u32 = 4;
+pub const SUBMISSION_RULES_VERSION: u32 = 5;
 
 /// A job as a client submits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

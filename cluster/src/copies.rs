@@ -27,7 +27,7 @@ pub struct Holder {
     pub files: BTreeSet<String>,
     /// Whether it may be given more of them.
     pub accepts_copies: bool,
-    /// Whether it is shutting down. Its files can be copied, but do not count.
+    /// Whether it is drained or shutting down. Its files can be copied, but do not count.
     pub is_leaving: bool,
 }
 
@@ -61,6 +61,13 @@ pub fn checkpoints(job: &Job) -> impl Iterator<Item = &Manifest> {
 pub fn checkpoint_files(job: &Job) -> impl Iterator<Item = &FileRef> {
     let files = checkpoints(job).flat_map(|manifest| &manifest.files);
     files.chain(job.outputs.files())
+}
+
+/// Returns the files of the checkpoints that rewinds have abandoned. They are not repaired, and
+/// their holders are not kept up to date.
+pub fn abandoned_files(job: &Job) -> impl Iterator<Item = &FileRef> {
+    let manifests = job.branches.iter().flat_map(|record| &record.abandoned);
+    manifests.flat_map(|manifest| &manifest.files)
 }
 
 /// Whether the coordinators must keep a checkpoint file that they have, or that one of them has.
@@ -138,7 +145,23 @@ pub fn plan(job: &Job, folder: FolderId, holders: &[Holder]) -> Plan {
             plan.holders.insert(file.name.clone(), names);
         }
     }
+    rescue_abandoned(job, folder, holders, &mut plan);
     plan
+}
+
+/// Makes one copy of each abandoned file that only leaving holders have.
+fn rescue_abandoned(job: &Job, folder: FolderId, holders: &[Holder], plan: &mut Plan) {
+    let manifests = job.branches.iter().flat_map(|record| &record.abandoned);
+    let manifests = manifests.filter(|it| FolderId::of_folder(&it.folder) == Some(folder));
+    for file in manifests.flat_map(|manifest| &manifest.files) {
+        let sources = || holders.iter().filter(|it| it.files.contains(&file.name));
+        let is_planned = plan.copies.iter().any(|(name, _)| *name == file.name);
+        if !is_planned && sources().next().is_some() && sources().all(|it| it.is_leaving) {
+            let destination = destinations(&[], holders).next();
+            let copy = destination.map(|holder| (file.name.clone(), holder.name.clone()));
+            plan.copies.extend(copy);
+        }
+    }
 }
 
 /// Moves the coordinators' copy of a file to a worker, if one is a better place for it. `counted`

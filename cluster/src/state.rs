@@ -12,6 +12,7 @@ mod outputs;
 mod queue;
 mod usage;
 mod wall_clock;
+mod work_folders;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,11 +34,12 @@ pub use job_files::{EarlierFolders, JobFiles, folder_name, is_folder_of};
 pub use ledger::LedgerEntry;
 pub use manifest::{FileRef, FoundCheckpoints, Manifest, Provenance};
 pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
-pub use outputs::{JobOutputs, OUTPUTS_PREFIX, OutputsRecord, StoredOutputs};
+pub use outputs::{JobOutputs, OUTPUTS_PREFIX, OutputsRecord, STORING_OUTPUTS, StoredOutputs};
 pub use queue::{Eviction, QueueState};
 pub(crate) use usage::Charge;
 pub use usage::{Account, Usage};
 pub use wall_clock::{ClockStep, Shift, WallClock};
+pub use work_folders::WorkFolderState;
 pub use world::{
     CatchUp, DeviceLocation, Placement, RankRecovery, RecoveryPlan, SuspectShards, World,
 };
@@ -228,7 +230,8 @@ pub struct Job {
 ///              +---------------------+
 /// ```
 ///
-/// A job that the queue suspends goes from `Stopping` directly to `Queued`.
+/// A job that the queue suspends goes from `Stopping` directly to `Queued`. A submitted program
+/// reaches `Ended` through `Storing`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Phase {
     /// The job is waiting for a world.
@@ -237,6 +240,8 @@ pub enum Phase {
     Running,
     /// The job has a world that will stop at the next step boundary.
     Stopping(StopReason),
+    /// The job has released its devices, and ends with this outcome once its outputs are recorded.
+    Storing(Outcome),
     /// The job has ended, or is stopped until it is submitted again.
     Ended(Outcome),
 }
@@ -249,6 +254,10 @@ impl Phase {
             Phase::Queued => "queued",
             Phase::Running => "running",
             Phase::Stopping(_) => "stopping",
+            Phase::Storing(outcome) => match outcome.kind {
+                OutcomeKind::Completed | OutcomeKind::Failed => "running",
+                OutcomeKind::Interrupted | OutcomeKind::Cancelled => "stopping",
+            },
             Phase::Ended(outcome) => outcome.kind.as_str(),
         }
     }
@@ -349,10 +358,13 @@ impl Job {
         matches!(self.phase, Phase::Ended(_))
     }
 
-    /// Returns whether the job has ended, and the outputs of its last run are not recorded yet.
+    /// Returns the outcome of a job that has ended, or that only has its outputs left to store.
     #[must_use]
-    pub fn is_storing_outputs(&self) -> bool {
-        self.outputs.is_enabled && self.has_ended() && self.outputs.generation < self.generation
+    pub fn outcome(&self) -> Option<&Outcome> {
+        match &self.phase {
+            Phase::Storing(outcome) | Phase::Ended(outcome) => Some(outcome),
+            Phase::Queued | Phase::Running | Phase::Stopping(_) => None,
+        }
     }
 
     /// Returns whether the job has run to completion.

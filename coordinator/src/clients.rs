@@ -97,9 +97,6 @@ impl ClientsService {
             ))
         })?;
         caller.check_job(job, &view.owner)?;
-        if view.is_storing_outputs {
-            self.records.hasten_outputs();
-        }
         Ok((view, key))
     }
 }
@@ -196,11 +193,17 @@ impl Clients for ClientsService {
                 },
             )
             .await?;
+        let view = self
+            .existing_job(&caller, Consistency::Local, &stop.job)
+            .await;
         let message = match effect {
             Effect::Stopping {
                 is_stopped: true, ..
             } => {
                 format!("job {job} had no ranks and is stopped")
+            }
+            _ if view.is_ok_and(|view| view.is_storing_outputs) => {
+                format!("job {job} has no ranks, and ends once its outputs are stored")
             }
             _ => {
                 format!("job {job} is stopping; any completed steps will be saved in a checkpoint")

@@ -15,7 +15,7 @@ use muster_coordinator_core::{
 };
 use muster_proto::{leader, v1};
 use muster_security::Digest;
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::sync::{Notify, broadcast, mpsc, oneshot, watch};
 use tonic::{Request, Status};
 
 use crate::disk::Disk;
@@ -189,6 +189,8 @@ pub(crate) struct Handle {
     pub(crate) acks: broadcast::Sender<v1::RecordAck>,
     /// The cluster's wall-clock time at the driver's last step.
     pub(crate) wall_ms: Arc<AtomicU64>,
+    /// Notified when a job starts to wait for its outputs to be stored.
+    pub(crate) outputs_due: Arc<Notify>,
     pub(crate) disk: Disk,
 }
 
@@ -227,6 +229,7 @@ impl Handle {
             revoked: watch::Sender::default(),
             acks,
             wall_ms: Arc::new(AtomicU64::new(wall_ms())),
+            outputs_due: Arc::default(),
             disk,
         };
         (

@@ -5,9 +5,11 @@
 //! 2. `mirror`: the files on the coordinators, which all keep the same ones.
 //! 3. `directory`: the leader's view of the files on the workers.
 //! 4. `repair`: the leader's task that keeps each checkpoint file on two machines; `plans`: its
-//!    answer to whether a job's checkpoint folder is shared.
+//!    answer to whether a job's checkpoint folder is shared; `upload`: its copies to the
+//!    coordinators.
 //! 5. `records`: the manifests that workers keep beside the files, for a log that has lost them.
 //! 6. `outputs`: the leader's task that has the outputs of finished programs stored.
+//! 7. `only_copies`: the files that would be lost with some workers.
 //!
 //! `disk_use` measures and removes jobs, and `deletions` has each machine delete their files.
 
@@ -15,11 +17,13 @@ mod deletions;
 mod directory;
 mod disk_use;
 mod mirror;
+mod only_copies;
 mod outputs;
 mod plans;
 mod records;
 mod repair;
 mod service;
+mod upload;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -78,6 +78,9 @@ pub(crate) fn event_summary(event: &EventKind) -> Option<String> {
 pub(crate) fn scale_reply(job: &v1::JobView, max: u32) -> String {
     let (name, current_size) = (&job.job, format_ranks(job.world_size));
     match JobState::parse(&job.state) {
+        Some(JobState::Running | JobState::Stopping) if job.is_storing_outputs => {
+            format!("job {name} ends once its outputs are stored; nothing changes")
+        }
         Some(JobState::Queued) => {
             format!("job {name} will start with at most {}", format_ranks(max))
         }

@@ -218,6 +218,9 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
         Command::RecordOutputs { job, record } => {
             Wire::RecordOutputs(outputs::to_proto(job, record))
         }
+        Command::EndBeforeStoring { job, generation } => {
+            Wire::EndBeforeStoring(outputs::end_to_proto(job, *generation))
+        }
         Command::RecordHolders { job, holders } => {
             let files = holders.iter().map(|(name, holders)| v1::FileRef {
                 name: name.clone(),
@@ -355,6 +358,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, Bad
             holders: (files.into_iter().map(|file| (file.name, file.holders))).collect(),
         },
         Wire::RecordOutputs(record) => outputs::from_proto(record)?,
+        Wire::EndBeforeStoring(end) => outputs::end_from_proto(&end)?,
         Wire::Finish(finish) => Command::Finish {
             job: job_name(&finish.job)?,
             generation: Generation(finish.generation),

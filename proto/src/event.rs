@@ -261,6 +261,9 @@ pub enum EventKind {
         /// The exit code of that program, or 128 plus the number of the signal that terminated it.
         #[serde(skip_serializing_if = "Option::is_none", default)]
         exit_code: Option<u8>,
+        /// The reason why some of the program's outputs are not stored on a second machine.
+        #[serde(skip_serializing_if = "Option::is_none", default)]
+        outputs_problem: Option<String>,
     },
 }
 

@@ -12,9 +12,9 @@ use std::fmt;
 pub enum JobState {
     /// The job is waiting for a world.
     Queued,
-    /// The job has a world.
+    /// The job has a world, or is storing the outputs of its program.
     Running,
-    /// The job will stop at the next step boundary.
+    /// The job will stop at the next step boundary, or once its outputs are stored.
     Stopping,
     /// The job ran to completion.
     Completed,

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod drains;
 mod failing_stores;
 mod fleet;
 mod outputs;

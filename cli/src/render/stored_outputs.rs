@@ -1,9 +1,10 @@
-//! Describes the stored outputs of a finished program, for `muster show`, `ps` and `wait`.
+//! Describes the stored outputs of a finished program, and the only copies on a worker.
 
 use std::collections::BTreeMap;
 
 use muster_cluster::partition::format_bytes;
-use muster_proto::v1;
+use muster_cluster::state::STORING_OUTPUTS;
+use muster_proto::{JobState, v1};
 
 use super::output::escape_control_chars;
 
@@ -43,11 +44,21 @@ pub(crate) fn warnings(job: &v1::JobView) -> impl Iterator<Item = String> {
 
 /// Extends a job's reason in `muster ps` while its machines are still needed.
 pub(crate) fn add_to_reason(reason: String, job: &v1::JobView) -> String {
-    match (job.is_storing_outputs, reason.is_empty()) {
-        (false, _) => reason,
-        (true, true) => "storing outputs".to_owned(),
-        (true, false) => format!("{reason}; storing outputs"),
+    // Until a job has ended, the coordinator gives this reason itself.
+    let has_ended = JobState::parse(&job.state).is_some_and(JobState::has_ended);
+    if !job.is_storing_outputs || !has_ended {
+        reason
+    } else if reason.is_empty() {
+        STORING_OUTPUTS.to_owned()
+    } else {
+        format!("{reason}; {STORING_OUTPUTS}")
     }
+}
+
+/// Describes a file that would be lost with its workers.
+pub(crate) fn only_copy(copy: &v1::OnlyCopy) -> String {
+    let workers = copy.workers.join(" and ");
+    escape_control_chars(&format!("job {}, on {workers}: {}", copy.job, copy.files))
 }
 
 /// Describes the problem of an entry that has one.

@@ -64,6 +64,19 @@ impl Client {
         call.await
     }
 
+    /// Lists the checkpoints and outputs that would be lost with the requested workers.
+    pub async fn only_copies(
+        &self,
+        request: v1::OnlyCopiesRequest,
+    ) -> Result<Vec<v1::OnlyCopy>, Error> {
+        let call = self.call_slowly(|rpc| {
+            let request = request.clone();
+            let mut rpc = rpc.max_decoding_message_size(MAX_REPLY_BYTES);
+            async move { Ok(rpc.only_copies(request).await?.into_inner().copies) }
+        });
+        Box::pin(call).await
+    }
+
     /// Makes a call whose duration depends on the number of jobs and files.
     async fn call_slowly<T, F: Future<Output = Result<T, Status>>>(
         &self,

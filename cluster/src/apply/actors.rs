@@ -129,6 +129,7 @@ fn describe(command: &Command) -> (String, String) {
         | Command::RejectManifest { .. }
         | Command::RecordHolders { .. }
         | Command::RecordOutputs { .. }
+        | Command::EndBeforeStoring { .. }
         | Command::Queue(_)
         | Command::Recovery(_)
         | Command::Finish { .. } => ("internal", job),

@@ -3,20 +3,42 @@
 use super::{CommandResult, Effect};
 use crate::access::JobSecrets;
 use crate::command::Submission;
-use crate::ids::JobName;
+use crate::ids::{Generation, JobName};
 use crate::job::JobSpec;
-use crate::state::{ClusterState, OutputsRecord};
+use crate::state::{ClusterState, JobOutputs, OutputsRecord, Phase};
 
 /// The first version of the submission rules under which outputs are stored.
 const FIRST_RULES_VERSION: u32 = 4;
 
-/// Whether the outputs of a submission are stored. A program without a snapshot runs in the
-/// submitter's folder, and the launcher of a local run collects the outputs itself.
-pub(super) fn are_stored(submission: &Submission, spec: &JobSpec) -> bool {
-    submission.rules_version >= FIRST_RULES_VERSION
-        && !submission.has_no_processes
-        && spec.is_program()
-        && spec.inputs().next().is_some()
+/// The first version under which a job ends only after that.
+const FIRST_AWAITING_RULES_VERSION: u32 = 5;
+
+/// The treatment of a submission's outputs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Storage {
+    None,
+    AfterEnd,
+    BeforeEnd,
+}
+
+impl Storage {
+    /// A program without a snapshot runs in the submitter's folder, and the launcher of a local run
+    /// collects the outputs itself.
+    pub(super) fn of(submission: &Submission, spec: &JobSpec) -> Self {
+        if submission.has_no_processes || !spec.may_have_work_folders() {
+            return Self::None;
+        }
+        match submission.rules_version {
+            FIRST_AWAITING_RULES_VERSION.. => Self::BeforeEnd,
+            FIRST_RULES_VERSION.. => Self::AfterEnd,
+            _ => Self::None,
+        }
+    }
+
+    pub(super) fn apply_to(self, outputs: &mut JobOutputs) {
+        outputs.is_enabled = self != Self::None;
+        outputs.is_awaited = self == Self::BeforeEnd;
+    }
 }
 
 impl ClusterState {
@@ -29,9 +51,27 @@ impl ClusterState {
         if record.generation <= job.generation {
             job.outputs.record(record, job.generation);
         }
-        if job.has_ended() && !job.is_storing_outputs() {
-            job.secrets = JobSecrets::default();
+        match job.phase.clone() {
+            _ if job.is_storing_outputs() => {}
+            Phase::Storing(outcome) => return self.conclude(name, outcome),
+            Phase::Ended(_) => job.secrets = JobSecrets::default(),
+            Phase::Queued | Phase::Running | Phase::Stopping(_) => {}
         }
         Ok(Effect::Registered)
+    }
+
+    pub(super) fn end_before_storing(
+        &mut self,
+        name: &JobName,
+        generation: Generation,
+    ) -> CommandResult {
+        let job = self.job_mut(name)?;
+        match job.phase.clone() {
+            Phase::Storing(outcome) if generation == job.generation => {
+                job.outputs.is_awaited = false;
+                self.conclude(name, outcome)
+            }
+            _ => Ok(Effect::Registered),
+        }
     }
 }

@@ -144,6 +144,11 @@ impl Job {
         // A new history invalidates any steps applied after the last checkpoint.
         self.history = self.history.next();
         self.phase = Phase::Queued;
+        self.release_devices(stamp_ms);
+    }
+
+    /// Drops the job's processes, and stops the clock of its time limit.
+    pub(super) fn release_devices(&mut self, stamp_ms: u64) {
         self.world = None;
         self.standbys.clear();
         self.queue.earlier_run_ms = self.queue.run_ms(stamp_ms);

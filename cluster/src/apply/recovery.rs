@@ -66,7 +66,7 @@ impl ClusterState {
         let has_other_settings = !found.settings.changed(job.spec.table()).is_empty();
         job.adopt_checkpoints(found);
         let reason = adopted(job.committed_step().0);
-        if job.has_ended() {
+        if job.outcome().is_some() {
             // The job ends again, because clients wait until its last event is `finished`.
             return self.end_at_checkpoint(name, OutcomeKind::Interrupted, reason);
         }
@@ -104,9 +104,8 @@ impl ClusterState {
         reason: String,
     ) -> CommandResult {
         let job = self.job_mut(&name)?;
-        job.end(job.outcome_at_checkpoint(kind, reason));
-        self.open.remove(&name);
-        Ok(Effect::Finished { job: name })
+        let outcome = job.outcome_at_checkpoint(kind, reason);
+        self.conclude(&name, outcome)
     }
 }
 

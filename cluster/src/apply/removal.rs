@@ -102,7 +102,7 @@ impl Job {
     /// Returns the reason why the job cannot be removed yet, to follow its name.
     #[must_use]
     pub fn removal_obstacle(&self) -> Option<&'static str> {
-        if !self.has_ended() {
+        if self.outcome().is_none() {
             return Some("has not ended; cancel it, and remove it once it has stopped");
         }
         self.is_storing_outputs()

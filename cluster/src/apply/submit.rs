@@ -48,7 +48,7 @@ impl ClusterState {
             },
         };
         self.policy.add_default_requests(&mut spec);
-        let stores_outputs = super::outputs::are_stored(&submission, &spec);
+        let storage = super::outputs::Storage::of(&submission, &spec);
         let secrets = std::mem::take(&mut submission.secrets);
         let effect = match submission.branch.take() {
             Some(branch) if branch.parent.is_some() => self.fork(*branch, submission, spec),
@@ -63,7 +63,7 @@ impl ClusterState {
                 let default_limit_ms = self.policy.default_time_limit_ms;
                 let job = self.job_mut(job)?;
                 (job.secrets, job.queue) = (secrets, queue);
-                job.outputs.is_enabled = stores_outputs;
+                storage.apply_to(&mut job.outputs);
                 job.spec.queue.time_limit_ms = job.spec.queue.time_limit_ms.or(default_limit_ms);
             }
             Effect::AlreadyRunning { job } => {

@@ -5,6 +5,7 @@
 //! surviving ranks and standbys, or rolls back to a checkpoint, which increases the job's history
 //! id.
 
+mod outputs;
 mod properties;
 mod queue;
 mod recovery;

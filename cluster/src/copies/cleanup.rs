@@ -128,12 +128,13 @@ impl StoreFolder<'_> {
             .map(|it| &it.name)
             .collect();
 
+        let may_record_outputs = !job.workers_with_due_outputs().is_empty();
         let (mut cleanup, mut has_kept_file) = (Cleanup::default(), false);
         for name in files.iter().filter(|it| RecordName::parse(it).is_none()) {
             let verdict = match step_of(name) {
                 _ if retirement.kept.contains(name.as_str()) => Verdict::Kept,
                 _ if replaced.contains(name) || old_outputs.contains(name) => Verdict::Retired,
-                _ if name.starts_with(OUTPUTS_PREFIX) && job.is_storing_outputs() => continue,
+                _ if name.starts_with(OUTPUTS_PREFIX) && may_record_outputs => continue,
                 Some(step) if self.is_current => retirement.verdict(name, step),
                 _ => Verdict::Unknown,
             };

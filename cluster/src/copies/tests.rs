@@ -6,7 +6,7 @@ use super::*;
 use crate::command::{OutcomeKind, StampedCommand};
 use crate::ids::{Generation, History, Step};
 use crate::retirement::Commits;
-use crate::state::ClusterState;
+use crate::state::{Branch, BranchRecord, ClusterState};
 use crate::testing;
 
 const FILE: &str = "step-00000100-params";
@@ -248,4 +248,24 @@ fn folder_is_shared_only_if_it_outlives_a_machine() {
     ] {
         assert_eq!(sharing(&views), Some(expected), "{views:?}");
     }
+}
+
+#[test]
+fn abandoned_checkpoint_is_copied_only_off_its_last_holders() {
+    let mut job = job(&["a", "b"]);
+    job.branches.push(BranchRecord {
+        branch: Branch {
+            parent: None,
+            step: Step(0),
+            from_step: Step(0),
+            history: History(1),
+        },
+        history: History(2),
+        left_folder: Some(FOLDER),
+        abandoned: std::mem::take(&mut job.manifests),
+    });
+    let mut holders = [holder("a", "a/", &[FILE]), holder("c", "c/", &[])];
+    assert_eq!(plan(&job, FOLDER, &holders), Plan::default());
+    holders[0].is_leaving = true;
+    assert_eq!(summary(&job, &holders), ("c".into(), String::new()));
 }

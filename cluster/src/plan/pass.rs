@@ -157,7 +157,7 @@ impl<'a> Pass<'a> {
     fn assess(&mut self, decision: &'a Decision<'a>) -> Option<Task> {
         let Decision { name, job, .. } = *decision;
         let command = match (&decision.action, &job.phase) {
-            (Action::Wait(_), _) | (_, Phase::Ended(_)) => return None,
+            (Action::Wait(_), _) | (_, Phase::Storing(_) | Phase::Ended(_)) => return None,
             (Action::Evict(eviction), _) => QueueCommand::Evict {
                 job: name.clone(),
                 generation: job.generation,

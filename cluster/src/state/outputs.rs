@@ -8,6 +8,9 @@ use crate::ids::{FolderId, Generation};
 /// The start of the name of every archive of outputs.
 pub const OUTPUTS_PREFIX: &str = "outputs-";
 
+/// The reason that users see while a job is storing its outputs.
+pub const STORING_OUTPUTS: &str = "storing outputs";
+
 /// The number of replaced archives that are remembered for holders that are offline.
 const MAX_REPLACED: usize = 256;
 
@@ -16,6 +19,8 @@ const MAX_REPLACED: usize = 256;
 pub struct JobOutputs {
     /// Whether the outputs of the latest submission are stored when it ends.
     pub is_enabled: bool,
+    /// Whether the job ends only once they are recorded.
+    pub is_awaited: bool,
     /// The newest world that a record covers.
     pub generation: Generation,
     /// The archives to keep, and the failures to store one, oldest first.
@@ -37,12 +42,14 @@ pub struct StoredOutputs {
     pub problem: String,
     /// Identifies the working directory. A reinstalled worker has another one.
     pub directory_id: u64,
+    /// Names the outputs of a worker that stores none; otherwise empty.
+    pub skipped: String,
 }
 
-/// The result of storing a job's outputs after one of its runs.
+/// The result of storing a job's outputs, after one of its runs or for a drain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutputsRecord {
-    /// The world with which the run ended.
+    /// The newest world that had ended.
     pub generation: Generation,
     /// One entry for each worker that has a working directory or a problem.
     pub stored: Vec<StoredOutputs>,
@@ -53,6 +60,14 @@ impl StoredOutputs {
     #[must_use]
     pub fn is_in(&self, folder: FolderId) -> bool {
         FolderId::of_folder(&self.folder) == Some(folder)
+    }
+
+    /// Returns the world after which the archive was made, which its name records.
+    #[must_use]
+    pub fn generation(&self) -> Option<Generation> {
+        let name = self.file.as_ref()?.name.strip_prefix(OUTPUTS_PREFIX)?;
+        let (number, _) = name.strip_prefix('g')?.split_once('-')?;
+        number.parse().ok().map(Generation)
     }
 
     /// Whether this entry makes an older one unnecessary. `is_run_complete` says that no worker had
@@ -130,6 +145,7 @@ mod tests {
             file,
             problem: if has_problem { "problem" } else { "" }.to_owned(),
             directory_id: u64::from(name.starts_with("reinstalled")),
+            skipped: String::new(),
         }];
         let generation = Generation(generation);
         OutputsRecord { generation, stored }

@@ -197,6 +197,11 @@ impl Goodput {
         });
     }
 
+    /// Returns the time of the last [`Self::finish`] since the job was submitted.
+    pub(crate) fn ended_s(&self) -> Option<f64> {
+        self.end.map(|end| end.time_s)
+    }
+
     /// Moves the timeline of an open job, after a jump of the clock.
     pub(crate) fn shift(&mut self, by_s: f64) {
         self.submitted_s += by_s;

@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use muster_cluster::access::Access;
 use muster_cluster::command::ResolveJob;
-use muster_cluster::ids::JobName;
+use muster_cluster::ids::{FolderId, JobName};
 use muster_cluster::job::queue::QueueSpec;
-use muster_cluster::state::{ClusterState, JobFiles};
+use muster_cluster::state::{ClusterState, Job, JobFiles};
 use muster_consensus::{ReplicaId, SnapshotMeta};
 use muster_proto::{convert, v1};
 
 use crate::archive::{Archive, job_to_proto};
-use crate::job_key::{JobKey, RemovedJobs};
+use crate::job_key::{JobKey, RemovedJobs, derived_job_id};
 use crate::job_progress::JobProgress;
 use crate::members::Members;
 
@@ -237,6 +237,19 @@ impl Snapshot {
     /// Returns the names of the jobs that have not ended.
     pub fn open_jobs(&self) -> impl Iterator<Item = &JobName> {
         self.state.open_jobs().map(|(name, _)| name)
+    }
+
+    /// Iterates over all jobs, each with the id of its current folder. Decoding the ended ones takes
+    /// long, and skips those of incompatible versions.
+    pub fn jobs(&self, resolve_job: &ResolveJob) -> impl Iterator<Item = (Arc<Job>, FolderId)> {
+        let cluster_id = self.state.cluster_id.unwrap_or(self.cluster_id);
+        self.event_bytes().filter_map(move |(key, _)| {
+            let ended = || Some(self.archive.get(&key.name, resolve_job).ok()??.0);
+            let job = self.state.jobs.get(&key.name).cloned().or_else(ended)?;
+            let derived = || derived_job_id(&cluster_id, key.removal_round).into();
+            let folder = job.ids.unwrap_or_else(derived).folder;
+            Some((job, folder))
+        })
     }
 
     /// Whether this is the state of a secure cluster.

@@ -10,7 +10,7 @@ use muster_cluster::access::Access;
 use muster_cluster::device::Gpu;
 use muster_cluster::ids::{JobName, ProcessId, RankId, WorkerName};
 use muster_cluster::job::variables::mask_reason;
-use muster_cluster::state::{Job, LedgerEntry, Phase};
+use muster_cluster::state::{Job, LedgerEntry, Phase, STORING_OUTPUTS};
 use muster_proto::{convert, v1};
 
 use crate::coordinator::{Coordinator, Now};
@@ -191,11 +191,14 @@ impl Coordinator {
     /// Returns the names of the workers that are connected and sending heartbeats.
     #[must_use]
     pub fn online_workers(&self) -> BTreeSet<String> {
-        let is_online = |worker: &&WorkerName| {
-            self.worker_link(worker).is_some() && self.silent_since_ms(worker).is_none()
-        };
-        let online = self.state().nodes.keys().filter(is_online);
+        let online = self.state().nodes.keys().filter(|it| self.is_online(it));
         online.map(ToString::to_string).collect()
+    }
+
+    /// Whether a worker is connected and sending heartbeats.
+    #[must_use]
+    pub fn is_online(&self, worker: &WorkerName) -> bool {
+        self.worker_session(worker).is_some()
     }
 
     /// Whether a worker runs a process of a job, or has run one of its ranks.
@@ -228,6 +231,7 @@ impl Coordinator {
         let latest = progress.latest_step();
         let reason = match &job.phase {
             Phase::Ended(outcome) => outcome.reason.clone(),
+            Phase::Storing(_) => STORING_OUTPUTS.to_owned(),
             _ => {
                 let stall = || self.stall_reason(name, job, progress);
                 let eviction = job.queue.eviction.iter();
@@ -396,9 +400,9 @@ fn gpu_view(gpu: &Gpu, job: Option<&JobName>) -> v1::GpuView {
 
 /// Returns the number of steps that a job is known to have applied.
 fn applied_steps(job: &Job, progress: &JobProgress) -> u64 {
-    match &job.phase {
-        Phase::Ended(outcome) => outcome.step.0,
-        _ => progress.latest_step().step.max(job.committed_step().0),
+    match job.outcome() {
+        Some(outcome) => outcome.step.0,
+        None => progress.latest_step().step.max(job.committed_step().0),
     }
 }
 

@@ -52,6 +52,7 @@ impl Driver {
                     self.components.event_files.append(key.to_string(), line);
                 }
                 Output::Printed(count) => self.components.logs.expect(&count.job, count.num_lines),
+                Output::OutputsDue => self.outputs_due.notify_one(),
                 Output::Ack(ack) => {
                     // There are no receivers while no worker is connected.
                     let _ = self.acks.send(ack);

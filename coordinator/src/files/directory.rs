@@ -22,6 +22,9 @@ const MAX_SOURCES: usize = 4;
 /// The time limit for a worker to start sending a file, which it verifies first.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The time that workers get to reconnect to a new leader before their absence matters.
+const RECONNECT_TIME: Duration = Duration::from_secs(2);
+
 type Chunk = Result<v1::FileChunk, Status>;
 type ChunkSender = mpsc::Sender<Chunk>;
 
@@ -31,8 +34,6 @@ pub(super) struct Directory {
     state: Arc<Mutex<State>>,
     /// Notified after every report.
     pub(super) changed: Arc<Notify>,
-    /// Notified when a client looks at a job whose outputs are not stored yet.
-    pub(super) outputs_awaited: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -41,11 +42,29 @@ pub(super) struct State {
     /// The folders whose files may need to be copied or removed.
     pub(super) unsettled: BTreeSet<String>,
     /// The time at which the first of the current workers connected.
-    pub(super) since: Option<Instant>,
+    since: Option<Instant>,
     /// The files that have appeared while their worker was connected, by worker and folder. A disk
     /// is not rolled back under a running process, so the log has every commit of these files.
     arrivals: BTreeMap<(String, String), BTreeSet<String>>,
     transfers: BTreeMap<Vec<u8>, ChunkSender>,
+    /// Set if the latest copy from a worker to the coordinators has failed.
+    pub(super) upload_failure: Option<UploadFailure>,
+}
+
+/// A failed copy from a worker to the coordinators.
+#[derive(Debug)]
+pub(super) struct UploadFailure {
+    pub(super) reason: String,
+    pub(super) at: Instant,
+    /// Whether the previous attempt failed too.
+    pub(super) is_repeated: bool,
+}
+
+impl UploadFailure {
+    /// Whether the leader may still be retrying the same copy.
+    pub(super) fn is_recent(&self) -> bool {
+        self.at.elapsed() < Duration::from_secs(30)
+    }
 }
 
 /// A worker with an open stream.
@@ -67,6 +86,8 @@ pub(super) struct Worker {
     pub(super) is_leaving: bool,
     /// Whether its build can store the outputs of jobs.
     pub(super) stores_outputs: bool,
+    /// Whether its build can name them without storing them.
+    pub(super) lists_outputs: bool,
     name: String,
     address: String,
     secret: peer::Secret,
@@ -106,6 +127,11 @@ impl Worker {
 }
 
 impl State {
+    /// Whether this leader is so new that some workers may have yet to connect.
+    pub(super) fn is_new(&self) -> bool {
+        self.since.is_some_and(|it| it.elapsed() < RECONNECT_TIME)
+    }
+
     /// Returns some of the workers that have a file. Each `reader` gets its own order. A worker that
     /// is shutting down is no longer `online`, but still serves its files.
     pub(super) fn sources(
@@ -194,6 +220,7 @@ impl Directory {
             failed_at: None,
             is_leaving: false,
             stores_outputs: hello.stores_outputs,
+            lists_outputs: hello.lists_outputs,
             name: hello.worker.clone(),
             address: hello.address,
             handles_job_files: hello.handles_job_files,

@@ -1,7 +1,9 @@
-//! The leader's task that has workers store the outputs of finished programs, and records the
-//! result. The replicated state lists the jobs that are due, so a new leader starts them again.
+//! The leader's task that has workers store the outputs of programs, and records the result. They
+//! are due when a program has ended, or has left a drained worker. The replicated state shows both,
+//! so a new leader starts them again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,7 +11,7 @@ use muster_cluster::command::Command;
 use muster_cluster::copies::{self, COORDINATORS, Holder};
 use muster_cluster::ids::{JobName, WorkerName};
 use muster_cluster::job::is_url;
-use muster_cluster::state::{Job, OUTPUTS_PREFIX, OutputsRecord, StoredOutputs};
+use muster_cluster::state::{Job, OUTPUTS_PREFIX, OutputsRecord, Phase, StoredOutputs};
 use muster_coordinator_core::Coordinator;
 use muster_filestore::{chunks, names, peer};
 use muster_proto::v1;
@@ -27,7 +29,7 @@ use crate::system::wall_ms;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The time for which a worker may be offline. It may be restarting, or the leader may be new.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time limit for a worker's reply. The worker itself gives up earlier.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(11 * 60);
@@ -55,9 +57,10 @@ struct Task {
 pub(super) async fn run(driver: Handle, directory: Directory, logs: Logs) {
     let (mut tasks, mut started) = (JoinSet::<JobName>::new(), BTreeSet::<JobName>::new());
     loop {
-        let _ = tokio::time::timeout(POLL_INTERVAL, directory.outputs_awaited.notified()).await;
-        while let Some(Ok(name)) = tasks.try_join_next() {
-            started.remove(&name);
+        tokio::select! {
+            () = driver.outputs_due.notified() => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            Some(Ok(name)) = tasks.join_next() => drop(started.remove(&name)),
         }
         let leadership = driver.leadership().borrow().clone();
         if !leadership.is_leader {
@@ -82,6 +85,7 @@ pub(super) async fn run(driver: Handle, directory: Directory, logs: Logs) {
                 };
                 if let Err(status) = result {
                     tracing::debug!("cannot record the outputs of {name}: {}", status.message());
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 name
             });
@@ -92,6 +96,7 @@ pub(super) async fn run(driver: Handle, directory: Directory, logs: Logs) {
 /// Returns the next jobs to start, each with its folder.
 fn due_jobs(coordinator: &Coordinator, busy: &BTreeSet<JobName>) -> Vec<(Arc<Job>, String)> {
     let waiting = coordinator.jobs_storing_outputs();
+    let waiting = waiting.chain(jobs_leaving_drained_workers(coordinator));
     let names = busy
         .iter()
         .chain(waiting.filter(|name| !busy.contains(*name)));
@@ -105,6 +110,56 @@ fn due_jobs(coordinator: &Coordinator, busy: &BTreeSet<JobName>) -> Vec<(Arc<Job
         }
     }
     due
+}
+
+/// Iterates over the jobs that will continue, but have left outputs on a drained worker.
+fn jobs_leaving_drained_workers(coordinator: &Coordinator) -> impl Iterator<Item = &JobName> {
+    let drained = drained_workers(coordinator);
+    coordinator
+        .state()
+        .open_jobs()
+        .filter_map(move |(name, job)| {
+            if drained.is_empty() || job.is_storing_outputs() {
+                return None;
+            }
+            let mut workers = job.workers_with_due_outputs().into_iter();
+            workers
+                .any(|it| drained.contains(it.as_str()))
+                .then_some(name)
+        })
+}
+
+/// Returns the online workers that an operator has drained, and may therefore destroy.
+pub(super) fn drained_workers(coordinator: &Coordinator) -> BTreeSet<String> {
+    let state = coordinator.state();
+    let drained = state
+        .draining
+        .iter()
+        .filter(|worker| !state.auto_drains.contains_key(*worker) && coordinator.is_online(worker));
+    drained.map(ToString::to_string).collect()
+}
+
+/// Returns the order to store a job's outputs. `folder` is the job's checkpoint folder.
+pub(super) fn order(job: &Job, folder: &str, store: v1::StoreOutputs) -> v1::SendFile {
+    let (_, suffix) = folder.rsplit_once('-').unwrap_or_default();
+    v1::SendFile {
+        job: job.spec.name.to_string(),
+        owner: job.spec.owner.clone(),
+        folder_suffix: suffix.to_owned(),
+        store: Some(store),
+        ..v1::SendFile::default()
+    }
+}
+
+/// Sends such an order. Returns `NotFound` if the worker has no stream, or loses it.
+pub(super) async fn send(
+    directory: &Directory,
+    worker: &str,
+    order: v1::SendFile,
+) -> Result<v1::StoredOutputs, Status> {
+    let content = directory.request(worker, order).await?;
+    let reply = chunks::receive(content, Vec::<u8>::new(), MAX_REPLY_BYTES).await?;
+    v1::StoredOutputs::decode(&reply[..]).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Returns the workers that are shutting down, and have no outputs left to store.
@@ -150,13 +205,22 @@ pub(super) fn open_secrets(mut order: Order, gate: Option<&Gate>, worker: &Princ
 impl Task {
     async fn run(self: &Arc<Self>, logs: &Logs) -> Result<(), Status> {
         let (job, mut replies) = (&self.job, JoinSet::new());
-        for worker in self.workers().await? {
+        let workers = self.workers().await?;
+        for worker in workers.clone() {
             let task = Arc::clone(self);
-            replies.spawn(async move { task.store_on(worker.as_str()).await });
+            replies.spawn(async move { task.store_on(&worker).await });
         }
-        let mut stored: Vec<StoredOutputs> = replies.join_all().await;
+        let mut stored: Vec<StoredOutputs> = tokio::select! {
+            stored = replies.join_all() => stored,
+            never = self.end_job_if_alone(&workers) => match never {},
+        };
         // A working directory without outputs is recorded too, to show that nothing is missing.
-        stored.retain(|it| it.file.is_some() || !it.problem.is_empty() || it.directory_id != 0);
+        stored.retain(|it| {
+            it.file.is_some()
+                || !it.problem.is_empty()
+                || !it.skipped.is_empty()
+                || it.directory_id != 0
+        });
         stored.sort_by(|a, b| a.worker.cmp(&b.worker));
         for StoredOutputs {
             worker, problem, ..
@@ -180,7 +244,7 @@ impl Task {
         let folders: Vec<_> = entries
             .map(|it| names::manifest_folder(&it.folder))
             .collect();
-        let generation = job.generation;
+        let generation = job.last_ended_generation();
         let command = Command::RecordOutputs {
             job: job.spec.name.clone(),
             record: OutputsRecord { generation, stored },
@@ -191,24 +255,69 @@ impl Task {
         Ok(())
     }
 
-    /// Returns the workers of the last world, and the online ones of the others since the last
-    /// record. A job on spot machines loses workers as a matter of course.
+    /// Returns the workers whose outputs are due. Only those on which the program has ended count
+    /// if they are offline: a job on spot machines loses workers as a matter of course.
     async fn workers(&self) -> Result<BTreeSet<WorkerName>, Status> {
         let online = self.driver.read_local(|it, _| it.online_workers()).await?;
-        let (job, mut workers) = (&self.job, BTreeSet::new());
-        let worlds = job.ledger.iter();
-        for world in worlds.filter(|it| it.generation > job.outputs.generation) {
-            let is_last = world.generation == job.generation;
-            let names = world.ranks.iter().map(|rank| rank.location.worker.clone());
-            workers.extend(names.filter(|it| is_last || online.contains(it.as_str())));
-        }
-        Ok(workers)
+        let due = self.job.workers_with_due_outputs().into_iter();
+        let online = due.filter(|it| online.contains(it.as_str()));
+        let last = self
+            .job
+            .ledger
+            .last()
+            .filter(|_| self.job.is_storing_outputs());
+        let last = last.iter().flat_map(|world| &world.ranks);
+        Ok(online
+            .chain(last.map(|rank| &rank.location.worker))
+            .cloned()
+            .collect())
     }
 
-    async fn store_on(&self, worker: &str) -> StoredOutputs {
+    /// Ends a job that waits for its outputs if the cluster has only one machine, on which an
+    /// archive would protect nothing.
+    async fn end_job_if_alone(&self, workers: &BTreeSet<WorkerName>) -> Infallible {
+        let machine = peer::machine_id();
+        let is_alone = || {
+            let state = self.directory.lock();
+            workers
+                .iter()
+                .all(|it| state.workers.contains_key(it.as_str()))
+                && state.workers.values().all(|it| it.machine == machine)
+        };
+        while matches!(self.job.phase, Phase::Storing(_)) && !is_url(&self.folder) {
+            if is_alone() && !self.expects_workers().await {
+                let command = Command::EndBeforeStoring {
+                    job: self.job.spec.name.clone(),
+                    generation: self.job.generation,
+                };
+                if self.driver.apply(None, None, command).await.is_ok() {
+                    break;
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Whether some workers may be about to connect to a new leader.
+    async fn expects_workers(&self) -> bool {
+        if !self.directory.lock().is_new() {
+            return false;
+        }
+        let read = self
+            .driver
+            .read_local(|it, _| Vec::from_iter(it.state().nodes.keys().cloned()));
+        let registered = read.await.unwrap_or_default();
+        let state = self.directory.lock();
+        registered
+            .iter()
+            .any(|it| !state.workers.contains_key(it.as_str()))
+    }
+
+    async fn store_on(&self, worker: &WorkerName) -> StoredOutputs {
         let attempts = async {
             loop {
-                match self.request(worker).await {
+                match self.request(worker.as_str()).await {
                     Err(status) if status.code() == Code::NotFound => {}
                     result => return result.map_err(|status| status.message().to_owned()),
                 }
@@ -225,24 +334,30 @@ impl Task {
             ..v1::StoredOutputs::default()
         });
         StoredOutputs {
-            worker: worker.to_owned(),
+            worker: worker.to_string(),
             folder: self.folder.clone(),
             ..StoredOutputs::from(reply)
         }
     }
 
-    async fn until_offline(&self, worker: &str) {
-        let mut last_seen = Instant::now();
-        while last_seen.elapsed() < RECONNECT_TIMEOUT {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let online = self.driver.read_local(|it, _| it.online_workers()).await;
-            let is_online = online.is_ok_and(|online| online.contains(worker));
+    async fn until_offline(&self, worker: &WorkerName) {
+        let name = worker.clone();
+        let silence_ms = self.driver.read_local(move |it, _| it.silence_ms(&name));
+        let silence = Duration::from_millis(silence_ms.await.unwrap_or_default());
+        let mut deadline = Instant::now() + RECONNECT_TIMEOUT.saturating_sub(silence);
+        loop {
+            let name = worker.clone();
+            let is_online = self.driver.read_local(move |it, _| it.is_online(&name));
+            let is_online = is_online.await.unwrap_or_default();
             // A worker that is shutting down sends no heartbeats.
-            if (self.directory.lock().workers.get(worker))
+            if (self.directory.lock().workers.get(worker.as_str()))
                 .is_some_and(|it| is_online || it.is_leaving)
             {
-                last_seen = Instant::now();
+                deadline = Instant::now() + RECONNECT_TIMEOUT;
+            } else if Instant::now() >= deadline {
+                return;
             }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -251,9 +366,14 @@ impl Task {
         let owner = self.job.spec.owner.clone();
         let available = (self.driver).read_local(move |it, _| available_workers(it, &owner));
         let plan = self.plan(worker, &available.await?)?;
+        let has_destination =
+            is_url(&self.folder) || plan.has_remote_coordinators || !plan.peers.is_empty();
+        if !has_destination && self.expects_workers().await {
+            return Err(Status::not_found("no second machine has connected yet"));
+        }
         // The holders of a file are recorded by its name, so equal archives need different names.
         let worker_hash = blake3::hash(worker.as_bytes()).to_hex();
-        let (spec, generation) = (&self.job.spec, self.job.generation.0);
+        let generation = self.job.last_ended_generation().0;
         let mut store = v1::StoreOutputs {
             prefix: format!("{OUTPUTS_PREFIX}g{generation}-{}", &worker_hash[..8]),
             ..v1::StoreOutputs::default()
@@ -264,17 +384,12 @@ impl Task {
         } else {
             store.plan = Some(plan);
         }
-        let (_, suffix) = self.folder.rsplit_once('-').unwrap_or_default();
-        let order = v1::SendFile {
-            job: spec.name.to_string(),
-            owner: spec.owner.clone(),
-            folder_suffix: suffix.to_owned(),
-            store: Some(store),
-            ..v1::SendFile::default()
-        };
-        let content = self.directory.request(worker, order).await?;
-        let reply = chunks::receive(content, Vec::<u8>::new(), MAX_REPLY_BYTES).await?;
-        v1::StoredOutputs::decode(&reply[..]).map_err(|error| Status::internal(error.to_string()))
+        send(
+            &self.directory,
+            worker,
+            order(&self.job, &self.folder, store),
+        )
+        .await
     }
 
     /// Chooses the machines that may take the second copy from `worker`.

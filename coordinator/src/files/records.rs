@@ -48,11 +48,6 @@ pub(super) fn order(folder: &str, record: &FoundCheckpoints) -> Option<v1::Store
 }
 
 impl Records {
-    /// Starts to store the outputs of ended jobs at once, because a client may be waiting.
-    pub(crate) fn hasten_outputs(&self) {
-        self.directory.outputs_awaited.notify_one();
-    }
-
     /// Adds the numbers of the checkpoint files that each worker keeps although no job lists them.
     pub(crate) fn add_unknown_files(&self, nodes: &mut [v1::NodeView]) {
         let state = self.directory.lock();

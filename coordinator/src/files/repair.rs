@@ -21,18 +21,13 @@ use super::directory::{Directory, Worker};
 use super::mirror::Mirror;
 use super::plans::{self, Plans};
 use super::records::{self, Records};
+use super::upload::{FAILURE_BACKOFF, upload};
 use crate::driver_handle::{Consistency, Handle};
 use crate::logs::Logs;
 
 /// The bounds of the time between two passes.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The time that workers get to reconnect to a new leader before their copies are replaced.
-const RECONNECT_TIME: Duration = Duration::from_secs(2);
-
-/// The time for which a worker that failed to fetch a file gets no other.
-const FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The maximum number of folders in one pass, which reads their jobs on the state machine's task.
 const MAX_FOLDERS: usize = 64;
@@ -103,6 +98,8 @@ struct Repair {
     machine: String,
     /// The workers that could be reached in the previous pass.
     online: BTreeSet<String>,
+    /// Those of them that an operator has drained. Their copies are moved to other machines.
+    drained: BTreeSet<String>,
     /// The folders to check periodically, in turn: those of running jobs, and those in `copying`.
     watched: VecDeque<String>,
     /// The folders for which copies are being made.
@@ -124,6 +121,7 @@ pub(super) async fn run(driver: Handle, directory: Directory, mirror: Mirror, lo
         plans: Plans::new(logs),
         machine: peer::machine_id(),
         online: BTreeSet::new(),
+        drained: BTreeSet::new(),
         watched: VecDeque::new(),
         copying: BTreeSet::new(),
         incomplete: BTreeSet::new(),
@@ -148,7 +146,9 @@ impl Repair {
             self.online.clear();
             return Ok(());
         }
-        self.update_online(&self.driver.read_local(|it, _| it.online_workers()).await?);
+        let read = |it: &Coordinator, _| (it.online_workers(), super::outputs::drained_workers(it));
+        let (heartbeats, drained) = self.driver.read_local(read).await?;
+        self.update_workers(&heartbeats, drained);
         // This is read first, so that the pass also sees the archives that have been recorded.
         let leaving = super::outputs::free_to_leave(&self.driver, &self.directory).await?;
         // The files are listed before the jobs are read. A job's state is then never older than a
@@ -205,7 +205,7 @@ impl Repair {
         Ok(())
     }
 
-    fn update_online(&mut self, heartbeats: &BTreeSet<String>) {
+    fn update_workers(&mut self, heartbeats: &BTreeSet<String>, drained: BTreeSet<String>) {
         let state = &mut *self.directory.lock();
         let workers = state.workers.iter();
         let online = workers.filter(|(name, it)| it.is_leaving || heartbeats.contains(*name));
@@ -214,13 +214,15 @@ impl Repair {
             let own = self.mirror.store.listings().into_iter();
             state.unsettled.extend(own.map(|listing| listing.folder));
         }
-        if !online.is_subset(&self.online) {
+        if !online.is_subset(&self.online) || !self.drained.is_subset(&drained) {
             state.unsettled.append(&mut self.incomplete);
         }
-        for worker in online.symmetric_difference(&self.online) {
+        let changed = online.symmetric_difference(&self.online);
+        for worker in changed.chain(drained.symmetric_difference(&self.drained)) {
             state.unsettle(worker);
         }
         self.online = online;
+        self.drained = drained;
     }
 
     /// Returns the files of the folders whose turn it is.
@@ -266,7 +268,7 @@ impl Repair {
                 accepts_copies: cluster.may_hold(name, job)
                     && worker.accepts_name(&job.spec.name)
                     && !has_failed_recently(worker),
-                is_leaving: worker.is_leaving,
+                is_leaving: worker.is_leaving || self.drained.contains(name),
             })
         });
         std::iter::once(coordinators).chain(workers).collect()
@@ -302,7 +304,7 @@ impl Repair {
                 .lock()
                 .unsettle_files_of(&job.replaced_checkpoints);
         }
-        if (self.directory.lock().since).is_some_and(|it| it.elapsed() < RECONNECT_TIME) {
+        if self.directory.lock().is_new() {
             self.copying.insert(folder.clone());
             if !self.watched.contains(&folder) {
                 self.watched.push_back(folder);
@@ -453,7 +455,8 @@ impl Repair {
         } else if destination == COORDINATORS
             && self.upload.as_ref().is_none_or(JoinHandle::is_finished)
             && let Some(source) = peers.into_iter().next()
-            && let Some(file) = copies::checkpoint_files(job).find(|it| it.name == key.name)
+            && let Some(file) = (copies::checkpoint_files(job).chain(copies::abandoned_files(job)))
+                .find(|it| it.name == key.name)
         {
             let (directory, mirror) = (self.directory.clone(), self.mirror.clone());
             let upload = upload(directory, mirror, source.worker, key, file.bytes);
@@ -466,25 +469,4 @@ fn has_failed_recently(worker: &Worker) -> bool {
     worker
         .failed_at
         .is_some_and(|at| at.elapsed() < FAILURE_BACKOFF)
-}
-
-/// Copies a file from a worker to the coordinators.
-async fn upload(
-    directory: Directory,
-    mirror: Mirror,
-    worker: String,
-    key: v1::FileKey,
-    bytes: u64,
-) {
-    let copied = async {
-        let content = directory.request_file(&worker, &key).await?;
-        mirror.receive(&key, bytes, content).await?;
-        mirror.replicate(&key).await
-    };
-    if let Err(status) = copied.await {
-        let reason = status.message();
-        tracing::warn!("cannot copy {} from {worker}: {reason}", key.name);
-        tokio::time::sleep(FAILURE_BACKOFF).await;
-    }
-    directory.changed.notify_one();
 }

@@ -21,6 +21,7 @@ use v1::holder_report::Report;
 use super::directory::Directory;
 use super::disk_use::DiskUse;
 use super::mirror::Mirror;
+use super::only_copies;
 use super::outputs;
 use super::records::Records;
 use crate::access::{Gate, Principal};
@@ -394,6 +395,16 @@ impl Files for FilesService {
         let (caller, request) = (Principal::of(&request)?, request.into_inner());
         self.disk_use.remove_worker(&caller, request).await?;
         Ok(Response::new(v1::FileDone {}))
+    }
+
+    async fn only_copies(
+        &self,
+        request: Request<v1::OnlyCopiesRequest>,
+    ) -> Reply<v1::OnlyCopiesReply> {
+        let request = request.into_inner();
+        let copies =
+            only_copies::list(&self.driver, &self.directory, &self.mirror, request).await?;
+        Ok(Response::new(v1::OnlyCopiesReply { copies }))
     }
 
     async fn delete(&self, request: Request<v1::DeleteFilesRequest>) -> Reply<v1::FileDone> {

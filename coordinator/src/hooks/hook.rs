@@ -135,7 +135,13 @@ impl Message {
             message.json["shards"] = json!(shards);
             return Some(message);
         }
-        let EventKind::Finished { state, reason, .. } = &event.what else {
+        let EventKind::Finished {
+            state,
+            reason,
+            outputs_problem,
+            ..
+        } = &event.what
+        else {
             return None;
         };
         let trigger = if *state == JobState::Failed {
@@ -148,9 +154,15 @@ impl Message {
         } else {
             format!(": {reason}")
         };
-        let text = format!("job {} {state}{suffix}", event.job);
+        let mut text = format!("job {} {state}{suffix}", event.job);
+        if let Some(problem) = outputs_problem {
+            text = format!("{text}; {problem}");
+        }
         let mut message = Self::new(trigger, time_ms, &event.job, &text);
         message.json["state"] = state.as_str().into();
+        if let Some(problem) = outputs_problem {
+            message.json["outputs_problem"] = problem.as_str().into();
+        }
         Some(message)
     }
 

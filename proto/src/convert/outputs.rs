@@ -26,6 +26,20 @@ pub(super) fn from_proto(message: v1::RecordOutputs) -> Result<Command, BadMessa
     })
 }
 
+pub(super) fn end_to_proto(job: &JobName, generation: Generation) -> v1::EndBeforeStoring {
+    v1::EndBeforeStoring {
+        job: job.to_string(),
+        generation: generation.0,
+    }
+}
+
+pub(super) fn end_from_proto(message: &v1::EndBeforeStoring) -> Result<Command, BadMessage> {
+    Ok(Command::EndBeforeStoring {
+        job: job_name(&message.job)?,
+        generation: Generation(message.generation),
+    })
+}
+
 impl From<&StoredOutputs> for v1::StoredOutputs {
     fn from(stored: &StoredOutputs) -> Self {
         Self {
@@ -34,6 +48,7 @@ impl From<&StoredOutputs> for v1::StoredOutputs {
             file: stored.file.as_ref().map(Into::into),
             problem: stored.problem.clone(),
             directory_id: stored.directory_id,
+            skipped: stored.skipped.clone(),
         }
     }
 }
@@ -46,6 +61,7 @@ impl From<v1::StoredOutputs> for StoredOutputs {
             file: message.file.map(Into::into),
             problem: message.problem,
             directory_id: message.directory_id,
+            skipped: message.skipped,
         }
     }
 }
@@ -54,6 +70,7 @@ impl From<&JobOutputs> for v1::JobOutputs {
     fn from(outputs: &JobOutputs) -> Self {
         Self {
             is_enabled: outputs.is_enabled,
+            is_awaited: outputs.is_awaited,
             generation: outputs.generation.0,
             stored: outputs.stored.iter().map(Into::into).collect(),
             replaced: outputs.replaced.iter().map(Into::into).collect(),
@@ -65,6 +82,7 @@ impl From<v1::JobOutputs> for JobOutputs {
     fn from(message: v1::JobOutputs) -> Self {
         Self {
             is_enabled: message.is_enabled,
+            is_awaited: message.is_awaited,
             generation: Generation(message.generation),
             stored: message.stored.into_iter().map(Into::into).collect(),
             replaced: message.replaced.into_iter().map(Into::into).collect(),

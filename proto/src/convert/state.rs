@@ -107,6 +107,7 @@ pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
             v1::JobPhase::Interrupted
         }
         Phase::Stopping(StopReason::Cancelled) => v1::JobPhase::Cancelled,
+        Phase::Storing(_) => v1::JobPhase::Storing,
         Phase::Ended(_) => v1::JobPhase::Ended,
     };
     let stop_reason = match job.phase {
@@ -114,7 +115,9 @@ pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
         _ => v1::StopReason::Unspecified,
     };
     let outcome = match &job.phase {
-        Phase::Ended(outcome) => Some(finish(name, job.generation, outcome)),
+        Phase::Storing(outcome) | Phase::Ended(outcome) => {
+            Some(finish(name, job.generation, outcome))
+        }
         _ => None,
     };
     let standby = |(process, location): (&ProcessId, &DeviceLocation)| v1::StartStandby {
@@ -192,6 +195,7 @@ pub fn job_from_snapshot(
             super::stop_reason(message.stop_reason).unwrap_or(StopReason::Interrupted),
         ),
         (Ok(v1::JobPhase::Cancelled), _) => Phase::Stopping(StopReason::Cancelled),
+        (Ok(v1::JobPhase::Storing), Some(finish)) => Phase::Storing(outcome(finish)?),
         (Ok(v1::JobPhase::Ended), Some(finish)) => Phase::Ended(outcome(finish)?),
         (_, _) => {
             return Err(invalid(

@@ -112,12 +112,15 @@ impl Fleet {
         machines.network.destroy(machine);
     }
 
+    pub(super) fn command_on(&self, machine: &str, arguments: &[&str]) -> Command {
+        let network = self.cluster.network();
+        network.command_on(self.cluster.machine(machine), self.muster().args(arguments))
+    }
+
     /// Runs a command that must succeed on a machine, and returns its stdout.
     #[track_caller]
     pub(super) fn run_on(&self, machine: &str, arguments: &[&str]) -> String {
-        let (network, machine) = (self.cluster.network(), self.cluster.machine(machine));
-        let mut command = network.command_on(machine, self.muster().args(arguments));
-        let output = command.output().unwrap();
+        let output = self.command_on(machine, arguments).output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{arguments:?}: {stderr}");
         String::from_utf8(output.stdout).unwrap()

@@ -374,6 +374,7 @@ impl CoordinatorProcess {
                     }
                 }
                 Output::Printed(_) => unreachable!("simulated ranks print nothing"),
+                Output::OutputsDue => unreachable!("simulated jobs have no working directories"),
                 Output::Send { to, bytes } => self.send(to, bytes, env),
                 Output::SendSnapshot { to, index, bytes } => {
                     env.hit_failpoint(Failpoint::SendingSnapshot, self.node());

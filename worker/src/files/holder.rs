@@ -152,6 +152,7 @@ pub(super) async fn run(
                 handles_job_files: true,
                 machine: peer::machine_id(),
                 stores_outputs: true,
+                lists_outputs: true,
                 folders: Vec::new(),
             };
             tokio::select! {

@@ -19,31 +19,56 @@ const TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The maximum length of a problem's description, which the coordinators store.
 const MAX_PROBLEM_CHARS: usize = 500;
 
-/// Carries out the leader's order. Every failure becomes the reply's `problem`.
+/// Carries out the leader's order. Every failure becomes the reply's `problem`, unless nothing was
+/// to be stored.
 pub(super) async fn store(
     transfers: &Transfers,
     order: &v1::SendFile,
     store: &v1::StoreOutputs,
     launch: &LaunchOptions,
 ) -> v1::StoredOutputs {
-    if transfers.max_output_bytes == 0 {
-        return v1::StoredOutputs::default();
-    }
-    let stored = tokio::time::timeout(TIMEOUT, try_store(transfers, order, store, launch)).await;
+    let max_bytes = if store.lists_only {
+        0
+    } else {
+        transfers.max_output_bytes
+    };
+    let stored = tokio::time::timeout(
+        TIMEOUT,
+        try_store(transfers, order, store, launch, max_bytes),
+    )
+    .await;
     let mut reply = v1::StoredOutputs::default();
     let problem = match stored {
         Ok(Ok(packed)) => {
             (reply.file, reply.directory_id) = (packed.file, packed.directory_id);
+            reply.skipped = packed.skipped;
             packed.problem
         }
         Ok(Err(error)) => transfers.explain(error).to_string(),
         Err(_) => format!("timed out after {} s", TIMEOUT.as_secs()),
     };
-    let problem = Masker::new(&Secrets(store.secrets.clone())).mask(&problem);
-    // The problem may name the job's files, and becomes one line of its log.
-    let problem = problem.replace(char::is_control, " ");
-    reply.problem = problem.chars().take(MAX_PROBLEM_CHARS).collect();
-    reply
+    let masker = Masker::new(&Secrets(store.secrets.clone()));
+    // The text may name the job's files, and becomes one line of its log.
+    let sanitize = |text: &str| -> String {
+        let text = masker.mask(text).replace(char::is_control, " ");
+        text.chars().take(MAX_PROBLEM_CHARS).collect()
+    };
+    if max_bytes == 0 {
+        let skipped = if problem.is_empty() {
+            reply.skipped
+        } else {
+            format!("cannot list them: {problem}")
+        };
+        return v1::StoredOutputs {
+            skipped: sanitize(&skipped),
+            ..v1::StoredOutputs::default()
+        };
+    }
+    v1::StoredOutputs {
+        problem: sanitize(&problem),
+        skipped: String::new(),
+        ..reply
+    }
 }
 
 async fn try_store(
@@ -51,8 +76,8 @@ async fn try_store(
     order: &v1::SendFile,
     store: &v1::StoreOutputs,
     launch: &LaunchOptions,
+    max_bytes: u64,
 ) -> io::Result<v1::StoredOutputs> {
-    let max_bytes = transfers.max_output_bytes;
     let mut options = vec![
         format!("--store={}", store.prefix),
         format!("--max-bytes={max_bytes}"),
@@ -68,7 +93,7 @@ async fn try_store(
     let read = on_thread(move || Ok((wire::read::<v1::StoredOutputs>(&mut pipe)?, pipe)));
     let failed = |error| io::Error::other(format!("the process that packs them failed: {error}"));
     let (mut reply, pipe) = read.await.map_err(failed)?;
-    let Some(file) = &mut reply.file else {
+    let Some(file) = reply.file.as_mut().filter(|_| max_bytes > 0) else {
         return Ok(reply);
     };
     // Long names and the summary add to the size that the packer has counted.

@@ -1,22 +1,27 @@
-//! `muster drain`: moves all ranks off a worker at a step boundary, without losing a step.
+//! `muster drain`: moves all ranks off a worker at a step boundary, without losing a step, and
+//! then the checkpoints and outputs that no other machine has.
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use muster_client::Client;
+use muster_program::snapshot::name_some;
 use muster_proto::v1;
 
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
-use crate::render::output::{eprint_line, print_lines};
+use crate::render::output::{eprint_line, escape_control_chars, print_lines};
+use crate::render::stored_outputs::only_copy;
 
 /// Move all ranks off a worker for maintenance, or return it to service
 #[derive(Debug, Args)]
 #[command(
     after_help = "Ranks leave at a step boundary, so no step is lost. A job that would drop below \
          workers.min ranks keeps them until other workers have capacity. A job that cannot hand \
-         over its state, such as a script with one rank, is suspended and resumes elsewhere.\n\nExamples: muster \
+         over its state, such as a script with one rank, is suspended and resumes elsewhere.\n\nCheckpoints and \
+         outputs are copied to other machines. If --wait exits with code 0, all drained workers can \
+         be destroyed together. Otherwise it names the files that would be lost.\n\nExamples: muster \
          drain gpu-7 --wait; muster drain gpu-7 --undo"
 )]
 pub(crate) struct Drain {
@@ -29,7 +34,7 @@ pub(crate) struct Drain {
     /// The reason for the drain, which `muster nodes` shows
     #[arg(long, value_name = "TEXT", conflicts_with = "undo")]
     reason: Option<String>,
-    /// Wait until no job has a process on the worker
+    /// Wait until the worker has no process of a job, and no only copy of a checkpoint or an output
     #[arg(long, conflicts_with = "undo")]
     wait: bool,
     #[command(flatten)]
@@ -41,6 +46,12 @@ pub(crate) struct Drain {
 
 /// The polling interval while waiting for a worker to drain.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The polling interval while files are being moved. Each poll reads every job.
+const MOVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time limit for moving any one checkpoint or archive.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 impl Drain {
     pub(crate) async fn run(self) -> Outcome {
@@ -56,7 +67,7 @@ impl Drain {
         if !self.json {
             print_lines([reply.message.clone()]);
         }
-        let has_waited = self.wait && !jobs.is_empty();
+        let mut has_waited = self.wait && !jobs.is_empty();
         let mut last_progress = String::new();
         while self.wait && !jobs.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -68,18 +79,88 @@ impl Drain {
             }
             jobs = node.jobs;
         }
+        let mut left = Vec::new();
+        if self.wait {
+            left = self.only_copies(&client).await?;
+        }
+        if left.iter().any(is_moving) {
+            has_waited = true;
+            left = self.wait_for_moves(&client, left).await?;
+        }
         if self.json {
             print_lines([serde_json::json!({
                 "worker": self.worker,
                 "draining": !self.undo,
                 "jobs": jobs,
                 "message": reply.message,
+                "only_copies": Vec::from_iter(left.iter().map(to_json)),
             })
             .to_string()]);
-        } else if has_waited {
+        } else if has_waited && left.is_empty() {
             print_lines([format!("worker {} is drained", self.worker)]);
         }
-        Ok(ExitCode::SUCCESS)
+        if left.is_empty() {
+            return Ok(ExitCode::SUCCESS);
+        }
+        for copy in &left {
+            let problem = escape_control_chars(&copy.problem);
+            eprint_line(&format!("{}: {problem}", only_copy(copy)));
+        }
+        Err(Failure::failed(format!(
+            "worker {} runs no job, but the files above would be lost with the drained workers; \
+             keep those disks, or save the files with `muster download JOB` or `muster export JOB` \
+             and delete them with `muster rm JOB`",
+            self.worker
+        )))
+    }
+
+    /// Waits until the leader has moved all that it can, and returns the rest.
+    async fn wait_for_moves(
+        &self,
+        client: &Client,
+        mut left: Vec<v1::OnlyCopy>,
+    ) -> Result<Vec<v1::OnlyCopy>, Failure> {
+        let mut deadline = Instant::now() + MOVE_TIMEOUT;
+        let mut last_progress = String::new();
+        while left.iter().any(is_moving) && Instant::now() < deadline {
+            let mut jobs = Vec::from_iter(left.iter().filter(|it| is_moving(it)).map(|it| &it.job));
+            jobs.dedup();
+            let progress = name_some(&jobs);
+            if progress != last_progress && !self.json {
+                eprint_line(&format!("still waiting: moving the files of {progress}"));
+                last_progress = progress;
+            }
+            tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+            self.node(client).await?;
+            let previous = std::mem::replace(&mut left, self.only_copies(client).await?);
+            if previous.iter().any(|it| !left.contains(it)) {
+                deadline = Instant::now() + MOVE_TIMEOUT;
+            }
+        }
+        for copy in left.iter_mut().filter(|it| is_moving(it)) {
+            copy.problem = format!(
+                "it was not copied within {} minutes; see the leader's log",
+                MOVE_TIMEOUT.as_secs() / 60
+            );
+        }
+        Ok(left)
+    }
+
+    async fn only_copies(&self, client: &Client) -> Result<Vec<v1::OnlyCopy>, Failure> {
+        let request = v1::OnlyCopiesRequest {
+            workers: vec![self.worker.clone()],
+            is_drain: true,
+        };
+        match client.only_copies(request).await {
+            Err(error) if error.is_unsupported() => {
+                eprint_line(
+                    "warning: the coordinator is too old to move checkpoints and outputs off a worker; upgrade it",
+                );
+                Ok(Vec::new())
+            }
+            // The drain has been recorded, so exit code 2 would be wrong.
+            result => result.map_err(|error| Failure::failed(error.to_string())),
+        }
     }
 
     /// Returns the worker's status, or an error if it has stopped draining.
@@ -93,4 +174,17 @@ impl Drain {
             ))
         })
     }
+}
+
+fn is_moving(copy: &v1::OnlyCopy) -> bool {
+    copy.problem.is_empty()
+}
+
+fn to_json(copy: &v1::OnlyCopy) -> serde_json::Value {
+    serde_json::json!({
+        "job": copy.job,
+        "workers": copy.workers,
+        "files": copy.files,
+        "problem": copy.problem,
+    })
 }

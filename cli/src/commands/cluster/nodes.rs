@@ -11,6 +11,7 @@ use crate::connect::ReadArguments;
 use crate::failure::{Failure, Outcome};
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 use crate::render::show;
+use crate::render::stored_outputs::only_copy;
 
 /// List the workers of a cluster
 #[derive(Debug, Args)]
@@ -21,13 +22,15 @@ pub(crate) struct Nodes {
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
-    /// Remove these offline workers from the cluster first; one that returns registers again
+    /// Remove these offline workers from the cluster first, and name the files that only they have;
+    /// one that returns registers again
     #[arg(long, value_name = "WORKER", num_args = 1..)]
     remove: Vec<String>,
 }
 
 impl Nodes {
     pub(crate) async fn run(self) -> Outcome {
+        let mut lost = self.only_copies().await?;
         for (index, worker) in self.remove.iter().enumerate() {
             let removed = self.cluster.client()?.remove_worker(worker).await;
             match removed.map_err(Failure::from) {
@@ -35,6 +38,12 @@ impl Nodes {
                 removed => removed?,
             }
             eprint_line(&format!("removed worker {worker}"));
+            for copy in lost.extract_if(.., |copy| copy.workers.contains(worker)) {
+                eprint_line(&format!(
+                    "warning: lost unless a worker returns with its disk: {}",
+                    only_copy(&copy)
+                ));
+            }
         }
         let nodes = self.cluster.client()?.nodes().await?.nodes;
         if self.json {
@@ -46,6 +55,30 @@ impl Nodes {
             print_lines(nodes.iter().filter_map(unknown_files));
         }
         Ok(ExitCode::SUCCESS)
+    }
+
+    /// Returns the files that no online machine has, among those of the workers to remove.
+    async fn only_copies(&self) -> Result<Vec<v1::OnlyCopy>, Failure> {
+        if self.remove.is_empty() {
+            return Ok(Vec::new());
+        }
+        let client = self.cluster.client()?;
+        // The removal of an online or unknown worker is refused later.
+        let nodes = client.nodes().await?.nodes.into_iter();
+        let offline = nodes.filter(|node| !node.connected && self.remove.contains(&node.worker));
+        let request = v1::OnlyCopiesRequest {
+            workers: offline.map(|node| node.worker).collect(),
+            is_drain: false,
+        };
+        match client.only_copies(request).await {
+            Err(error) if error.is_unsupported() => {
+                eprint_line(
+                    "warning: the coordinator is too old to name the files that would be lost; upgrade it",
+                );
+                Ok(Vec::new())
+            }
+            result => Ok(result?),
+        }
     }
 }
 

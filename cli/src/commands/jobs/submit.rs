@@ -177,6 +177,7 @@ impl Submit {
         request: &JobRequest,
         secrets: &BTreeMap<String, Vec<u8>>,
     ) -> Result<v1::SubmitReply, Failure> {
+        Box::pin(super::wait::for_previous_run(client, &request.job.spec)).await?;
         if self.array.is_some()
             && let Some(job) = completed_script(client, request).await?
         {

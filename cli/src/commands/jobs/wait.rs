@@ -3,10 +3,12 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use muster_client::Client;
+use muster_cluster::job::JobSpec;
 
 use super::names::{Names, Target};
 use crate::connect::ClusterArguments;
-use crate::failure::{Outcome, exit_code_for_state};
+use crate::failure::{Failure, Outcome, exit_code_for_state};
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::stored_outputs;
 
@@ -57,4 +59,22 @@ impl Wait {
         }
         Ok(code)
     }
+}
+
+/// Waits while the program's previous run is storing its outputs. The coordinator would treat the
+/// job as running, and not start it again.
+pub(super) async fn for_previous_run(client: &Client, spec: &JobSpec) -> Result<(), Failure> {
+    // The submission reports any error itself.
+    if spec.is_program()
+        && let Ok(view) = client.job(spec.name.as_str()).await
+        && view.is_storing_outputs
+        && view.outcome.is_none()
+    {
+        eprint_line(&format!(
+            "waiting for job {} to store the outputs of its previous run",
+            view.job
+        ));
+        client.wait_for_outputs(spec.name.as_str()).await?;
+    }
+    Ok(())
 }

@@ -10,7 +10,7 @@ use crate::ids::JobName;
 use crate::plan::observed::Observed;
 use crate::plan::observed_world::ObservedWorld;
 use crate::quantity::format_duration_ms;
-use crate::state::{ClusterState, Eviction, Job, Phase};
+use crate::state::{ClusterState, Eviction, Job, Phase, STORING_OUTPUTS};
 use crate::text::format_count;
 
 /// Returns a decision for each job, in the same order. A job that passes is unrestricted.
@@ -30,6 +30,7 @@ pub(super) fn decide<'a>(
                     has_caps.then(|| check_memory(state, observed.worlds.get(name)?, job))?
                 })
                 .map(Action::Evict),
+            Phase::Storing(_) => Some(Action::Wait(STORING_OUTPUTS.to_owned())),
             Phase::Stopping(_) | Phase::Ended(_) => None,
         };
         Decision {
@@ -65,11 +66,12 @@ fn apply_array_limits(decisions: &mut [Decision<'_>]) {
         Some(((spec.queue.array.as_ref()?, &spec.owner), decision))
     });
     let mut members: Vec<_> = members.collect();
-    members.sort_by_key(|(_, decision)| (!decision.has_world, decision.turn));
+    let is_active = |decision: &Decision<'_>| decision.job.phase != Phase::Queued;
+    members.sort_by_key(|(_, decision)| (!is_active(decision), decision.turn));
     let mut num_active: BTreeMap<_, u32> = BTreeMap::new();
     for (array, decision) in members {
         let num_active = num_active.entry(array).or_default();
-        if decision.has_world {
+        if is_active(decision) {
             *num_active += 1;
         } else if let Some(limit) = decision.job.spec.queue.array_limit
             && decision.action == Action::Unrestricted

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_cluster::ids::{History, JobName, Step, StorageIds};
+use muster_cluster::ids::{History, JobName, Step, StorageIds, WorkerName};
 use muster_cluster::job::is_url;
 use muster_cluster::retirement::Commits;
 use muster_cluster::state::{FoundCheckpoints, Job, Manifest, Provenance};
@@ -23,9 +23,18 @@ impl Coordinator {
         Some(self.options.checkpoints.as_str()).filter(|folder| is_url(folder))
     }
 
-    /// Iterates over the ended jobs whose outputs are not recorded yet.
+    /// Iterates over the jobs whose program has ended, and whose outputs are not recorded yet.
     pub fn jobs_storing_outputs(&self) -> impl Iterator<Item = &JobName> {
-        self.archive.storing_outputs.iter()
+        let open = self.state.open_jobs();
+        let open = open.filter_map(|(name, job)| job.is_storing_outputs().then_some(name));
+        open.chain(&self.archive.storing_outputs)
+    }
+
+    /// Returns the time for which this leader has missed a worker's heartbeats; 0 if it is online.
+    #[must_use]
+    pub fn silence_ms(&self, worker: &WorkerName) -> u64 {
+        let since_ms = self.silent_since_ms(worker);
+        since_ms.map_or(0, |since_ms| self.now.monotonic_ms.saturating_sub(since_ms))
     }
 
     /// Returns the folder that a job's new outputs belong to, which is that of its checkpoints.
@@ -38,6 +47,8 @@ impl Coordinator {
     pub(crate) fn current_outputs(&self, job: &Job) -> Vec<v1::StoredOutputs> {
         let stored = job.outputs.stored.iter();
         let current = stored.filter(|it| it.is_in(self.storage_ids(job).folder));
+        // Clients would take a skipped worker's entry to mean that it has no outputs.
+        let current = current.filter(|it| it.skipped.is_empty());
         current.map(Into::into).collect()
     }
 

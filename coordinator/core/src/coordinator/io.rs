@@ -169,6 +169,8 @@ pub enum Output {
     Ack(v1::RecordAck),
     /// A job has printed this many lines. Fetch any that this member lacks from the others.
     Printed(v1::OutputCount),
+    /// A job's program has ended, and the job waits for its outputs to be stored.
+    OutputsDue,
     /// Send a message to another member. It may be lost, delayed or duplicated.
     Send {
         to: ReplicaId,

@@ -9,8 +9,8 @@
 use std::sync::Arc;
 
 use muster_cluster::apply::{CommandResult, Effect};
-use muster_cluster::command::{Command, Outcome};
-use muster_cluster::ids::{Generation, History, JobName};
+use muster_cluster::command::{Command, Outcome, OutcomeKind};
+use muster_cluster::ids::{Generation, History, JobName, Step};
 use muster_cluster::state::{Job, Manifest, Phase};
 use muster_proto::event::{Event, EventKind};
 
@@ -35,6 +35,19 @@ impl Coordinator {
         let Some(job) = self.state.jobs.get(name) else {
             return;
         };
+        if let Phase::Storing(outcome) = &job.phase {
+            // The ranks' time ends here, although the job's last event follows later.
+            let ended_s = self.ranks_ended_s(name).unwrap_or(self.time_s());
+            self.end_rank_time(name, ended_s, outcome.kind, outcome.step);
+            outputs.push(Output::OutputsDue);
+            return;
+        }
+        let was_storing = matches!(
+            command,
+            Some(Command::RecordOutputs { .. } | Command::EndBeforeStoring { .. })
+        );
+        let ranks_ended_s = self.ranks_ended_s(name).filter(|_| was_storing);
+        let end = job.outcome().map(|outcome| (outcome.kind, outcome.step));
         let mut imported = Vec::new();
         let payload = match (effect, command) {
             (Effect::Queued { from, .. }, _) => {
@@ -85,7 +98,10 @@ impl Coordinator {
                 },
                 _,
             ) => match &job.phase {
-                Phase::Ended(outcome) => self.finished_event(name, job, outcome),
+                Phase::Ended(outcome) => {
+                    let ended_s = ranks_ended_s.unwrap_or(self.time_s());
+                    self.finished_event(job, outcome, ended_s, command.and_then(outputs_problem))
+                }
                 _ => return,
             },
             _ => return,
@@ -112,6 +128,20 @@ impl Coordinator {
         let imported_events = imported.map(|(history, payload)| event(history, payload));
         for event in imported_events.chain([current_event]).collect::<Vec<_>>() {
             self.publish(event, outputs);
+        }
+        if let Some((ended_s, (kind, step))) = ranks_ended_s.zip(end) {
+            self.end_rank_time(name, ended_s, kind, step);
+        }
+    }
+
+    fn ranks_ended_s(&self, name: &JobName) -> Option<f64> {
+        self.job_progress(name)?.goodput.ended_s()
+    }
+
+    fn end_rank_time(&mut self, name: &JobName, time_s: f64, kind: OutcomeKind, step: Step) {
+        if let Some(progress) = self.progress.get_mut(name) {
+            let goodput = &mut Arc::make_mut(progress).goodput;
+            goodput.finish(time_s, kind.as_str(), step.0);
         }
     }
 
@@ -184,11 +214,19 @@ impl Coordinator {
 
     /// Builds a job's last event. `arena_hash` is the hash of the parameters, and `trace` is the
     /// hash of the samples that were read.
-    fn finished_event(&self, name: &JobName, job: &Job, outcome: &Outcome) -> EventKind {
-        let progress = self.job_progress(name).cloned();
+    fn finished_event(
+        &self,
+        job: &Job,
+        outcome: &Outcome,
+        ranks_ended_s: f64,
+        outputs_problem: Option<String>,
+    ) -> EventKind {
+        let progress = self.job_progress(&job.spec.name).cloned();
         let mut progress = progress.unwrap_or_default();
         let (now_s, state) = (self.time_s(), outcome.kind.as_str());
-        progress.goodput.finish(now_s, state, outcome.step.0);
+        progress
+            .goodput
+            .finish(ranks_ended_s, state, outcome.step.0);
         let rank_time = progress.goodput.rank_time(LiveStatus {
             min_ranks: job.spec.workers.min,
             ..LiveStatus::default()
@@ -213,8 +251,32 @@ impl Coordinator {
                 .unwrap_or_default(),
             failed_rank: outcome.program_failure.map(|failure| failure.rank.0),
             exit_code: outcome.program_failure.map(|failure| failure.exit_code),
+            outputs_problem,
         }
     }
+}
+
+/// Describes the outputs that a record shows to be missing, or to be on only one machine.
+fn outputs_problem(command: &Command) -> Option<String> {
+    const MAX_NAMED_WORKERS: usize = 3;
+    let Command::RecordOutputs { record, .. } = command else {
+        return None;
+    };
+    let problems = record.stored.iter().filter_map(|stored| {
+        let worker = &stored.worker;
+        if !stored.problem.is_empty() {
+            let problem = &stored.problem;
+            return Some(format!("not all outputs on {worker} are stored: {problem}"));
+        }
+        let has_one_holder = stored.file.as_ref()?.holders.len() == 1;
+        has_one_holder.then(|| format!("the outputs of {worker} are stored only on that worker"))
+    });
+    let mut problems: Vec<String> = problems.collect();
+    if problems.len() > MAX_NAMED_WORKERS {
+        let num_more = problems.split_off(MAX_NAMED_WORKERS).len();
+        problems.push(format!("and {num_more} more"));
+    }
+    (!problems.is_empty()).then(|| problems.join("; "))
 }
 
 /// Serializes an event as a line of its job's stream, including the newline.

@@ -21,7 +21,7 @@ pub struct OutputsRequest<'a> {
     pub folder_id: &'a str,
     /// The start of the archive's name.
     pub prefix: &'a str,
-    /// The limit for the total size of the files.
+    /// The limit for the total size of the files. With 0, they are only named.
     pub max_bytes: u64,
     /// The job's checkpoint folder, if it is a URL.
     pub bucket: Option<&'a str>,
@@ -45,10 +45,29 @@ impl OutputsRequest<'_> {
         out.flush()
     }
 
+    /// Names some of the outputs, largest first. Returns an empty text if there are none.
+    fn name_outputs(&self) -> io::Result<String> {
+        let summary = write_within(self.job, self.folder_id, 0, io::sink())?;
+        if let Some(error) = summary.error {
+            return Err(io::Error::other(error));
+        }
+        let mut names = summary.over_limit;
+        names.extend(summary.unread.into_keys());
+        Ok(if names.is_empty() {
+            String::new()
+        } else {
+            name_some(&names)
+        })
+    }
+
     /// Returns the archive if the worker has to store it.
     fn pack(&self, reply: &mut v1::StoredOutputs) -> io::Result<Option<File>> {
         let root = WorkFolder::locate(self.job, self.folder_id)?.files();
         if !root.exists() {
+            return Ok(None);
+        }
+        if self.max_bytes == 0 {
+            reply.skipped = self.name_outputs()?;
             return Ok(None);
         }
         let mut archive = tempfile::tempfile_in(root.parent().unwrap_or(&root))?;

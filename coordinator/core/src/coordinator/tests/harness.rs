@@ -146,7 +146,10 @@ impl Harness {
                     Output::Event { event, .. } => self.events.push(event),
                     Output::Ack(ack) => self.acks.push(ack),
                     Output::Snapshot(taken) => self.snapshots.push(taken.snapshot),
-                    Output::LeadershipChanged(_) | Output::Members(_) | Output::Printed(_) => {}
+                    Output::LeadershipChanged(_)
+                    | Output::Members(_)
+                    | Output::Printed(_)
+                    | Output::OutputsDue => {}
                     Output::Send { .. }
                     | Output::SendSnapshot { .. }
                     | Output::Discard { .. }
