@@ -39,21 +39,21 @@ if [ "${1:-}" = --install-only ]; then
 fi
 if [ -x "$tools/bin/ruff" ]; then
     "$tools/bin/ruff" check --no-cache --config python/pyproject.toml --extend-exclude examples/gpt2 \
-        python benches examples scripts/docs scripts/test-summary.py tests/gpu/jobs tests/kubernetes tests/team worker/program/src/snapshot worker/program/src/hang ml/tables/testdata
+        python benches examples scripts/docs scripts/test-summary.py tests/gpu/jobs tests/kubernetes tests/team worker/program/src/snapshot worker/program/src/hang cli/src/sandbox ml/tables/testdata
     "$tools/bin/ruff" format --no-cache --config python/pyproject.toml --check --extend-exclude examples/gpt2 \
-        python benches examples scripts/docs scripts/test-summary.py tests/gpu/jobs tests/kubernetes tests/team worker/program/src/snapshot worker/program/src/hang ml/tables/testdata
+        python benches examples scripts/docs scripts/test-summary.py tests/gpu/jobs tests/kubernetes tests/team worker/program/src/snapshot worker/program/src/hang cli/src/sandbox ml/tables/testdata
 else
     skip "ruff is not installed; $install"
 fi
 if [ -d "$tools-mypy" ]; then
     # Third-party types are ignored, so that the result does not depend on the installed version of torch.
-    MYPYPATH=python:scripts/docs:examples/gallery:tests/kubernetes PYTHONPATH=$tools-mypy python3 -m mypy --config-file python/pyproject.toml \
+    MYPYPATH=python:scripts/docs:examples/gallery:tests/kubernetes:cli/src/sandbox/python PYTHONPATH=$tools-mypy python3 -m mypy --config-file python/pyproject.toml \
         --cache-dir "$tools-mypy/cache" --explicit-package-bases --exclude examples/gpt2/ \
         --no-site-packages --ignore-missing-imports --allow-subclassing-any --allow-untyped-decorators \
         --no-warn-return-any --no-warn-unused-ignores python/muster benches/kill_curve.py benches/buckets.py benches/trainers.py \
         benches/batches.py benches/checkpoints.py benches/checkpoints_script.py benches/device_memory.py benches/reduction.py benches/report \
         benches/groups.py benches/groups_script.py benches/frameworks.py benches/frameworks_script.py benches/recording.py benches/models/forecasts.py \
-        worker/program/src/hang worker/program/src/snapshot/sitecustomize.py scripts/docs scripts/test-summary.py examples tests/kubernetes
+        cli/src/sandbox/python worker/program/src/hang worker/program/src/snapshot/sitecustomize.py scripts/docs scripts/test-summary.py examples tests/kubernetes
 else
     skip "mypy is not installed; $install"
 fi

@@ -102,6 +102,9 @@ pub(crate) enum Command {
     Recompute {
         task: std::path::PathBuf,
     },
+    /// Run a command in a sandbox (started by check, bench and replay)
+    #[command(hide = true)]
+    Sandbox(crate::sandbox::enter::Enter),
     Replay(debug::replay::Replay),
     Rewind(debug::rewind::Rewind),
     Fork(debug::fork::Fork),
@@ -180,6 +183,7 @@ pub(crate) fn run(command: Command) -> Outcome {
         Command::Outputs(outputs) => outputs.run()?,
         Command::JobFiles => muster_rank::handle_job_files(std::io::stdin(), std::io::stdout())?,
         Command::Recompute { task } => return crate::replay::child::run(&task),
+        Command::Sandbox(enter) => return enter.run(),
         Command::Init(init) => return init.run(),
         Command::Predict(predict) => return predict.run(),
         Command::Evaluate(evaluate) => return evaluate.run(),

@@ -22,6 +22,7 @@ mod reaper;
 mod render;
 mod replay;
 mod run_locator;
+mod sandbox;
 mod startup;
 mod step_values;
 mod steps;

@@ -2,7 +2,7 @@
 //! `muster replay`, `diff` and `fork` use this. Nothing of the job is changed.
 //!
 //! 1. `inputs` checks the request, and finds the checkpoint and the devices.
-//! 2. `child` is the process that computes the steps, and `sandbox` limits what it can write.
+//! 2. `child` is the process that computes the steps. A program runs in a `crate::sandbox`.
 //! 3. `session` follows that process, and hands the terminal to its debugger.
 //! 4. `comparison` compares the steps.
 
@@ -10,7 +10,6 @@ pub(crate) mod child;
 mod comparison;
 pub(crate) mod inputs;
 mod request;
-mod sandbox;
 mod session;
 
 use std::fs::Permissions;

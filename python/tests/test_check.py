@@ -57,7 +57,7 @@ class CheckTest(LauncherTest):
         stdout, stderr = process.communicate(timeout=10 * TIMEOUT_S)
         self.assertEqual(process.returncode, code, stdout + stderr)
         self.assertFalse((self.directory / "state").exists())
-        self.assertEqual(list(self.temporary.glob("muster-check-*")), [])
+        self.assertEqual(list(self.temporary.glob("muster-*")), [])
         return stdout, stderr
 
     def assert_found(self, *faults):
@@ -82,7 +82,7 @@ class CheckTest(LauncherTest):
 
     def test_batch_norm_dropout_and_timings_are_explained(self):
         stdout, stderr = self.finish(self.start("--steps=6", LOOP, "batch-norm", "timing"), code=0)
-        self.assertIn("own output files", stderr)
+        self.assertIn("changes to files are discarded", stderr)
         for text in ("note: BatchNorm", "note: dropout", "training: seconds", "not covered: an evaluation"):
             self.assertIn(text, stdout)
         self.assertNotRegex(stdout, "skipped|t0")
@@ -97,7 +97,7 @@ class CheckTest(LauncherTest):
             self.assertIn(text, self.finish(self.start(*arguments), code=2)[1])
 
     def test_ctrl_c_ends_the_program(self):
-        process = self.start("sh", "-c", "echo $$ > new; mv new pid; exec sleep 1000")
+        process = self.start("--writable=.", "sh", "-c", "echo $$ > new; mv new pid; exec sleep 1000")
         while not (self.directory / "pid").exists() and process.poll() is None:
             time.sleep(0.01)
         process.send_signal(signal.SIGINT)

@@ -16,12 +16,13 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Replayed, Request, child, sandbox};
+use super::{Replayed, Request, child};
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, StepRecord};
 use crate::render::output::{
     eprint_line, has_cursor_control, print_lines, print_transient, terminal_width,
 };
+use crate::sandbox::{self, Sandbox};
 
 /// The number of lines of a failed program's output that are shown.
 const NUM_LOG_LINES: usize = 30;
@@ -42,6 +43,7 @@ pub(super) struct Session<'a> {
     request: &'a Request,
     folder: &'a Path,
     child: Child,
+    _sandbox: Option<Sandbox>,
     /// The socket at which a debugger asks for the terminal.
     terminal: Option<UnixListener>,
 }
@@ -53,19 +55,15 @@ impl<'a> Session<'a> {
         plan: Plan,
         folder: &'a Path,
     ) -> io::Result<Self> {
-        if job.spec.is_program() && !sandbox::is_available() {
-            eprint_line(
-                "warning: this kernel has no Landlock (Linux 5.19), so the program's subprocesses \
-                 and native libraries can change the job's files",
-            );
-        }
+        let sandbox = child::create_sandbox(job, request, &plan, folder)?;
         let terminal = (request.breakpoint).map(|_| UnixListener::bind(folder.join("terminal")));
         Ok(Self {
             job: &job.name,
             request,
             folder,
             terminal: terminal.transpose()?,
-            child: child::spawn(job, request, plan, folder)?,
+            child: child::spawn(job, request, plan, folder, sandbox.as_ref())?,
+            _sandbox: sandbox,
         })
     }
 
@@ -168,10 +166,11 @@ impl<'a> Session<'a> {
         let reason = refusal.as_deref().unwrap_or(reason);
         let last = replayed.last.as_ref().map(|last| last.step);
         let step = last.unwrap_or(replayed.first_step) + 1;
-        let mut text = format!("cannot replay step {step} of job {}: {reason}", self.job);
-        if log.contains("Permission denied") {
-            text += "; a replay cannot change files, unless you pass their folder with --writable";
-        }
+        let advice = sandbox::advice(&log);
+        let text = format!(
+            "cannot replay step {step} of job {}: {reason}{advice}",
+            self.job
+        );
         End::Failed(match last {
             None => Failure::bad_input(text),
             Some(_) => Failure::failed(text),

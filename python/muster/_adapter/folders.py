@@ -4,6 +4,8 @@ import os
 import sys
 from contextlib import suppress
 
+from muster._host.launcher import sandbox_folder
+
 _FOLDER_AT_IMPORT = os.getcwd()
 
 
@@ -14,6 +16,13 @@ def launch_folder() -> str:
         with suppress(ValueError):
             return hydra.get_original_cwd()
     return _FOLDER_AT_IMPORT
+
+
+def output_path(path: str) -> str:
+    """Return the place to write to. In a sandbox, which protects only local files, a folder replaces a bucket."""
+    if "://" in path and (sandbox := sandbox_folder()):
+        return os.path.join(sandbox, "changes", "urls", path.replace("://", "/"))
+    return path
 
 
 def portable(path: str | os.PathLike[str]) -> str:

@@ -65,10 +65,9 @@ def is_trial() -> bool:
     return bool(check_plan() or bench_plan())
 
 
-def scratch_path(name: str) -> str | None:
-    """Under ``muster bench``, return a temporary path that replaces one of the program's output paths."""
-    plan = bench_plan()
-    return os.path.join(plan["outputs"], name) if plan else None
+def sandbox_folder() -> str | None:
+    """Return the sandbox's folder if ``muster check``, ``bench``, ``replay`` or ``diff`` runs this program."""
+    return os.environ.get("MUSTER_SANDBOX")
 
 
 def has_process_group() -> bool:

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 
 from muster._checks.warnings import Warnings
-from muster._host.launcher import scratch_path, starts_as_first_rank
+from muster._host.launcher import starts_as_first_rank
 from muster._host.rank import FINISH, LOAD_STATE, UPDATE, Reply
 from muster._loop.barrier import BARRIER
 from muster._probe.profiler import CHECKPOINTS, PROFILER
@@ -37,7 +37,7 @@ class FirstRank:
         """Save the weights on rank 0. Other ranks remember the request, in case they take over."""
         if self.in_first_group:
             with PROFILER.within(CHECKPOINTS):
-                self._write(scratch_path(os.path.basename(path)) or path)
+                self._write(path)
         else:
             self._exports[os.path.abspath(path)] = self._versions()
 

@@ -2,5 +2,4 @@
 
 - ``session``: reports the samples of the requested step, and decides where to stop.
 - ``debugger``: enters pdb in the user's code.
-- ``overlay``: redirects the program's writes to a temporary folder.
 """

@@ -17,11 +17,10 @@ class Replay:
         self._lists_samples = self._position == 0
 
     def prepare_process(self) -> None:
-        """Protect the job's files. Call this as early as possible."""
-        from muster._replay import debugger, overlay
-
-        overlay.Overlay(str(self._folder / "files"), self._plan["writable"]).install()
+        """Let a replica group wait for the debugger. Call this before the program creates its process group."""
         if self._breakpoint and "MUSTER_GROUP" in os.environ:
+            from muster._replay import debugger
+
             debugger.disable_collective_timeouts()
 
     def refuse(self, reason: str) -> NoReturn:

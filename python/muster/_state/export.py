@@ -108,7 +108,8 @@ def write(path: str | os.PathLike[str], tensors: Mapping[str, Any]) -> None:
 def write_pieces(path: str | os.PathLike[str], header: bytes, pieces: Iterable[Tensor]) -> None:
     """Atomically write a header, followed by the values of each piece."""
     path = Path(path)
-    temporary = path.with_name(f"{path.name}.{os.getpid()}.part")
+    # Jobs in different containers or on different machines may have the same process id.
+    temporary = path.with_name(f"{path.name}.{os.urandom(6).hex()}.part")
     try:
         with temporary.open("wb") as file:
             file.write(header)

@@ -11,11 +11,12 @@ from typing import Any
 import accelerate
 
 from muster._adapter.main_process import is_first, warn
-from muster._host.launcher import scratch_path
+from muster._adapter.staging import remove_abandoned, staging_folder
 from muster.accelerate._run import Position
 
 _POSITION_FILE = "muster.json"
 _PREFIX = "checkpoint_"
+_STAGING_PREFIX = ".muster-partial-"
 
 
 class Checkpoints:
@@ -36,7 +37,7 @@ class Checkpoints:
             # Only the process that wrote the earlier checkpoints has counted them.
             project.iteration = max([project.iteration, *(number + 1 for number in numbered)])
             output_dir = Path(project.project_dir, "checkpoints", f"{_PREFIX}{project.iteration}")
-        folder = Path(scratch_path(Path(output_dir).name) or output_dir)
+        folder = Path(output_dir)
         if is_first():
             self._write(folder, options)
             project.iteration += 1
@@ -75,17 +76,17 @@ class Checkpoints:
     def _write(self, folder: Path, options: dict[str, Any]) -> None:
         accelerator, project = self._accelerator, self._accelerator.project_configuration
         # A restarted script that resumes from the latest checkpoint must not find an incomplete one.
-        staging = (folder if folder.is_dir() else folder.parent) / ".muster-partial"
-        shutil.rmtree(staging, ignore_errors=True)
-        written = staging / folder.resolve().name
-        accelerator.project_configuration = replace(project, automatic_checkpoint_naming=False)
-        try:
-            accelerate.Accelerator.save_state(accelerator, str(written), **options)
-        finally:
-            accelerator.project_configuration = project
-        (written / _POSITION_FILE).write_text(json.dumps(self._progress()._asdict()))
-        _move(written, folder)
-        shutil.rmtree(staging)
+        parent = folder if folder.is_dir() else folder.parent
+        remove_abandoned(parent, _STAGING_PREFIX)
+        with staging_folder(parent, _STAGING_PREFIX) as staging:
+            written = staging / folder.resolve().name
+            accelerator.project_configuration = replace(project, automatic_checkpoint_naming=False)
+            try:
+                accelerate.Accelerator.save_state(accelerator, str(written), **options)
+            finally:
+                accelerator.project_configuration = project
+            (written / _POSITION_FILE).write_text(json.dumps(self._progress()._asdict()))
+            _move(written, folder)
         if project.total_limit:
             for _, old in sorted(self._numbered().items())[: -project.total_limit]:
                 shutil.rmtree(old)

@@ -5,8 +5,10 @@ replacement completes the pending operations, so no checkpoint is lost.
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from lightning.fabric.utilities.cloud_io import get_filesystem
@@ -14,13 +16,15 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
-from muster._adapter.folders import portable
-from muster._host.launcher import is_branch_start, is_on_rank, scratch_path
+from muster._adapter.folders import output_path, portable
+from muster._adapter.staging import remove_abandoned, staging_folder
+from muster._host.launcher import is_branch_start, is_on_rank
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster.lightning._record import JobRecord
 
 # The attributes that `ModelCheckpoint` needs in order to resume, but does not save or restore through `state_dict`.
 _FIELDS = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation", "current_score")
+_STAGING_PREFIX = ".muster-partial-"
 
 
 class Checkpoints:
@@ -49,14 +53,14 @@ class Checkpoints:
         trainer, root = self._trainer, self._trainer.default_root_dir
         # With any other logger, `version` is available only on rank 0.
         has_version = trainer.logger is None or isinstance(trainer.logger, CSVLogger | TensorBoardLogger)
-        for number, callback in enumerate(self._callbacks()):
-            if scratch := scratch_path(f"checkpoints {number}"):
-                callback.dirpath = scratch
-            elif callback.dirpath is None and not has_version:
+        for callback in self._callbacks():
+            if callback.dirpath is None and not has_version:
                 callback.dirpath = os.path.join(root, self._record.job, "checkpoints")
             elif callback.dirpath is not None and "://" not in str(callback.dirpath):
                 folder = self._record.get_or_choose(callback.state_key, partial(portable, callback.dirpath))
                 callback.dirpath = os.path.realpath(folder)
+            elif callback.dirpath is not None:
+                callback.dirpath = output_path(str(callback.dirpath))
 
     def begin_training(self) -> None:
         """Patch the ``ModelCheckpoint`` callbacks, so that their file operations go through this object."""
@@ -138,7 +142,8 @@ class Checkpoints:
         return str(path) in self._existing
 
     def _request(self, kind: str, path: Any, arguments: Any) -> None:
-        path, step = str(path), self._trainer.global_step
+        path = output_path(str(path))
+        step = self._trainer.global_step
         if self.is_training:
             self._counts = {key: count for key, count in self._counts.items() if key[0] == step}
         self._counts[step, path] = count = self._counts.get((step, path), 0) + 1
@@ -160,27 +165,19 @@ class Checkpoints:
     @PROFILER.within(CHECKPOINTS)
     def _execute(self, kind: str, path: str, arguments: Any) -> None:
         checkpoint_io = self._trainer.strategy.checkpoint_io
-        # Write to a temporary file and rename it, so that a crash cannot leave a truncated checkpoint. Uploads to
-        # object stores are already atomic.
-        partial_path = path if "://" in path else f"{path}.partial"
         if kind == "remove":
             checkpoint_io.remove_checkpoint(path)
-            return
-        if kind == "link":
-            if os.path.abspath(arguments) == os.path.abspath(path):
-                return
-            if os.path.lexists(partial_path):
-                os.remove(partial_path)
-            os.symlink(os.path.relpath(arguments, os.path.dirname(path)), partial_path)
-        else:
+        elif kind == "save":
             weights_only, storage_options, position = arguments
             checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(weights_only)
             # After a failover, the new rank 0 writes the file once the step has ended and the trainer's counters have
             # advanced. Use the counters from the time of the request.
             checkpoint.update(position)
-            checkpoint_io.save_checkpoint(checkpoint, partial_path, storage_options=storage_options)
-        if partial_path != path:
-            os.replace(partial_path, path)
+            with replacing(path) as partial_path:
+                checkpoint_io.save_checkpoint(checkpoint, partial_path, storage_options=storage_options)
+        elif os.path.abspath(arguments) != os.path.abspath(path):
+            with replacing(path) as partial_path:
+                os.symlink(os.path.relpath(arguments, os.path.dirname(path)), partial_path)
 
     def _callbacks(self) -> list[ModelCheckpoint]:
         return [callback for callback in self._trainer.callbacks if isinstance(callback, ModelCheckpoint)]
@@ -200,3 +197,18 @@ class Checkpoints:
 
     def _find(self, filesystem: Any, folder: str, depth: int) -> list[str]:
         return filesystem.find(folder, maxdepth=depth)
+
+
+@contextmanager
+def replacing(path: str) -> Iterator[str]:
+    """Yield a temporary path, and rename it afterwards, so that a crash cannot leave a truncated checkpoint."""
+    if "://" in path:
+        # Uploads to object stores are already atomic.
+        yield path
+        return
+    target = Path(path)
+    remove_abandoned(target.parent, _STAGING_PREFIX)
+    with staging_folder(target.parent, _STAGING_PREFIX) as staging:
+        partial_path = staging / f"{target.name}.partial"
+        yield str(partial_path)
+        os.replace(partial_path, path)

@@ -3,13 +3,14 @@
 import os
 import shutil
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 from muster._adapter.groups import broadcast, saving_optimizers
 from muster._groups.fsdp import FsdpModules
 from muster._host.launcher import group_setting
-from muster.lightning._checkpoints import Checkpoints
+from muster.lightning._checkpoints import Checkpoints, replacing
 from muster.lightning._support import refuse
 
 
@@ -47,23 +48,23 @@ class GroupCheckpoints(Checkpoints):
             super()._execute(kind, path, arguments)
 
     def _save(self, path: str, weights_only: bool, storage_options: Any, position: dict[str, Any]) -> None:
-        trainer, strategy, partial_path = self._trainer, self._trainer.strategy, f"{path}.partial"
+        trainer = self._trainer
+        strategy = trainer.strategy
         FsdpModules([trainer.lightning_module]).reshard()
         with saving_optimizers(trainer.optimizers):
             checkpoint = {**trainer._checkpoint_connector.dump_checkpoint(weights_only), **position}
-        if self._is_leader:
-            shutil.rmtree(partial_path, ignore_errors=True)
-        if strategy._save_distributed_checkpoint:
-            strategy.save_checkpoint(checkpoint, partial_path, storage_options)
-        elif self._is_leader:
-            # The strategy would write this only in the first group.
-            strategy.checkpoint_io.save_checkpoint(checkpoint, partial_path, storage_options=storage_options)
-        if self._is_leader:
-            # Unlike a file, a directory cannot be replaced atomically. After a crash here, the save is still pending.
-            _remove_directory(path)
-            if os.path.isdir(partial_path):
-                Path(path).unlink(missing_ok=True)
-            os.replace(partial_path, path)
+        with replacing(path) if self._is_leader else nullcontext() as own:
+            partial_path = broadcast(own)
+            if strategy._save_distributed_checkpoint:
+                strategy.save_checkpoint(checkpoint, partial_path, storage_options)
+            elif self._is_leader:
+                # The strategy would write this only in the first group.
+                strategy.checkpoint_io.save_checkpoint(checkpoint, partial_path, storage_options=storage_options)
+            if self._is_leader:
+                # A directory cannot be replaced atomically. After a crash here, the save is still pending.
+                _remove_directory(path)
+                if os.path.isdir(partial_path):
+                    Path(path).unlink(missing_ok=True)
 
     def _find(self, filesystem: Any, folder: str, depth: int) -> list[str]:
         return filesystem.find(folder, maxdepth=depth, withdirs=True)

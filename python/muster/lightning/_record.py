@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-from muster._adapter.folders import adopt, launch_folder, portable
-from muster._host.launcher import is_on_rank, scratch_path, submission_id
+from muster._adapter.folders import adopt, launch_folder, output_path, portable
+from muster._host.launcher import is_on_rank, submission_id
 
 Value = TypeVar("Value")
 
@@ -39,8 +39,7 @@ class JobRecord:
 
     def shared_folder(self, key: str, own: str) -> str:
         """Return the folder that the first process of this submission has named, as it may contain a timestamp."""
-        if folder := scratch_path(key):
-            return folder
+        own = output_path(own)
         if not is_on_rank() or os.path.abspath(own) == launch_folder():
             return own
         try:

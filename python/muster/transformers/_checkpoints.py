@@ -7,8 +7,8 @@ write.
 import os
 import re
 import shutil
-import tempfile
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,8 @@ from transformers import TrainerControl, TrainerState
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
-from muster._host.launcher import submission_id
+from muster._adapter.staging import remove_abandoned, staging_folder
+from muster._host.launcher import sandbox_folder, submission_id
 from muster._probe.profiler import CHECKPOINTS, PROFILER
 from muster._serialize import dumps, loads
 from muster.transformers._process import in_first_group, is_first, warn
@@ -53,8 +54,7 @@ class Checkpoints:
         """Finish the last step's checkpoint, in case the previous rank 0 failed while saving it."""
         trainer = self._trainer
         if is_first():
-            for leftover in self._folder.glob(f"{_STAGING_PREFIX}*"):
-                shutil.rmtree(leftover, ignore_errors=True)
+            remove_abandoned(self._folder, _STAGING_PREFIX)
         if self._progress.counters.saved_step == trainer.state.global_step:
             if not self._agree(self._is_written()):
                 self._write()
@@ -137,26 +137,25 @@ class Checkpoints:
             stateful_callbacks=[*exportable, trainer.control]
         ).stateful_callbacks
         self._folder.mkdir(parents=True, exist_ok=True)
-        own = tempfile.mkdtemp(prefix=_STAGING_PREFIX, dir=self._folder) if is_first() else None
-        self.staging = staging = self._agree(own)
-        try:
+        with staging_folder(self._folder, _STAGING_PREFIX) if is_first() else nullcontext() as own:
+            self.staging = self._agree(own and str(own))
             best = trainer.state.best_model_checkpoint
-            self._save_stock_files()
+            try:
+                self._save_stock_files()
+            finally:
+                self.staging = None
             # The stock code may have pointed `best_model_checkpoint` into the staging directory.
             saved_best, trainer.state.best_model_checkpoint = trainer.state.best_model_checkpoint, best
             if own is None:
                 return
+            written = own / path.name
             if saved_best != best:
-                trainer.state.save_to_json(os.path.join(staging, path.name, _TRAINER_STATE_FILE))
+                trainer.state.save_to_json(str(written / _TRAINER_STATE_FILE))
             extra_state = {**self._progress.extra_state(), "submission": submission_id()}
-            Path(staging, path.name, PROGRESS_FILE).write_bytes(dumps(extra_state))
+            (written / PROGRESS_FILE).write_bytes(dumps(extra_state))
             if path.exists():
-                path.rename(Path(staging, "replaced"))
-            Path(staging, path.name).rename(path)
-        finally:
-            self.staging = None
-            if own:
-                shutil.rmtree(own, ignore_errors=True)
+                _discard(path, own)
+            written.rename(path)
         if trainer.args.push_to_hub:
             trainer._push_from_checkpoint(str(path))
         self._rotate()
@@ -199,5 +198,14 @@ class Checkpoints:
                 self._delete(path)
 
     def _delete(self, path: Path) -> None:
-        with tempfile.TemporaryDirectory(prefix=_STAGING_PREFIX, dir=self._folder) as staging:
-            path.rename(Path(staging, path.name))
+        with staging_folder(self._folder, _STAGING_PREFIX) as staging:
+            _discard(path, staging)
+
+
+def _discard(checkpoint: Path, staging: Path) -> None:
+    """Remove a checkpoint from its folder atomically. It is deleted with ``staging``."""
+    if sandbox_folder() and not checkpoint.is_symlink():
+        # To rename a checkpoint of the real run, the sandbox would have to copy it.
+        shutil.rmtree(checkpoint)
+    else:
+        checkpoint.rename(staging / "discarded")

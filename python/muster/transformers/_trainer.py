@@ -9,7 +9,7 @@ import torch
 import transformers
 from transformers.trainer_utils import TrainOutput
 
-from muster._host.launcher import bench_plan, is_branch_start, is_in_group, is_trial, scratch_path
+from muster._host.launcher import is_branch_start, is_in_group, is_trial
 from muster._host.rank import Rank
 from muster._replay.session import REPLAY
 from muster._run import require_at_least
@@ -67,7 +67,6 @@ class TrainerMixin(transformers.Trainer):
         arguments = {**inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments, **kwargs}
         if isinstance(arguments.get("args"), transformers.TrainingArguments):
             check_arguments(arguments["args"])
-            _redirect_outputs(arguments["args"])
             batching = self._choose_batching(arguments["args"])
             # Relaunch now rather than in `train`, so that a subclass does not load its model and tokenize twice.
             if arguments.get("train_dataset") is not None:
@@ -82,8 +81,8 @@ class TrainerMixin(transformers.Trainer):
         self._resume_from_checkpoint = None if is_trial() else resume_from_checkpoint
         if (REPLAY or is_branch_start(0)) and _is_own_checkpoint(resume_from_checkpoint, self.args.output_dir):
             self._resume_from_checkpoint = None
-        if bench_plan():
-            _redirect_outputs(self.args)
+        if is_trial():
+            # The sandbox does not know every tracker that `report_to` can name.
             self.callback_handler.remove_integrations()
         return super().train(None, *args, **kwargs)
 
@@ -153,9 +152,3 @@ def _group_loop_type() -> type[Loop]:
 def _is_own_checkpoint(resume: Any, output_dir: Any) -> bool:
     """Return whether ``resume_from_checkpoint`` names an output of the job, which its first step cannot have loaded."""
     return resume is True or (bool(resume) and Path(resume).resolve().parent == Path(output_dir).resolve())
-
-
-def _redirect_outputs(args: Any) -> None:
-    """Keep a run of ``muster bench`` from replacing, deleting or publishing checkpoints of the real job."""
-    if folder := scratch_path("trainer"):
-        args.output_dir, args.push_to_hub = folder, False

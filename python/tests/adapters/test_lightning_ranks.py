@@ -140,4 +140,4 @@ class Ranks(unittest.TestCase):
         (folder := self.root / "bench").mkdir()
         report = self.server.bench(folder, [SCRIPT, "tensorboard"], ["--nproc=2"])
         self.assertEqual(report["checkpoints"], 1)
-        self.assertEqual(os.listdir(folder), ["prepared"])
+        self.assertEqual(os.listdir(folder), [])

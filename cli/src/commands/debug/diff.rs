@@ -18,6 +18,7 @@ use clap::Args;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::job_record::JobRecord;
 use crate::run_locator::RunLocator;
+use crate::sandbox::SandboxOptions;
 use records::{Records, common_steps};
 use report::Report;
 use search::Incomplete;
@@ -39,6 +40,8 @@ pub(crate) struct Diff {
     #[arg(long)]
     no_replay: bool,
     #[command(flatten)]
+    sandbox: SandboxOptions,
+    #[command(flatten)]
     locator: RunLocator,
     /// Print one JSON object, with the names of all differing tensors
     #[arg(long)]
@@ -55,6 +58,7 @@ impl Diff {
     async fn compare(self) -> Outcome {
         let a = Box::pin(JobRecord::open(&self.a, &self.locator)).await?;
         let b = Box::pin(JobRecord::open(&self.b, &self.locator)).await?;
+        let writable = self.sandbox.writable_folders()?;
         let records = [Records::load(&a).await?, Records::load(&b).await?];
         let [first, last] = common_steps(&records).ok_or_else(|| {
             let [left, right] = records.each_ref().map(Records::describe_steps);
@@ -79,7 +83,9 @@ impl Diff {
         let search = match (is_settled, self.no_replay) {
             (true, _) => Ok(()),
             (false, true) => Err(Incomplete::Because("--no-replay was passed".to_owned())),
-            (false, false) => Box::pin(search::refine([&a, &b], step, &mut report)).await,
+            (false, false) => {
+                Box::pin(search::refine([&a, &b], step, &writable, &mut report)).await
+            }
         };
         report.is_incomplete = search.is_err() || !report.not_reproduced.is_empty();
         match search {

@@ -1,6 +1,5 @@
 //! `muster replay`: recomputes a step of a job, and reports whether it matches the job's record.
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -12,6 +11,7 @@ use crate::job_record::JobRecord;
 use crate::render::output::{eprint_line, print_lines};
 use crate::replay::{Breakpoint, End, Replayed, Request, attempt};
 use crate::run_locator::RunLocator;
+use crate::sandbox::SandboxOptions;
 
 /// Recompute a step on this machine, optionally under a debugger
 #[derive(Debug, Args)]
@@ -45,9 +45,8 @@ pub(crate) struct Replay {
     /// Run the code that was saved with the job, if its files have been edited since
     #[arg(long)]
     saved_code: bool,
-    /// Let the program change the files in this folder (repeatable)
-    #[arg(long, value_name = "FOLDER")]
-    writable: Vec<PathBuf>,
+    #[command(flatten)]
+    sandbox: SandboxOptions,
     /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
@@ -59,12 +58,11 @@ impl Replay {
     pub(crate) async fn run(self) -> Outcome {
         let job = Box::pin(JobRecord::open(&self.job, &self.locator)).await?;
         self.check_options(&job).map_err(Failure::bad_input)?;
-        let writable = self.writable.iter().map(std::path::absolute);
         let request = Request {
             step: self.step,
             needs_checkpoint: !self.from_start,
             allows_changed_code: self.saved_code,
-            writable: writable.collect::<Result<_, _>>()?,
+            writable: self.sandbox.writable_folders()?,
             breakpoint: self.pdb.then_some(Breakpoint {
                 shard: self.shard.unwrap_or(0),
                 member: self.member,

@@ -18,16 +18,16 @@ use serde_json::json;
 use super::trial::{Abort, Trials, refuse_groups};
 use crate::failure::Outcome;
 use crate::render::output::{eprint_line, print_lines};
+use crate::sandbox::SandboxOptions;
 use profile::Profile;
 
 /// Measure where the time of a program's training step goes
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example: muster bench --nproc 2 -- python train.py --lr 0.1\n\nThe program must \
-     train with muster.Run or one of Muster's framework adapters. Job state, exports and the \
-     trainers' output folders go to a temporary directory. Files that the program's own code writes \
-     are written as usual.\n\nExit code: 0 measured, 2 the program could not be measured, 130 \
-     interrupted."
+     train with muster.Run or one of Muster's framework adapters. The files that it writes are \
+     discarded, and its uploads and trackers are turned off.\n\nExit code: 0 measured, 2 the program \
+     could not be measured, 130 interrupted."
 )]
 pub(crate) struct Bench {
     /// Number of steps to measure
@@ -42,6 +42,8 @@ pub(crate) struct Bench {
     /// Maximum time that the program may take to start, or for one step or evaluation
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = value_parser!(u64).range(1..))]
     timeout: u64,
+    #[command(flatten)]
+    sandbox: SandboxOptions,
     /// Print the results as one JSON object
     #[arg(long)]
     json: bool,
@@ -92,11 +94,16 @@ impl Bench {
         let advice = "the step events of `muster run --json` have the times of each step";
         refuse_groups("bench", self.group_size, advice)?;
         let timeout = Duration::from_secs(self.timeout);
-        let mut trials = Trials::new("bench", "MUSTER_BENCH_PLAN", self.command.clone(), timeout)?;
+        let program = self.command.clone();
+        let mut trials = Trials::new(
+            "bench",
+            "MUSTER_BENCH_PLAN",
+            program,
+            timeout,
+            &self.sandbox,
+        )?;
         eprint_line(&format!(
-            "running {} warm-up steps and measuring the next {}, with temporary job state\n\
-             note: files that the program's own code writes, such as with torch.save, may replace \
-             those of an earlier run, as may all output of a script that does not train with Muster",
+            "running {} warm-up steps and measuring the next {}; changes to files are discarded",
             self.warmup, self.steps
         ));
         match self.report(&mut trials).await {
@@ -143,13 +150,13 @@ impl Bench {
         deterministic: Option<bool>,
     ) -> Result<Profile, Abort> {
         trials.discard_state()?;
-        let outputs = trials.create_folder()?;
         let warmup = u64::from(self.warmup);
         let last_step = warmup + u64::from(self.steps);
         let plan = json!({
             "last_step": last_step,
             "deterministic": deterministic,
-            "outputs": outputs.path().to_string_lossy(),
+            // The `muster` package of version 0.4.0 writes its exports and checkpoints there.
+            "outputs": ".",
         });
         let mut command = trials.command()?;
         command.args(self.options.arguments());

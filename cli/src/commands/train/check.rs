@@ -21,6 +21,7 @@ use clap::{Args, value_parser};
 use super::trial::{Trials, refuse_groups};
 use crate::failure::Outcome;
 use crate::render::output::eprint_line;
+use crate::sandbox::SandboxOptions;
 use report::Report;
 use runner::Runner;
 
@@ -29,8 +30,8 @@ use runner::Runner;
 #[command(
     after_help = "Example: muster check -- python train.py --lr 0.1\n\nThe program must train with \
      muster.Run or one of Muster's framework adapters. Its first steps run undisturbed, on \
-     several ranks, with kills, with a stop and resume, and with one shard. Job state goes to a \
-     temporary directory, but the program writes its own output files as usual.\n\nExit code: 0 no \
+     several ranks, with kills, with a stop and resume, and with one shard. The files that it \
+     writes are discarded, and its uploads and trackers are turned off.\n\nExit code: 0 no \
      problem found, 1 a problem found, 2 the program could not be checked, 130 interrupted."
 )]
 pub(crate) struct Check {
@@ -46,6 +47,8 @@ pub(crate) struct Check {
     /// Maximum time that the program may take to start, or for one step or evaluation
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = value_parser!(u64).range(1..))]
     timeout: u64,
+    #[command(flatten)]
+    sandbox: SandboxOptions,
     /// Print the results as one JSON object
     #[arg(long)]
     json: bool,
@@ -61,12 +64,16 @@ impl Check {
         let advice = "check a small, unsharded version of the model instead";
         refuse_groups("check", self.group_size, advice)?;
         let timeout = Duration::from_secs(self.timeout);
-        let trials = Trials::new("check", "MUSTER_CHECK", self.command, timeout)?;
+        let trials = Trials::new(
+            "check",
+            "MUSTER_CHECK",
+            self.command,
+            timeout,
+            &self.sandbox,
+        )?;
         let mut runner = Runner::new(trials, self.shards);
         eprint_line(&format!(
-            "running up to {} steps of the program several times, with temporary job state\n\
-             note: the program's own output files, such as logs and checkpoints, will be written, \
-             and may replace those of an earlier run",
+            "running up to {} steps of the program several times; its changes to files are discarded",
             self.steps
         ));
         let mut report = Report::new(self.json);

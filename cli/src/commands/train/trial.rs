@@ -1,5 +1,5 @@
-//! Short runs of a program under `muster run` with temporary job state, for `muster check` and
-//! `muster bench`. The package `muster._probe` receives a plan, and writes records in return.
+//! Short runs of a program under `muster run` in a sandbox, for `muster check` and `muster bench`.
+//! The package `muster._probe` receives a plan, and writes records in return.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -15,6 +15,7 @@ use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::child_run::ChildRun;
 use crate::local::signals::Signals;
 use crate::render::output::eprint_line;
+use crate::sandbox::{self, Sandbox, SandboxOptions};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -80,7 +81,7 @@ pub(super) struct Trial<R> {
     pub(super) error: Option<String>,
 }
 
-/// Starts runs one at a time, because they write the same output files.
+/// Starts runs one at a time, because they share a sandbox.
 pub(super) struct Trials {
     /// The subcommand, which names the job.
     name: &'static str,
@@ -88,6 +89,7 @@ pub(super) struct Trials {
     program: Vec<String>,
     timeout: Duration,
     folder: TempDir,
+    sandbox: Sandbox,
     signals: Signals,
 }
 
@@ -97,19 +99,19 @@ impl Trials {
         plan_variable: &'static str,
         program: Vec<String>,
         timeout: Duration,
+        options: &SandboxOptions,
     ) -> Result<Self, Failure> {
-        resolve_command(
-            &program,
-            ProgramKind::Detect,
-            &std::env::current_dir()?,
-            false,
-        )?;
+        let program_folder = std::env::current_dir()?;
+        resolve_command(&program, ProgramKind::Detect, &program_folder, false)?;
+        let mut writable = options.writable_folders()?;
         let folder = TempDir::with_prefix(format!("muster-{name}-")).map_err(|error| {
             Failure::bad_input(format!(
                 "cannot create a temporary directory: {error}; set TMPDIR"
             ))
         })?;
+        writable.push(folder.path().to_owned());
         Ok(Self {
+            sandbox: Sandbox::new(&program_folder, &program, &writable)?,
             name,
             plan_variable,
             program,
@@ -119,13 +121,9 @@ impl Trials {
         })
     }
 
-    /// Returns a new folder in the temporary directory.
-    pub(super) fn create_folder(&self) -> io::Result<TempDir> {
-        TempDir::new_in(&self.folder)
-    }
-
-    /// Makes the next run start from the beginning.
+    /// Makes the next run start from the beginning, and from the real files.
     pub(super) fn discard_state(&self) -> io::Result<()> {
+        self.sandbox.discard_changes()?;
         match self.state_folder().exists() {
             true => fs::remove_dir_all(self.state_folder()),
             false => Ok(()),
@@ -151,13 +149,13 @@ impl Trials {
         mut plan: serde_json::Value,
         mut on_event: impl FnMut(&str),
     ) -> Result<Trial<R>, Abort> {
-        let records = self.create_folder()?;
+        let records = TempDir::new_in(&self.folder)?;
         plan["folder"] = records.path().to_string_lossy().into();
         command
             .env(self.plan_variable, plan.to_string())
             .arg("--")
             .args(&self.program);
-        let child = ChildRun::start(command)?;
+        let child = ChildRun::start(self.sandbox.wrap(&command))?;
         let stop = tokio::sync::Notify::new();
         let stepped = tokio::sync::Notify::new();
         let on_event = |line: &str| {
@@ -166,7 +164,7 @@ impl Trials {
             }
             on_event(line);
         };
-        // A package that ignores the plan would train to the end, and write the real outputs.
+        // A package that ignores the plan would train to the end.
         let ignores_plan = async {
             stepped.notified().await;
             fs::read_dir(records.path()).is_ok_and(|mut files| files.next().is_none())
@@ -193,9 +191,10 @@ impl Trials {
         let mut files = files.collect::<io::Result<Vec<_>>>()?;
         files.sort();
         let processes = files.iter().map(|file| read_records(file));
+        let error = summary.reason.clone() + sandbox::advice(&summary.reason);
         Ok(Trial {
             records: processes.collect::<io::Result<_>>()?,
-            error: (summary.state != JobState::Completed).then_some(summary.reason),
+            error: (summary.state != JobState::Completed).then_some(error),
         })
     }
 

@@ -2,7 +2,7 @@
 //! digest one or more steps later, so the recorded range grows until it starts from equal states.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use muster_program::snapshot::name_some;
@@ -47,6 +47,7 @@ impl<E: Into<Failure>> From<E> for Incomplete {
 pub(super) async fn refine(
     jobs: [&JobRecord; 2],
     last_step: u64,
+    writable: &[PathBuf],
     report: &mut Report,
 ) -> Result<(), Incomplete> {
     let [a, b] = jobs.map(|job| job.spec.groups().map(|groups| groups.size));
@@ -58,7 +59,8 @@ pub(super) async fn refine(
     let (oldest, mut num_earlier) = (report.compared_steps[0], 1);
     loop {
         let first_step = last_step.saturating_sub(num_earlier).max(oldest);
-        let Some([a, b]) = record_both(jobs, [first_step, last_step], report).await? else {
+        let Some([a, b]) = record_both(jobs, [first_step, last_step], writable, report).await?
+        else {
             return Ok(());
         };
         let found = Divergence::between(&a, &b, first_step);
@@ -112,11 +114,12 @@ pub(super) fn merge(found: Option<Divergence>, report: &mut Report) {
 async fn record_both(
     jobs: [&JobRecord; 2],
     steps: [u64; 2],
+    writable: &[PathBuf],
     report: &mut Report,
 ) -> Result<Option<[StepValues; 2]>, Incomplete> {
     let mut faithful = Vec::new();
     for job in jobs {
-        let (values, replayed) = record(job, steps).await?;
+        let (values, replayed) = record(job, steps, writable).await?;
         match (replayed.differing_step, replayed.inexact_reason) {
             (None, _) => faithful.push(values),
             (Some(_), Some(reason)) => {
@@ -126,7 +129,7 @@ async fn record_both(
                 )));
             }
             (Some(step), None) => {
-                let (again, _) = record(job, steps).await?;
+                let (again, _) = record(job, steps, writable).await?;
                 report.not_reproduced.push(NotReproduced {
                     job: job.name.clone(),
                     step,
@@ -142,6 +145,7 @@ async fn record_both(
 async fn record(
     job: &JobRecord,
     [first, last]: [u64; 2],
+    writable: &[PathBuf],
 ) -> Result<(StepValues, Replayed), Incomplete> {
     let folder = tempfile::tempdir()?;
     let plan =
@@ -152,6 +156,7 @@ async fn record(
         variables: vec![(DIFF_PLAN_ENV_VAR.to_owned(), plan.to_string())],
         output_folder: Some(folder.path().to_owned()),
         allows_changed_code: true,
+        writable: writable.to_vec(),
         ..Request::default()
     };
     let replayed = match Box::pin(attempt(job, &request)).await? {

@@ -1,0 +1,196 @@
+//! The sandbox of `muster check`, `bench`, `replay` and `diff`. A program in it sees its own changes
+//! to files, but the real files stay as they are, and it neither publishes nor logs to trackers.
+//!
+//! 1. `folders` chooses the folders that stay writable, and those that get an overlay.
+//! 2. `overlays` mounts the kernel's copy-on-write file system on them, if the machine allows that.
+//! 3. `python` is loaded by every Python process. It redirects the writes that no overlay covers,
+//!    and turns off uploads and trackers.
+//! 4. `enter` starts a command in the sandbox. Landlock denies all remaining writes.
+
+pub(crate) mod enter;
+mod folders;
+mod overlays;
+mod python;
+
+use std::ffi::OsStr;
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Once;
+
+use clap::Args;
+
+use crate::failure::Failure;
+use crate::render::output::eprint_line;
+use crate::startup::CURRENT_EXE;
+use enter::{CHANGES_DIR, Plan};
+
+/// The messages of the errors with which a sandbox refuses a write.
+const REFUSALS: [&str; 5] = [
+    "Permission denied",
+    "Value too large for defined data type",
+    "Invalid cross-device link",
+    "Device or resource busy",
+    "Read-only file system",
+];
+
+/// The options of a command that runs a program in a sandbox.
+#[derive(Debug, Args)]
+pub(crate) struct SandboxOptions {
+    /// Let the program change the files in this folder (repeatable)
+    #[arg(long, value_name = "FOLDER")]
+    writable: Vec<PathBuf>,
+}
+
+impl SandboxOptions {
+    /// Creates the folders of `--writable`, and returns their absolute paths.
+    pub(crate) fn writable_folders(&self) -> Result<Vec<PathBuf>, Failure> {
+        let create = |folder: &PathBuf| {
+            folders::create(folder).map_err(|error| {
+                let folder = folder.display();
+                Failure::bad_input(format!("--writable {folder}: {error}; name a folder"))
+            })
+        };
+        self.writable.iter().map(create).collect()
+    }
+}
+
+/// A sandbox. Dropping it deletes the changes that its programs have made.
+#[derive(Debug)]
+pub(crate) struct Sandbox {
+    folder: PathBuf,
+    /// Whether an overlay covers the user's folder for temporary files.
+    covers_temporary: bool,
+}
+
+impl Sandbox {
+    /// Creates a sandbox for a program that runs in `program_folder`. Its `words` may name further
+    /// folders to which it writes. Writes to caches and to `writable` take effect.
+    pub(crate) fn new(
+        program_folder: &Path,
+        words: &[String],
+        writable: &[PathBuf],
+    ) -> io::Result<Self> {
+        let folder = tempfile::Builder::new()
+            .prefix("muster-sandbox-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir()?;
+        let mut sandbox = Self {
+            folder: folder.keep().canonicalize()?,
+            covers_temporary: false,
+        };
+        let caches = folders::caches(program_folder);
+        let writable = writable.iter().chain(&caches).chain([&sandbox.folder]);
+        let writable: Vec<_> = writable.filter_map(|it| folders::create(it).ok()).collect();
+        let mut plan = Plan {
+            overlays: folders::choose_overlays(program_folder, words, &writable)?,
+            writable,
+        };
+        plan.write(&sandbox.folder)?;
+        plan.overlays = enter::probe(&sandbox.folder);
+        plan.write(&sandbox.folder)?;
+        warn_about_gaps(&plan, program_folder);
+        sandbox.covers_temporary = plan.allows_native_writes(&std::env::temp_dir());
+        python::write(&sandbox.folder)?;
+        sandbox.discard_changes()?;
+        Ok(sandbox)
+    }
+
+    /// Makes the next command see the real files again.
+    pub(crate) fn discard_changes(&self) -> io::Result<()> {
+        remove_tree(&self.folder.join(CHANGES_DIR))?;
+        fs::create_dir_all(self.temporary_folder())?;
+        // A batch job may have put its data there.
+        let own = std::env::var_os("TMPDIR").filter(|_| !self.covers_temporary);
+        for entry in own.iter().flat_map(fs::read_dir).flatten().flatten() {
+            let link = self.temporary_folder().join(entry.file_name());
+            symlink(std::path::absolute(entry.path())?, link)?;
+        }
+        Ok(())
+    }
+
+    /// Returns a command that runs a Muster `command`, with its variables, in the sandbox.
+    pub(crate) fn wrap(&self, command: &Command) -> Command {
+        let mut wrapped = Command::new(CURRENT_EXE);
+        wrapped.arg0("muster").arg("sandbox").arg(&self.folder);
+        wrapped.arg("--").args(command.get_args());
+        let mut python_path = std::env::var_os("PYTHONPATH");
+        for (name, value) in command.get_envs() {
+            match value {
+                _ if name == "PYTHONPATH" => python_path = value.map(OsStr::to_owned),
+                Some(value) => drop(wrapped.env(name, value)),
+                None => drop(wrapped.env_remove(name)),
+            }
+        }
+        wrapped.envs(python::variables(&self.folder, python_path));
+        if !self.covers_temporary {
+            wrapped.env("TMPDIR", self.temporary_folder());
+        }
+        wrapped
+    }
+
+    fn temporary_folder(&self) -> PathBuf {
+        self.folder.join(CHANGES_DIR).join("tmp")
+    }
+}
+
+impl Drop for Sandbox {
+    fn drop(&mut self) {
+        if let Err(error) = remove_tree(&self.folder) {
+            let folder = self.folder.display();
+            eprint_line(&format!("warning: cannot delete {folder}: {error}"));
+        }
+    }
+}
+
+/// Returns advice to append to an error, if the program's `output` suggests a refused write.
+pub(crate) fn advice(output: &str) -> &'static str {
+    if REFUSALS.iter().any(|text| output.contains(text)) {
+        "; if the sandbox refused a write, pass that folder with --writable"
+    } else {
+        ""
+    }
+}
+
+/// Tells the user, once per command, what this machine's sandbox cannot do.
+fn warn_about_gaps(plan: &Plan, program_folder: &Path) {
+    static WARNING: Once = Once::new();
+    let text = match (
+        plan.allows_native_writes(program_folder) || !program_folder.exists(),
+        enter::has_landlock(),
+    ) {
+        (true, true) => return,
+        (true, false) => {
+            "warning: this kernel has no Landlock (Linux 5.19), so the program's subprocesses and \
+             native libraries can change real files outside your own folders"
+        }
+        (false, true) => {
+            "note: no overlay can be mounted on the program's folder, so its shell commands and \
+             most native libraries cannot write files there"
+        }
+        (false, false) => {
+            "warning: no overlay can be mounted on the program's folder, and this kernel has no \
+             Landlock (Linux 5.19), so its shell commands and native libraries can change real files"
+        }
+    };
+    WARNING.call_once(|| eprint_line(text));
+}
+
+/// Deletes a folder of the sandbox. An overlay, like a program, leaves folders without permissions.
+fn remove_tree(root: &Path) -> io::Result<()> {
+    let mut pending = vec![root.to_owned()];
+    while let Some(folder) = pending.pop() {
+        // The removal reports any error that matters.
+        let _ = fs::set_permissions(&folder, Permissions::from_mode(0o700));
+        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        pending.extend(folders.map(|entry| entry.path()));
+    }
+    match fs::remove_dir_all(root) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}

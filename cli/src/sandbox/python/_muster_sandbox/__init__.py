@@ -1,0 +1,24 @@
+"""The part of a sandbox that runs in each Python process. Importing it applies the patches.
+
+- ``view``: a copy-on-write view of the files that the kernel's overlays do not cover.
+- ``files``: makes Python's file functions, and common native ones, use that view.
+- ``services``: turns off uploads to the Hugging Face Hub, and experiment trackers.
+- ``patches``: replaces a library's functions once the program imports it.
+"""
+
+import json
+import os
+
+from _muster_sandbox import files, services
+from _muster_sandbox.view import View
+
+
+def _install(folder: str) -> None:
+    with open(os.path.join(folder, "plan.json"), "rb") as file:
+        plan = json.load(file)
+    changes = os.path.join(folder, "changes")
+    files.redirect(View(changes, plan["writable"]))
+    services.disconnect(changes)
+
+
+_install(os.environ["MUSTER_SANDBOX"])
