@@ -17,6 +17,7 @@ shared="tensorboard jsonargparse[signatures] schedulefree torch_ema hydra-core"
 quick_tests="
     test_tied_weights
     test_splitting
+    test_released
     test_transformers_attributes.AttributesTest.test_attributes_and_output_dir_survive_restarts
     test_transformers.StockTest.test_language_model_matches_with_accumulation_and_unequal_lengths
     test_transformers.StockTest.test_sft_trainer_matches
@@ -94,5 +95,6 @@ for versions in ${sets:-newest oldest}; do
     [ "$mode $versions" != "--quick newest" ] || tests="$tests $quick_tests_of_newest"
     echo "== $versions: $packages"
     # shellcheck disable=SC2086 # several tests
-    (export PYTHONPATH="$PWD/python" && cd python/tests/adapters && OMP_NUM_THREADS=1 "$folder/bin/python" ../run_suite.py $tests)
+    (export PYTHONPATH="$PWD/python:$PWD/python/tests" && cd python/tests/adapters &&
+        OMP_NUM_THREADS=1 "$folder/bin/python" ../run_suite.py $tests)
 done

@@ -16,7 +16,7 @@ if [ "${1:-}" = --quick ]; then
             tee -a "${SKIPPED_SUITES:-/dev/null}"
         exit
     fi
-    set -- test_files test_failures.FailureTest.test_kills_at_each_point_cost_no_step \
+    set -- test_files test_released test_failures.FailureTest.test_kills_at_each_point_cost_no_step \
         test_failures.FailureTest.test_exception_saves_a_checkpoint_and_fails_the_job
 else
     sh scripts/test-adapters.sh --install-only newest

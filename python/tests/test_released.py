@@ -1,56 +1,88 @@
-"""Tests that a program written for an earlier release still resumes from a checkpoint saved by that release."""
+"""Tests that programs written for an earlier release still resume and replay from the data that it stored."""
 
-import fcntl
 import json
-import os
-import shutil
 import subprocess
-import sys
-import unittest
-from pathlib import Path
 
-PACKAGE = Path(__file__).parents[1]
-# The recorded data contains this absolute path.
-UNPACKED = Path("/var/tmp/muster-released")
-MUSTER = os.environ.get("MUSTER")
+from released_case import FOURTH_RELEASE, MUSTER, RECORDINGS, TOLERANCE, UNPACKED, Json, ReleasedTest, json_lines
+
+# The address of the recorded coordinator.
+ADDRESS = "127.0.0.1:4611"
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
-class SecondReleaseTest(unittest.TestCase):
-    recording = PACKAGE.parent / "tests/released/3d7cfbf"
+class SecondReleaseTest(ReleasedTest):
+    recording = RECORDINGS / "3d7cfbf"
 
-    def setUp(self):
-        # The Rust tests lock the same directory.
-        lock = os.open(UNPACKED.parent, os.O_RDONLY)
-        self.addCleanup(os.close, lock)
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        shutil.rmtree(UNPACKED, ignore_errors=True)
-        self.addCleanup(shutil.rmtree, UNPACKED, ignore_errors=True)
-        subprocess.run(["tar", "-C", UNPACKED.parent, "-xozf", self.recording / "state.tar.gz"], check=True)
-
-    def test_stored_program_resumes(self):
+    def test_stored_program_resumes(self) -> None:
+        self.unpack(self.recording / "state.tar.gz")
         resumes = json.loads((self.recording / "stored.json").read_text())["resumes"]
         (case,) = (resume for resume in resumes if resume["args"][0] == "run")
-        # The recorded command starts "python", which must be this interpreter.
-        launcher = UNPACKED / "python"
-        launcher.write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
-        launcher.chmod(0o755)
-        environment = {
-            **os.environ,
-            "MUSTER_STATE": str(UNPACKED / "state"),
-            "PATH": f"{UNPACKED}:{os.environ['PATH']}",
-            "PYTHONPATH": str(PACKAGE.resolve()),
-        }
-        command = [Path(MUSTER).resolve(), *case["args"]]
-        run = subprocess.run(
-            command, cwd=UNPACKED / "job", env=environment, capture_output=True, text=True, timeout=240, check=False
-        )
-        self.assertEqual(run.returncode, 0, run.stderr)
-        end = json.loads(run.stdout.splitlines()[-1])
+        end = json_lines(self.muster("job", *case["args"]).stdout)[-1]
         self.assertEqual((end["step"], end["steps_run"]), (case["to"], case["to"] - case["from"]))
         # Another version of PyTorch may round differently.
         self.assertAlmostEqual(end["metrics"]["accuracy"], case["metrics"]["accuracy"], delta=0.03)
 
 
 class ThirdReleaseTest(SecondReleaseTest):
-    recording = PACKAGE.parent / "tests/released/97a48961"
+    recording = RECORDINGS / "97a48961"
+
+
+class FourthReleaseTest(SecondReleaseTest):
+    recording = FOURTH_RELEASE
+
+
+class ProgramTest(ReleasedTest):
+    def assert_replays(self, folder: str, job: str, events: list[Json], step: int, *options: str) -> None:
+        """Check that a replay of the steps since the last checkpoint ends with the recorded samples and loss."""
+        (record,) = (event for event in events if event["event"] == "step" and event["step"] == step)
+        replay = json.loads(self.muster(folder, "replay", job, f"--step={step}", "--json", *options).stdout)
+        self.assertEqual(replay["last"]["sample_digest"], record["sample_digest"])
+        self.assertAlmostEqual(replay["last"]["loss"], record["loss"], delta=TOLERANCE)
+
+
+class EditedProgramTest(ProgramTest):
+    """Local runs that were interrupted, and resumed with another loss."""
+
+    def read_events(self, job: str) -> list[Json]:
+        return json_lines((UNPACKED / f"state/train/{job}/coordinator/events/{job}.jsonl").read_text())
+
+    def test_interrupted_program_resumes_and_replays_the_code_before_the_edit(self) -> None:
+        recorded = self.open_job("programs", "interrupted")
+        self.assert_resumes("interrupted", recorded)
+        events = self.read_events("interrupted")
+        self.assert_replays("interrupted", "interrupted", events, recorded["edited_after"], "--saved-code")
+
+    def test_finished_program_gets_its_weights_and_replays_the_code_after_the_edit(self) -> None:
+        recorded = self.open_job("programs", "finished")
+        end = self.assert_resumes("finished", recorded)
+        self.assertEqual(end["arena_hash"], recorded["undisturbed"]["arena_hash"])
+        self.assert_replays("finished", "finished", self.read_events("finished"), recorded["to"] - 2)
+
+
+class SubmittedProgramTest(ProgramTest):
+    def start(self, *arguments: str) -> subprocess.Popen[bytes]:
+        """Start a daemon, which runs until the end of the test."""
+        daemon = subprocess.Popen(
+            [MUSTER, *arguments], env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+        )
+        self.addCleanup(daemon.communicate)
+        self.addCleanup(daemon.terminate)
+        return daemon
+
+    def test_finished_command_replays_and_is_submitted_again_as_the_same_job(self) -> None:
+        recorded = self.open_job("cluster", "train")
+        self.environment |= {"MUSTER_COORDINATOR": ADDRESS, "MUSTER_WORK": str(UNPACKED / "work")}
+        data = f"--data={UNPACKED}/state/coordinator"
+        self.start("coordinator", f"--listen={ADDRESS}", data, f"--checkpoints={UNPACKED}/checkpoints", "--gather-ms=0")
+        events = json_lines(self.muster("program", "logs", "train", "--events", "--timeout=120").stdout)
+        self.assert_replays("program", "train", events, recorded["to"] - 2)
+
+        self.start("worker", f"--join={ADDRESS}", "--name=a", "--devices=1", f"--state={UNPACKED}/state/a")
+        submission = self.muster("program", *recorded["args"])
+        self.assertEqual(json.loads(submission.stdout)["job"], "train")
+        self.assert_reports_no_change(submission.stderr)
+        self.muster("program", "wait", "train")
+        events = json_lines(self.muster("program", "logs", "train", "--events").stdout)
+        steps = [event["step"] for event in events if event["event"] == "step"]
+        self.assertEqual(steps, list(range(1, recorded["to"] + 1)), "no step is trained again")
+        self.assertEqual(events[-1]["arena_hash"], recorded["undisturbed"]["arena_hash"])
+        self.assert_reports_no_change(self.muster("program", "logs", "train").stdout)

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod first;
+mod fourth;
 mod second;
 mod secure;
 
@@ -15,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use flate2::read::GzDecoder;
-use muster_tests::{Sandbox, TrainOutcome};
+use muster_tests::{Cluster, Sandbox, TrainOutcome};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
@@ -29,6 +30,7 @@ const RECORDED_PARENT_DIR: &str = "/var/tmp";
 const RECORDED_ADDRESS: &str = "127.0.0.1:4611";
 
 const THIRD_RELEASE: &str = "97a48961";
+const FOURTH_RELEASE: &str = "35e5dfb1";
 
 const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
 
@@ -52,6 +54,24 @@ fn recorded_json(release: &str, file: &str) -> Value {
 fn strings(array: &Value) -> impl Iterator<Item = &str> {
     let array = array.as_array().unwrap().iter();
     array.map(|element| element.as_str().unwrap())
+}
+
+fn json_lines(text: &str) -> Vec<Value> {
+    let lines = text.lines().map(serde_json::from_str);
+    lines.collect::<Result<_, _>>().unwrap()
+}
+
+fn distance(a: &Value, b: &Value) -> f64 {
+    (a.as_f64().unwrap() - b.as_f64().unwrap()).abs()
+}
+
+/// Starts a coordinator on recorded data.
+fn open_coordinator(data: &str, address: &str) -> Cluster {
+    let mut cluster = Cluster::without_processes(BINARY);
+    std::os::unix::fs::symlink(format!("{RECORDED_DIR}/state/{data}"), cluster.data()).unwrap();
+    address.clone_into(&mut cluster.address);
+    cluster.start_coordinator();
+    cluster
 }
 
 /// Returns the keys documented in a job reference, such as `train.seed`.
@@ -96,7 +116,7 @@ fn every_recorded_key_of_a_program_job_is_known() {
         .output()
         .unwrap();
     let current_keys = keys(&String::from_utf8(output.stdout).unwrap());
-    for release in ["3d7cfbf", THIRD_RELEASE] {
+    for release in ["3d7cfbf", THIRD_RELEASE, FOURTH_RELEASE] {
         let reference = format!("{RECORDINGS}/{release}/program-reference.toml");
         let recorded = keys(&fs::read_to_string(reference).unwrap());
         assert!(recorded.contains("program.command"), "{recorded:?}");
@@ -153,4 +173,19 @@ fn assert_has_fields(outcome: &TrainOutcome, kind: &str, fields: &Value) {
         let has_field = events.iter().any(|event| event.get(field).is_some());
         assert!(has_field, "no {field} in {kind}: {events:#?}");
     }
+}
+
+/// Checks that `current` has all of `recorded`. Objects and lists may have grown.
+#[track_caller]
+fn assert_includes(current: &Value, recorded: &Value) {
+    fn includes(current: &Value, recorded: &Value) -> bool {
+        match recorded {
+            Value::Object(fields) => (fields.iter()).all(|(key, it)| includes(&current[key], it)),
+            Value::Array(items) => {
+                (items.iter().enumerate()).all(|(at, it)| includes(&current[at], it))
+            }
+            _ => current == recorded,
+        }
+    }
+    assert!(includes(current, recorded), "{current:#}\n{recorded:#}");
 }

@@ -1,14 +1,14 @@
-//! Data stored by the second and third releases: sharded checkpoints, model files, ledgers and a
+//! Data stored by each release since the second: sharded checkpoints, model files, ledgers and a
 //! cluster. `python/tests/test_released.py` resumes their PyTorch programs.
 
 use std::fs;
 
-use muster_tests::{Cluster, Sandbox};
+use muster_tests::Sandbox;
 use serde_json::Value;
 
 use super::{
-    BINARY, RECORDED_ADDRESS, RECORDED_DIR, UnpackedRecording, assert_has_fields, recorded_json,
-    strings,
+    BINARY, RECORDED_ADDRESS, RECORDED_DIR, UnpackedRecording, assert_has_fields, distance,
+    json_lines, open_coordinator, recorded_json, strings,
 };
 use crate::dashboard;
 use crate::up::LocalCluster;
@@ -28,6 +28,11 @@ macro_rules! test_each_release {
             fn release_3() {
                 super::$test(crate::released::THIRD_RELEASE);
             }
+
+            #[test]
+            fn release_4() {
+                super::$test(crate::released::FOURTH_RELEASE);
+            }
         }
     )+};
 }
@@ -39,24 +44,6 @@ test_each_release!(
     queued_job_of_a_stored_cluster_runs,
     every_recorded_http_route_still_exists
 );
-
-fn json_lines(text: &str) -> Vec<Value> {
-    let lines = text.lines().map(serde_json::from_str);
-    lines.collect::<Result<_, _>>().unwrap()
-}
-
-fn distance(a: &Value, b: &Value) -> f64 {
-    (a.as_f64().unwrap() - b.as_f64().unwrap()).abs()
-}
-
-/// Starts a coordinator on recorded data.
-fn open_coordinator(data: &str, address: &str) -> Cluster {
-    let mut cluster = Cluster::without_processes(BINARY);
-    std::os::unix::fs::symlink(format!("{RECORDED_DIR}/state/{data}"), cluster.data()).unwrap();
-    address.clone_into(&mut cluster.address);
-    cluster.start_coordinator();
-    cluster
-}
 
 fn interrupted_runs_resume_without_repeating_a_step(release: &str) {
     let _unpacked = UnpackedRecording::new(release);

@@ -12,7 +12,9 @@ use std::time::Duration;
 use muster_tests::{Cluster, Machines, Network, S3, eventually, parse_hashes};
 use serde_json::Value;
 
-use super::{BINARY, RECORDED_DIR, THIRD_RELEASE, UnpackedRecording, recorded_json};
+use super::{
+    BINARY, RECORDED_DIR, THIRD_RELEASE, UnpackedRecording, assert_includes, recorded_json,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -238,21 +240,6 @@ fn upload(s3: &S3, folder: &Path, prefix: &str) {
             false => s3.put(&key, &fs::read(entry.path()).unwrap()),
         }
     }
-}
-
-/// Checks that `current` has all of `recorded`. Objects and lists may have grown.
-#[track_caller]
-fn assert_includes(current: &Value, recorded: &Value) {
-    fn includes(current: &Value, recorded: &Value) -> bool {
-        match recorded {
-            Value::Object(fields) => (fields.iter()).all(|(key, it)| includes(&current[key], it)),
-            Value::Array(items) => {
-                (items.iter().enumerate()).all(|(at, it)| includes(&current[at], it))
-            }
-            _ => current == recorded,
-        }
-    }
-    assert!(includes(current, recorded), "{current:#}\n{recorded:#}");
 }
 
 #[test]

@@ -1,0 +1,61 @@
+//! Models that read their data with parser version 3.
+
+use serde_json::Value;
+
+use super::{StoppedJob, sandbox_with_recorded_state, unpack_models};
+use crate::released::{RECORDED_DIR, distance, json_lines};
+
+const JOBS: [&str; 3] = ["sales", "meters", "scans"];
+
+fn stopped_job(name: &str) -> StoppedJob {
+    StoppedJob::new(name, &format!("parser/{name}.toml"), &[])
+}
+
+#[track_caller]
+fn assert_same_prediction(row: &Value, expected: &Value) {
+    for (field, value) in expected.as_object().unwrap() {
+        if value.is_f64() {
+            // One forward pass on another CPU differs by rounding only.
+            assert!(distance(&row[field], value) <= 1e-3, "{row} {expected}");
+        } else {
+            assert_eq!(&row[field], value, "{row} {expected}");
+        }
+    }
+}
+
+#[test]
+fn stored_and_exported_models_give_the_recorded_predictions() {
+    let _unpacked = unpack_models();
+    let sandbox = sandbox_with_recorded_state();
+    for name in JOBS {
+        let recorded = stopped_job(name).recorded;
+        let data = recorded["data"].as_str().unwrap();
+        let expected = recorded["predictions"].as_array().unwrap();
+        for model in [name, &format!("{name}.safetensors")] {
+            let mut predict = sandbox.muster();
+            predict.current_dir(format!("{RECORDED_DIR}/parser"));
+            let output = predict
+                .args(["predict", model, data, "--json"])
+                .output()
+                .unwrap();
+            assert!(output.status.success(), "{output:?}");
+            let rows = json_lines(&String::from_utf8(output.stdout).unwrap());
+            assert_eq!(rows.len(), expected.len(), "{model}");
+            for (row, expected) in rows.iter().zip(expected) {
+                assert_same_prediction(row, expected);
+            }
+        }
+    }
+}
+
+#[test]
+fn interrupted_runs_resume() {
+    let _unpacked = unpack_models();
+    let sandbox = sandbox_with_recorded_state();
+    for name in JOBS {
+        let job = stopped_job(name);
+        let outcome = job.train(&sandbox).start().finish();
+        outcome.assert_completed(&sandbox, name);
+        job.assert_resumed(&outcome.events, job.stopped_at());
+    }
+}
