@@ -66,8 +66,15 @@ pub struct Retention {
     pub max_age_ms: Option<u64>,
     /// The total size above which the jobs that ended first are removed.
     pub max_bytes: Option<u64>,
+    /// The time after its end for which `max_bytes` ignores a job; `None` for the default.
+    pub size_grace_ms: Option<u64>,
     /// Whether a removed job's checkpoints, outputs and working directories are deleted too.
     pub deletes_files: bool,
+}
+
+impl Retention {
+    /// A day, so that a job that ends at night can be downloaded in the morning.
+    pub const DEFAULT_SIZE_GRACE_MS: u64 = 86_400_000;
 }
 
 impl Default for Policy {

@@ -125,6 +125,8 @@ pub enum KeepReason {
     OtherJob,
     /// The job's account cannot see whether they exist.
     Unreachable,
+    /// The job has run on a worker that no longer has an account for its owner.
+    NoAccount,
 }
 
 impl fmt::Display for KeepReason {
@@ -134,6 +136,7 @@ impl fmt::Display for KeepReason {
             Self::Newer => "it has work that is newer than the job's record",
             Self::OtherJob => "it has files of another job",
             Self::Unreachable => "the job's account cannot see whether it exists",
+            Self::NoAccount => "the worker no longer has an account that could delete it",
         })
     }
 }

@@ -30,7 +30,7 @@ use crate::response_cache::ResponseCache;
 use crate::segments::NUM_SEGMENTS;
 
 pub use branch::{Branch, BranchRecord};
-pub use job_files::{EarlierFolders, JobFiles, folder_name, is_folder_of};
+pub use job_files::{EarlierFolders, JobFiles, RecordedProgress, folder_name, is_folder_of};
 pub use ledger::LedgerEntry;
 pub use manifest::{FileRef, FoundCheckpoints, Manifest, Provenance};
 pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};

@@ -12,16 +12,20 @@
 //! 7. `only_copies`: the files that would be lost with some workers.
 //!
 //! `disk_use` measures and removes jobs, and `deletions` has each machine delete their files.
+//! `retention_plan` chooses the jobs that retention removes. Before a removal, `inspection` looks
+//! for work that is newer than a job's record.
 
 mod deletions;
 mod directory;
 mod disk_use;
+mod inspection;
 mod mirror;
 mod only_copies;
 mod outputs;
 mod plans;
 mod records;
 mod repair;
+mod retention_plan;
 mod service;
 mod upload;
 
@@ -39,6 +43,7 @@ use directory::Directory;
 use disk_use::DiskUse;
 use mirror::Mirror;
 pub(crate) use records::Records;
+pub(crate) use retention_plan::{OutdatedRecords, RetentionPlan, RetentionPlanner};
 pub(crate) use service::FilesService;
 
 /// Returns the service, and the work that must run beside it.
@@ -58,6 +63,7 @@ pub(crate) fn open(
         mirror: mirror.clone(),
         changed: Arc::default(),
         failures: Arc::default(),
+        leftovers: Arc::default(),
     };
     let deletion = Box::pin(deletions.clone().run());
     let disk_use = DiskUse {

@@ -1,19 +1,19 @@
-//! The leader's task that enforces the retention limits: it measures the finished jobs, and commits
-//! the removals that [`muster_coordinator_core::retention`] plans. `cleanup` deletes their files.
+//! The leader's task that enforces the retention limits: it commits the removals that a
+//! [`RetentionPlanner`] chooses. `cleanup` deletes their events and logs.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use muster_cluster::access::{Actor, Role};
 use muster_cluster::policy::Retention;
 use muster_coordinator_core::Coordinator;
 use muster_coordinator_core::catalog::Catalog;
-use muster_coordinator_core::retention::{self, FinishedJob, MIN_AGE_MS, Removal};
+use muster_coordinator_core::retention::{self, MIN_AGE_MS, Removal};
 use tonic::Status;
 
 use crate::driver_handle::Handle;
-use crate::event_files::EventFiles;
+use crate::files::{OutdatedRecords, RetentionPlan, RetentionPlanner};
 use crate::hooks::DeliveredUntil;
-use crate::logs::Logs;
 use crate::removal;
 
 /// The bounds of the time between two passes.
@@ -23,17 +23,31 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 /// Within those bounds, the pause after a pass is this many times as long as planning took.
 const PAUSE_FACTOR: u32 = 100;
 
-/// A limit on the size that a job's ranks report, which keeps sums from overflowing.
-const MAX_JOB_BYTES: u64 = 1 << 44;
+/// The time for which a new leader deletes no files until every worker has answered. Its log may
+/// come from a backup, and only the workers can show that jobs have run since.
+const RECONNECTION_TIME: Duration = Duration::from_secs(60);
 
-/// The sources of the leader's retention decisions.
-#[derive(Clone)]
+/// The name in the audit log. No token can have it.
+const AUDIT_NAME: &str = "(retention)";
+
+/// Carries out the leader's retention decisions.
 pub(crate) struct Enforcer {
     pub(crate) driver: Handle,
-    pub(crate) event_files: EventFiles,
-    pub(crate) logs: Logs,
+    pub(crate) planner: RetentionPlanner,
     /// `None` if this coordinator has no hooks.
     pub(crate) delivered: Option<DeliveredUntil>,
+    /// Whether the cluster is secure, and therefore has an audit log.
+    pub(crate) is_audited: bool,
+}
+
+/// The knowledge that a leader keeps between passes.
+struct Term {
+    start: Instant,
+    /// The workers that have been online.
+    seen_workers: BTreeSet<String>,
+    /// The last logged number of exempt jobs.
+    num_exempt: usize,
+    outdated: OutdatedRecords,
 }
 
 impl Enforcer {
@@ -58,15 +72,22 @@ impl Enforcer {
     async fn lead(&self) {
         // Clients that were waiting for a job need time to find the new leader.
         let mut pause = Duration::from_millis(MIN_AGE_MS);
-        let mut num_exempt = 0;
+        let mut term = Term {
+            start: Instant::now(),
+            seen_workers: BTreeSet::new(),
+            num_exempt: 0,
+            outdated: OutdatedRecords::new(),
+        };
         loop {
             tokio::time::sleep(pause).await;
-            let start = Instant::now();
-            let removals = self.plan(&mut num_exempt).await;
-            pause = (start.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL);
-            let removed = match removals {
-                Ok((removals, None)) => self.remove(&removals).await,
-                Ok((removals, Some(catalog))) => self.remove_with_files(&removals, &catalog).await,
+            let plan = self.plan(&mut term).await;
+            let planning_time = plan.as_ref().map_or(Duration::ZERO, |it| it.planning_time);
+            pause = (planning_time * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL);
+            let removed = match plan {
+                Ok(plan) => match &plan.catalog {
+                    Some(catalog) => self.remove_with_files(&plan.removals, catalog).await,
+                    None => self.remove(&plan.removals).await,
+                },
                 Err(status) => Err(status),
             };
             if let Err(status) = removed {
@@ -75,57 +96,50 @@ impl Enforcer {
         }
     }
 
-    /// Returns the jobs to remove, and the files of all jobs if the policy deletes files.
-    /// `num_exempt` is the last logged number of exempt jobs.
-    async fn plan(
-        &self,
-        num_exempt: &mut usize,
-    ) -> Result<(Vec<Removal>, Option<Catalog>), Status> {
-        let notified_ms = self.delivered.as_ref().map(DeliveredUntil::get);
-        let read = self.driver.read_local(move |coordinator, now| {
+    async fn plan(&self, term: &mut Term) -> Result<RetentionPlan, Status> {
+        let read = self.driver.read_local(|coordinator, _| {
             let state = coordinator.state();
-            let limits = state.policy.retention;
-            let notified_ms = notified_ms.map_or(u64::MAX, |ms| state.wall_clock.to_stamp_ms(ms));
-            let times = (coordinator.stamp_ms(now), notified_ms);
-            let storing: BTreeSet<_> = coordinator.jobs_storing_outputs().cloned().collect();
-            (limits != Retention::default())
-                .then(|| (limits, coordinator.finished_jobs(), storing, times))
+            let workers = BTreeSet::from_iter(state.nodes.keys().map(ToString::to_string));
+            (
+                state.policy.retention,
+                workers,
+                coordinator.online_workers(),
+            )
         });
-        let Some((limits, mut jobs, storing, (now_ms, notified_ms))) = read.await? else {
-            return Ok((Vec::new(), None));
-        };
-        let mut catalog = None;
-        if limits.deletes_files {
-            include_files(
-                catalog.insert(removal::catalog(&self.driver).await?),
-                &mut jobs,
+        let (limits, workers, online) = read.await?;
+        term.seen_workers.extend(online);
+        let is_early = term.start.elapsed() < RECONNECTION_TIME;
+        let must_wait = is_early && limits.deletes_files && !workers.is_subset(&term.seen_workers);
+        if must_wait || limits == Retention::default() {
+            return Ok(RetentionPlan::default());
+        }
+        let notified_ms = self.delivered.as_ref().map(DeliveredUntil::get);
+        let mut plan = self
+            .planner
+            .plan(limits, notified_ms, &mut term.outdated)
+            .await?;
+        for (job, finding) in &plan.newer {
+            tracing::warn!(
+                "job {job}: retention keeps it, because {finding}; submit it again to continue, or \
+                 remove it with `muster rm --include-newer`"
             );
         }
-        let is_exempt = |job: &&FinishedJob| job.has_copies && !storing.contains(&job.key.name);
-        let count = jobs.iter().filter(is_exempt).count();
-        if std::mem::replace(num_exempt, count) < count && catalog.is_none() {
+        if std::mem::replace(&mut term.num_exempt, plan.num_exempt) < plan.num_exempt {
             tracing::info!(
-                jobs = count,
+                jobs = plan.num_exempt,
                 "retention keeps jobs whose checkpoints are in the cluster's file stores"
             );
         }
-        let enforcer = self.clone();
-        let planned = crate::task::spawn_blocking(move || {
-            enforcer.measure(limits, &mut jobs);
-            (retention::plan(limits, jobs, now_ms, notified_ms), catalog)
-        });
-        (planned.await).map_err(|error| Status::internal(error.to_string()))
+        if is_early && plan.is_unverified {
+            plan.removals.clear();
+        }
+        Ok(plan)
     }
 
-    fn measure(&self, limits: Retention, jobs: &mut [FinishedJob]) {
-        let followed = self.event_files.followed();
-        for job in jobs {
-            let key = job.key.to_string();
-            job.is_followed = followed.contains(&key);
-            if limits.max_bytes.is_some() {
-                job.num_bytes += self.logs.num_bytes(&key);
-            }
-        }
+    /// Returns the identity under which the audit log records the removals.
+    fn actor(&self) -> Option<Actor> {
+        self.is_audited
+            .then(|| Actor::new(Role::Coordinator, AUDIT_NAME))
     }
 
     async fn remove_with_files(
@@ -135,7 +149,13 @@ impl Enforcer {
     ) -> Result<(), Status> {
         let online = self.driver.read_local(|it, _| it.online_workers()).await?;
         let names = Vec::from_iter(removals.iter().map(|it| it.job.key.name.clone()));
-        removal::commit(&self.driver, None, catalog.plan(&names, &online), true).await?;
+        removal::commit(
+            &self.driver,
+            self.actor(),
+            catalog.plan(&names, &online),
+            true,
+        )
+        .await?;
         for Removal { job, reason } in removals {
             tracing::info!(
                 "job {}: removed with its files, because {reason}",
@@ -158,7 +178,7 @@ impl Enforcer {
                 batch.into_iter().map(with_folder).collect()
             };
             let mut batch = self.driver.read_local(with_folders).await?;
-            self.driver.apply(None, None, command).await?;
+            self.driver.apply(None, self.actor(), command).await?;
             let removed = move |coordinator: &Coordinator, _| {
                 batch.retain(|(Removal { job, .. }, _)| {
                     coordinator.job_key(&job.key.name).as_ref() != Some(&job.key)
@@ -172,19 +192,5 @@ impl Enforcer {
             }
         }
         Ok(())
-    }
-}
-
-/// Counts the jobs' files in the file stores, and exempts only the jobs whose files must stay.
-fn include_files(catalog: &Catalog, jobs: &mut [FinishedJob]) {
-    for job in jobs {
-        // The catalog is newer than the list, so the job may have run again.
-        let entry = catalog.jobs.get(&job.key.name).filter(|entry| {
-            entry.files.submitted_ms <= job.ended_ms
-                && entry.obstacle.is_none()
-                && catalog.reader_of(entry, &BTreeSet::new()).is_none()
-        });
-        job.has_copies = entry.is_none();
-        job.num_bytes += entry.map_or(0, |it| it.store_bytes.min(MAX_JOB_BYTES));
     }
 }

@@ -117,7 +117,10 @@ fn every_member_deletes_the_oldest_jobs_above_the_size_limit() {
     group.wait_until_applied(&[absent]);
     group.kill(absent);
     assert!(exists(&group.cluster, "old"));
-    set_policy(&group.cluster, "retention.max_size = '150kB'");
+    set_policy(
+        &group.cluster,
+        "[retention]\nmax_size = '150kB'\nmax_size_grace = '1s'",
+    );
     eventually(TIMEOUT, "the older job to be removed", || {
         (!exists(&group.cluster, "old")).then_some(())
     });

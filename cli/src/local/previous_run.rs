@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use muster_cluster::ids::FolderId;
 use muster_cluster::retirement::KeepReason;
-use muster_job::checkpoint::{self, Description};
+use muster_job::checkpoint::{self, DeletionRecord, Description};
 use muster_proto::event::{Event, EventKind};
 use muster_storage::deletion::{self, Entry};
 
@@ -171,16 +171,13 @@ impl PreviousRun {
     /// is the newer run's checkpoint directory, which is kept.
     pub(super) fn remove(&self, new: &Path) {
         let backup_dir = self.backup_dir();
-        // A copy of this directory has the same checkpoint folder, and may have been resumed since.
-        let history = self.read_events(&backup_dir).map(|it| it.history).max();
-        let objection = |found: &Description| {
-            (Some(found.manifest.history.0) > history).then_some(KeepReason::Newer)
-        };
+        let newest = self.read_events(&backup_dir).map(|it| it.history).max();
+        let record = NewestHistory(newest.unwrap_or_default());
         for old in self.checkpoint_folders(&backup_dir) {
             if old == new {
                 continue;
             }
-            match checkpoint::remove_folder(&old, objection) {
+            match checkpoint::remove_folder(&old, &record) {
                 Ok(None) => {}
                 Ok(Some(reason)) => warn_of_kept(&old, reason),
                 Err(error) => tracing::warn!("{error}"),
@@ -284,6 +281,16 @@ impl PreviousRun {
              choose another with --state",
             self.folder.display()
         ))
+    }
+}
+
+/// The newest history in a run's events. A copy of the job's directory has the same checkpoint
+/// folder, and may have been resumed since.
+struct NewestHistory(u64);
+
+impl DeletionRecord for NewestHistory {
+    fn objection(&self, checkpoint: &Description) -> Option<KeepReason> {
+        (checkpoint.manifest.history.0 > self.0).then_some(KeepReason::Newer)
     }
 }
 

@@ -17,13 +17,18 @@ const MAX_ATTEMPTS: u32 = 4;
 impl Client {
     /// Returns the removed jobs whose files have not all been deleted.
     pub async fn pending_deletions(&self) -> Result<Vec<v1::PendingDeletion>, Error> {
+        Ok(self.deletion_status().await?.deletions)
+    }
+
+    /// Returns those jobs and the folders that deletions have kept, without measuring any job.
+    pub async fn deletion_status(&self) -> Result<v1::DiskUseReply, Error> {
         let call = self.coordinators.call_files(|rpc| async move {
             let request = v1::DiskUseRequest {
                 jobs: Vec::new(),
                 deletions_only: true,
             };
             let mut rpc = rpc.max_decoding_message_size(MAX_REPLY_BYTES);
-            Ok(rpc.disk_use(request).await?.into_inner().deletions)
+            Ok(rpc.disk_use(request).await?.into_inner())
         });
         call.await
     }
@@ -47,6 +52,21 @@ impl Client {
         let call = self.call_slowly(|mut rpc| {
             let request = request.clone();
             async move { rpc.remove_jobs(request).await.map(drop) }
+        });
+        Box::pin(call).await
+    }
+
+    /// Returns the jobs that retention would remove now, under the text of a policy file or else
+    /// under the current policy.
+    pub async fn plan_retention(
+        &self,
+        policy: Option<String>,
+    ) -> Result<v1::PlanRetentionReply, Error> {
+        let request = v1::PlanRetentionRequest { policy };
+        let call = self.call_slowly(|rpc| {
+            let request = request.clone();
+            let mut rpc = rpc.max_decoding_message_size(MAX_REPLY_BYTES);
+            async move { Ok(rpc.plan_retention(request).await?.into_inner()) }
         });
         Box::pin(call).await
     }

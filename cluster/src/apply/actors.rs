@@ -114,6 +114,10 @@ fn describe(command: &Command) -> (String, String) {
             "remove",
             Vec::from_iter(jobs.iter().map(|it| it.job.as_str())).join(" "),
         ),
+        Command::Queue(QueueCommand::Forget { jobs }) => (
+            "remove-record",
+            Vec::from_iter(jobs.keys().map(JobName::as_str)).join(" "),
+        ),
         Command::Queue(QueueCommand::Remove(RemovalCommand::Worker(worker))) => {
             ("remove-worker", worker.to_string())
         }

@@ -110,8 +110,9 @@ impl Reader<'_> {
             }
         }
         if let Some(retention) = retention {
-            let [max_age, max_size, delete_files] =
-                self.fields(&retention, ["max_age", "max_size", "delete_files"]);
+            let keys = ["max_age", "max_size", "max_size_grace", "delete_files"];
+            let [max_age, max_size, size_grace, delete_files] = self.fields(&retention, keys);
+            policy.retention.size_grace_ms = self.quantity(size_grace, parse_duration_ms);
             policy.retention.deletes_files = self.value(delete_files, flag).unwrap_or_default();
             policy.retention.max_age_ms = self.quantity(max_age, parse_duration_ms);
             policy.retention.max_bytes = self.quantity(max_size, parse_bytes);
@@ -299,6 +300,7 @@ mod tests {
             deletes_files: false,
             max_age_ms: Some(1_000),
             max_bytes: None,
+            size_grace_ms: None,
         };
         assert_eq!((policy.fair_share, policy.retention), (false, retention));
     }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::ids::{FolderId, History, JobId, JobName};
+use super::outputs::OUTPUTS_PREFIX;
+use crate::ids::{FolderId, Generation, History, JobId, JobName, Step};
 
 /// The places in which one job has files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +24,18 @@ pub struct JobFiles {
     pub newest_process: u64,
     /// The workers and coordinators that may still have files, and [`Self::SHARED_STORAGE`].
     pub machines: BTreeSet<String>,
+    /// The work that the log knows of. Anything newer is kept, unless this is `None`.
+    pub progress: Option<RecordedProgress>,
+}
+
+/// The point up to which the log knows a job's work. Stored work beyond it was done in a part of
+/// the log that a restore or a rolled-back disk has lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecordedProgress {
+    pub history: History,
+    pub generation: Generation,
+    /// The step of the newest checkpoint.
+    pub step: Step,
 }
 
 /// The folders that a job has used before its current one.
@@ -43,6 +56,31 @@ impl JobFiles {
     #[must_use]
     pub fn key(&self) -> String {
         format!("{}/{}", self.job, self.id)
+    }
+
+    /// Whether a checkpoint is newer than this record.
+    #[must_use]
+    pub fn predates_checkpoint(&self, history: History, step: Step) -> bool {
+        self.progress
+            .is_some_and(|it| (it.history, it.step) < (history, step))
+    }
+
+    /// Whether a world is newer than this record.
+    #[must_use]
+    pub fn predates_world(&self, history: History, generation: Generation) -> bool {
+        self.progress
+            .is_some_and(|it| (it.history, it.generation) < (history, generation))
+    }
+
+    /// Whether a file name is that of stored outputs which are newer than this record.
+    #[must_use]
+    pub fn predates_outputs(&self, name: &str) -> bool {
+        let rest = name
+            .strip_prefix(OUTPUTS_PREFIX)
+            .and_then(|it| it.strip_prefix('g'));
+        let generation = rest.and_then(|it| it.split('-').next()?.parse().ok());
+        let both = self.progress.zip(generation);
+        both.is_some_and(|(progress, generation)| progress.generation < Generation(generation))
     }
 
     /// Returns the names of the job's folders, without their parents.

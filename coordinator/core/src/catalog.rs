@@ -1,11 +1,12 @@
 //! Lists the files of every job, and plans their removal. Decoding all finished jobs takes long, so
 //! this works on a copy of the state, outside the state machine's task. See ADR 52.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::command::ResolveJob;
 use muster_cluster::ids::JobName;
-use muster_cluster::state::{Job, JobFiles, folder_name};
+use muster_cluster::state::{Job, JobFiles, RecordedProgress, folder_name};
 
 use crate::job_key::{JobKey, derived_job_id};
 use crate::snapshot::Snapshot;
@@ -18,7 +19,7 @@ pub const MEMBER_PREFIX: &str = "coordinator ";
 pub struct Catalog {
     /// The jobs, by name.
     pub jobs: BTreeMap<JobName, CatalogEntry>,
-    /// The jobs that need a folder, by the folder's name.
+    /// The jobs that need a folder or have files in it, by the folder's name.
     readers: BTreeMap<String, BTreeSet<JobName>>,
     members: Vec<String>,
     workers: BTreeSet<String>,
@@ -43,6 +44,8 @@ pub struct CatalogEntry {
     pub used_folders: BTreeSet<String>,
     /// The folders of other jobs from which it has imported checkpoints.
     pub imported_folders: BTreeSet<String>,
+    /// The absolute paths of its program's folder and of the parents of its checkpoint folders.
+    pub places: BTreeSet<String>,
 }
 
 impl Catalog {
@@ -63,11 +66,17 @@ impl Catalog {
             let Some(job) = state.jobs.get(&name).cloned().or_else(ended) else {
                 continue;
             };
-            for folder in job.needed_folders() {
+            let mut entry = CatalogEntry::new(&job, key, &cluster_id, checkpoints);
+            // A finished job reads nothing, but its results may be wherever its settings point.
+            let settings = job.spec.table().iter().map(|(_, it)| it.text.as_str());
+            let paths = settings.chain(entry.places.iter().map(String::as_str));
+            for folder in job
+                .needed_folders()
+                .chain(paths.flat_map(work_folder_names))
+            {
                 let readers = catalog.readers.entry(folder.to_owned());
                 readers.or_default().insert(name.clone());
             }
-            let mut entry = CatalogEntry::new(&job, key, &cluster_id, checkpoints);
             (entry.files.machines).retain(|it| catalog.workers.contains(it));
             catalog.jobs.insert(name, entry);
         }
@@ -85,6 +94,20 @@ impl Catalog {
         let mut readers = folders.filter_map(|it| self.readers.get(it)).flatten();
         let reader = readers.find(|it| **it != entry.files.job && !removed.contains(*it))?;
         Some(&self.jobs.get(reader)?.files)
+    }
+
+    /// Returns the [`CatalogEntry::places`] of all jobs with their owners, each once. Those of
+    /// recent submissions are first.
+    #[must_use]
+    pub fn places(&self) -> Vec<(&str, &str)> {
+        let mut entries = Vec::from_iter(self.jobs.values());
+        entries.sort_by_key(|entry| Reverse(entry.files.submitted_ms));
+        let mut seen = BTreeSet::new();
+        let places = entries.into_iter().flat_map(|entry| {
+            let owner = entry.files.owner.as_str();
+            entry.places.iter().map(move |path| (owner, path.as_str()))
+        });
+        places.filter(|place| seen.insert(*place)).collect()
     }
 
     /// Returns the records that remove these jobs, in the order in which to commit them. An input
@@ -145,6 +168,11 @@ impl CatalogEntry {
                 inputs_used_ms: job.queue.ended_ms.unwrap_or(job.submitted_ms),
                 newest_process: job.newest_process.0,
                 machines: ranks.map(|it| it.location.worker.to_string()).collect(),
+                progress: Some(RecordedProgress {
+                    history: job.history,
+                    generation: job.generation,
+                    step: job.committed_step(),
+                }),
             },
             key,
             state: job.phase.as_str(),
@@ -153,6 +181,7 @@ impl CatalogEntry {
             store_bytes: 0,
             used_folders,
             imported_folders: BTreeSet::new(),
+            places: BTreeSet::new(),
         };
         let stored = job
             .stored_checkpoints()
@@ -172,6 +201,39 @@ impl CatalogEntry {
                 entry.files.machines.extend(file.holders.iter().cloned());
             }
         }
+        let folders = entry.files.folders.iter().chain(&entry.imported_folders);
+        let parents = folders.filter_map(|it| Some(it.rsplit_once('/')?.0));
+        let places = parents.chain(job.spec.table().get("program.folder"));
+        entry.places = places
+            .filter(|it| it.starts_with('/'))
+            .map(str::to_owned)
+            .collect();
         entry
+    }
+}
+
+/// Iterates over the names of the working directories, `work-UID/JOB-ID`, that a text mentions.
+fn work_folder_names(text: &str) -> impl Iterator<Item = &str> {
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"-_.@".contains(c);
+    text.match_indices("/work-")
+        .filter_map(move |(at, marker)| {
+            let (uid, rest) = text[at + marker.len()..].split_once('/')?;
+            uid.parse::<u32>().ok()?;
+            rest.split(is_separator).next()
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_paths_into_working_directories_name_one() {
+        let text = "sh run.sh --out=/scratch/work-0/shell-0a/files/x /checkpoints/net-0b \
+                    /work-items/net-0c '/home/ann/work-1501/net@ann-0d' /work-7";
+        assert_eq!(
+            Vec::from_iter(work_folder_names(text)),
+            ["shell-0a", "net@ann-0d"]
+        );
     }
 }

@@ -62,9 +62,9 @@ pub enum Reason {
         /// The policy's `max_age`.
         max_age_ms: u64,
     },
-    /// The job is the oldest of several that are too large together.
+    /// The job does not fit beside the jobs that ended later.
     Size {
-        /// The size of the job and of all that ended later.
+        /// The size of the job and of those later jobs that are kept.
         total_bytes: u64,
         /// The policy's `max_size`.
         max_bytes: u64,
@@ -83,7 +83,7 @@ impl fmt::Display for Reason {
                 max_bytes,
             } => write!(
                 f,
-                "finished jobs use {total_bytes} bytes, above the limit of {max_bytes} \
+                "finished jobs use {total_bytes} bytes with it, above the limit of {max_bytes} \
                  (retention.max_size)"
             ),
         }
@@ -92,6 +92,9 @@ impl fmt::Display for Reason {
 
 /// Returns the jobs to remove, oldest first. Hooks have been notified of every job that ended at or
 /// before `notified_until_ms`.
+///
+/// The size limit ignores a job during its grace period. Of the other jobs, it keeps each that fits
+/// beside the later ones. A job that is too large therefore displaces no other.
 ///
 /// An array counts as one job that ended with its last member. A dependency on an array could
 /// otherwise be met although a removed member had failed.
@@ -106,28 +109,43 @@ pub fn plan(
     let mut groups: Vec<&[FinishedJob]> = jobs.chunk_by(FinishedJob::shares_array).collect();
     groups.retain(|group| !group.iter().any(|job| job.has_copies));
     groups.sort_by_key(|group| ended_ms(group));
-    let mut total_bytes: u64 = groups.iter().filter_map(|it| counted_bytes(it)).sum();
+    let grace_ms = limits
+        .size_grace_ms
+        .unwrap_or(Retention::DEFAULT_SIZE_GRACE_MS);
+    let mut kept_bytes: u64 = 0;
     let mut removals = Vec::new();
-    for group in groups {
-        let (age_ms, num_bytes) = (now_ms.saturating_sub(ended_ms(group)), counted_bytes(group));
-        let reason = match (limits.max_age_ms, limits.max_bytes.zip(num_bytes)) {
+    for group in groups.into_iter().rev() {
+        let age_ms = now_ms.saturating_sub(ended_ms(group));
+        let num_bytes = counted_bytes(group).filter(|_| age_ms >= grace_ms);
+        let total_bytes = kept_bytes.saturating_add(num_bytes.unwrap_or_default());
+        let reason = match (limits.max_age_ms, limits.max_bytes) {
             (Some(max_age_ms), _) if age_ms > max_age_ms => Reason::Age { max_age_ms },
-            (_, Some((max_bytes, _))) if total_bytes > max_bytes => Reason::Size {
+            (_, Some(max_bytes)) if total_bytes > max_bytes => Reason::Size {
                 total_bytes,
                 max_bytes,
             },
-            _ => continue,
+            _ => {
+                kept_bytes = total_bytes;
+                continue;
+            }
         };
-        // A job that must wait is removed later, so no newer job is removed in its place.
-        total_bytes -= num_bytes.unwrap_or_default();
-        let min_age_ms = match group.iter().any(|job| job.is_followed) {
-            true => MIN_FOLLOWED_AGE_MS,
-            false => MIN_AGE_MS,
+        // A job that must wait is removed later, so no other job is removed in its place.
+        let min_age_ms = if group.iter().any(|job| job.is_followed) {
+            MIN_FOLLOWED_AGE_MS
+        } else {
+            MIN_AGE_MS
         };
         if age_ms >= min_age_ms && ended_ms(group) <= notified_until_ms {
-            removals.extend(group.iter().cloned().map(|job| Removal { job, reason }));
+            removals.extend(
+                group
+                    .iter()
+                    .rev()
+                    .cloned()
+                    .map(|job| Removal { job, reason }),
+            );
         }
     }
+    removals.reverse();
     removals
 }
 
@@ -190,6 +208,7 @@ mod tests {
             deletes_files: false,
             max_age_ms: max_age_s.map(|seconds| seconds * 1000),
             max_bytes,
+            size_grace_ms: Some(0),
         }
     }
 
@@ -217,9 +236,39 @@ mod tests {
         let reasons: Vec<String> = removals.iter().map(|it| it.reason.to_string()).collect();
         let expected = [
             "it ended more than 1m ago (retention.max_age)",
-            "finished jobs use 300 bytes, above the limit of 250 (retention.max_size)",
+            "finished jobs use 300 bytes with it, above the limit of 250 (retention.max_size)",
         ];
         assert_eq!(reasons, expected);
+    }
+
+    #[test]
+    fn size_limit_waits_for_the_grace_period_but_the_age_limit_does_not() {
+        let jobs = [job("a", 90), job("b", 60), job("c", 59), job("d", 10)];
+        let with_grace = |size_grace_ms, limits| Retention {
+            size_grace_ms,
+            ..limits
+        };
+        for (limits, expected) in [
+            (with_grace(Some(60_000), limits(None, Some(0))), "a b"),
+            (with_grace(Some(60_000), limits(None, Some(100))), "a"),
+            (with_grace(Some(60_000), limits(None, Some(200))), ""),
+            (with_grace(None, limits(None, Some(0))), ""),
+            (with_grace(None, limits(Some(30), Some(0))), "a b c"),
+        ] {
+            assert_eq!(removed(limits, &jobs, u64::MAX), expected, "{limits:?}");
+        }
+    }
+
+    #[test]
+    fn job_is_not_removed_for_a_limit_that_its_removal_cannot_meet() {
+        let large = |name, age_s| FinishedJob {
+            num_bytes: 600,
+            ..job(name, age_s)
+        };
+        let jobs = [job("a", 90), large("b", 50), large("c", 20)];
+        assert_eq!(removed(limits(None, Some(500)), &jobs, u64::MAX), "b c");
+        assert_eq!(removed(limits(None, Some(700)), &jobs, u64::MAX), "b");
+        assert_eq!(removed(limits(None, Some(1_200)), &jobs, u64::MAX), "a");
     }
 
     #[test]

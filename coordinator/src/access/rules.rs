@@ -44,7 +44,7 @@ pub(super) fn rule(path: &str) -> Option<Rule> {
         ("Exec", "Run" | "Forward") => &[Viewer, Submitter, Admin],
         ("Exec", "ReadInput" | "WriteOutput") => &[Worker],
         ("Files", "DiskUse") => &[Viewer, Submitter, Admin],
-        ("Files", "RemoveWorker" | "OnlyCopies") => &[Admin],
+        ("Files", "PlanRetention" | "RemoveWorker" | "OnlyCopies") => &[Admin],
         ("Files", "Has" | "RemoveJobs") => &[Submitter, Admin],
         ("Files", "Put" | "Get") => &[Submitter, Admin, Worker],
         ("Workers", "Control" | "Bulk") | ("Files", "Locate" | "Hold" | "Relay") => &[Worker],

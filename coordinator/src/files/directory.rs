@@ -294,6 +294,7 @@ impl Directory {
         worker: &str,
         action: v1::JobFilesAction,
         jobs: Vec<v1::JobFiles>,
+        used_folders: Vec<v1::UsedFolder>,
     ) -> Result<Vec<v1::JobFilesResult>, Status> {
         let offline = || Status::unavailable(format!("worker {worker} is not connected"));
         let ((sender, receiver), num_jobs) = (oneshot::channel(), jobs.len());
@@ -307,7 +308,12 @@ impl Directory {
             let (id, action) = (known.next_order, i32::from(action));
             known.next_order += 1;
             known.waiting.insert(id, sender);
-            known.send(Order::JobFiles(v1::JobFilesOrder { id, jobs, action }));
+            known.send(Order::JobFiles(v1::JobFilesOrder {
+                id,
+                jobs,
+                action,
+                used_folders,
+            }));
         }
         let results = receiver.await.ok().filter(|it| it.len() == num_jobs);
         results.ok_or_else(offline)

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tonic::Status;
 
 use super::deletions::{Deletions, MAX_ORDER_LEN};
+use super::inspection::inspect;
 use crate::access::Principal;
 use crate::event_files::EventFiles;
 use crate::logs::Logs;
@@ -76,15 +77,17 @@ impl DiskUse {
                 .measure_workers(&entries, &online, &mut reply.jobs)
                 .await;
         }
-        for files in pending {
-            let key = files.key();
-            let problem =
-                |it: &String| Some((it.clone(), self.deletions.problem(&key, it, &online)?));
-            reply.deletions.push(v1::PendingDeletion {
-                problems: files.machines.iter().filter_map(problem).collect(),
-                files: Some(v1::JobFiles::from(&*files)),
-            });
-        }
+        let statuses = pending
+            .iter()
+            .map(|files| self.deletions.status(files, &online));
+        reply.deletions = statuses.collect();
+        reply.leftovers = self.deletions.leftovers_of(|files| {
+            let is_named = request
+                .jobs
+                .iter()
+                .any(|typed| may_have_meant(typed, files));
+            caller.can_access_job_of(&files.owner) && (is_named || request.jobs.is_empty())
+        });
         Ok(reply)
     }
 
@@ -155,7 +158,8 @@ impl DiskUse {
             tasks.spawn(async move {
                 let (mut results, action) = (Vec::new(), v1::JobFilesAction::Measure);
                 for chunk in jobs.chunks(MAX_ORDER_LEN) {
-                    let order = directory.order_job_files(&worker, action, chunk.to_vec());
+                    let order =
+                        directory.order_job_files(&worker, action, chunk.to_vec(), Vec::new());
                     let Ok(Ok(more)) = tokio::time::timeout_at(deadline, order).await else {
                         break;
                     };
@@ -186,10 +190,15 @@ impl DiskUse {
         let driver = &self.deletions.driver;
         let read = driver
             .read_linearizable(|it, _| (Arc::clone(&it.state().deletions), it.online_workers()));
-        let ((deletions, online), mut keys) = (read.await?, request.emptied);
-        keys.retain(|key| {
-            (deletions.get(key)).is_some_and(|it| caller.can_access_job_of(&it.owner))
-        });
+        let (deletions, online) = read.await?;
+        let accessible = |mut keys: Vec<String>| {
+            keys.retain(|key| {
+                (deletions.get(key)).is_some_and(|it| caller.can_access_job_of(&it.owner))
+            });
+            keys
+        };
+        self.deletions.retry(&accessible(request.retried));
+        let keys = accessible(request.emptied);
         if !keys.is_empty() {
             let machine = JobFiles::SHARED_STORAGE.to_owned();
             let done = removal::command(RemovalCommand::Deleted { machine, keys });
@@ -212,7 +221,21 @@ impl DiskUse {
                 return Err(Status::failed_precondition(reason));
             }
         }
-        let plan = catalog.plan(&Vec::from_iter(selected), &online);
+        let mut plan = catalog.plan(&Vec::from_iter(selected), &online);
+        if request.includes_newer {
+            for files in &mut plan {
+                files.progress = None;
+            }
+        } else {
+            let records = Vec::from_iter(&plan);
+            let mut inspection = inspect(&self.deletions.directory, &records, &online).await;
+            if let Some((job, finding)) = inspection.newer.pop_first() {
+                return Err(Status::failed_precondition(format!(
+                    "job {job}: {finding}; nothing was deleted. Submit the job again to continue \
+                     it, or pass --include-newer to delete that work too"
+                )));
+            }
+        }
         let committed = removal::commit(driver, caller.actor(), plan, false).await;
         self.deletions.changed.notify_one();
         committed

@@ -24,6 +24,7 @@ use super::mirror::Mirror;
 use super::only_copies;
 use super::outputs;
 use super::records::Records;
+use super::retention_plan::RetentionPlanner;
 use crate::access::{Gate, Principal};
 use crate::driver_handle::Handle;
 
@@ -70,6 +71,16 @@ impl AllowedJob {
 }
 
 impl FilesService {
+    /// Returns a handle that plans retention.
+    pub(crate) fn retention_planner(&self) -> RetentionPlanner {
+        RetentionPlanner {
+            driver: self.driver.clone(),
+            directory: self.directory.clone(),
+            event_files: self.disk_use.event_files.clone(),
+            logs: self.disk_use.logs.clone(),
+        }
+    }
+
     /// Returns a handle to the records on the workers.
     pub(crate) fn records(&self) -> Records {
         Records {
@@ -386,6 +397,17 @@ impl Files for FilesService {
         let (caller, request) = (Principal::of(&request)?, request.into_inner());
         self.disk_use.remove_jobs(&caller, request).await?;
         Ok(Response::new(v1::FileDone {}))
+    }
+
+    async fn plan_retention(
+        &self,
+        request: Request<v1::PlanRetentionRequest>,
+    ) -> Reply<v1::PlanRetentionReply> {
+        let planner = self.retention_planner();
+        planner
+            .dry_run(request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn remove_worker(

@@ -71,8 +71,7 @@ impl Services<'_> {
         };
         tasks.spawn(task::boxed(self.logs.replicate(other_members.clone())));
         tasks.spawn(task::boxed(crate::disk_monitor::run(self.driver.clone())));
-        let has_hooks = !self.options.hooks.is_empty();
-        if has_hooks {
+        if !self.options.hooks.is_empty() {
             tasks.spawn(task::boxed(hooks::watch(
                 self.options.hooks.clone(),
                 self.driver.clone(),
@@ -82,13 +81,6 @@ impl Services<'_> {
                 finished,
             )));
         }
-        let enforcer = Enforcer {
-            driver: self.driver.clone(),
-            event_files: self.event_files.clone(),
-            logs: self.logs.clone(),
-            delivered: has_hooks.then(|| self.delivered.clone()),
-        };
-        tasks.spawn(task::boxed(enforcer.run()));
         if let Some(gate) = &self.gate {
             tasks.spawn(task::boxed(access::sync::run(
                 gate.clone(),
@@ -133,6 +125,13 @@ impl Services<'_> {
             event_files.clone(),
         );
         tasks.spawn(task::boxed(file_tasks));
+        let enforcer = Enforcer {
+            driver: driver.clone(),
+            planner: files.retention_planner(),
+            delivered: (!options.hooks.is_empty()).then(|| self.delivered.clone()),
+            is_audited: gate.is_some(),
+        };
+        tasks.spawn(task::boxed(enforcer.run()));
         let clients = ClientsService {
             driver: driver.clone(),
             event_files: event_files.clone(),

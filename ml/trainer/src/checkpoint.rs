@@ -54,7 +54,7 @@ pub use muster_cluster::state::FileRef;
 pub(crate) use reader::Reader;
 pub use reader::{tensor, tensor_len};
 pub use removal::{
-    Commit, inspect_folder, remove_folder, remove_job_folder, remove_replaced, remove_retired,
+    Commit, DeletionRecord, inspect_folder, remove_folder, remove_replaced, remove_retired,
 };
 pub use saved::{ParameterChoice, SavedError, SavedModel, StoredTensor, export};
 pub use search::{newer_than, newest};

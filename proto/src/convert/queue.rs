@@ -198,6 +198,7 @@ impl From<&Policy> for v1::Policy {
             user_priorities: policy.user_priorities.clone(),
             retention_max_age_ms: policy.retention.max_age_ms,
             retention_max_bytes: policy.retention.max_bytes,
+            retention_size_grace_ms: policy.retention.size_grace_ms,
             retention_deletes_files: policy.retention.deletes_files,
         }
     }
@@ -232,6 +233,7 @@ impl From<v1::Policy> for Policy {
             retention: Retention {
                 max_age_ms: message.retention_max_age_ms,
                 max_bytes: message.retention_max_bytes,
+                size_grace_ms: message.retention_size_grace_ms,
                 deletes_files: message.retention_deletes_files,
             },
         }

@@ -1,7 +1,11 @@
 //! Protobuf conversions for the removal of jobs and workers.
 
+use std::path::Path;
+
 use muster_cluster::command::RemovalCommand;
-use muster_cluster::state::{JobFiles, is_folder_of};
+use muster_cluster::ids::{Generation, History, Step};
+use muster_cluster::retirement::KeepReason;
+use muster_cluster::state::{JobFiles, RecordedProgress, is_folder_of};
 
 use super::error::{BadMessage, invalid};
 use super::recovery::job_id;
@@ -21,6 +25,11 @@ impl From<&JobFiles> for v1::JobFiles {
             inputs_used_ms: files.inputs_used_ms,
             newest_process: files.newest_process,
             machines: files.machines.iter().cloned().collect(),
+            progress: files.progress.map(|it| v1::RecordedProgress {
+                history: it.history.0,
+                generation: it.generation.0,
+                step: it.step.0,
+            }),
         }
     }
 }
@@ -46,7 +55,42 @@ impl TryFrom<v1::JobFiles> for JobFiles {
             inputs_used_ms: message.inputs_used_ms,
             newest_process: message.newest_process,
             machines: message.machines.into_iter().collect(),
+            progress: message.progress.map(|it| RecordedProgress {
+                history: History(it.history),
+                generation: Generation(it.generation),
+                step: Step(it.step),
+            }),
         })
+    }
+}
+
+impl v1::KeptFolder {
+    /// Returns the report of a folder that is kept for this reason.
+    #[must_use]
+    pub fn new(path: &Path, reason: KeepReason) -> Self {
+        let reason = match reason {
+            KeepReason::NotWritten => v1::KeepReason::NotWritten,
+            KeepReason::Newer => v1::KeepReason::Newer,
+            KeepReason::OtherJob => v1::KeepReason::OtherJob,
+            KeepReason::Unreachable => v1::KeepReason::Unreachable,
+            KeepReason::NoAccount => v1::KeepReason::NoAccount,
+        };
+        Self {
+            path: path.display().to_string(),
+            reason: reason.into(),
+        }
+    }
+}
+
+impl From<v1::KeepReason> for KeepReason {
+    fn from(reason: v1::KeepReason) -> Self {
+        match reason {
+            v1::KeepReason::NotWritten => Self::NotWritten,
+            v1::KeepReason::Newer => Self::Newer,
+            v1::KeepReason::OtherJob => Self::OtherJob,
+            v1::KeepReason::Unreachable => Self::Unreachable,
+            v1::KeepReason::NoAccount => Self::NoAccount,
+        }
     }
 }
 

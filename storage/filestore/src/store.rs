@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use muster_proto::v1::{FileKey, FolderListing};
-use muster_storage::durable;
+use muster_storage::{deletion, durable};
 use tempfile::NamedTempFile;
 use tokio::sync::Notify;
 
@@ -45,8 +45,7 @@ impl FileStore {
     /// user, because incomplete files are removed.
     #[must_use]
     pub fn open(root: PathBuf) -> Self {
-        // The folder usually does not exist.
-        let _ = fs::remove_dir_all(root.join(INCOMING));
+        deletion::delete_or_warn(&root.join(INCOMING));
         Self(Arc::new(Inner {
             root,
             changed_folders: Mutex::default(),
@@ -144,13 +143,22 @@ impl FileStore {
         if !names::is_valid(folder) {
             return Err(ErrorKind::InvalidInput.into());
         }
-        match fs::remove_dir_all(self.0.root.join(folder)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => {
-                self.mark_changed(folder);
-                removed.and_then(|()| durable::sync_folder(&self.0.root))
-            }
+        let path = self.folder_path(folder);
+        if path
+            .symlink_metadata()
+            .is_err_and(|it| it.kind() == ErrorKind::NotFound)
+        {
+            return Ok(());
         }
+        let deleted = deletion::delete_all(&path);
+        self.mark_changed(folder);
+        deleted.and_then(|()| durable::sync_folder(&self.0.root))
+    }
+
+    /// Returns the path of a folder.
+    #[must_use]
+    pub fn folder_path(&self, folder: &str) -> PathBuf {
+        self.0.root.join(folder)
     }
 
     /// Removes those of a user's inputs that have been unused for at least `min_age`.

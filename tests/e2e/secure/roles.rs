@@ -171,6 +171,7 @@ async fn every_rpc_admits_only_the_roles_of_its_rule() {
         /muster.v1.Files/Hold: worker
         /muster.v1.Files/List: coordinator
         /muster.v1.Files/Locate: worker
+        /muster.v1.Files/PlanRetention: admin
         /muster.v1.Files/Pull: coordinator
         /muster.v1.Files/Put: submitter admin worker
         /muster.v1.Files/Read: coordinator

@@ -13,6 +13,7 @@ use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Seek as _};
 use std::path::{Path, PathBuf};
 
+use muster_cluster::ids::{Generation, History};
 use muster_cluster::job::JobSpec;
 use muster_program::jobs::ProgramSpec;
 use muster_program::node::Node;
@@ -85,6 +86,10 @@ pub(crate) fn prepare(
             let is_launched = Node::from_env().is_ok_and(|node| node.is_some());
             let fresh_id = spec.input(FRESH_INPUT).filter(|_| is_launched);
             work.fill(&source_dir, &index, fresh_id)?;
+            work.record_world(
+                History(assignment.history),
+                Generation(assignment.generation),
+            )?;
             Ok(work.files())
         });
         let work = work.map_err(|error| {

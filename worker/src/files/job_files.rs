@@ -1,17 +1,19 @@
-//! Measures or deletes the files of jobs on this machine. The daemon handles its own file store and
-//! logs. A process under the job's account handles every path that a user can influence.
+//! Measures, inspects or deletes the files of jobs on this machine. The daemon handles its own file
+//! store and logs. A process under the job's account handles every path that a user can influence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind, Read as _};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
 use muster_cluster::copies::RecordName;
-use muster_cluster::state::JobFiles;
+use muster_cluster::retirement::KeepReason;
+use muster_cluster::state::{JobFiles, folder_name};
 use muster_filestore::{FileStore, names, on_thread};
 use muster_proto::frame;
-use muster_proto::v1::{self, JobFilesAction};
+use muster_proto::v1::{self, JobFilesAction, KeptFolder};
 use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
@@ -37,10 +39,11 @@ pub(super) async fn run(
     for (index, message) in order.jobs.iter().enumerate() {
         let (files, store, launch) = (message.clone(), store.clone(), launch.clone());
         let result = on_thread(move || handle_own_files(files, action, &store, &launch)).await;
-        if result.is_ok() {
+        let result = result.unwrap_or_else(|error| failure(&error));
+        if result.error.is_empty() {
             by_owner.entry(&message.owner).or_default().push(index);
         }
-        results.push(result.unwrap_or_else(|error| failure(&error)));
+        results.push(result);
     }
     for (owner, indices) in by_owner {
         let jobs = Vec::from_iter(indices.iter().map(|index| order.jobs[*index].clone()));
@@ -48,17 +51,23 @@ pub(super) async fn run(
             id: order.id,
             action: order.action,
             jobs,
+            used_folders: order.used_folders.clone(),
         };
-        let found = tokio::time::timeout(TIMEOUT, run_as(owner, &part, &launch)).await;
+        let found = tokio::time::timeout(TIMEOUT, run_as(owner, part, &launch)).await;
         let found = found.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let found = found.unwrap_or_else(|error| vec![failure(&error); indices.len()]);
         for (index, found) in indices.into_iter().zip(found) {
-            for folder in &found.kept_folders {
-                tracing::warn!(
-                    "keeping files in {folder:?} that are not a removed job's checkpoints"
-                );
-            }
-            (results[index].error, results[index].work_bytes) = (found.error, found.work_bytes);
+            let found = on_thread(move || Ok(examine_unreachable(found))).await;
+            let found = found.unwrap_or_else(|error| failure(&error));
+            let result = &mut results[index];
+            result.error = found.error;
+            result.work_bytes = found.work_bytes;
+            // Only the logs show that a job has run on a worker that now refuses its owner.
+            let has_run_here = result.log_bytes > 0;
+            let kept = found.kept.into_iter();
+            result
+                .kept
+                .extend(kept.filter(|it| has_run_here || it.reason() != v1::KeepReason::NoAccount));
         }
     }
     v1::JobFilesReport {
@@ -74,6 +83,33 @@ fn failure(error: &io::Error) -> v1::JobFilesResult {
     }
 }
 
+/// Reports a job's working directories by name, because their paths depend on its account.
+fn without_account(job: &v1::JobFiles) -> v1::JobFilesResult {
+    let names = BTreeSet::from_iter(job.folders.iter().map(|it| folder_name(it)));
+    let kept = names
+        .into_iter()
+        .map(|name| KeptFolder::new(name.as_ref(), KeepReason::NoAccount));
+    v1::JobFilesResult {
+        kept: kept.collect(),
+        ..v1::JobFilesResult::default()
+    }
+}
+
+/// Settles whether the folders exist that the job's account cannot see. One that does is a failure.
+fn examine_unreachable(mut result: v1::JobFilesResult) -> v1::JobFilesResult {
+    for folder in std::mem::take(&mut result.kept) {
+        let is_unreachable = folder.reason() == v1::KeepReason::Unreachable;
+        match is_unreachable.then(|| Path::new(&folder.path).symlink_metadata()) {
+            Some(Ok(_)) => {
+                result.error = format!("the job's account is denied access to {:?}", folder.path);
+            }
+            Some(Err(error)) if error.kind() != ErrorKind::PermissionDenied => {}
+            Some(Err(_)) | None => result.kept.push(folder),
+        }
+    }
+    result
+}
+
 fn handle_own_files(
     message: v1::JobFiles,
     action: JobFilesAction,
@@ -87,14 +123,24 @@ fn handle_own_files(
             && it.key.job == files.job.as_str()
             && it.key.process <= files.newest_process
     });
-    if is_running && action != JobFilesAction::Measure {
-        return Err(io::Error::other("a process of the job is still exiting"));
+    if is_running && (deletes || action == JobFilesAction::DeleteShared) {
+        return Ok(v1::JobFilesResult {
+            is_postponed: true,
+            ..failure(&io::Error::other("a process of the job is still exiting"))
+        });
     }
     let mut result = v1::JobFilesResult::default();
     for folder in BTreeSet::from_iter(files.folders.iter().map(|it| names::manifest_folder(it))) {
         result.store_bytes += store.folder_bytes(&folder);
-        if deletes && !has_foreign_record(store, &folder, &files)? {
-            store.remove_folder(&folder)?;
+        if !deletes && action != JobFilesAction::InspectLocal {
+            continue;
+        }
+        match objection(store, &folder, &files)? {
+            Some(reason) => result
+                .kept
+                .push(KeptFolder::new(&store.folder_path(&folder), reason)),
+            None if deletes => store.remove_folder(&folder)?,
+            None => {}
         }
     }
     let logs = launch.logs.join(files.job.as_str());
@@ -114,34 +160,36 @@ fn handle_own_files(
     Ok(result)
 }
 
-/// Whether a record in a folder of the store names another job.
-fn has_foreign_record(store: &FileStore, folder: &str, files: &JobFiles) -> io::Result<bool> {
+/// Returns the reason why a folder of the store must stay, if there is one.
+fn objection(store: &FileStore, folder: &str, files: &JobFiles) -> io::Result<Option<KeepReason>> {
+    let mut is_newer = false;
     for name in store.listing(folder).names {
-        if RecordName::parse(&name).is_some()
+        is_newer |= files.predates_outputs(&name);
+        if let Some(record) = RecordName::parse(&name)
             && let Some((mut file, _)) = store.read(&names::key(folder, &name))?
         {
             let mut content = Vec::new();
             file.read_to_end(&mut content)?;
             if v1::Found::decode(&content[..]).is_ok_and(|it| it.job_id != files.id.0) {
-                tracing::warn!("keeping {folder}, which has the checkpoints of another job");
-                return Ok(true);
+                return Ok(Some(KeepReason::OtherJob));
             }
+            is_newer |= files.predates_checkpoint(record.history, record.step);
         }
     }
-    Ok(false)
+    Ok(is_newer.then_some(KeepReason::Newer))
 }
 
 /// Runs `muster job-files` under the account of `owner`.
 async fn run_as(
     owner: &str,
-    order: &v1::JobFilesOrder,
+    mut order: v1::JobFilesOrder,
     launch: &LaunchOptions,
 ) -> io::Result<Vec<v1::JobFilesResult>> {
     let account = match launch.isolation.account_for(owner).await {
         Ok(account) => account,
         // This user's jobs cannot run here.
         Err(Refusal::Permanent(_)) if order.action() != JobFilesAction::DeleteShared => {
-            return Ok(vec![v1::JobFilesResult::default(); order.jobs.len()]);
+            return Ok(order.jobs.iter().map(without_account).collect());
         }
         Err(Refusal::Temporary(it) | Refusal::Permanent(it)) => return Err(io::Error::other(it)),
     };
@@ -156,11 +204,17 @@ async fn run_as(
         .kill_on_drop(true);
     if let Some(account) = &account {
         account.configure(&mut command, None);
+        // The user can read the order, which therefore omits the unrelated paths of other users.
+        let folders = order.jobs.iter().flat_map(|job| &job.folders);
+        let names = BTreeSet::from_iter(folders.map(|it| folder_name(it)));
+        order.used_folders.retain(|used| {
+            used.owner == owner || used.path.split('/').any(|part| names.contains(part))
+        });
     }
     let (mut child, mut bytes) = (command.spawn()?, Vec::new());
     let pipes = child.stdin.take().zip(child.stdout.take());
     let (mut input, output) = pipes.ok_or(ErrorKind::BrokenPipe)?;
-    input.write_all(&frame::encode(order)).await?;
+    input.write_all(&frame::encode(&order)).await?;
     output
         .take(MAX_REPORT_BYTES)
         .read_to_end(&mut bytes)

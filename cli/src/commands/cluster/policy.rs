@@ -1,4 +1,4 @@
-//! `muster policy`: sets, prints and removes the queue policy.
+//! `muster policy`: sets, prints and removes the queue policy, and tries its retention limits.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -6,13 +6,14 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use muster_cluster::job::JobDraft;
-use muster_cluster::policy::Policy;
+use muster_cluster::policy::{Policy, Retention};
 use muster_proto::v1;
 use serde_json::{Map, Value, json};
 
 use crate::connect::{ClusterArguments, ReadArguments};
 use crate::failure::{Failure, Outcome};
-use crate::render::output::{eprint_line, print_lines};
+use crate::render::output::{eprint_line, escape_control_chars, print_lines};
+use crate::render::show::table;
 
 /// Set or show the queue policy: teams, quotas, fair share and retention
 #[derive(Debug, Args)]
@@ -25,6 +26,7 @@ pub(crate) struct PolicyCommand {
 enum Action {
     Set(Set),
     Show(Show),
+    DryRun(DryRun),
     /// Remove the policy, so that jobs start by priority and then in submission order
     Clear(Change),
 }
@@ -61,7 +63,10 @@ Every key is optional:
   [retention]                # removes finished jobs, with their events and logs
   max_age = \"30d\"
   max_size = \"20GB\"
+  max_size_grace = \"24h\"     # time after a job's end before max_size applies to it
   delete_files = false       # true also deletes their checkpoints and outputs
+
+`muster policy dry-run POLICY.toml` first shows which jobs its retention limits would remove.
 
 Example: muster policy set policy.toml")]
 struct Set {
@@ -91,12 +96,29 @@ struct Show {
     json: bool,
 }
 
+/// Show which jobs retention would remove now, and why, without removing any
+#[derive(Debug, Args)]
+#[command(
+    after_help = "On a secure cluster, only an admin can run this.\n\nExample: muster policy dry-run policy.toml"
+)]
+struct DryRun {
+    /// A policy file to try [default: the current policy]
+    #[arg(value_name = "POLICY.toml")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Print one JSON object
+    #[arg(long)]
+    json: bool,
+}
+
 impl PolicyCommand {
     pub(crate) async fn run(self) -> Outcome {
         match self.action {
             Action::Set(Set { file, change }) => change.apply(Some(read_policy(&file)?)).await?,
             Action::Clear(change) => change.apply(None).await?,
             Action::Show(show) => show.print().await?,
+            Action::DryRun(dry_run) => dry_run.print().await?,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -134,6 +156,52 @@ impl Show {
     }
 }
 
+impl DryRun {
+    async fn print(self) -> Result<(), Failure> {
+        let text = self.file.as_deref().map(read_policy).transpose()?;
+        let client = self.cluster.client_for_persistent_cluster()?;
+        let plan = client.plan_retention(text).await?;
+        if self.json {
+            let list = |verdicts: &[v1::RetentionVerdict]| -> Value {
+                let objects = verdicts.iter();
+                objects
+                    .map(|it| json!({ "job": it.job, "owner": it.owner, "reason": it.reason }))
+                    .collect()
+            };
+            let value = json!({
+                "removed": list(&plan.removed),
+                "kept": list(&plan.kept),
+                "delete_files": plan.deletes_files,
+            });
+            print_lines([value.to_string()]);
+            return Ok(());
+        }
+        let removed = plan.removed.iter().map(|it| (it, "remove"));
+        let verdicts = removed.chain(plan.kept.iter().map(|it| (it, "keep")));
+        let rows = Vec::from_iter(verdicts.map(|(it, action)| {
+            [&it.job, &it.owner, action, &it.reason]
+                .map(escape_control_chars)
+                .to_vec()
+        }));
+        if !rows.is_empty() {
+            print_lines([table(&["JOB", "OWNER", "ACTION", "REASON"], &rows)]);
+        }
+        let jobs = match plan.removed.len() {
+            1 => "1 job".to_owned(),
+            count => format!("{count} jobs"),
+        };
+        let files = if plan.deletes_files {
+            "and would delete checkpoints, outputs and working directories"
+        } else {
+            "and would keep checkpoints, outputs and working directories"
+        };
+        print_lines([format!(
+            "retention would remove {jobs} now, {files}; nothing was changed"
+        )]);
+        Ok(())
+    }
+}
+
 /// Reads a policy file, and validates it here so that errors name the file.
 fn read_policy(path: &Path) -> Result<String, Failure> {
     let name = path.display().to_string();
@@ -167,6 +235,9 @@ fn to_json(policy: &v1::Policy) -> Value {
     });
     let users = policy.user_priorities.iter();
     let users = users.map(|(name, max)| (name.clone(), json!({ "max_priority": max })));
+    let size_grace_ms = policy
+        .retention_size_grace_ms
+        .unwrap_or(Retention::DEFAULT_SIZE_GRACE_MS);
     json!({
         "text": policy.text,
         "fair_share": policy.fair_share,
@@ -187,6 +258,7 @@ fn to_json(policy: &v1::Policy) -> Value {
         "retention": {
             "max_age_s": policy.retention_max_age_ms.map(seconds),
             "max_bytes": policy.retention_max_bytes,
+            "max_size_grace_s": seconds(size_grace_ms),
             "delete_files": policy.retention_deletes_files,
         },
     })

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_client::Client;
 use muster_cluster::partition::format_bytes;
+use muster_cluster::retirement::KeepReason;
 use muster_program::snapshot::name_some;
 use muster_proto::v1;
 use serde_json::{Value, json};
@@ -69,7 +70,7 @@ impl Du {
             true => "no jobs".to_owned(),
             false => format!("{}\n\n{users}", job_table(&reply)),
         }]);
-        print_lines(pending_lines(&reply.deletions));
+        print_lines(remaining_lines(&reply));
         Ok(ExitCode::SUCCESS)
     }
 }
@@ -105,9 +106,24 @@ pub(super) fn job_table(reply: &v1::DiskUseReply) -> String {
 }
 
 /// Describes the files of removed jobs that still exist.
-pub(super) fn pending_lines(deletions: &[v1::PendingDeletion]) -> Vec<String> {
+pub(super) fn remaining_lines(reply: &v1::DiskUseReply) -> Vec<String> {
+    let kept = reply.leftovers.iter().filter_map(|it| {
+        let folder = it.folder.as_ref()?;
+        let reason = KeepReason::from(folder.reason());
+        Some(format!(
+            "{} kept {:?} of {}: {reason}",
+            it.machine, folder.path, it.job
+        ))
+    });
+    kept.chain(pending_lines(&reply.deletions)).collect()
+}
+
+fn pending_lines(deletions: &[v1::PendingDeletion]) -> Vec<String> {
     let mut machines: BTreeMap<&str, (Vec<&str>, Option<&String>)> = BTreeMap::new();
-    for v1::PendingDeletion { files, problems } in deletions {
+    for v1::PendingDeletion {
+        files, problems, ..
+    } in deletions
+    {
         let Some(files) = files else { continue };
         for machine in &files.machines {
             let (jobs, problem) = machines.entry(machine).or_default();
@@ -139,11 +155,28 @@ pub(super) fn to_json(reply: &v1::DiskUseReply) -> Value {
     });
     let pending = reply.deletions.iter().filter_map(|it| {
         let files = it.files.as_ref()?;
-        Some(json!({ "job": files.job, "machines": files.machines, "problems": it.problems }))
+        Some(json!({
+            "job": files.job,
+            "machines": files.machines,
+            "problems": it.problems,
+            "failed": it.has_failed,
+        }))
+    });
+    let kept = reply.leftovers.iter().filter_map(|it| {
+        let folder = it.folder.as_ref()?;
+        let reason = match folder.reason() {
+            v1::KeepReason::NotWritten => "not_written",
+            v1::KeepReason::Newer => "newer",
+            v1::KeepReason::OtherJob => "other_job",
+            v1::KeepReason::Unreachable => "unreachable",
+            v1::KeepReason::NoAccount => "no_account",
+        };
+        Some(json!({ "job": it.job, "machine": it.machine, "path": folder.path, "reason": reason }))
     });
     json!({
         "jobs": Vec::from_iter(jobs),
         "pending_deletions": Vec::from_iter(pending),
+        "kept": Vec::from_iter(kept),
         "unmeasured_workers": reply.unmeasured_workers,
     })
 }

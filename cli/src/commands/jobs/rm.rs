@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use muster_client::Client;
-use muster_cluster::error_chain;
 use muster_cluster::ids::JobName;
 use muster_cluster::partition::format_bytes;
 use muster_cluster::state::JobFiles;
@@ -29,7 +28,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delete finished jobs with their checkpoints, outputs and history
 #[derive(Debug, Args)]
 #[command(
-    after_help = "This cannot be undone. The folder from which a job was submitted is never deleted. Workers that are offline delete their files when they return.\n\nExample: muster rm digits"
+    after_help = "This cannot be undone. The folder from which a job was submitted is never deleted. Workers that are offline delete their files when they return. The exit code is 1 if a deletion has failed, or has kept newer work or the files of another job.\n\nExample: muster rm digits"
 )]
 pub(crate) struct Rm {
     /// The names of jobs or job arrays
@@ -41,6 +40,9 @@ pub(crate) struct Rm {
     /// Also delete other users' jobs; on a secure cluster, only admins can
     #[arg(long)]
     any_owner: bool,
+    /// Also delete work that is newer than the cluster's record of the job, as after a restore
+    #[arg(long)]
+    include_newer: bool,
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Print the result as one JSON object
@@ -80,25 +82,35 @@ impl Rm {
             }
         }
         let jobs = plan.jobs.iter().map(|it| (it.key.clone(), it.submitted_ms));
+        let earlier = plan.deletions.iter().filter_map(files_of);
         let request = v1::RemoveJobsRequest {
             jobs: jobs.collect(),
             emptied: Vec::new(),
+            retried: earlier.map(|it| it.key()).collect(),
+            includes_newer: self.include_newer,
         };
-        let earlier = plan
-            .deletions
-            .iter()
-            .filter_map(files_of)
-            .map(|it| it.key());
-        let keys = BTreeSet::from_iter(earlier.chain(request.jobs.keys().cloned()));
+        let keys = BTreeSet::from_iter(request.retried.iter().chain(request.jobs.keys()).cloned());
         // A long list takes several log entries, so exit code 2 would promise too much.
         let removed = client.remove_jobs(request).await;
         removed.map_err(|error| Failure::failed(Failure::from(error).text))?;
         print_lines(is_shown.then(|| format!("removed {summary}")));
-        plan.deletions = Box::pin(finish(&client, &keys)).await?;
-        print_lines(match self.json {
-            true => vec![du::to_json(&plan).to_string()],
-            false => du::pending_lines(&plan.deletions),
+        let (remains, is_failed) = Box::pin(finish(&client, &keys)).await?;
+        plan.deletions = remains.deletions;
+        plan.leftovers = remains.leftovers;
+        if self.json {
+            print_lines([du::to_json(&plan).to_string()]);
+        } else {
+            print_lines(du::remaining_lines(&plan));
+        }
+        let mut kept = plan.leftovers.iter().filter_map(|it| it.folder.as_ref());
+        let has_kept_work = kept.any(|it| {
+            ![v1::KeepReason::NotWritten, v1::KeepReason::Unreachable].contains(&it.reason())
         });
+        if is_failed || has_kept_work {
+            return Err(Failure::failed(
+                "some files were not deleted; `muster du` lists them, and failed deletions are retried",
+            ));
+        }
         Ok(ExitCode::SUCCESS)
     }
 
@@ -155,43 +167,49 @@ fn files_of(deletion: &v1::PendingDeletion) -> Option<JobFiles> {
     deletion.files.clone()?.try_into().ok()
 }
 
-/// Waits for the deletions with these keys, and returns those that remain.
+/// Waits for the deletions with these keys. Returns what remains, and whether one has failed.
 async fn finish(
     client: &Client,
     keys: &BTreeSet<String>,
-) -> Result<Vec<v1::PendingDeletion>, Failure> {
-    let pending = async || {
-        let mut deletions = client.pending_deletions().await?;
-        deletions.retain(|it| files_of(it).is_some_and(|files| keys.contains(&files.key())));
-        Ok::<_, Failure>(deletions)
+) -> Result<(v1::DiskUseReply, bool), Failure> {
+    let status = async || {
+        let mut reply = client.deletion_status().await?;
+        let is_selected = |files: JobFiles| keys.contains(&files.key());
+        reply
+            .deletions
+            .retain(|it| files_of(it).is_some_and(is_selected));
+        reply.leftovers.retain(|it| keys.contains(&it.key));
+        Ok::<_, Failure>(reply)
     };
     // A job's secrets end with it, so only its owner may still have its bucket's credentials.
     let mut request = v1::RemoveJobsRequest::default();
-    let emptied = empty_buckets(&pending().await?, &mut request.emptied);
+    let mut kept = Vec::new();
+    let emptied = empty_buckets(&status().await?.deletions, &mut request.emptied, &mut kept);
     if !request.emptied.is_empty() {
         client.remove_jobs(request).await?;
     }
     let start = Instant::now();
-    loop {
-        let deletions = pending().await?;
-        let is_active = |it: &v1::PendingDeletion| {
-            (it.files.as_ref()).is_some_and(|files| files.machines.len() > it.problems.len())
-        };
-        if !deletions.iter().any(is_active) || start.elapsed() > WAIT_TIMEOUT {
-            if let Err(error) = emptied
-                && deletions
-                    .iter()
-                    .filter_map(files_of)
-                    .any(|it| !buckets(&it).is_empty())
-            {
-                eprint_line(&format!(
-                    "warning: {error}\nfix this, and run the command again"
-                ));
-            }
-            return Ok(deletions);
-        }
+    let is_active = |it: &v1::PendingDeletion| {
+        (it.files.as_ref()).is_some_and(|files| files.machines.len() > it.problems.len())
+    };
+    let mut reply = status().await?;
+    while reply.deletions.iter().any(is_active) && start.elapsed() < WAIT_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
+        reply = status().await?;
     }
+    kept.retain(|own| reply.leftovers.iter().all(|it| it.folder != own.folder));
+    reply.leftovers.extend(kept);
+    let mut is_failed = reply.deletions.iter().any(|it| it.has_failed);
+    let mut pending = reply.deletions.iter().filter_map(files_of);
+    if let Err(error) = emptied
+        && pending.any(|it| !buckets(&it).is_empty())
+    {
+        eprint_line(&format!(
+            "warning: {error}\nfix this, and run the command again"
+        ));
+        is_failed = true;
+    }
+    Ok((reply, is_failed))
 }
 
 /// Returns a removed job's folders in buckets, unless they have been emptied.
@@ -203,15 +221,23 @@ fn buckets(files: &JobFiles) -> Vec<&Path> {
         .collect()
 }
 
+/// Adds the keys of the jobs whose buckets are done to `emptied`, and their leftovers to `kept`.
 fn empty_buckets(
     deletions: &[v1::PendingDeletion],
     emptied: &mut Vec<String>,
-) -> Result<(), String> {
+    kept: &mut Vec<v1::Leftover>,
+) -> io::Result<()> {
     // A worker may be going through the same list from its start.
     for files in deletions.iter().rev().filter_map(files_of) {
         let folders = buckets(&files);
         for folder in &folders {
-            checkpoint::remove_job_folder(folder, &files).map_err(|error| error_chain(&error))?;
+            let reason = checkpoint::remove_folder(folder, &files)?;
+            kept.extend(reason.map(|reason| v1::Leftover {
+                job: files.job.to_string(),
+                key: files.key(),
+                machine: JobFiles::SHARED_STORAGE.to_owned(),
+                folder: Some(v1::KeptFolder::new(folder, reason)),
+            }));
         }
         emptied.extend((!folders.is_empty()).then(|| files.key()));
     }

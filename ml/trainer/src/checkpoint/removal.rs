@@ -93,17 +93,44 @@ pub fn remove_replaced(manifest: &Manifest) -> Result<(), CheckpointError> {
     delete_all(&*store, folder, data.chain(descriptions))
 }
 
+/// The record on whose authority a checkpoint folder is deleted.
+pub trait DeletionRecord {
+    /// Returns the reason why the record does not cover a checkpoint, if there is one.
+    fn objection(&self, checkpoint: &Description) -> Option<KeepReason>;
+
+    /// Whether a file name is that of stored outputs which are newer than the record.
+    fn is_older_than_outputs(&self, _name: &str) -> bool {
+        false
+    }
+}
+
+impl DeletionRecord for JobFiles {
+    fn objection(&self, checkpoint: &Description) -> Option<KeepReason> {
+        let is_foreign = match checkpoint.provenance.job_id {
+            Some(id) => id != self.id,
+            None => checkpoint.provenance.is_foreign_to(&self.owner),
+        };
+        if is_foreign {
+            return Some(KeepReason::OtherJob);
+        }
+        let manifest = &checkpoint.manifest;
+        self.predates_checkpoint(manifest.history, manifest.step)
+            .then_some(KeepReason::Newer)
+    }
+
+    fn is_older_than_outputs(&self, name: &str) -> bool {
+        self.predates_outputs(name)
+    }
+}
+
 /// Deletes the files that Muster has written to a job's checkpoint folder, and then the folder if
-/// it is empty. Deletes nothing if the folder is a link, or if `objection` has a reason to keep one
-/// of its checkpoints. Returns the reason why files are left, if any are.
+/// it is empty. Deletes nothing if the folder is a link, or if `record` does not cover all of its
+/// contents. Returns the reason why files are left, if any are.
 ///
 /// # Errors
 /// Returns an error if the folder cannot be read or a file cannot be removed.
-pub fn remove_folder(
-    folder: &Path,
-    objection: impl Fn(&Description) -> Option<KeepReason>,
-) -> io::Result<Option<KeepReason>> {
-    if let Some(reason) = inspect_folder(folder, objection)? {
+pub fn remove_folder(folder: &Path, record: &dyn DeletionRecord) -> io::Result<Option<KeepReason>> {
+    if let Some(reason) = inspect_folder(folder, record)? {
         return Ok(Some(reason));
     }
     // Muster creates no read-only folder, so a person has protected this one.
@@ -132,7 +159,7 @@ pub fn remove_folder(
 /// Returns an error if the folder or one of its descriptions cannot be read.
 pub fn inspect_folder(
     folder: &Path,
-    objection: impl Fn(&Description) -> Option<KeepReason>,
+    record: &dyn DeletionRecord,
 ) -> io::Result<Option<KeepReason>> {
     if !files::is_bucket(folder) {
         match folder.symlink_metadata() {
@@ -156,31 +183,11 @@ pub fn inspect_folder(
             return Err(error.into());
         }
     }
-    Ok(described.iter().find_map(|(_, it)| objection(it)))
-}
-
-/// Like [`remove_folder`], for one of the folders of a removed job.
-///
-/// # Errors
-/// Returns the same errors as [`remove_folder`].
-pub fn remove_job_folder(folder: &Path, job: &JobFiles) -> Result<bool, io::Error> {
-    let kept = remove_folder(folder, |it| {
-        let is_foreign = match it.provenance.job_id {
-            Some(id) => id != job.id,
-            None => it.provenance.is_foreign_to(&job.owner),
-        };
-        is_foreign.then_some(KeepReason::OtherJob)
-    });
-    match kept {
-        Err(error)
-            if error.kind() == ErrorKind::PermissionDenied
-                && !folder.exists()
-                && !files::is_bucket(folder) =>
-        {
-            Ok(true)
-        }
-        kept => Ok(kept?.is_none()),
-    }
+    let has_newer_outputs = objects
+        .iter()
+        .any(|it| record.is_older_than_outputs(&it.name));
+    let objection = described.iter().find_map(|(_, it)| record.objection(it));
+    Ok(objection.or(has_newer_outputs.then_some(KeepReason::Newer)))
 }
 
 fn is_written_by_muster(name: &str) -> bool {

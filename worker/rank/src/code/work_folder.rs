@@ -4,22 +4,29 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::env;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use muster_cluster::ids::JobName;
+use muster_cluster::ids::{Generation, History, JobName};
 use muster_program::node::Node;
 use muster_program::snapshot::{FileKind, Index, PYTHON_HOOK, hash_file};
-use muster_storage::{archive, durable};
+use muster_storage::{archive, deletion, durable};
 
 /// The file that lists the submitted files which have been copied and synced.
 const SUBMITTED_FILE: &str = "submitted.json";
 
 /// The file that is missing if an older release, which did not sync its copies, wrote that list.
 const SYNCED_FILE: &str = "synced";
+
+/// The file with the history and the generation of the last world that a rank was started for.
+const WORLD_FILE: &str = "world";
+
+/// The directory in which Python caches bytecode.
+const BYTECODE_DIR: &str = "__pycache__";
 
 /// The kind of the cache entries from which working directories are filled.
 pub(super) const CACHE_KIND: &str = "code";
@@ -36,6 +43,13 @@ impl WorkFolder {
     /// Returns this account's directory for a job, which may not exist yet. `folder_id` ends the
     /// names of the job's folders.
     pub(super) fn locate(job: &str, folder_id: &str) -> io::Result<Self> {
+        let folder = Self::unchecked(job, folder_id)?;
+        folder.check_owner()?;
+        Ok(folder)
+    }
+
+    /// Like [`Self::locate`], but leaves [`Self::check_owner`] to the caller.
+    pub(super) fn unchecked(job: &str, folder_id: &str) -> io::Result<Self> {
         let job = JobName::new(job).map_err(io::Error::other)?;
         let scope = match Node::from_env().map_err(io::Error::other)? {
             // Each `muster run` may start a new cluster, and must find the files of the last one.
@@ -55,9 +69,20 @@ impl WorkFolder {
         // Several accounts may have the same `MUSTER_WORK`.
         let uid = rustix::process::geteuid().as_raw();
         let own = std::path::absolute(parent)?.join(format!("work-{uid}"));
-        let folder = Self(own.join(format!("{job}-{scope}")));
-        check_owner(&own)?;
-        Ok(folder)
+        Ok(Self(own.join(format!("{job}-{scope}"))))
+    }
+
+    /// Refuses a parent that another user has prepared, since the job runs the code in it.
+    pub(super) fn check_owner(&self) -> io::Result<()> {
+        let own = self.0.parent().unwrap_or(&self.0);
+        let owners = [0, rustix::process::geteuid().as_raw()];
+        match own.symlink_metadata() {
+            Ok(metadata) if !owners.contains(&metadata.uid()) => Err(io::Error::other(format!(
+                "{} belongs to another user",
+                own.display()
+            ))),
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -76,6 +101,28 @@ impl WorkFolder {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Index::default()),
             Err(error) => Err(error),
         }
+    }
+
+    /// Records the world for which the directory is used. A log that has lost this world then
+    /// cannot have the directory deleted.
+    pub(super) fn record_world(&self, history: History, generation: Generation) -> io::Result<()> {
+        if self.last_world()? == Some((history, generation)) {
+            return Ok(());
+        }
+        let text = format!("{} {}\n", history.0, generation.0);
+        durable::write(&self.0.join(WORLD_FILE), text.as_bytes())
+    }
+
+    /// Returns the recorded world. The directories of earlier releases have none.
+    pub(super) fn last_world(&self) -> io::Result<Option<(History, Generation)>> {
+        let bytes = match fs::read(self.0.join(WORLD_FILE)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            read => read?,
+        };
+        let text = String::from_utf8_lossy(&bytes);
+        let mut numbers = text.split_whitespace().map_while(|word| word.parse().ok());
+        let history = numbers.next().map(History);
+        Ok(history.zip(numbers.next().map(Generation)))
     }
 
     /// Installs the snapshot that is unpacked in `source`. Code always gets its submitted version.
@@ -102,7 +149,7 @@ impl WorkFolder {
         let own = self.0.parent().unwrap_or(&self.0);
         durable::create_folder(own.parent().unwrap_or(own), 0o777)?;
         durable::create_folder(own, 0o700)?;
-        check_owner(own)?;
+        self.check_owner()?;
         durable::create_folder(&self.0, 0o777)?;
         let lock = File::create(self.0.join("lock"))?;
         lock.lock()?;
@@ -145,11 +192,11 @@ impl WorkFolder {
         }
         let is_new = kept != *index;
         if is_new {
-            for (name, hash) in &previous.files {
-                if !index.files.contains_key(name) && is_intact(name, hash) {
-                    remove_with_empty_parents(&files, Path::new(name))?;
-                }
-            }
+            let dropped = previous
+                .files
+                .iter()
+                .filter(|(name, hash)| !index.files.contains_key(*name) && is_intact(name, hash));
+            remove_with_empty_parents(&files, dropped.map(|(name, _)| Path::new(name)))?;
             kept.files.retain(|name, hash| {
                 index.files.get(name) == Some(hash) && files.join(name).exists()
             });
@@ -198,11 +245,11 @@ impl WorkFolder {
             let path = self.files().join(name);
             let parent = path.parent().unwrap_or(&path);
             // Python would take the old bytecode for a file of the same size and second.
-            let _ = fs::remove_dir_all(parent.join("__pycache__"));
+            deletion::delete_or_warn(&parent.join(BYTECODE_DIR));
             let moved = fs::create_dir_all(parent).and_then(|()| fs::rename(staged(number), &path));
             moved.map_err(|error| with_path(name.as_ref(), &error))?;
         }
-        fs::remove_dir_all(staging)
+        deletion::delete_all(&staging)
     }
 
     fn record(&self, index: &Index) -> io::Result<()> {
@@ -245,25 +292,32 @@ fn is_torn_copy(copy: &Path, original: &Path) -> bool {
     }
 }
 
-/// Refuses a directory that another user has prepared, since the job runs the code in it.
-fn check_owner(folder: &Path) -> io::Result<()> {
-    let owners = [0, rustix::process::geteuid().as_raw()];
-    match folder.symlink_metadata() {
-        Ok(metadata) if !owners.contains(&metadata.uid()) => Err(io::Error::other(format!(
-            "{} belongs to another user",
-            folder.display()
-        ))),
-        _ => Ok(()),
-    }
-}
-
-fn remove_with_empty_parents(root: &Path, name: &Path) -> io::Result<()> {
-    fs::remove_file(root.join(name))?;
-    let parents = name.ancestors().skip(1);
-    for parent in parents.filter(|parent| !parent.as_os_str().is_empty()) {
-        let _ = fs::remove_dir_all(root.join(parent).join("__pycache__"));
-        // This fails if the directory has other files.
-        let _ = fs::remove_dir(root.join(parent));
+/// Deletes files, and the directories that have nothing else but bytecode. A file that the job has
+/// mounted or linked in the place of one of them is not the submitted copy, and stays.
+fn remove_with_empty_parents<'a>(
+    root: &Path,
+    names: impl Iterator<Item = &'a Path>,
+) -> io::Result<()> {
+    let files = BTreeSet::from_iter(names.map(|name| root.join(name)));
+    let parents = files.iter().flat_map(|file| file.ancestors().skip(1));
+    let parents = BTreeSet::from_iter(parents.filter(|it| it.starts_with(root) && *it != root));
+    let is_bytecode = |path: &Path| {
+        let mut caches = path.ancestors().filter(|it| it.ends_with(BYTECODE_DIR));
+        caches.any(|cache| cache.parent().is_some_and(|it| parents.contains(it)))
+    };
+    let is_kept = |entry: deletion::Entry<'_>| {
+        let is_parent = entry.is_folder && parents.contains(entry.path);
+        !is_parent && !files.contains(entry.path) && !is_bytecode(entry.path)
+    };
+    let all = files
+        .iter()
+        .map(PathBuf::as_path)
+        .chain(parents.iter().copied());
+    for top in all.filter(|it| it.parent() == Some(root)) {
+        match deletion::delete(top, is_kept) {
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => tracing::warn!("{error}"),
+            deleted => drop(deleted?),
+        }
     }
     Ok(())
 }

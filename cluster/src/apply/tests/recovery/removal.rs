@@ -19,6 +19,7 @@ impl Cluster {
             inputs_used_ms: 0,
             newest_process: job.newest_process.0,
             machines: ["w".to_owned()].into(),
+            progress: None,
         }
     }
 
