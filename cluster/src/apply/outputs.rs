@@ -25,13 +25,16 @@ impl Storage {
     /// A program without a snapshot runs in the submitter's folder, and the launcher of a local run
     /// collects the outputs itself.
     pub(super) fn of(submission: &Submission, spec: &JobSpec) -> Self {
-        if submission.has_no_processes || !spec.may_have_work_folders() {
-            return Self::None;
-        }
-        match submission.rules_version {
-            FIRST_AWAITING_RULES_VERSION.. => Self::BeforeEnd,
-            FIRST_RULES_VERSION.. => Self::AfterEnd,
-            _ => Self::None,
+        let version = submission.rules_version;
+        if version < FIRST_RULES_VERSION
+            || submission.has_no_processes
+            || !spec.may_have_work_folders()
+        {
+            Self::None
+        } else if version < FIRST_AWAITING_RULES_VERSION {
+            Self::AfterEnd
+        } else {
+            Self::BeforeEnd
         }
     }
 

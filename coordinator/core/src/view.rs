@@ -231,7 +231,8 @@ impl Coordinator {
         let latest = progress.latest_step();
         let reason = match &job.phase {
             Phase::Ended(outcome) => outcome.reason.clone(),
-            Phase::Storing(_) => STORING_OUTPUTS.to_owned(),
+            Phase::Storing(outcome) if outcome.reason.is_empty() => STORING_OUTPUTS.to_owned(),
+            Phase::Storing(outcome) => format!("{}; {STORING_OUTPUTS}", outcome.reason),
             _ => {
                 let stall = || self.stall_reason(name, job, progress);
                 let eviction = job.queue.eviction.iter();

@@ -77,6 +77,9 @@ impl ClientsService {
 fn update_reply(update: &v1::JobUpdate, before: &v1::JobView) -> String {
     let was_held = before.queue.as_ref().is_some_and(|queue| queue.held);
     let hold = update.held.map(|is_held| match (is_held, was_held) {
+        (true, _) if before.is_storing_outputs => {
+            "ends once its outputs are stored; nothing changes"
+        }
         (true, _) if before.state == JobState::Running => {
             "is held; it saves a checkpoint and returns to the queue until it is released"
         }

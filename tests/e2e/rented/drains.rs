@@ -57,12 +57,17 @@ fn drain_stores_the_outputs_of_a_job_that_continues_elsewhere() {
         return;
     };
     let mut fleet = Fleet::new(network, &[]);
+    let work = fleet.on_disk("").display().to_string();
+    fleet
+        .cluster
+        .environment
+        .push(("MUSTER_WORK".to_owned(), work));
     fleet.add_worker("w1");
     // Only the first machine has the marker, so only its directory gets the file.
     fs::write(fleet.disk_of("w1").join("marker"), "first").unwrap();
     let marker = fleet.on_disk("marker");
     let script = format!(
-        "''; rm model; cp {} model; echo copied; sleep 600 #",
+        "''; cp {} model; echo copied; sleep 600 #",
         marker.display()
     );
     submit(&fleet, &script, &[]);

@@ -16,6 +16,9 @@ use crate::secrets::Secrets;
 
 const TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
+/// The time limit for naming the outputs on a worker that stores none. The job's end waits for it.
+const SKIP_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The maximum length of a problem's description, which the coordinators store.
 const MAX_PROBLEM_CHARS: usize = 500;
 
@@ -27,16 +30,13 @@ pub(super) async fn store(
     store: &v1::StoreOutputs,
     launch: &LaunchOptions,
 ) -> v1::StoredOutputs {
-    let max_bytes = if store.lists_only {
-        0
-    } else {
-        transfers.max_output_bytes
+    let (max_bytes, timeout) = match transfers.max_output_bytes {
+        _ if store.lists_only => (0, TIMEOUT),
+        0 => (0, SKIP_TIMEOUT),
+        max_bytes => (max_bytes, TIMEOUT),
     };
-    let stored = tokio::time::timeout(
-        TIMEOUT,
-        try_store(transfers, order, store, launch, max_bytes),
-    )
-    .await;
+    let attempt = try_store(transfers, order, store, launch, max_bytes);
+    let stored = tokio::time::timeout(timeout, attempt).await;
     let mut reply = v1::StoredOutputs::default();
     let problem = match stored {
         Ok(Ok(packed)) => {
@@ -45,7 +45,7 @@ pub(super) async fn store(
             packed.problem
         }
         Ok(Err(error)) => transfers.explain(error).to_string(),
-        Err(_) => format!("timed out after {} s", TIMEOUT.as_secs()),
+        Err(_) => format!("timed out after {} s", timeout.as_secs()),
     };
     let masker = Masker::new(&Secrets(store.secrets.clone()));
     // The text may name the job's files, and becomes one line of its log.

@@ -104,7 +104,7 @@ impl Drain {
         }
         for copy in &left {
             let problem = escape_control_chars(&copy.problem);
-            eprint_line(&format!("{}: {problem}", only_copy(copy)));
+            eprint_line(&format!("{}; {problem}", only_copy(copy)));
         }
         Err(Failure::failed(format!(
             "worker {} runs no job, but the files above would be lost with the drained workers; \

@@ -182,7 +182,9 @@ async fn find_cause(client: &Client, job: &str) -> Option<String> {
         .await
         .ok()?
     {
-        Ok(view) if view.state != JobState::Running => Some(describe_state(&view)),
+        Ok(view) if view.state != JobState::Running || view.is_storing_outputs => {
+            Some(describe_state(&view))
+        }
         Err(Error::Refused { reason, .. }) => Some(reason),
         _ => None,
     }
@@ -196,6 +198,9 @@ pub(super) fn describe_state(view: &v1::JobView) -> String {
         _ => "is",
     };
     match view.reason.as_str() {
+        reason if view.state == JobState::Running && view.is_storing_outputs => {
+            format!("the job's program has ended ({reason})")
+        }
         "" => format!("the job {verb} {}", view.state),
         reason => format!("the job {verb} {} ({reason})", view.state),
     }

@@ -35,7 +35,7 @@ impl Coordinator {
         let Some(job) = self.state.jobs.get(name) else {
             return;
         };
-        if let Phase::Storing(outcome) = &job.phase {
+        if let (Effect::Stopping { .. }, Phase::Storing(outcome)) = (effect, &job.phase) {
             // The ranks' time ends here, although the job's last event follows later.
             let ended_s = self.ranks_ended_s(name).unwrap_or(self.time_s());
             self.end_rank_time(name, ended_s, outcome.kind, outcome.step);
