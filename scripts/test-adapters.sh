@@ -17,6 +17,7 @@ shared="tensorboard jsonargparse[signatures] schedulefree torch_ema hydra-core"
 quick_tests="
     test_tied_weights
     test_splitting
+    test_trials
     test_released
     test_transformers_attributes.AttributesTest.test_attributes_and_output_dir_survive_restarts
     test_transformers.StockTest.test_language_model_matches_with_accumulation_and_unequal_lengths

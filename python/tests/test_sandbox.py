@@ -108,6 +108,14 @@ class SandboxTest(LauncherTest):
             self.skipTest("this kernel has no Landlock")
         self.assertIn("with --writable", self.shell("rm -r a", WITHOUT_MOUNTS))
 
+    def test_tracker_is_turned_off_even_if_it_was_imported_first(self):
+        (self.kept / "wandb.py").write_text("def init(project, mode=None): print(mode)")
+        program = "from wandb import init; import muster; init('runs', 'online')"
+        # Without the sandbox's entry in PYTHONPATH, only `import muster` can patch the tracker.
+        python = ["env", f"PYTHONPATH={self.kept}:{TESTS.parent}", warm_python(), "-c", program]
+        self.shell(f"{shlex.join(python)} > ../kept/mode")
+        self.assertEqual((self.kept / "mode").read_text(), "disabled\n")
+
     def test_writable_must_be_a_folder(self):
         self.assertIn("--writable a/b: ", self.trial("check", "--writable=a/b", "true", code=2))
 

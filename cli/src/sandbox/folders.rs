@@ -10,13 +10,16 @@ use rustix::process::{getegid, geteuid};
 
 /// The folders in which libraries keep downloads and compiled code.
 const CACHES_IN_HOME: [&str; 4] = [".cache", ".triton", ".nv", ".local/share/uv"];
-const CACHE_VARIABLES: [&str; 10] = [
+const CACHE_VARIABLES: [&str; 13] = [
     "XDG_CACHE_HOME",
     "MUSTER_CACHE",
     "UV_CACHE_DIR",
     "HF_HUB_CACHE",
     "HF_DATASETS_CACHE",
     "HF_XET_CACHE",
+    "HF_MODULES_CACHE",
+    "TRANSFORMERS_CACHE",
+    "SENTENCE_TRANSFORMERS_HOME",
     "TORCH_HOME",
     "TORCH_EXTENSIONS_DIR",
     "TORCHINDUCTOR_CACHE_DIR",

@@ -27,7 +27,7 @@ def patch(module: str, substitutes: dict[str, Substitute]) -> None:
 def wrap(original: Any, substitute: Substitute) -> Any:
     """Return an object that resembles ``original``, but calls ``substitute``."""
     if isinstance(original, type):
-        members = {
+        members: dict[str, Callable[..., Any]] = {
             "__call__": lambda _, /, *args, **kwargs: substitute(original, *args, **kwargs),
             "__instancecheck__": lambda _, value: isinstance(value, original),
         }

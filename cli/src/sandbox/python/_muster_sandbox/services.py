@@ -122,6 +122,7 @@ def _disconnect_mlflow(folder: str) -> None:
 
 
 def _open_mlflow_store(kind: str, folder: str, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+    import copy
     import fcntl
     import importlib
 
@@ -129,11 +130,13 @@ def _open_mlflow_store(kind: str, folder: str, original: Any, /, *args: Any, **k
     with open(f"{folder}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         local = importlib.import_module(f"mlflow.store.{kind}.file_store").FileStore(os.path.join(folder, kind))
+    # The store's calls of its own methods must not reach the real store.
+    outer = copy.copy(local)
     for name in dir(local):
         if not name.startswith("_") and callable(getattr(type(local), name, None)):
             substitute = partial(_call_mlflow, partial(original, *args, **kwargs))
-            setattr(local, name, wrap(getattr(local, name), substitute))
-    return local
+            setattr(outer, name, wrap(getattr(local, name), substitute))
+    return outer
 
 
 def _call_mlflow(open_real: Callable[[], Any], local: Any, /, *args: Any, **kwargs: Any) -> Any:
