@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod guide;
+mod kept_files;
 mod random;
 mod removal;
 mod scenario;

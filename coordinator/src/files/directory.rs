@@ -41,6 +41,9 @@ pub(super) struct State {
     pub(super) workers: BTreeMap<String, Worker>,
     /// The folders whose files may need to be copied or removed.
     pub(super) unsettled: BTreeSet<String>,
+    /// The checkpoints that inspections have found to be newer than their job's record, each with
+    /// the worker that reported them.
+    pub(super) newer_checkpoints: BTreeMap<JobName, (String, v1::Found)>,
     /// The time at which the first of the current workers connected.
     since: Option<Instant>,
     /// The files that have appeared while their worker was connected, by worker and folder. A disk

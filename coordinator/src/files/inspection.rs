@@ -100,6 +100,12 @@ async fn ask_worker(
                 );
                 inspection.newer.insert(job.clone(), finding);
             }
+            if let Some(found) = result.newer_checkpoints {
+                let mut state = directory.lock();
+                state
+                    .newer_checkpoints
+                    .insert(job.clone(), (worker.clone(), found));
+            }
         }
     }
     inspection

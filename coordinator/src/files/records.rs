@@ -218,7 +218,31 @@ impl Records {
                 submission.found = Some(Box::new(found));
             }
         }
+        if submission.found.is_none() {
+            submission.found = self.inspected(spec).await?.map(Box::new);
+        }
         Ok(())
+    }
+
+    /// Returns the checkpoints for which a job's removal was refused, if its log still lacks them.
+    async fn inspected(&self, spec: &JobSpec) -> Result<Option<FoundCheckpoints>, Status> {
+        let finding = self.directory.lock().newer_checkpoints.remove(&spec.name);
+        let Some((worker, found)) = finding else {
+            return Ok(None);
+        };
+        let found = FoundCheckpoints::from(found);
+        let name = spec.name.clone();
+        let read = self.driver.read_linearizable(move |coordinator, _| {
+            let job = coordinator.job(&name)?;
+            let node = coordinator
+                .state()
+                .nodes
+                .get(&WorkerName::new(&worker).ok()?)?;
+            let is_lost =
+                node.accepts_jobs_of(&job.spec.owner) && coordinator.has_lost(&job, &found);
+            is_lost.then_some(found)
+        });
+        read.await
     }
 }
 

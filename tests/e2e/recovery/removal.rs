@@ -11,12 +11,12 @@ use super::scenario::Scenario;
 use super::scenario::Workers::KeepRunning;
 use super::site::{Location, Site, WORKERS};
 
-fn start(test: &str, location: Location) -> Option<Site> {
+pub(super) fn start(test: &str, location: Location) -> Option<Site> {
     Some(Site::new(Network::enter_privileged(test)?, location, 1))
 }
 
 #[track_caller]
-fn assert_refused(site: &Site, user: &str, arguments: &[&str], expected: &str) {
+pub(super) fn assert_refused(site: &Site, user: &str, arguments: &[&str], expected: &str) {
     let output = site.try_run(user, arguments);
     let is_explained = String::from_utf8_lossy(&output.stderr).contains(expected);
     assert!(
@@ -26,7 +26,7 @@ fn assert_refused(site: &Site, user: &str, arguments: &[&str], expected: &str) {
 }
 
 /// Submits a script of Alice's, from a folder that only her machine has.
-fn submit_script(site: &Site, name: &str, script: &str, options: &[&str]) {
+pub(super) fn submit_script(site: &Site, name: &str, script: &str, options: &[&str]) {
     let folder = site.laptop().join(name);
     fs::create_dir_all(&folder).unwrap();
     let job = format!("name = '{name}'\nprogram.command = ['sh', 'run.sh']\nworkers.max = 1");
@@ -37,7 +37,7 @@ fn submit_script(site: &Site, name: &str, script: &str, options: &[&str]) {
 }
 
 /// Submits a built-in model of Alice's that trains for two steps.
-fn submit_model(site: &Site, name: &str, options: &[&str]) {
+pub(super) fn submit_model(site: &Site, name: &str, options: &[&str]) {
     let (file, name) = (site.path("small.toml"), format!("name={name}"));
     let settings = [
         name.as_str(),
@@ -51,7 +51,7 @@ fn submit_model(site: &Site, name: &str, options: &[&str]) {
 }
 
 /// Waits until no server has a path that contains one of these texts.
-fn wait_until_gone(site: &Site, texts: &[&str]) {
+pub(super) fn wait_until_gone(site: &Site, texts: &[&str]) {
     for machine in site.servers() {
         eventually(TIMEOUT, &format!("the deletion on {machine}"), || {
             let paths = site.output_of(machine, "cd $DISK && find . ! -type d");

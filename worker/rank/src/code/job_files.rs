@@ -56,9 +56,11 @@ impl Job<'_> {
             JobFilesAction::InspectLocal => {
                 self.for_work_folders(|job, work| job.keep_if_newer(work).map(drop));
                 self.for_checkpoint_folders(is_local, checkpoint::inspect_folder);
+                self.describe_newer_checkpoints();
             }
             JobFilesAction::InspectShared => {
                 self.for_checkpoint_folders(|_| true, checkpoint::inspect_folder);
+                self.describe_newer_checkpoints();
             }
             JobFilesAction::DeleteLocal => {
                 self.for_work_folders(Self::delete);
@@ -103,6 +105,19 @@ impl Job<'_> {
                 }
             }
         }
+    }
+
+    /// Reports the checkpoints from which a resubmission can continue.
+    fn describe_newer_checkpoints(&mut self) {
+        let Some(progress) = self.files.progress else {
+            return;
+        };
+        let kept = self.result.kept.iter();
+        let folders = kept.filter(|it| self.files.folders.contains(&it.path));
+        let mut newer = folders.filter(|it| it.reason() == v1::KeepReason::Newer);
+        let found =
+            newer.find_map(|it| checkpoint::newer_than(it.path.as_ref(), progress.step).ok()?);
+        self.result.newer_checkpoints = found.as_ref().map(Into::into);
     }
 
     /// Whether a path is known to exist. Reports one that cannot be examined.
