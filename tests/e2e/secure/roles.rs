@@ -171,6 +171,7 @@ async fn every_rpc_admits_only_the_roles_of_its_rule() {
         /muster.v1.Files/Hold: worker
         /muster.v1.Files/List: coordinator
         /muster.v1.Files/Locate: worker
+        /muster.v1.Files/OnlyCopies: admin
         /muster.v1.Files/PlanRetention: admin
         /muster.v1.Files/Pull: coordinator
         /muster.v1.Files/Put: submitter admin worker
@@ -178,7 +179,6 @@ async fn every_rpc_admits_only_the_roles_of_its_rule() {
         /muster.v1.Files/Relay: worker
         /muster.v1.Files/RemoveJobs: submitter admin
         /muster.v1.Files/RemoveWorker: admin
-        /muster.v1.Files/OnlyCopies: admin
         /muster.v1.Operators/Backup: admin
         /muster.v1.Operators/ChangeGroup: admin
         /muster.v1.Operators/Group: viewer submitter admin coordinator
