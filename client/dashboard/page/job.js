@@ -22,6 +22,13 @@ function lastCheckpointOf({ checkpoints, last_checkpoint: last, state }) {
   return `step ${number(checkpoints.at(-1).step)}${age}`;
 }
 
+// A warning for each worker whose newest outputs are not completely stored.
+function outputWarningsOf({ outputs }) {
+  const newest = new Map(outputs.map(({ worker, problem }) => [worker, problem]));
+  return [...newest].filter(([, problem]) => problem)
+    .map(([worker, problem]) => el("p", { class: "fault" }, `Not all outputs on ${worker} are stored: ${problem}`));
+}
+
 class Job {
   constructor(name) {
     this.name = name;
@@ -138,6 +145,7 @@ class Job {
         job.array && ["Array", job.array],
       ]),
       job.checkpoint_failure ? el("p", { class: "fault" }, job.checkpoint_failure.message) : undefined,
+      ...outputWarningsOf(job),
       reasonOf(job) ? el("p", { class: "why" }, reasonOf(job)) : undefined,
       job.partition ? el("p", { class: "why" }, `Partition: ${job.partition.name} (${job.partition.reason})`) : undefined,
       parts.length ? el("p", { class: "why" }, `Rank time: ${parts.join(", ")}`) : undefined,
