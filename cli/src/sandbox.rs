@@ -13,13 +13,14 @@ mod overlays;
 mod python;
 
 use std::ffi::OsStr;
-use std::fs::{self, Permissions};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Once;
+use std::{fs, io};
+
+use muster_storage::{TemporaryFolder, deletion};
 
 use clap::Args;
 
@@ -61,7 +62,9 @@ impl SandboxOptions {
 /// A sandbox. Dropping it deletes the changes that its programs have made.
 #[derive(Debug)]
 pub(crate) struct Sandbox {
+    /// The path of `_temporary`, without links.
     folder: PathBuf,
+    _temporary: TemporaryFolder,
     /// Whether an overlay covers the user's folder for temporary files.
     covers_temporary: bool,
 }
@@ -74,12 +77,10 @@ impl Sandbox {
         words: &[String],
         writable: &[PathBuf],
     ) -> io::Result<Self> {
-        let folder = tempfile::Builder::new()
-            .prefix("muster-sandbox-")
-            .permissions(Permissions::from_mode(0o700))
-            .tempdir()?;
+        let temporary = TemporaryFolder::new("muster-sandbox-")?;
         let mut sandbox = Self {
-            folder: folder.keep().canonicalize()?,
+            folder: temporary.path().canonicalize()?,
+            _temporary: temporary,
             covers_temporary: false,
         };
         let caches = folders::caches(program_folder);
@@ -101,7 +102,7 @@ impl Sandbox {
 
     /// Makes the next command see the real files again.
     pub(crate) fn discard_changes(&self) -> io::Result<()> {
-        remove_tree(&self.folder.join(CHANGES_DIR))?;
+        deletion::delete_all(&self.folder.join(CHANGES_DIR))?;
         fs::create_dir_all(self.temporary_folder())?;
         // A batch job may have put its data there.
         let own = std::env::var_os("TMPDIR").filter(|_| !self.covers_temporary);
@@ -137,15 +138,6 @@ impl Sandbox {
     }
 }
 
-impl Drop for Sandbox {
-    fn drop(&mut self) {
-        if let Err(error) = remove_tree(&self.folder) {
-            let folder = self.folder.display();
-            eprint_line(&format!("warning: cannot delete {folder}: {error}"));
-        }
-    }
-}
-
 /// Returns advice to append to an error, if the program's `output` suggests a refused write.
 pub(crate) fn advice(output: &str) -> &'static str {
     if REFUSALS.iter().any(|text| output.contains(text)) {
@@ -177,20 +169,4 @@ fn warn_about_gaps(plan: &Plan, program_folder: &Path) {
         }
     };
     WARNING.call_once(|| eprint_line(text));
-}
-
-/// Deletes a folder of the sandbox. An overlay, like a program, leaves folders without permissions.
-fn remove_tree(root: &Path) -> io::Result<()> {
-    let mut pending = vec![root.to_owned()];
-    while let Some(folder) = pending.pop() {
-        // The removal reports any error that matters.
-        let _ = fs::set_permissions(&folder, Permissions::from_mode(0o700));
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-        let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        pending.extend(folders.map(|entry| entry.path()));
-    }
-    match fs::remove_dir_all(root) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
 }

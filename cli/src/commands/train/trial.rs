@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use muster_proto::JobState;
+use muster_storage::{TemporaryFolder, deletion};
 use serde::de::DeserializeOwned;
-use tempfile::TempDir;
 
 use super::run::program::{ProgramKind, resolve_command};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
@@ -88,7 +88,7 @@ pub(super) struct Trials {
     plan_variable: &'static str,
     program: Vec<String>,
     timeout: Duration,
-    folder: TempDir,
+    folder: TemporaryFolder,
     sandbox: Sandbox,
     signals: Signals,
 }
@@ -104,7 +104,7 @@ impl Trials {
         let program_folder = std::env::current_dir()?;
         resolve_command(&program, ProgramKind::Detect, &program_folder, false)?;
         let mut writable = options.writable_folders()?;
-        let folder = TempDir::with_prefix(format!("muster-{name}-")).map_err(|error| {
+        let folder = TemporaryFolder::new(&format!("muster-{name}-")).map_err(|error| {
             Failure::bad_input(format!(
                 "cannot create a temporary directory: {error}; set TMPDIR"
             ))
@@ -124,10 +124,7 @@ impl Trials {
     /// Makes the next run start from the beginning, and from the real files.
     pub(super) fn discard_state(&self) -> io::Result<()> {
         self.sandbox.discard_changes()?;
-        match self.state_folder().exists() {
-            true => fs::remove_dir_all(self.state_folder()),
-            false => Ok(()),
-        }
+        deletion::delete_all(&self.state_folder())
     }
 
     /// Returns a `muster run` command, to which the caller adds options.
@@ -149,7 +146,7 @@ impl Trials {
         mut plan: serde_json::Value,
         mut on_event: impl FnMut(&str),
     ) -> Result<Trial<R>, Abort> {
-        let records = TempDir::new_in(&self.folder)?;
+        let records = TemporaryFolder::new_in(self.folder.path(), "records-")?;
         plan["folder"] = records.path().to_string_lossy().into();
         command
             .env(self.plan_variable, plan.to_string())
@@ -187,7 +184,7 @@ impl Trials {
             let _ = tokio::time::timeout(STOP_TIMEOUT, summary).await;
         }
         let summary = ended?;
-        let files = fs::read_dir(&records)?.map(|file| Ok(file?.path()));
+        let files = fs::read_dir(records.path())?.map(|file| Ok(file?.path()));
         let mut files = files.collect::<io::Result<Vec<_>>>()?;
         files.sort();
         let processes = files.iter().map(|file| read_records(file));
