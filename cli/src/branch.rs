@@ -2,13 +2,15 @@
 //! so an interrupted command has either changed nothing or is complete. See ADR 49.
 //!
 //! 1. `source` opens the job, and checks that it can continue from the step.
-//! 2. `copy` gives a fork its own checkpoint.
-//! 3. `launch` submits the job to its cluster, or runs it on this machine.
-//! 4. `abandoned` marks and lists the checkpoints that a rewind has left.
+//! 2. `revision` chooses the code that continues, and the steps that must first be replayed.
+//! 3. `copy` gives the job its own copy of the checkpoint that it starts from.
+//! 4. `launch` submits the job to its cluster, or runs it on this machine.
+//! 5. `abandoned` marks and lists the checkpoints that a rewind has left.
 
 pub(crate) mod abandoned;
 pub(crate) mod copy;
 mod launch;
+mod revision;
 mod source;
 
 use std::collections::BTreeMap;
@@ -17,6 +19,7 @@ use std::path::Path;
 
 use muster_client::{Client, Error};
 use muster_cluster::error_chain;
+use muster_cluster::job::source as source_keys;
 use muster_cluster::state::{FoundCheckpoints, Manifest};
 use muster_job::checkpoint::{self, Description};
 use muster_proto::v1;
@@ -31,8 +34,10 @@ pub(crate) use source::Source;
 #[derive(Clone, Debug)]
 pub(crate) struct Branch {
     request: v1::Branch,
-    /// A fork's copy of its first checkpoint.
+    /// The job's copy of its first checkpoint, unless a rewind starts from one that it has.
     copy: Option<Description>,
+    /// The project and the code with which the job continues.
+    pub(crate) source: source_keys::Source,
     /// Whether the job waits for the user, instead of starting.
     pub(crate) is_held: bool,
     is_json: bool,
@@ -50,6 +55,7 @@ impl Branch {
         let submit = v1::Submit {
             branch: Some(self.request.clone()),
             fresh: false,
+            source: self.source.clone(),
             found: self.copy.as_ref().map(to_found),
             ..submit
         };

@@ -49,6 +49,14 @@ impl Failure {
         }
     }
 
+    /// Creates a failure with the exit code of an interrupted run.
+    pub(crate) fn interrupted(text: impl Into<String>) -> Self {
+        Self {
+            code: INTERRUPTED,
+            text: text.into(),
+        }
+    }
+
     /// Creates a failure with exit code 255, as in ssh: a remote command's own code is unknown.
     pub(crate) fn disconnected(text: impl Into<String>) -> Self {
         Self {

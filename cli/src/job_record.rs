@@ -1,9 +1,10 @@
 //! Opens a job by name without changing it, on a cluster or as a local run that has ended.
 //!
-//! `steps` collects the job's step records, `code` unpacks its program, and `text` rebuilds its job
-//! file.
+//! `steps` collects the job's step records, `revisions` finds what computed each step, `code`
+//! unpacks its program, and `text` rebuilds its job file.
 
 mod code;
+mod revisions;
 mod steps;
 mod text;
 
@@ -16,6 +17,7 @@ use muster_client::{Client, Error, json};
 use muster_cluster::error_chain;
 use muster_cluster::ids::JobName;
 use muster_cluster::job::JobSpec;
+use muster_cluster::state::Revision;
 use muster_coordinator::{StoredJob, read_stored_job};
 use muster_proto::event::Event;
 use muster_proto::{JobState, convert, v1};
@@ -25,6 +27,7 @@ use crate::local::{is_in_use, past_runs};
 use crate::render::output::eprint_line;
 use crate::run_locator::RunLocator;
 pub(crate) use code::Code;
+pub(crate) use revisions::{SKIPS_KEY, Span};
 pub(crate) use steps::StepRecord;
 
 /// The stored facts about one job.
@@ -33,6 +36,8 @@ pub(crate) struct JobRecord {
     pub(crate) place: Place,
     /// The job as last submitted. A cluster masks the variables that look like secrets.
     pub(crate) spec: JobSpec,
+    /// The versions of the job that trained its steps. An earlier release reports none.
+    pub(crate) revisions: Vec<Revision>,
     pub(crate) ledger: v1::LedgerReply,
     pub(crate) view: v1::JobView,
     /// The job's directory, if it is a local run, whether or not it is running.
@@ -97,6 +102,7 @@ impl Place {
 
 impl JobRecord {
     pub(crate) async fn open(name: &str, locator: &RunLocator) -> Result<Self, Failure> {
+        let name = &Box::pin(locator.resolve_name(name)).await?;
         let place = Place::find(name, locator).await?;
         let (job, folder) = match &place {
             Place::Local(folder) => (read_local(name, folder)?, Some(folder.clone())),
@@ -108,14 +114,30 @@ impl JobRecord {
                 (job, running.filter(|_| !has_inputs))
             }
         };
-        Ok(Self {
+        Ok(Self::new(job, place, folder))
+    }
+
+    /// Opens a cluster's job. `folder` is its directory if the cluster is that of a local run.
+    pub(crate) async fn fetch(
+        name: &str,
+        client: &Client,
+        folder: Option<&Path>,
+    ) -> Result<Self, Failure> {
+        let job = Box::pin(fetch(name, client)).await?;
+        let place = Place::Cluster(client.clone());
+        Ok(Self::new(job, place, folder.map(Path::to_owned)))
+    }
+
+    fn new(job: StoredJob, place: Place, folder: Option<PathBuf>) -> Self {
+        Self {
             name: job.view.job.clone(),
             place,
             spec: job.spec,
+            revisions: job.revisions,
             ledger: job.ledger,
             view: job.view,
             folder,
-        })
+        }
     }
 
     /// Passes each of the job's events to `visit`, oldest first.
@@ -159,9 +181,10 @@ impl JobRecord {
         world.or(worlds.first())?.class.as_ref()
     }
 
-    /// Returns the text of a job file with the job's settings and absolute paths.
-    pub(crate) fn job_text(&self) -> Result<String, Failure> {
-        let masked = self.spec.table().secret_variable_names();
+    /// Returns the text of a job file with the settings of one of the job's revisions, and absolute
+    /// paths.
+    pub(crate) fn job_text(&self, revision: &JobSpec) -> Result<String, Failure> {
+        let masked = revision.table().secret_variable_names();
         if matches!(self.place, Place::Cluster(_)) && !masked.is_empty() {
             return Err(Failure::bad_input(format!(
                 "the cluster does not reveal {} in program.variables of job {}; submit the job \
@@ -170,7 +193,7 @@ impl JobRecord {
                 self.name
             )));
         }
-        text::rebuild(&self.spec).map_err(|reason| {
+        text::rebuild(revision).map_err(|reason| {
             Failure::bad_input(format!(
                 "this build cannot reproduce the settings of job {}; use the build that ran it: \
                  {reason}",
@@ -179,15 +202,20 @@ impl JobRecord {
         })
     }
 
-    /// Returns the code that the job's program ran in a history, if it was stored. A cluster has
-    /// only the code of the last submission.
-    pub(crate) async fn code(&self, history: u64) -> Result<Option<Code>, Failure> {
+    /// Returns the code that a revision of the job's program ran in a history, if it was stored.
+    pub(crate) async fn code(
+        &self,
+        revision: &JobSpec,
+        history: u64,
+    ) -> Result<Option<Code>, Failure> {
         let code = match (&self.folder, &self.place) {
-            (Some(folder), _) => Code::read(&self.spec, folder, history),
             (None, Place::Cluster(client)) => {
-                Box::pin(Code::download(&self.name, &self.spec, client)).await
+                Box::pin(Code::download(&self.name, revision, client)).await
             }
-            (None, Place::Local(_)) => Ok(None),
+            _ => {
+                let archive = self.archive(revision, history);
+                archive.map(|path| Code::read(revision, &path)).transpose()
+            }
         };
         code.map_err(|error| {
             Failure::bad_input(format!("cannot get the code of job {}: {error}", self.name))
@@ -197,11 +225,16 @@ impl JobRecord {
 
 async fn fetch(name: &str, client: &Client) -> Result<StoredJob, Failure> {
     let (view, ledger) = (client.job(name).await?, client.ledger(name).await?);
+    let unknown =
+        |error| Failure::bad_input(format!("job {name}: {error}; use the coordinator's build"));
     let spec = convert::job_from_proto(ledger.job_spec.clone().unwrap_or_default());
-    let spec = spec.map_err(|error| {
-        Failure::bad_input(format!("job {name}: {error}; use the coordinator's build"))
-    })?;
-    Ok(StoredJob { spec, view, ledger })
+    let revisions = ledger.revisions.iter().cloned().map(Revision::try_from);
+    Ok(StoredJob {
+        spec: spec.map_err(unknown)?,
+        revisions: revisions.collect::<Result<_, _>>().map_err(unknown)?,
+        view,
+        ledger,
+    })
 }
 
 /// Returns the directory of the local run with this name, or else of the torchrun script.

@@ -3,7 +3,6 @@
 
 mod data_inputs;
 pub(crate) mod inputs;
-mod name;
 mod resume;
 pub(crate) mod snapshot;
 
@@ -17,13 +16,15 @@ use clap::Args;
 use muster_cluster::job::Override;
 use muster_cluster::job::spec::WorkersSpec;
 use muster_job::{JobFile, PreparedJob, model_at_path, read_text};
+use muster_program::jobs::ProgramSpec;
 
 use crate::arguments::{parse_checkpoint_interval, parse_size};
 use crate::branch::Branch;
 use crate::failure::Failure;
+use crate::project::claim::Claim;
 use crate::render::output::eprint_line;
 use crate::run_locator::RunLocator;
-pub(crate) use name::first_unclaimed_name;
+use crate::sources::Sources;
 use snapshot::SnapshotOptions;
 
 /// The job options that both `train` and `submit` take.
@@ -39,6 +40,9 @@ pub(crate) struct JobArguments {
     /// Discard any earlier run with this name and start over
     #[arg(long)]
     pub(crate) fresh: bool,
+    /// Continue the job with this name even if it was started from another folder or machine
+    #[arg(long)]
+    pub(crate) take_over: bool,
     /// The checkpoint interval, in steps (500) or time (10m); overrides the job file [default: 5m,
     /// or the interval that a resumed job had]
     #[arg(long, value_name = "INTERVAL", value_parser = parse_checkpoint_interval)]
@@ -99,8 +103,12 @@ pub(crate) struct JobRequest {
     pub(crate) snapshot: Option<SnapshotOptions>,
     /// Set if the job is rewound or forked.
     pub(crate) branch: Option<Box<Branch>>,
-    /// The absolute path of the job file, or the working directory of a program that has none.
-    origin: PathBuf,
+    /// The project that starts the job.
+    pub(crate) claim: Claim,
+    /// Whether the job may be that of another project.
+    pub(crate) takes_over: bool,
+    /// Whether the job file or an option names the job.
+    pub(crate) is_named: bool,
     /// The value of `--max-data-size`.
     max_data_bytes: Option<u64>,
 }
@@ -113,17 +121,19 @@ impl JobRequest {
             is_fresh: false,
             snapshot: None,
             branch: Some(Box::new(branch)),
-            origin: PathBuf::new(),
+            claim: Claim::default(),
+            takes_over: false,
+            is_named: true,
             max_data_bytes: None,
         }
     }
 
-    /// Records this job file as the owner of a state folder, so that an unnamed job from another
-    /// file gets a different folder.
-    pub(crate) fn claim_state_folder(&self, state: &Path) {
-        if self.branch.is_none() {
-            name::claim(state, &self.origin);
-        }
+    /// Reads the files of the job's program, if it has one.
+    pub(crate) fn read_sources(&self, state: Option<&Path>) -> Option<Sources> {
+        let program = ProgramSpec::from_table(self.job.spec.table()).ok()??;
+        let mut excluded = snapshot::own_paths(self);
+        excluded.extend(state.map(Path::to_owned));
+        Some(Sources::read(&program.folder, &program.command, excluded))
     }
 }
 
@@ -162,7 +172,15 @@ pub(crate) fn prepare_text(
     workers: impl FnOnce(&WorkersSpec) -> Result<Option<u32>, Failure>,
 ) -> Result<JobRequest, Failure> {
     let origin = std::path::absolute(&arguments.file)?;
-    let (name, name_owner) = name::default_for_file(&origin, runs_dir);
+    let mut claim = Claim::of_job_file(&origin);
+    let preferred = claim.default_name_of_file(&origin, Path::new("")).name;
+    let runs_dir = if arguments.take_over {
+        Path::new("")
+    } else {
+        runs_dir
+    };
+    let default = claim.default_name_of_file(&origin, runs_dir);
+    let name = default.name;
     let base_dir = origin.parent().unwrap_or(Path::new("/"));
     let display_path = arguments.file.display().to_string();
     let mut overrides = [overrides(&arguments.set)?, arguments.flags.clone()].concat();
@@ -177,7 +195,10 @@ pub(crate) fn prepare_text(
     if arguments.is_standalone {
         file.ignore_queue();
     }
-    let name_owner = name_owner.filter(|_| file.name() == name);
+    let is_named = JobFile::parse(text, &display_path, base_dir, "", &overrides)
+        .is_ok_and(|unnamed| !unnamed.name().is_empty());
+    let name_owner = default.taken_by.filter(|_| !is_named);
+    claim.alias = (!is_named && name != preferred).then_some(preferred);
     let locator = &arguments.locator;
     let mut checked = file.check(|name, path| {
         locator
@@ -194,12 +215,18 @@ pub(crate) fn prepare_text(
         let notice = format!("using job name {name}, because the default name is taken by {other}");
         job.notices.insert(0, notice);
     }
+    if arguments.generated.is_some() {
+        let command = job.spec.table().strings("program.command");
+        claim = Claim::of_command(base_dir, &command.unwrap_or_default());
+    }
     Ok(JobRequest {
         job,
         is_fresh: arguments.fresh,
         snapshot: None,
         branch: None,
-        origin,
+        claim,
+        takes_over: arguments.take_over,
+        is_named,
         max_data_bytes: arguments.max_data_size,
     })
 }
@@ -208,19 +235,21 @@ pub(crate) fn prepare_text(
 pub(crate) fn prepare_program(
     text: &str,
     name: &str,
-    folder: PathBuf,
-    is_fresh: bool,
+    folder: &Path,
     set: &[String],
 ) -> Result<JobRequest, Failure> {
-    let file = JobFile::parse(text, COMMAND_LINE, &folder, name, &overrides(set)?)?;
+    let file = JobFile::parse(text, COMMAND_LINE, folder, name, &overrides(set)?)?;
     let job = file.check(model_at_path)?.prepare()?;
     job.notices.iter().for_each(|notice| eprint_line(notice));
+    let command = job.spec.table().strings("program.command");
     Ok(JobRequest {
+        claim: Claim::of_command(folder, &command.unwrap_or_default()),
         job,
-        is_fresh,
+        is_fresh: false,
         snapshot: None,
         branch: None,
-        origin: folder,
+        takes_over: false,
+        is_named: true,
         max_data_bytes: None,
     })
 }
@@ -231,7 +260,10 @@ pub(crate) fn job_name_from_file(
     set: &[String],
     runs_dir: &Path,
 ) -> Result<String, Failure> {
-    let (name, _) = name::default_for_file(&std::path::absolute(file)?, runs_dir);
+    let path = std::path::absolute(file)?;
+    let name = Claim::of_job_file(&path)
+        .default_name_of_file(&path, runs_dir)
+        .name;
     Ok(JobFile::read(file, &name, &overrides(set)?)?
         .name()
         .to_owned())

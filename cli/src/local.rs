@@ -15,12 +15,14 @@ mod lock;
 pub(crate) mod memory_limit;
 pub(crate) mod output;
 pub(crate) mod past_runs;
+mod pinned_code;
 mod previous_run;
+mod queue_reporter;
 mod requests;
 mod restart_backoff;
+mod revision;
 mod run;
 pub(crate) mod signals;
-pub(crate) mod sources;
 mod supervisor;
 pub(crate) mod tasks;
 

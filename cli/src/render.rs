@@ -5,6 +5,7 @@ pub(crate) mod plot;
 pub(crate) mod queue;
 pub(crate) mod report;
 pub(crate) mod resources;
+mod revisions;
 pub(crate) mod run_table;
 pub(crate) mod show;
 pub(crate) mod stored_outputs;

@@ -16,6 +16,7 @@ use crate::failure::Failure;
 use crate::held_checkpoints;
 use crate::local::is_in_use;
 use crate::local::past_runs;
+use crate::project::lookup::Candidates;
 use crate::steps::Steps;
 
 /// The settings that affect a job's results, by key. Empty if they are unknown.
@@ -37,6 +38,30 @@ impl RunLocator {
         Ok(state_folder(self.state.as_deref())?.join("train"))
     }
 
+    /// Returns the stored name of the job that `name` means in the current directory.
+    pub(crate) async fn resolve_name(&self, name: &str) -> Result<String, Failure> {
+        Ok(Box::pin(self.candidates(name)).await?.choose(name))
+    }
+
+    /// Finds the jobs that a name may mean. A local run comes first, unless a cluster is specified.
+    async fn candidates(&self, name: &str) -> Result<Candidates, Failure> {
+        let runs_dir = self.runs_dir();
+        let local = runs_dir.map(|runs_dir| Candidates::of_local_runs(name, &runs_dir));
+        let local = local.unwrap_or_default();
+        let is_explicit = self.cluster.has_explicit_coordinator();
+        if !is_explicit && (!local.is_empty() || self.cluster.has_no_cluster()) {
+            return Ok(local);
+        }
+        let client = self.cluster.client_for_job(name)?;
+        match Candidates::of_cluster(name, &client).await {
+            Ok(found) if !found.is_empty() => Ok(found),
+            Err(error) if past_runs::event_file(name, self.state.as_deref()).is_none() => {
+                Err(error.into())
+            }
+            _ => Ok(local),
+        }
+    }
+
     pub(crate) fn is_running_locally(&self, job: &str) -> bool {
         self.runs_dir()
             .is_ok_and(|runs_dir| is_in_use(&runs_dir.join(job)))
@@ -45,7 +70,8 @@ impl RunLocator {
     pub(crate) async fn load_steps(&self, jobs: &[String]) -> Result<Vec<Steps>, Failure> {
         let mut steps = Vec::new();
         for job in jobs {
-            steps.push(Steps::load(job, &self.cluster, self.state.as_deref()).await?);
+            let job = self.resolve_name(job).await?;
+            steps.push(Steps::load(&job, &self.cluster, self.state.as_deref()).await?);
         }
         Ok(steps)
     }
@@ -77,18 +103,22 @@ impl RunLocator {
         if job.user().is_some() && (path.exists() || self.cluster.has_no_cluster()) {
             return Ok(literal_path);
         }
-        self.locate_job(name).or_else(|mut failure| {
-            if path.is_dir() {
-                return Ok(literal_path);
-            }
-            if name.contains('/') {
-                failure.text = format!(
-                    "no file or folder is named {name:?}, so it was read as USER/JOB: {}",
-                    failure.text
-                );
-            }
-            Err(failure)
-        })
+        let candidates = block_on_thread(self.candidates(name));
+        let stored = candidates.map(|candidates| candidates.choose_and_explain(name));
+        stored
+            .and_then(|job| self.locate_job(&job))
+            .or_else(|mut failure| {
+                if path.is_dir() {
+                    return Ok(literal_path);
+                }
+                if name.contains('/') {
+                    failure.text = format!(
+                        "no file or folder is named {name:?}, so it was read as USER/JOB: {}",
+                        failure.text
+                    );
+                }
+                Err(failure)
+            })
     }
 
     /// Locates a job's checkpoints. An explicitly specified cluster takes precedence over local
@@ -162,18 +192,25 @@ impl RunLocator {
         })
     }
 
-    /// Fetches a job's ledger, the record of its steps and checkpoints. Uses a separate thread,
-    /// because the synchronous callers may or may not be inside an async runtime.
+    /// Fetches a job's ledger, the record of its steps and checkpoints.
     fn fetch_ledger(&self, job: &str) -> Result<v1::LedgerReply, Failure> {
-        let fetch = || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()?;
-            runtime.block_on(async { Ok(self.cluster.client_for_job(job)?.ledger(job).await?) })
-        };
-        std::thread::scope(|scope| scope.spawn(fetch).join())
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        block_on_thread(async { Ok(self.cluster.client_for_job(job)?.ledger(job).await?) })
     }
+}
+
+/// Runs a future on a separate thread, because the synchronous callers may or may not be inside an
+/// async runtime.
+fn block_on_thread<T: Send>(
+    future: impl Future<Output = Result<T, Failure>> + Send,
+) -> Result<T, Failure> {
+    let run = || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        runtime.block_on(future)
+    };
+    std::thread::scope(|scope| scope.spawn(run).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Fetches a job's settings from its cluster.

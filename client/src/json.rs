@@ -3,6 +3,7 @@
 
 mod usage;
 
+use muster_cluster::job::source;
 use muster_cluster::job::variables::mask_reason;
 use muster_proto::event::{Event, RankTime};
 use muster_proto::v1;
@@ -159,6 +160,7 @@ pub fn job_summary(job: &v1::JobView) -> Value {
     json!({
         "job": job.job,
         "owner": job.owner,
+        "project": job.source.get(source::FOLDER),
         "state": job.state,
         "reason": job.reason,
         "step": job.step,
@@ -181,6 +183,17 @@ pub fn job_summary(job: &v1::JobView) -> Value {
         "limit_reason": queue.and_then(|queue| text(&queue.limit_reason)),
         "last_checkpoint": job.last_checkpoint.map(last_checkpoint),
         "checkpoint_failure": job.checkpoint_failure.as_ref().map(checkpoint_failure),
+    })
+}
+
+fn revision(revision: &v1::RevisionView) -> Value {
+    json!({
+        "first_step": revision.first_step,
+        "last_step": revision.last_step,
+        "command": (!revision.command.is_empty()).then_some(&revision.command),
+        "code": (!revision.code.is_empty()).then_some(&revision.code),
+        "changes": revision.changes,
+        "imported": revision.is_imported,
     })
 }
 
@@ -264,6 +277,8 @@ pub fn job(job: &v1::JobView) -> Value {
         "distrusted": job.distrusted.iter().map(distrusted).collect::<Vec<_>>(),
         "storing_outputs": job.is_storing_outputs,
         "outputs": job.outputs.iter().map(stored_outputs).collect::<Vec<_>>(),
+        "revisions": job.revisions.iter().map(revision).collect::<Vec<_>>(),
+        "untrained_changes": job.untrained_changes,
         "spikes": job.spikes.iter().map(spike).collect::<Vec<_>>(),
         "ranks": job.ranks.iter().map(rank).collect::<Vec<_>>(),
         "partition": job.arrangement.as_ref().map(arrangement),

@@ -413,6 +413,7 @@ impl ClusterState {
             });
         }
         let step = manifest.step;
+        job.record_step(step);
         job.manifests.push(manifest);
         job.retire_checkpoints();
         Ok(Effect::ManifestCommitted {

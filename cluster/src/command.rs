@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use crate::access::{AccessCommand, Actor, JobSecrets};
 use crate::ids::{Generation, History, JobId, JobName, ProcessId, Step, WorkerName};
+use crate::job::source::Source;
 use crate::job::{Error, JobSpec};
 use crate::policy::Policy;
 use crate::state::{
@@ -367,7 +368,7 @@ pub const SUBMISSION_RULES_VERSION: u32 = 5;
 /// A job as a client submits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Submission {
-    /// The canonical text of the job file (the draft). This field and the next four are empty in
+    /// The canonical text of the job file (the draft). This field and the next five are empty in
     /// the log, which stores the spec instead.
     pub draft: String,
     /// The folder against which relative paths in the draft are resolved.
@@ -376,6 +377,8 @@ pub struct Submission {
     pub data_digest: String,
     /// The hashes of the files that were uploaded for the job, by the job key that names each.
     pub inputs: BTreeMap<String, String>,
+    /// The project that submits the job, and its code.
+    pub source: Source,
     /// The name of the submitting user; empty if unknown.
     pub owner: String,
     /// Whether to start over, replacing any earlier job with this name.
@@ -392,7 +395,7 @@ pub struct Submission {
     /// A random id for a job that is new or starts over, which the coordinator adds. `None` in the
     /// entries of earlier builds.
     pub new_id: Option<JobId>,
-    /// Set for a rewind or a fork. `found` then has a fork's copy of its parent's checkpoint.
+    /// Set for a rewind or a fork. `found` then has its own copy of its first checkpoint, if any.
     pub branch: Option<Box<Branch>>,
 }
 

@@ -17,12 +17,13 @@ pub(crate) mod closest_match;
 pub mod draft;
 pub(crate) mod error;
 mod groups;
-mod inputs;
+pub(crate) mod inputs;
 pub mod key;
 pub mod queue;
 pub mod resolve;
 pub mod resources;
 pub mod schema;
+pub mod source;
 pub mod spec;
 pub mod table;
 #[cfg(test)]

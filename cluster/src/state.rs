@@ -10,6 +10,7 @@ mod manifest;
 mod outcome;
 mod outputs;
 mod queue;
+mod revision;
 mod usage;
 mod wall_clock;
 mod work_folders;
@@ -36,6 +37,7 @@ pub use manifest::{FileRef, FoundCheckpoints, Manifest, Provenance};
 pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
 pub use outputs::{JobOutputs, OUTPUTS_PREFIX, OutputsRecord, STORING_OUTPUTS, StoredOutputs};
 pub use queue::{Eviction, QueueState};
+pub use revision::Revision;
 pub(crate) use usage::Charge;
 pub use usage::{Account, Usage};
 pub use wall_clock::{ClockStep, Shift, WallClock};
@@ -191,6 +193,8 @@ pub struct Job {
     pub manifests: Vec<Manifest>,
     /// The job's fork and rewinds, oldest first.
     pub branches: Vec<BranchRecord>,
+    /// The versions of the job that trained its steps, oldest first.
+    pub revisions: Vec<Revision>,
     /// The stored outputs of the job's program.
     pub outputs: JobOutputs,
     /// The checkpoints from before a fresh start, kept until the job commits a new checkpoint.

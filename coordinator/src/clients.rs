@@ -120,6 +120,8 @@ impl Clients for ClientsService {
             return Err(shortage);
         }
         let new_id = muster_security::random().map_err(|it| Status::internal(it.to_string()))?;
+        let precondition = submit.precondition;
+        let takes_over = submit.takes_over;
         let mut submission = Submission {
             rules_version: SUBMISSION_RULES_VERSION,
             new_id: Some(JobId(new_id)),
@@ -133,11 +135,17 @@ impl Clients for ClientsService {
         let mut spec = (self.resolve_job)(&submission, None).map_err(|error| {
             Status::failed_precondition(Refusal::BadJob(error.to_string()).to_string())
         })?;
-        let _name_lock = self
-            .assign_names(&caller, &mut submission, &mut spec)
+        let _name_locks = self.name_locks.lock(&spec, precondition).await;
+        self.assign_names(&caller, &mut submission, &mut spec)
             .await?;
+        if let Some(precondition) = precondition {
+            self.check_precondition(&caller, &request.request_id, &spec, precondition)
+                .await?;
+        }
         if !submission.fresh && submission.branch.is_none() {
-            self.records.add_to(&mut submission, &spec).await?;
+            self.records
+                .add_to(&mut submission, &spec, takes_over)
+                .await?;
         }
         if let Some(found) = &mut submission.found {
             found.settings.restore_variables(spec.table());

@@ -7,6 +7,7 @@ use std::{fs, io};
 use muster_cluster::command::ResolveJob;
 use muster_cluster::ids::JobName;
 use muster_cluster::job::JobSpec;
+use muster_cluster::state::Revision;
 use muster_coordinator_core::consensus::Recovered;
 use muster_coordinator_core::coordinator::{GENESIS_INDEX, Options};
 use muster_coordinator_core::{Coordinator, Output};
@@ -23,6 +24,8 @@ use crate::store::Store;
 pub struct StoredJob {
     /// The job as last submitted, with the values of its variables.
     pub spec: JobSpec,
+    /// The versions of the job that trained its steps, also with the values of their variables.
+    pub revisions: Vec<Revision>,
     /// The job's status.
     pub view: v1::JobView,
     /// The job's worlds and checkpoints.
@@ -83,6 +86,7 @@ pub fn read_stored_job(
     Ok(coordinator.job(name).and_then(|job| {
         Some(StoredJob {
             spec: job.spec.clone(),
+            revisions: job.revisions.clone(),
             view: coordinator.job_view(name.as_str())?,
             ledger: coordinator.ledger(name.as_str())?,
         })

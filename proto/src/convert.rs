@@ -16,6 +16,7 @@ mod queue;
 mod recovery;
 mod removal;
 mod resources;
+mod revision;
 mod spec;
 mod state;
 mod values;
@@ -383,6 +384,7 @@ impl From<&Submission> for v1::Submit {
             base_dir: submission.base_dir.to_string_lossy().into_owned(),
             data_digest: submission.data_digest.clone(),
             inputs: submission.inputs.clone(),
+            source: submission.source.clone(),
             owner: submission.owner.clone(),
             ..without_text(submission)
         }
@@ -409,6 +411,7 @@ impl From<v1::Submit> for Submission {
             base_dir: PathBuf::from(message.base_dir),
             data_digest: message.data_digest,
             inputs: message.inputs,
+            source: message.source,
             owner: message.owner,
             fresh: message.fresh,
             has_no_processes: message.alone,

@@ -12,6 +12,7 @@ mod names;
 mod options;
 mod policy;
 mod preemption;
+mod projects;
 mod requests;
 
 use std::fs;

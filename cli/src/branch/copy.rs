@@ -1,9 +1,10 @@
-//! Copies a checkpoint into a new folder for a fork, which then never depends on its parent's files.
+//! Copies a checkpoint into a new folder: for a fork, which then never depends on its parent's files,
+//! or for a rewind to a step that had no checkpoint.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use muster_cluster::copies::COORDINATORS;
 use muster_cluster::error_chain;
@@ -13,6 +14,9 @@ use muster_cluster::state::{Manifest, Provenance};
 use muster_job::checkpoint::{self, Description};
 use muster_proto::v1;
 use muster_rank::folder_of;
+use muster_storage::TemporaryFolder;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
 
 use super::{Source, remove_copy};
 use crate::failure::Failure;
@@ -33,8 +37,41 @@ pub(crate) fn root(source: &Source, fork: &JobSpec) -> Option<PathBuf> {
     fork.checkpoint.folder.clone().or(default)
 }
 
-/// Copies a checkpoint to where the fork's ranks can read it. `scratch` is an empty folder.
-pub(crate) async fn create(
+/// The checkpoint to copy.
+pub(crate) enum Original {
+    Saved(v1::Manifest),
+    /// That of the last kept step, which this machine first replays.
+    Replayed,
+}
+
+/// Gives `job` its own copy of a checkpoint.
+pub(crate) async fn prepare(
+    source: &Source,
+    job: &JobSpec,
+    original: Original,
+) -> Result<Description, Failure> {
+    let scratch = TemporaryFolder::new("muster-branch-")?;
+    let original = match original {
+        Original::Saved(manifest) => manifest,
+        Original::Replayed => {
+            let saved = Box::pin(source.replay_to(source.step, Some(scratch.path()))).await?;
+            saved.ok_or_else(|| Failure::failed("the replay has saved no checkpoint"))?
+        }
+    };
+    // Ctrl-C takes effect after the copy, which is then removed.
+    let mut interrupts = signal(SignalKind::interrupt())?;
+    let copy = Box::pin(create(source, job, original, scratch.path())).await?;
+    drop(scratch);
+    tokio::task::yield_now().await;
+    if timeout(Duration::ZERO, interrupts.recv()).await.is_ok() {
+        remove_copy(&copy.manifest);
+        return Err(Failure::interrupted("interrupted; nothing was changed"));
+    }
+    Ok(copy)
+}
+
+/// Copies a checkpoint to where the job's ranks can read it. `scratch` is an empty folder.
+async fn create(
     source: &Source,
     fork: &JobSpec,
     mut original: v1::Manifest,
@@ -101,10 +138,11 @@ pub(crate) async fn create(
             .inspect_err(|_| remove_copy(&manifest))
             .map_err(|error| unusable(&error))?;
     }
+    let trained_by = job.spec_at(original.step).work.table;
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     Ok(Description {
         job: fork.name.clone(),
-        settings: job.spec.table().settings(),
+        settings: trained_by.settings().with_source(&trained_by.source()),
         manifest,
         provenance: Provenance {
             job_id: None,

@@ -25,6 +25,7 @@ use crate::local::gpu_pool::GpusByTask;
 use crate::local::last_command;
 use crate::local::local_job::{LocalJob, LocalOptions, MAX_DETECT_MS};
 use crate::local::output::RankFilter;
+use crate::project::ALIAS;
 use crate::run_locator::RunLocator;
 use crate::startup::raise_open_file_limit;
 
@@ -35,8 +36,8 @@ pub(crate) struct Options {
     /// command
     #[arg(long)]
     hold: bool,
-    /// Continue with a program's current code and data, and do not check that the earlier steps
-    /// can be repeated
+    /// Continue with a program's current code and data after the step. The steps up to it keep
+    /// their results
     #[arg(long)]
     pub(crate) allow_changes: bool,
     /// Recompute from step 1 if the checkpoints up to the step have been deleted
@@ -131,6 +132,11 @@ impl Options {
     ) -> Outcome {
         let parent =
             (job.spec.name != source.job.spec.name.base()).then(|| source.job.name.clone());
+        let mut recorded = source.continuation.source.clone();
+        if parent.is_none() {
+            let alias = source.job.spec.table().source().remove_entry(ALIAS);
+            recorded.extend(alias);
+        }
         let branch = Branch {
             request: v1::Branch {
                 parent: parent.unwrap_or_default(),
@@ -139,6 +145,7 @@ impl Options {
                 history: source.job.ledger.history,
             },
             copy,
+            source: recorded,
             is_held: self.hold,
             is_json: self.json,
         };
@@ -178,7 +185,7 @@ impl Options {
         if exists("data.source") == Some(true) && exists("model.from") != Some(false) {
             inputs::upload(client, request).await?;
         }
-        let entries = source.job.spec.table().iter();
+        let entries = source.spec().table().iter();
         Ok(entries
             .filter_map(|(key, it)| Some((key.strip_prefix("input.")?.to_owned(), it.text.clone())))
             .collect())

@@ -8,12 +8,12 @@ use muster_cluster::job::{Affects, JobSpec, Override, is_url, variables};
 use muster_data::DataSpec;
 use muster_job::{JobFile, PreparedJob};
 use muster_program::jobs::string_array;
-use muster_program::snapshot::{FileKind, name_some};
 use muster_proto::v1;
 
 use super::Options;
+use super::revision::Continuation;
 use crate::failure::Failure;
-use crate::job_record::{JobRecord, Place, StepRecord};
+use crate::job_record::{JobRecord, Place, SKIPS_KEY, StepRecord};
 use crate::render::output::eprint_line;
 use crate::replay::inputs::check_start;
 use crate::replay::{Request, replay};
@@ -24,6 +24,7 @@ pub(crate) struct Source {
     pub(crate) step: u64,
     /// The parent of the directories of local runs.
     pub(crate) runs_dir: PathBuf,
+    pub(super) continuation: Continuation,
     records: BTreeMap<u64, StepRecord>,
     is_local: bool,
     allows_changes: bool,
@@ -33,7 +34,8 @@ pub(crate) struct Source {
 impl Source {
     pub(crate) async fn open(name: &str, step: u64, options: &Options) -> Result<Self, Failure> {
         let locator = options.locator();
-        let mut job = Box::pin(JobRecord::open(name, &locator)).await?;
+        let job = Box::pin(JobRecord::open(name, &locator)).await?;
+        let name = job.name.as_str();
         let refuse = |problem: &str| Err(Failure::bad_input(format!("job {name} {problem}")));
         if job.spec.restarts.is_some() {
             return refuse(
@@ -58,9 +60,13 @@ impl Source {
             }
         }
         options.check_place(is_local)?;
-        unmask_variables(&mut job.spec)?;
+        let records = Box::pin(job.steps()).await?;
+        let continuation = Continuation::choose(&job, &records, step, options.allow_changes);
+        let mut continuation = Box::pin(continuation).await?;
+        unmask_variables(&mut continuation.spec)?;
         Ok(Self {
-            records: Box::pin(job.steps()).await?,
+            continuation,
+            records,
             runs_dir: std::path::absolute(locator.runs_dir()?)?,
             job,
             step,
@@ -116,10 +122,20 @@ impl Source {
         )))
     }
 
-    /// Returns the job with `overrides`, which must be compatible with its state.
+    /// Returns the revision with which the job continues.
+    pub(crate) fn spec(&self) -> &JobSpec {
+        &self.continuation.spec
+    }
+
+    /// Removes the job's skipped steps from that revision, which no override can do.
+    pub(crate) fn clear_skips(&mut self) {
+        self.continuation.spec.work.table.remove(SKIPS_KEY);
+    }
+
+    /// Returns that revision with `overrides`, which must be compatible with the job's state.
     pub(crate) fn prepare(&self, overrides: &[Override]) -> Result<PreparedJob, Failure> {
-        let (name, table) = (&self.job.name, self.job.spec.table());
-        let (text, folder) = (self.job.job_text()?, std::env::current_dir()?);
+        let (name, table) = (&self.job.name, self.spec().table());
+        let (text, folder) = (self.job.job_text(self.spec())?, std::env::current_dir()?);
         let mut file = JobFile::parse(&text, &format!("job {name}"), &folder, name, overrides)?;
         if self.is_local {
             file.ignore_queue();
@@ -142,31 +158,16 @@ impl Source {
         Ok(job)
     }
 
-    /// Rejects a program that was edited after it computed the steps that follow `from_step`.
-    pub(crate) async fn check_code(&self, from_step: u64) -> Result<(), Failure> {
-        if self.allows_changes {
-            return Ok(());
-        }
-        let advice = "pass --allow-changes to continue with the current code";
-        let recomputed = self
-            .records
-            .get(&(from_step + 1))
-            .filter(|_| from_step < self.step);
-        let code = Box::pin(self.job.code(recomputed.map_or(u64::MAX, |it| it.history))).await;
-        let code = code.map_err(|it| Failure::bad_input(format!("{}; {advice}", it.text)))?;
-        let Some(code) = code.filter(|it| self.is_local || it.snapshot.folder.is_dir()) else {
-            return Ok(());
-        };
-        let edited = code.snapshot.edited(&FileKind::CODE);
-        if edited.is_empty() {
-            return Ok(());
-        }
-        Err(Failure::bad_input(format!(
-            "{} in {} changed after job {} ran; undo the change, or {advice}",
-            name_some(&edited),
-            code.snapshot.folder.display(),
-            self.job.name
-        )))
+    /// Whether this machine has to replay the kept steps after `from_step`, because the ranks of
+    /// `new` would compute them with other code or settings than the job did.
+    pub(crate) fn needs_replay(&self, from_step: u64, new: &JobSpec) -> bool {
+        // The user knows of a change, which may be in the data or in an installed package.
+        let may_have_changed = self.allows_changes && self.is_local && new.is_program();
+        let spans = self.job.spans(&self.records, from_step, self.step);
+        let are_repeated = spans
+            .iter()
+            .all(|span| self.continuation.repeats(&self.job, span, new));
+        from_step < self.step && (may_have_changed || !are_repeated)
     }
 
     /// Replays steps wherever ranks that start at `from_step` might not repeat the job's results.
@@ -220,7 +221,6 @@ impl Source {
             step,
             output_folder: folder.map(Path::to_owned),
             saves_checkpoint: folder.is_some(),
-            allows_changed_code: true,
             stops_at_difference: true,
             ..Request::default()
         };

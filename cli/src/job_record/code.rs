@@ -13,8 +13,6 @@ use muster_program::snapshot::{
 use muster_storage::archive;
 use tempfile::TempDir;
 
-use crate::local::sources;
-
 /// A program's code, in a directory that exists for as long as this value.
 pub(crate) struct Code {
     pub(crate) snapshot: SharedSnapshot,
@@ -22,10 +20,9 @@ pub(crate) struct Code {
 }
 
 impl Code {
-    /// Reads the code of a history from the directory of a local run.
-    pub(super) fn read(spec: &JobSpec, folder: &Path, history: u64) -> io::Result<Option<Self>> {
-        let archive = sources::find(folder, history).filter(|_| spec.is_program());
-        (archive.map(|path| Self::unpack(spec, File::open(path)?))).transpose()
+    /// Reads an archive that a local run has saved.
+    pub(super) fn read(spec: &JobSpec, archive: &Path) -> io::Result<Self> {
+        Self::unpack(spec, File::open(archive)?)
     }
 
     /// Downloads the snapshot that was submitted with a job.

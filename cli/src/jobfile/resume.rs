@@ -1,14 +1,18 @@
 //! Builds a job's submission, with the checkpoints that it can resume from.
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 use muster_client::Client;
 use muster_cluster::state::FoundCheckpoints;
+use muster_job::checkpoint::Description;
 use muster_proto::{convert, v1};
 
 use super::JobRequest;
 use crate::failure::Failure;
 use crate::name_use::NameUse;
+use crate::project::{Project, Relation};
 use crate::render::output::eprint_line;
 
 impl JobRequest {
@@ -16,14 +20,20 @@ impl JobRequest {
     pub(crate) fn to_proto(&self) -> Result<v1::Submit, Failure> {
         let folder = self.job.spec.checkpoint.folder.as_deref();
         let owner = muster_client::user_name();
-        let found = self.find_checkpoints(&owner, folder)?;
+        let found = self.find_checkpoints(&owner, folder, None)?;
         self.report_foreign(found.as_ref(), &owner, folder);
         Ok(self.with_checkpoints(found))
     }
 
     /// Like [`Self::to_proto`], but a job without a folder uses the cluster's bucket, if any.
-    pub(crate) async fn to_proto_for(&self, client: &Client) -> Result<v1::Submit, Failure> {
+    /// There it resumes only from the checkpoints of `project`.
+    pub(crate) async fn to_proto_for(
+        &self,
+        client: &Client,
+        project: Option<&Project>,
+    ) -> Result<v1::Submit, Failure> {
         let mut folder = self.job.spec.checkpoint.folder.clone();
+        let project = project.filter(|_| folder.is_none() && !self.takes_over);
         if folder.is_none() && !self.is_fresh {
             let bucket = client.nodes().await?.checkpoint_bucket;
             folder = (!bucket.is_empty()).then(|| PathBuf::from(bucket));
@@ -41,7 +51,11 @@ impl JobRequest {
             // The submission reports the error.
             Ok(NameUse::Free) | Err(_) => (false, false),
         };
-        let mut found = match self.find_checkpoints(&owner, folder.as_deref()) {
+        let mut found = match self.find_checkpoints(
+            &owner,
+            folder.as_deref(),
+            project.filter(|_| !has_checkpoint),
+        ) {
             // A cluster that knows a checkpoint of the job does not need the listing.
             Err(_) if has_checkpoint => None,
             found => found?,
@@ -74,21 +88,54 @@ impl JobRequest {
         }
     }
 
-    /// Searches a folder for the job's checkpoints.
+    /// Searches a folder for the job's checkpoints. With a `project`, those of others are skipped.
     fn find_checkpoints(
         &self,
         owner: &str,
         folder: Option<&Path>,
+        project: Option<&Project>,
     ) -> Result<Option<v1::Found>, Failure> {
         let Some(folder) = folder.filter(|_| !self.is_fresh) else {
             return Ok(None);
         };
-        self.job.find_checkpoints_of(owner, folder).map_err(|error| {
+        let skipped = RefCell::new(Vec::new());
+        let accepts = |description: &Description| {
+            let recorded = Project::from_source(&description.settings.source());
+            let is_foreign = description.provenance.is_foreign_to(owner);
+            let Some((project, recorded)) = project.zip(recorded).filter(|_| !is_foreign) else {
+                return true;
+            };
+            let started = UNIX_EPOCH + Duration::from_millis(description.provenance.stamp_ms);
+            let relation = project.relation_to(&recorded, started);
+            skipped.borrow_mut().push((relation, recorded));
+            relation == Relation::Same
+        };
+        let found = self.job.find_checkpoints_where(owner, folder, &accepts);
+        let found = found.map_err(|error| {
             Failure::failed(format!(
                 "{error}\nthe job may have a checkpoint there; fix this to resume from it, or pass \
                  --fresh to start from step 0"
             ))
-        })
+        })?;
+        let skipped = skipped.into_inner().into_iter();
+        let nearest = skipped.min_by_key(|(relation, _)| *relation);
+        let name = &self.job.spec.name;
+        match nearest.filter(|_| found.is_none()) {
+            Some((Relation::Unknown, other)) => Err(Failure::bad_input(format!(
+                "{} has checkpoints of a job {name} from the project in {}; pass --take-over to \
+                 resume from them, or --fresh to start from step 0 and keep them",
+                folder.display(),
+                other.describe()
+            ))),
+            Some((Relation::Other, other)) => {
+                eprint_line(&format!(
+                    "ignoring the checkpoints of a job {name} from the project in {}",
+                    other.describe()
+                ));
+                Ok(None)
+            }
+            _ => Ok(found),
+        }
     }
 
     /// Prints a notice if the checkpoints in `folder` are another user's.
@@ -120,6 +167,7 @@ impl JobRequest {
     fn with_checkpoints(&self, found: Option<v1::Found>) -> v1::Submit {
         v1::Submit {
             fresh: self.is_fresh,
+            takes_over: self.takes_over,
             found,
             ..self.job.submission(muster_client::user_name(), true)
         }

@@ -40,6 +40,10 @@ pub(crate) struct SnapshotOptions {
 }
 
 impl SnapshotOptions {
+    pub(crate) fn has_files(self) -> bool {
+        !self.is_empty
+    }
+
     pub(crate) fn without_files(self) -> Self {
         Self {
             is_empty: true,
@@ -180,11 +184,11 @@ pub(crate) async fn warn_if_outdated(
 
 /// Returns Muster's own files and folders, which may lie inside the program's folder. The job file
 /// is among them: it is submitted separately, and its variables may be secret.
-fn own_paths(request: &JobRequest) -> Vec<PathBuf> {
+pub(super) fn own_paths(request: &JobRequest) -> Vec<PathBuf> {
     let variable = |name| env::var_os(name).map(PathBuf::from);
     let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
     let paths = [
-        Some(request.origin.clone()),
+        Some(request.claim.path()),
         request.job.spec.checkpoint.folder.clone(),
         muster_client::state_folder().ok().flatten(),
         muster_security::logins::folder().ok(),

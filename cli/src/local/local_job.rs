@@ -7,17 +7,16 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use muster_cluster::plan::Timeouts;
 use muster_data::{DataSpec, Objective};
-use muster_program::jobs::ProgramSpec;
 use muster_program::node::Node;
 
 use super::gpu_pool::GpusByTask;
-use super::last_command;
 use super::output::{Output, RankFilter};
+use super::pinned_code::PinnedCode;
 use super::previous_run::PreviousRun;
+use super::revision::{self, Revision};
 use super::run::Run;
-use super::sources::Sources;
 use crate::arguments::state_folder;
-use crate::failure::{Failure, Outcome, numeric_exit_code};
+use crate::failure::{Failure, Outcome};
 use crate::jobfile::JobRequest;
 use crate::jobfile::snapshot::SnapshotOptions;
 use crate::local::tasks::{Rendezvous, TaskOptions};
@@ -26,6 +25,7 @@ use crate::local::{
 };
 use crate::render::output::eprint_line;
 use crate::render::report::{EventFormatter, OutputFormat, Reporter};
+use crate::review::warn_if_untrained;
 
 pub(crate) const MAX_DETECT_MS: u64 = 20_000;
 
@@ -173,6 +173,11 @@ impl LocalJob<'_> {
         muster_job::check_checkpoint_folder(&checkpoints)?;
         let extra_hint = format!(", or another name with {}", self.name_option);
         let _lock = lock(&folder, &extra_hint)?;
+        if has_managed_state {
+            // A killed `--fresh` may have left the project's record with the previous run.
+            PreviousRun::load_backup(&folder)?;
+            revision::check_project(request, &folder, self.name_option)?;
+        }
 
         let mut signals = Signals::new()?;
         for warning in &self.warnings {
@@ -180,7 +185,7 @@ impl LocalJob<'_> {
         }
         let reporter = self.reporter();
         let (num_coordinators, previous) = self.load_previous_run(&folder)?;
-        request.claim_state_folder(&folder);
+        revision::claim(request, &folder);
         if request.is_fresh && previous.is_some() {
             reporter.print_message(
                 "starting over; the previous run is kept until this one has a checkpoint",
@@ -197,15 +202,22 @@ impl LocalJob<'_> {
             node: prefix.cloned().flatten(),
             ..self.filter.clone()
         };
-        let program = ProgramSpec::from_table(request.job.spec.table()).ok();
-        let program = program.flatten().filter(|_| has_managed_state);
-        let excluded = vec![state_folder(self.options.state())?, checkpoints.clone()];
+        let state = state_folder(self.options.state())?;
+        let sources = has_managed_state.then(|| request.read_sources(Some(&state)));
+        let sources = sources.flatten();
+        // With --hosts, the job's own snapshot has this effect.
+        let is_pinned = sources.is_some() && request.snapshot.is_none();
+        let pinned = is_pinned.then(|| PinnedCode::create(&folder)).transpose()?;
+        let node = match &pinned {
+            Some(pinned) => pinned.add_to(self.node.clone(), &request.job.spec),
+            None => self.node.clone(),
+        };
         let mut run = Run {
             request,
             folder: &folder,
             checkpoints: has_managed_state.then_some(&checkpoints),
             served_checkpoints: None,
-            node: self.node.as_ref(),
+            node: node.as_ref(),
             workers: self.workers,
             gpus: &self.gpus,
             task_gpus: &self.task_gpus,
@@ -220,8 +232,10 @@ impl LocalJob<'_> {
             failure: None,
             previous,
             cleanup_task: None,
-            sources: program.map(|it| Sources::read(it.folder, it.command, excluded)),
-            sources_task: None,
+            sources,
+            pinned: pinned.as_ref(),
+            revision: Revision::default(),
+            untrained: None,
             has_completed_step: false,
             is_force_stopped: false,
         };
@@ -298,23 +312,18 @@ async fn tear_down(
             run.reporter.event(&event, &json);
         }
     }
-    if numeric_exit_code(&outcome) == 0
-        && !run.has_completed_step
-        && let Some(node) = run.node
-        && let Some(warning) = last_command::warning(run.folder, &node.command)
-    {
-        eprint_line(&warning);
+    if let Some(view) = &run.untrained {
+        warn_if_untrained(view);
     }
     tokio::select! {
         () = supervisor.shutdown() => {}
         () = signals.wait_for_immediate() => return outcome,
     }
-    let tasks = [run.sources_task.take(), run.cleanup_task.take()];
-    for task in tasks.into_iter().flatten() {
+    if let Some(task) = run.cleanup_task.take() {
         // The task logs its own errors, and the next run removes any leftovers.
         tokio::select! {
             _ = task => {}
-            () = signals.wait_for_immediate() => break,
+            () = signals.wait_for_immediate() => {}
         }
     }
     if let Some(previous) = run

@@ -13,7 +13,6 @@ use muster_program::snapshot::ARCHIVE_INPUT;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::{JobState, v1};
 use tokio::task::JoinHandle;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::access::worker_token;
 use super::followed_job::FollowedJob;
@@ -21,8 +20,10 @@ use super::gpu_faults::wait_for_gpu_shortage;
 use super::gpu_pool::GpusByTask;
 use super::last_command;
 use super::output::{JobFailure, Output, WORKER_NAME_PREFIX};
+use super::pinned_code::PinnedCode;
 use super::previous_run::PreviousRun;
-use super::sources::Sources;
+use super::queue_reporter::spawn_queue_reporter;
+use super::revision::Revision;
 use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
 use crate::jobfile::{JobRequest, inputs};
 use crate::local::signals::{Signals, StopRequest};
@@ -31,6 +32,7 @@ use crate::local::{ChildSpec, CoordinatorGroup, Supervisor, addresses, worker_sp
 use crate::outputs::{download_from_hosts, print_location_on_hosts};
 use crate::render::output::eprint_line;
 use crate::render::report::Reporter;
+use crate::sources::Sources;
 
 /// The timeout for requests to this run's coordinator. It is long because the coordinator may be
 /// restarting.
@@ -75,9 +77,12 @@ pub(super) struct Run<'a> {
     pub(super) previous: Option<PreviousRun>,
     /// The task that deletes the previous run after the current run's first checkpoint.
     pub(super) cleanup_task: Option<JoinHandle<()>>,
-    /// The program's source files, which are saved at the first step.
+    /// The program's files, until they are part of `revision`.
     pub(super) sources: Option<Sources>,
-    pub(super) sources_task: Option<JoinHandle<()>>,
+    pub(super) revision: Revision,
+    pub(super) pinned: Option<&'a PinnedCode>,
+    /// The job, if it has ended without a step in this run.
+    pub(super) untrained: Option<v1::JobView>,
     pub(super) has_completed_step: bool,
     /// Whether this run received a second stop request.
     pub(super) is_force_stopped: bool,
@@ -103,6 +108,11 @@ impl Run<'_> {
                 Some(ServedCheckpoints::new(rendezvous.host().await?, folder)?);
         }
         let _queue_reporter = self.rendezvous.map(|_| spawn_queue_reporter(&client, &job));
+        let revision = Revision::prepare(self.request, self.sources.take(), &client, self.folder);
+        self.revision = tokio::select! {
+            prepared = Box::pin(revision) => prepared?,
+            _ = signals.next() => return Ok(self.report_early_interrupt()),
+        };
         let inputs = tokio::select! {
             uploaded = inputs::upload(&client, self.request) => uploaded?,
             _ = signals.next() => return Ok(self.report_early_interrupt()),
@@ -114,6 +124,7 @@ impl Run<'_> {
                 // run starts its workers, because this run holds the directory lock.
                 alone: !has_workers,
                 inputs: inputs.clone(),
+                source: self.revision.source.clone(),
                 ..self.request.to_proto()?
             };
             let branch = self.request.branch.as_ref().filter(|_| !has_workers);
@@ -130,8 +141,14 @@ impl Run<'_> {
                 return Ok(ExitCode::SUCCESS);
             }
             self.request.report_kept_skips(&client, &reply).await;
+            if reply.step > 0 && !has_workers {
+                self.revision
+                    .review_imported(&job, &client, self.folder)
+                    .await;
+            }
             let first_event = match reply.status() {
                 v1::SubmitStatus::AlreadyFinished => {
+                    self.revision.changes.warn_unused(&job);
                     if inputs.contains_key(ARCHIVE_INPUT) {
                         print_location_on_hosts(&job);
                     }
@@ -177,6 +194,10 @@ impl Run<'_> {
             let has_time_limit = self.request.job.spec.queue.time_limit_ms.is_some();
             if state == JobState::Interrupted && !stop_requested && !has_time_limit {
                 continue;
+            }
+            if !self.has_completed_step {
+                self.revision.discard_unless_trained(&job, &client).await;
+                self.untrained = client.job(&job).await.ok();
             }
             if inputs.contains_key(ARCHIVE_INPUT) {
                 // The hosts' workers exit with this run.
@@ -268,7 +289,7 @@ impl Run<'_> {
                     let event: Event = serde_json::from_str(&record.json)
                         .map_err(|error| Failure::failed(format!("invalid event: {error}")))?;
                     if matches!(event.what, EventKind::Step { .. }) && !self.has_completed_step {
-                        self.on_first_step(event.history);
+                        self.on_first_step();
                     }
                     let is_last = self.output.is_some() && matches!(event.what, EventKind::Finished { .. });
                     if is_last {
@@ -319,19 +340,15 @@ impl Run<'_> {
         }
     }
 
-    fn on_first_step(&mut self, history: u64) {
+    fn on_first_step(&mut self) {
         self.has_completed_step = true;
-        if let Some(sources) = self.sources.take() {
-            let folder = self.folder.to_owned();
-            self.sources_task = Some(tokio::task::spawn_blocking(move || {
-                if let Err(error) = sources.save(&folder, history) {
-                    tracing::warn!("cannot save the program's code for `muster replay`: {error}");
-                }
-            }));
-        }
         if let Some(node) = self.node {
-            last_command::record(self.folder, &node.command);
             last_command::record_devices(self.folder, node.hides_gpus);
+            if let Some((pinned, saved)) = self.pinned.zip(self.revision.archive(self.folder))
+                && let Err(error) = pinned.fill(&saved, &node.folder)
+            {
+                tracing::warn!("a process that restarts may run edited code: {error}");
+            }
         }
         if let Ok(text) = std::fs::read_to_string(self.folder.join(PROGRESS_FILE)) {
             self.reporter.hide_progress(text.contains("validation"));
@@ -455,28 +472,6 @@ impl Run<'_> {
                 .rendezvous
                 .is_some_and(|rendezvous| rendezvous.is_secure),
             arguments: arguments.map(str::to_owned).to_vec(),
-        }
-    }
-}
-
-fn spawn_queue_reporter(client: &Client, job: &str) -> AbortOnDropHandle<()> {
-    let report = report_queue_reason(client.clone(), job.to_owned());
-    AbortOnDropHandle::new(tokio::spawn(report))
-}
-
-/// While a job is queued, prints the reason, such as a mismatch between its machines.
-async fn report_queue_reason(client: Client, job: String) {
-    const INTERVAL: Duration = Duration::from_secs(5);
-    let mut printed = String::new();
-    loop {
-        tokio::time::sleep(INTERVAL).await;
-        match client.job(&job).await {
-            Ok(view) if view.state != JobState::Queued => return,
-            Ok(view) if view.reason != printed => {
-                printed = view.reason;
-                eprint_line(&printed);
-            }
-            _ => {}
         }
     }
 }

@@ -6,7 +6,7 @@ use muster_proto::event::RankTime;
 use muster_proto::v1;
 
 use crate::render::output::escape_control_chars;
-use crate::render::{queue, resources};
+use crate::render::{queue, resources, revisions};
 
 /// Formats rows as a table whose columns are as wide as their widest cell. Control characters are
 /// escaped, and cells beyond the last title are omitted.
@@ -180,6 +180,9 @@ pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
         // The owner is an arbitrary string supplied by the client.
         text += &format!("\nsubmitted by {}", job.owner.escape_debug());
     }
+    for line in revisions::lines(job) {
+        text += &format!("\n{line}");
+    }
     for line in queue::details(&json::job_summary(job), now_s) {
         text += &format!("\n{line}");
     }
@@ -219,6 +222,9 @@ pub(crate) fn job(job: &v1::JobView, now_s: u64) -> String {
     }
     if !job.manifests.is_empty() {
         text += &format!("\n\n{}", checkpoint_table(&job.manifests));
+    }
+    if !job.revisions.is_empty() {
+        text += &format!("\n\n{}", revisions::revision_table(&job.revisions));
     }
     if !job.ledger.is_empty() {
         text += &format!("\n\n{}", ledger_table(&job.ledger));

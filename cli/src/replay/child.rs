@@ -7,6 +7,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
+use muster_cluster::job::JobSpec;
 use muster_rank::replay::Plan;
 use serde_json::json;
 use tokio::process::Child;
@@ -23,12 +24,12 @@ pub(super) const LOG_FILE: &str = "log";
 
 /// Creates the sandbox of a program. A built-in model needs none.
 pub(super) fn create_sandbox(
-    job: &JobRecord,
+    spec: &JobSpec,
     request: &Request,
     plan: &Plan,
     folder: &Path,
 ) -> io::Result<Option<Sandbox>> {
-    let table = job.spec.table();
+    let table = spec.table();
     let Some(program_folder) = table.get("program.folder") else {
         return Ok(None);
     };

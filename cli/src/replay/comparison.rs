@@ -82,6 +82,7 @@ mod tests {
                 loss: Some(0.0),
                 grad_digest: "g".to_owned(),
                 sample_digest: "s".to_owned(),
+                total_steps: 5,
             };
             replayed.compare(result, record.as_ref());
         }

@@ -5,14 +5,13 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use muster_cluster::device::NumericsClass;
-use muster_program::snapshot::{FileKind, name_some};
 use muster_proto::{JobState, v1};
 use muster_worker::devices::{Inventory, gpus_to_proto};
 
 use super::Request;
 use crate::failure::Failure;
 use crate::held_checkpoints::needs_download;
-use crate::job_record::{Code, JobRecord, Place, StepRecord};
+use crate::job_record::{JobRecord, Place, StepRecord};
 use crate::local::last_command::hid_gpus;
 
 /// Rejects a torchrun script, and another user's job.
@@ -102,21 +101,6 @@ pub(crate) fn check_start(
         job.name,
         oldest.step,
         choice.unwrap_or_default()
-    )))
-}
-
-/// Rejects code that has been edited since the job ran it.
-pub(super) fn check_code(job: &JobRecord, code: &Code) -> Result<(), Failure> {
-    let (edited, folder) = (code.snapshot.edited(&FileKind::CODE), &code.snapshot.folder);
-    if edited.is_empty() || !folder.is_dir() {
-        return Ok(());
-    }
-    Err(Failure::bad_input(format!(
-        "{} in {} changed after job {} ran; undo the change, or pass --saved-code to run the job's \
-         own version",
-        name_some(&edited),
-        folder.display(),
-        job.name
     )))
 }
 

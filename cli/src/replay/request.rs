@@ -1,11 +1,12 @@
 //! The options of a replay.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use muster_cluster::job::JobSpec;
 use serde::Serialize;
 
 /// The steps to recompute, and the way to run them.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Request {
     /// The last step to compute, counting from 1.
     pub(crate) step: u64,
@@ -19,13 +20,40 @@ pub(crate) struct Request {
     pub(crate) output_folder: Option<PathBuf>,
     /// Whether to write a checkpoint of `step` into `output_folder`.
     pub(crate) saves_checkpoint: bool,
-    /// Whether to run the job's saved code if the files have been edited, instead of failing.
-    pub(crate) allows_changed_code: bool,
+    /// The steps that run the program's files as they are now, instead of the job's saved code.
+    pub(crate) current_code: Option<CurrentCode>,
+    /// Whether the caller has already told the user what is being computed.
+    pub(crate) is_quiet: bool,
     /// Whether to end at the first step that differs from its record.
     pub(crate) stops_at_difference: bool,
     /// Further absolute folders in which the program's writes take effect.
     pub(crate) writable: Vec<PathBuf>,
     pub(crate) breakpoint: Option<Breakpoint>,
+}
+
+impl Request {
+    /// Returns the request for the steps up to `step`. If more follow, it saves a checkpoint for
+    /// them in `folder`.
+    pub(super) fn up_to(&self, step: u64, folder: &Path) -> Self {
+        let mut part = self.clone();
+        if step < self.step {
+            part.step = step;
+            part.breakpoint = None;
+            part.saves_checkpoint = true;
+            part.writable
+                .extend(part.output_folder.replace(folder.to_owned()));
+        }
+        part
+    }
+}
+
+/// The last steps of a replay, which try a program's current files.
+#[derive(Clone, Debug)]
+pub(crate) struct CurrentCode {
+    /// The first of them, counting from 1.
+    pub(crate) first_step: u64,
+    /// Their command and settings. The default is those that trained the last step.
+    pub(crate) spec: Option<Box<JobSpec>>,
 }
 
 /// The place in the last step at which a program enters pdb.

@@ -7,6 +7,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
+use muster_cluster::job::JobSpec;
 use muster_proto::frame;
 use muster_rank::replay::{Plan, Report};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
@@ -51,11 +52,12 @@ pub(super) struct Session<'a> {
 impl<'a> Session<'a> {
     pub(super) fn start(
         job: &'a JobRecord,
+        spec: &JobSpec,
         request: &'a Request,
         plan: Plan,
         folder: &'a Path,
     ) -> io::Result<Self> {
-        let sandbox = child::create_sandbox(job, request, &plan, folder)?;
+        let sandbox = child::create_sandbox(spec, request, &plan, folder)?;
         let terminal = (request.breakpoint).map(|_| UnixListener::bind(folder.join("terminal")));
         Ok(Self {
             job: &job.name,
@@ -73,14 +75,6 @@ impl<'a> Session<'a> {
         records: &BTreeMap<u64, StepRecord>,
         replayed: &mut Replayed,
     ) -> io::Result<End> {
-        let start = match replayed.first_step {
-            0 => "its initial state".to_owned(),
-            step => format!("the checkpoint of step {step}"),
-        };
-        eprint_line(&format!(
-            "replaying {} from {start} to step {}",
-            self.job, self.request.step
-        ));
         let end = self.read_reports(records, replayed).await;
         // This closes the process's standard input first.
         self.child.wait().await?;

@@ -4,7 +4,7 @@
 use super::stored_text::{LOST_RECORDS, OTHER_SETTINGS, RESTORED, adopted, joined};
 use super::{CommandResult, Effect, Refusal};
 use crate::command::RecoveryCommand;
-use crate::ids::{FolderId, Generation, JobName};
+use crate::ids::{FolderId, Generation, JobName, Step};
 use crate::state::{
     ClusterState, Eviction, FoundCheckpoints, Job, Manifest, OutcomeKind, Phase, World,
 };
@@ -178,14 +178,18 @@ impl Job {
 
     /// Continues from checkpoints that the job [is behind](Self::is_behind), in their folder.
     pub(super) fn adopt_checkpoints(&mut self, found: FoundCheckpoints) {
+        let mut from_step = Step(0);
         if let Some(newest) = found.manifests.last() {
+            if FolderId::of_folder(&newest.folder) == self.ids.map(|ids| ids.folder) {
+                from_step = self.committed_step();
+            }
             // Later checkpoints must sort after these.
             self.history = self.history.max(newest.history);
             self.return_to_folder(&newest.folder);
         }
         self.previous_checkpoints = None;
         self.is_restored = false;
-        self.import_checkpoints(found);
+        self.import_checkpoints(found, from_step);
     }
 
     /// Makes one of the job's earlier folders its current one, unless a rewind has left it.

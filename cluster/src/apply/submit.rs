@@ -52,7 +52,7 @@ impl ClusterState {
         let secrets = std::mem::take(&mut submission.secrets);
         let effect = match submission.branch.take() {
             Some(branch) if branch.parent.is_some() => self.fork(*branch, submission, spec),
-            Some(branch) => self.rewind(*branch, submission.new_id, spec)?,
+            Some(branch) => self.rewind(*branch, submission, spec)?,
             None => self.submit_spec(submission, spec)?,
         };
         match &effect {
@@ -117,7 +117,7 @@ impl ClusterState {
             if let Some(found) = found
                 && found.is_resumable_by(&job.spec)
             {
-                job.import_checkpoints(found);
+                job.import_checkpoints(found, Step(0));
             }
             let from = job.committed_step();
             self.insert_job(name.clone(), job);
@@ -242,6 +242,7 @@ fn new_job(spec: JobSpec, submitted_ms: u64) -> Job {
         abandoned: None,
         manifests: Vec::new(),
         branches: Vec::new(),
+        revisions: Vec::new(),
         outputs: JobOutputs::default(),
         previous_checkpoints: None,
         replaced_checkpoints: Vec::new(),
@@ -294,6 +295,7 @@ impl Job {
     /// Queues the job again with a newly submitted spec.
     fn queue(&mut self, spec: JobSpec, submitted_ms: u64) {
         self.remember_folders();
+        self.record_earlier_steps();
         // A new history invalidates the steps applied after the last checkpoint.
         self.history = self.history.next();
         self.spec = spec;

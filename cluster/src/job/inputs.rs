@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::{Affects, Error, JobSpec};
 
-const PREFIX: &str = "input.";
+pub(crate) const PREFIX: &str = "input.";
 
 const MAX_INPUTS: usize = 16;
 

@@ -164,7 +164,7 @@ impl CatalogEntry {
                 owner: job.spec.owner.clone(),
                 submitted_ms: job.submitted_ms,
                 folders: (own.iter().map(in_parent).chain(used_folders.clone())).collect(),
-                inputs: job.spec.inputs().map(str::to_owned).collect(),
+                inputs: job.inputs().map(str::to_owned).collect(),
                 inputs_used_ms: job.queue.ended_ms.unwrap_or(job.submitted_ms),
                 newest_process: job.newest_process.0,
                 machines: ranks.map(|it| it.location.worker.to_string()).collect(),

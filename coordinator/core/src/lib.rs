@@ -47,6 +47,7 @@ mod name_conflict;
 mod queue_view;
 pub mod ranks;
 pub mod retention;
+mod revision_view;
 pub mod snapshot;
 mod spikes;
 mod stall;

@@ -18,7 +18,7 @@ use crate::group_view::with_group;
 use crate::job_progress::JobProgress;
 use crate::links::{Link, Session};
 use crate::ranks::WorldTracker;
-use crate::stall;
+use crate::{revision_view, stall};
 
 impl Coordinator {
     /// Returns the view of the job with this name, if any.
@@ -102,6 +102,8 @@ impl Coordinator {
             committed: committed.collect(),
             branches: self.current_branches(&job),
             accepts_branches: true,
+            revisions: revision_view::masked(&job),
+            records_revisions: true,
         })
     }
 
@@ -279,6 +281,11 @@ impl Coordinator {
             queue: Some(self.queue_view(name, job)),
             last_checkpoint: progress.checkpoints.last_checkpoint(job),
             spikes: progress.spikes.0.clone(),
+            source: revision_view::source(job),
+            revisions: revision_view::views(job, applied_steps(job, progress)),
+            untrained_changes: revision_view::untrained_changes(job, applied_steps(job, progress)),
+            checkpoint_folder: (job.spec.checkpoint.folder.as_ref())
+                .map_or_else(String::new, |folder| folder.display().to_string()),
             is_storing_outputs: job.is_storing_outputs(),
             outputs: self.current_outputs(job),
             num_events: progress.num_events,

@@ -154,6 +154,7 @@ fn without_details(job: v1::JobView) -> v1::JobView {
         manifests: Vec::new(),
         ledger: Vec::new(),
         spikes: Vec::new(),
+        revisions: Vec::new(),
         outputs: Vec::new(),
         outcome: None,
         ..job

@@ -1,6 +1,6 @@
 //! Chooses the stored name of a submitted job, and resolves its dependencies. See ADR 54.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 
 use muster_cluster::access::{Actor, Role, check_name};
@@ -10,19 +10,37 @@ use muster_cluster::job::JobSpec;
 use muster_cluster::job::queue::Condition;
 use muster_coordinator_core::Coordinator;
 use muster_filestore::names;
-use muster_proto::convert;
+use muster_proto::{convert, v1};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tonic::Status;
 
 use super::{ClientsService, invalid_argument};
 use crate::access::Principal;
 
-/// Serializes the submissions of each name, so that two users do not both find it free. Ownership
+/// Serializes the submissions of each name, so that two of them do not both find it free. Ownership
 /// does not depend on this: it is checked again when a submission is applied.
 #[derive(Debug, Default)]
 pub(crate) struct NameLocks(std::sync::Mutex<BTreeMap<JobName, Arc<Mutex<()>>>>);
 
 impl NameLocks {
+    /// Locks the name of a job, and that of its array if it is the first. Keep the result until the
+    /// submission is applied.
+    pub(super) async fn lock(
+        &self,
+        spec: &JobSpec,
+        precondition: Option<v1::Precondition>,
+    ) -> Vec<OwnedMutexGuard<()>> {
+        let is_new_array = precondition.is_some_and(|it| it.is_new_array);
+        let array = spec.queue.array.as_ref().filter(|_| is_new_array);
+        // A fixed order prevents deadlocks.
+        let names: BTreeSet<&JobName> = array.into_iter().chain([&spec.name]).collect();
+        let mut guards = Vec::new();
+        for name in names {
+            guards.push(self.get(name).lock_owned().await);
+        }
+        guards
+    }
+
     fn get(&self, name: &JobName) -> Arc<Mutex<()>> {
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
@@ -55,19 +73,16 @@ impl ClientsService {
         convert::job_name(&name).map_err(invalid_argument)
     }
 
-    /// Replaces the names in a submission with stored ones. Keep the result until the submission
-    /// is applied.
+    /// Replaces the names in a submission with stored ones.
     pub(super) async fn assign_names(
         &self,
         caller: &Principal,
         submission: &mut Submission,
         spec: &mut JobSpec,
-    ) -> Result<Option<OwnedMutexGuard<()>>, Status> {
-        let mut lock = None;
+    ) -> Result<(), Status> {
         // The private cluster of a run has one user, whose name may change between runs.
         let is_launcher = |actor: &Actor| submission.has_no_processes && actor.role == Role::Admin;
         if let Some(actor) = caller.identity().filter(|actor| !is_launcher(actor)) {
-            lock = Some(self.name_locks.get(&spec.name).lock_owned().await);
             spec.name = self.choose_name(actor, submission, &spec.name).await?;
         }
         if spec.name.user().is_some() {
@@ -88,7 +103,35 @@ impl ClientsService {
             });
             spec.queue.after = after.await?.map_err(Status::invalid_argument)?;
         }
-        Ok(lock)
+        Ok(())
+    }
+
+    /// Refuses a submission if another one has used its name since the client chose that.
+    pub(super) async fn check_precondition(
+        &self,
+        caller: &Principal,
+        request: &[u8],
+        spec: &JobSpec,
+        precondition: v1::Precondition,
+    ) -> Result<(), Status> {
+        let request = convert::request_id(request).map_err(invalid_argument)?;
+        let name = spec.name.clone();
+        let array = spec.queue.array.clone();
+        let array = array.filter(|_| precondition.is_new_array);
+        let owner = caller.identity().map(|actor| actor.name.clone());
+        let is_met = self.driver.read_linearizable(move |coordinator, _| {
+            let is_retry = request.is_some_and(|it| coordinator.state().response_to(it).is_some());
+            let history = coordinator.job(&name).map_or(0, |job| job.history.0);
+            let has_array = array.is_some_and(|it| coordinator.has_array(&it, owner.as_deref()));
+            is_retry || history == precondition.history && !has_array
+        });
+        if is_met.await? {
+            return Ok(());
+        }
+        Err(Status::already_exists(format!(
+            "another command has just submitted job {}; try again",
+            spec.name
+        )))
     }
 
     async fn choose_name(

@@ -313,7 +313,7 @@ impl Jobs {
 
 pub(super) fn open_inputs(coordinator: &Coordinator) -> BTreeSet<String> {
     let jobs = coordinator.state().open_jobs();
-    let inputs = jobs.flat_map(|(_, job)| job.spec.inputs());
+    let inputs = jobs.flat_map(|(_, job)| job.inputs());
     inputs.map(str::to_owned).collect()
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use muster_cluster::command::{Command, FoundCheckpoints, RecoveryCommand, Submission};
 use muster_cluster::copies::RecordName;
 use muster_cluster::ids::{JobName, WorkerName};
-use muster_cluster::job::JobSpec;
+use muster_cluster::job::{JobSpec, source};
 use muster_filestore::names;
 use muster_proto::v1;
 use prost::Message as _;
@@ -194,12 +194,15 @@ impl Records {
     }
 
     /// Adds the newest checkpoints to a submission that the workers have of a job with the same
-    /// name, settings and owner, unless the submitter has found newer ones.
+    /// name, settings and owner, unless the submitter has found newer ones. Those of another project
+    /// need `takes_over`.
     pub(crate) async fn add_to(
         &self,
         submission: &mut Submission,
         spec: &JobSpec,
+        takes_over: bool,
     ) -> Result<(), Status> {
+        let mut other_folder = None;
         for candidate in self.unknown(&spec.name).await? {
             let found = self.read(&candidate, &spec.owner).await.map_err(|status| {
                 Status::unavailable(format!(
@@ -211,17 +214,35 @@ impl Records {
             let Some(mut found) = found else { continue };
             found.settings.restore_variables(spec.table());
             let stamp_ms = submission.found.as_ref().map(|it| it.provenance.stamp_ms);
-            if found.provenance.owner == spec.owner
+            let is_usable = found.provenance.owner == spec.owner
                 && found.settings.can_resume_with(spec.table())
-                && Some(found.provenance.stamp_ms) > stamp_ms
-            {
+                && Some(found.provenance.stamp_ms) > stamp_ms;
+            if !is_usable {
+                continue;
+            }
+            let is_shared = takes_over || spec.checkpoint.folder.is_some();
+            if !is_shared && found.settings.has_other_folder(spec.table()) {
+                other_folder = found.settings.source().remove(source::FOLDER);
+            } else {
                 submission.found = Some(Box::new(found));
             }
         }
         if submission.found.is_none() {
             submission.found = self.inspected(spec).await?.map(Box::new);
         }
-        Ok(())
+        let Some(folder) = other_folder.filter(|_| submission.found.is_none()) else {
+            return Ok(());
+        };
+        let name = spec.name.clone();
+        let is_new = self.driver.read_local(move |it, _| it.job(&name).is_none());
+        if !is_new.await? {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "the workers have checkpoints of a job {} from the project in {folder:?}; pass \
+             --take-over to resume from them, or --fresh to start from step 0 and keep them",
+            spec.name
+        )))
     }
 
     /// Returns the checkpoints for which a job's removal was refused, if its log still lacks them.

@@ -131,7 +131,7 @@ impl FilesService {
     /// Returns the key of one of a job's inputs or checkpoint files.
     async fn key(&self, allowed: &AllowedJob, name: &str) -> v1::FileKey {
         let spec = &allowed.job.spec;
-        if spec.inputs().all(|input| input != name) {
+        if allowed.job.inputs().all(|input| input != name) {
             return names::key(&allowed.folder_of(name), name);
         }
         // The job may have been submitted while the cluster was open.
@@ -166,7 +166,7 @@ impl FilesService {
         Ok(names::key(&names::inputs_folder(user), name))
     }
 
-    /// Returns the key of a checkpoint file for a fork that is about to be submitted.
+    /// Returns the key of a checkpoint file for a fork or a rewind that is about to be submitted.
     async fn fork_key(
         &self,
         caller: &Principal,
@@ -190,10 +190,12 @@ impl FilesService {
                 "a fork cannot have another user's name",
             ));
         }
-        let exists = self
+        let owner = self
             .driver
-            .read_linearizable(move |it, _| it.job(&name).is_some());
-        if exists.await? {
+            .read_linearizable(move |it, _| Some(it.job(&name)?.spec.owner.clone()));
+        if let Some(owner) = owner.await?
+            && user.is_some_and(|user| user != owner)
+        {
             let message = format!(
                 "job {} already exists; give the fork another name",
                 file.job

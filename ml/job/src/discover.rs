@@ -17,15 +17,19 @@ use muster_trainer::checkpoint::{self, CheckpointError, Description};
 /// `project` is the job file's directory. A job named after that directory changes its name when
 /// the directory is renamed. For such a job, checkpoints inside the project are accepted under any
 /// name if the identity (the fingerprint of the settings that affect results) matches.
+/// `accepts` has the last word on each compatible checkpoint of the job's name.
 pub(crate) fn resumable_checkpoints(
     spec: &JobSpec,
     folder: &Path,
     project: &Path,
     owner: &str,
+    accepts: &dyn Fn(&Description) -> bool,
 ) -> Result<Option<v1::Found>, CheckpointError> {
     let settings = spec.table().settings();
     let is_compatible = |description: &Description| {
-        description.job == spec.name && description.settings.can_resume_with(&settings)
+        description.job == spec.name
+            && description.settings.can_resume_with(&settings)
+            && accepts(description)
     };
     let mut found = checkpoint::newest(folder, Some(&spec.name), is_compatible)?;
     if (found.as_ref()).is_some_and(|found| found.provenance.is_foreign_to(owner)) {
@@ -35,7 +39,7 @@ pub(crate) fn resumable_checkpoints(
     // The job was stored as `NAME@USER` if another user had its name.
     if let Some(name) = spec.name.with_user(owner) {
         let qualified = checkpoint::newest(folder, Some(&name), |it| {
-            it.job == name && it.settings.can_resume_with(&settings)
+            it.job == name && it.settings.can_resume_with(&settings) && accepts(it)
         })?;
         let candidates = found.into_iter().chain(qualified);
         found = candidates
@@ -62,7 +66,7 @@ pub fn checkpoint_settings(folder: &Path, job: &JobName) -> BTreeMap<String, Str
     let newest = checkpoint::newest(folder, Some(job), |description| description.job == *job);
     let settings = newest
         .unwrap_or_default()
-        .map(|description| description.settings.with_masked_variables())
+        .map(|description| description.settings.settings().with_masked_variables())
         .unwrap_or_default();
     let entries = settings.iter();
     entries
@@ -134,6 +138,7 @@ mod tests {
                 folder.path(),
                 Path::new("/project"),
                 "",
+                &|_| true,
             )
             .unwrap()?;
             found.manifests.last().map(|newest| newest.step)
@@ -156,7 +161,8 @@ mod tests {
             ..submitted.clone()
         };
         let step = |owner: &str| {
-            let found = resumable_checkpoints(&submitted, folder.path(), Path::new("/"), owner);
+            let found =
+                resumable_checkpoints(&submitted, folder.path(), Path::new("/"), owner, &|_| true);
             found.unwrap()?.manifests.last().map(|newest| newest.step)
         };
         write(&stored("digits@bob", "bob"), "0a", 300, 1_000);
@@ -177,7 +183,8 @@ mod tests {
         write(&of("alice"), "0a", 300, 1_000);
         write(&of("bob"), "0b", 500, 2_000);
         let owner_of_found = |owner: &str| {
-            let found = resumable_checkpoints(&of(owner), folder.path(), Path::new("/"), owner);
+            let found =
+                resumable_checkpoints(&of(owner), folder.path(), Path::new("/"), owner, &|_| true);
             found.unwrap().unwrap().owner
         };
         assert_eq!(

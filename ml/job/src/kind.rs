@@ -62,7 +62,8 @@ fn resolve(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpe
         true => programs::resolve_job(submission),
         false => muster_models::resolve_job(submission, existing),
     };
-    spec?.with_inputs(&submission.inputs)
+    let spec = spec?.with_inputs(&submission.inputs)?;
+    spec.with_source(&submission.source)
 }
 
 /// Adds the skipped steps that a resumed job had, if any. Its original command does not name those

@@ -5,7 +5,7 @@ use std::path::Path;
 use muster_cluster::job::queue::QueueSpec;
 use muster_cluster::job::{JobSpec, Override};
 use muster_proto::v1;
-use muster_trainer::checkpoint::is_bucket;
+use muster_trainer::checkpoint::{Description, is_bucket};
 
 use crate::discover::resumable_checkpoints;
 use crate::error::Error;
@@ -121,7 +121,20 @@ impl PreparedJob {
         owner: &str,
         folder: &Path,
     ) -> Result<Option<v1::Found>, Error> {
-        let found = resumable_checkpoints(&self.spec, folder, &self.file.base_dir, owner);
+        self.find_checkpoints_where(owner, folder, &|_| true)
+    }
+
+    /// Like [`Self::find_checkpoints_of`], but skips the checkpoints that `accepts` rejects.
+    ///
+    /// # Errors
+    /// Returns an error if the store fails.
+    pub fn find_checkpoints_where(
+        &self,
+        owner: &str,
+        folder: &Path,
+        accepts: &dyn Fn(&Description) -> bool,
+    ) -> Result<Option<v1::Found>, Error> {
+        let found = resumable_checkpoints(&self.spec, folder, &self.file.base_dir, owner, accepts);
         found.map_err(Error::with_causes)
     }
 }

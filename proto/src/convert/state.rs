@@ -169,6 +169,7 @@ pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
         is_restored: job.is_restored,
         outputs: (job.outputs != JobOutputs::default()).then(|| (&job.outputs).into()),
         branches: job.branches.iter().map(Into::into).collect(),
+        revisions: job.revisions.iter().map(Into::into).collect(),
     }
 }
 
@@ -227,6 +228,7 @@ pub fn job_from_snapshot(
     let folder = FolderId(message.folder_id);
     let replaced_checkpoints = message.replaced_checkpoints.into_iter();
     let branches = message.branches.into_iter().map(TryInto::try_into);
+    let revisions = message.revisions.into_iter().map(TryInto::try_into);
     let job = Job {
         spec,
         ids: job_id(&message.id).map(|job| StorageIds { job, folder }),
@@ -239,6 +241,7 @@ pub fn job_from_snapshot(
         is_restored: message.is_restored,
         outputs: message.outputs.unwrap_or_default().into(),
         branches: branches.collect::<Result<_, _>>()?,
+        revisions: revisions.collect::<Result<_, _>>()?,
         phase,
         history: History(message.history),
         generation: Generation(message.generation),

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::jobs::ProgramSpec;
 use crate::log_files::LogFiles;
+use crate::snapshot::{SharedSnapshot, read_index};
 
 /// The environment variable that holds a [`Node`], as JSON.
 const NODE_ENV_VAR: &str = "MUSTER_NODE";
@@ -41,6 +42,9 @@ pub struct Node {
     /// Whether the program must see no GPU.
     #[serde(default)]
     pub hides_gpus: bool,
+    /// The snapshot with the code of a local run, on the machines that share the job's directory.
+    #[serde(default)]
+    pub snapshot: Option<PathBuf>,
 }
 
 /// The report of a program that was started as a torchrun script but trains with `muster.Run`.
@@ -83,6 +87,16 @@ impl Node {
         // Any job that the program itself launches must not inherit the settings.
         let cleared = (NODE_ENV_VAR.to_owned(), String::new());
         program.variables.push(cleared);
+        if let Some(root) = &self.snapshot
+            && let Ok(index) = read_index(root)
+        {
+            let snapshot = SharedSnapshot {
+                root: root.clone(),
+                folder: self.folder.clone(),
+                index,
+            };
+            snapshot.add_variables(&mut program.variables);
+        }
         if self.hides_gpus {
             let hidden = ("CUDA_VISIBLE_DEVICES".to_owned(), String::new());
             program.variables.push(hidden);

@@ -40,6 +40,7 @@ const HOOK_DIR: &str = "python";
 /// The subdirectory with the copies of configuration files that programs get, and may overwrite.
 const CONFIGS_DIR: &str = "configs";
 const SNAPSHOT_ENV_VAR: &str = "MUSTER_PROGRAM_SNAPSHOT";
+const CONFIGS_ENV_VAR: &str = "MUSTER_PROGRAM_CONFIGS";
 const FOLDER_ENV_VAR: &str = "MUSTER_PROGRAM_FOLDER";
 
 /// The texts with which a shell script finds its own directory.
@@ -66,6 +67,16 @@ pub fn install(root: &Path, index: &Index) -> io::Result<()> {
     fs::write(root.join(INDEX_FILE), serde_json::to_vec(index)?)?;
     fs::create_dir(root.join(HOOK_DIR))?;
     fs::write(root.join(HOOK_DIR).join("sitecustomize.py"), PYTHON_HOOK)
+}
+
+/// Replaces the index of a snapshot that may be in use.
+///
+/// # Errors
+/// Returns an error if the file cannot be written.
+pub fn replace_index(root: &Path, index: &Index) -> io::Result<()> {
+    let partial = root.join(format!("partial-{INDEX_FILE}"));
+    fs::write(&partial, serde_json::to_vec(index)?)?;
+    fs::rename(partial, root.join(INDEX_FILE))
 }
 
 /// Reads the index of the unpacked snapshot in `root`.
@@ -111,6 +122,15 @@ impl SharedSnapshot {
             (SNAPSHOT_ENV_VAR.to_owned(), self.root.display().to_string()),
             (FOLDER_ENV_VAR.to_owned(), self.folder.display().to_string()),
         ]);
+    }
+
+    /// Adds the variable that makes Python also open the submitted version of each edited
+    /// configuration file. A job itself must not get it, because it may have made the edit.
+    pub fn redirect_configs(&self, variables: &mut Vec<(String, String)>) {
+        let names = self.edited(&[FileKind::Config]);
+        if self.index.over_limit.is_none() && !names.is_empty() {
+            variables.push((CONFIGS_ENV_VAR.to_owned(), names.join("\n")));
+        }
     }
 
     /// Returns the files of these kinds that differ from their submitted version, or are missing.
@@ -262,12 +282,20 @@ impl SharedSnapshot {
 
 /// Whether a file in a structured format is a setting. It could also be a result that the program
 /// writes, which must not be redirected.
-fn is_config(option: &str, name: &str) -> bool {
+#[must_use]
+pub fn is_config(option: &str, name: &str) -> bool {
     let has_option = option.starts_with('-') && !["-c", "--"].contains(&option);
     let text = if has_option { option } else { name }.to_lowercase();
-    let words = || text.split(|c: char| !c.is_alphabetic());
-    let is_output = words().any(|word| word.starts_with("out") || word.starts_with("save"));
-    words().any(|word| CONFIG_WORDS.contains(&word.trim_end_matches('s'))) && !is_output
+    let mut words = text.split(|c: char| !c.is_alphabetic());
+    words.any(|word| CONFIG_WORDS.contains(&word.trim_end_matches('s'))) && !is_output(&text)
+}
+
+/// Whether an option or a path has a word that usually marks a program's results.
+#[must_use]
+pub fn is_output(text: &str) -> bool {
+    let text = text.to_lowercase();
+    let mut words = text.split(|c: char| !c.is_alphabetic());
+    words.any(|word| word.starts_with("out") || word.starts_with("save"))
 }
 
 /// Whether a shell text starts Python without the `PYTHONPATH` that it has inherited.

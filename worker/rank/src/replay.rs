@@ -60,6 +60,8 @@ pub struct StepResult {
     pub grad_digest: String,
     /// The digest of the step's samples.
     pub sample_digest: String,
+    /// The number of steps that the job would run with these settings.
+    pub total_steps: u64,
 }
 
 /// The progress of a replay.
@@ -155,6 +157,7 @@ fn prepare_program(
                 index: read_index(root).map_err(failed)?,
             };
             snapshot.add_variables(&mut program.variables);
+            snapshot.redirect_configs(&mut program.variables);
         }
         Some(root) if root.join(FILES_DIR).is_dir() => code::move_to(program, root.join(FILES_DIR)),
         _ => {}

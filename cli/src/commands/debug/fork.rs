@@ -1,10 +1,5 @@
 //! `muster fork`: starts a new job from another job's state at a step.
 
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
-use std::process::ExitCode;
-use std::time::Duration;
-
 use clap::Args;
 use muster_cluster::error_chain;
 use muster_cluster::job::spec::StopSpec;
@@ -12,11 +7,10 @@ use muster_cluster::job::{JobSpec, Override};
 use muster_job::checkpoint;
 use muster_program::jobs::{quoted, string_array};
 use muster_proto::v1;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::timeout;
 
-use crate::branch::{Options, Source, copy, remove_copy};
-use crate::failure::{Failure, INTERRUPTED, Outcome};
+use crate::branch::copy::{self, Original};
+use crate::branch::{Options, Source};
+use crate::failure::{Failure, Outcome};
 use crate::local::{is_in_use, past_runs};
 use crate::name_use::{NameUse, login_name};
 use crate::render::output::eprint_line;
@@ -60,7 +54,7 @@ pub(crate) struct Fork {
 impl Fork {
     pub(crate) async fn run(self) -> Outcome {
         let source = Box::pin(Source::open(&self.job, self.step, &self.options)).await?;
-        let mut start = match self.abandoned {
+        let start = match self.abandoned {
             true => Some(self.find_abandoned(&source.job.ledger)?),
             false => source.checkpoint()?.cloned(),
         };
@@ -88,35 +82,20 @@ impl Fork {
         }
         let stored = Box::pin(with_stored_name(&source, &job.spec)).await?;
         let mut from_step = start.as_ref().map_or(0, |manifest| manifest.step);
-        Box::pin(source.check_code(from_step)).await?;
-        self.check_outputs(&source.job.spec, &job.spec)?;
+        self.check_outputs(source.spec(), &job.spec)?;
         let gpus = self.options.allocate(&source, &mut job)?;
 
-        let scratch = tempfile::Builder::new()
-            .permissions(Permissions::from_mode(0o700))
-            .tempdir()?;
-        let is_changed = !source.job.spec.table().changed(job.spec.table()).is_empty();
-        if is_changed && from_step < self.step {
-            start = Box::pin(source.replay_to(self.step, Some(scratch.path()))).await?;
+        let mut original = start.map(Original::Saved);
+        if source.needs_replay(from_step, &job.spec) {
+            original = Some(Original::Replayed);
             from_step = self.step;
         } else if !self.abandoned {
             Box::pin(source.check_repeatable(from_step)).await?;
         }
-        // Ctrl-C takes effect after the copy, which is then removed.
-        let mut interrupts = signal(SignalKind::interrupt())?;
-        let copy = match start {
-            Some(start) => {
-                Some(Box::pin(copy::create(&source, &stored, start, scratch.path())).await?)
-            }
+        let copy = match original {
+            Some(original) => Some(Box::pin(copy::prepare(&source, &stored, original)).await?),
             None => None,
         };
-        drop(scratch);
-        tokio::task::yield_now().await;
-        if timeout(Duration::ZERO, interrupts.recv()).await.is_ok() {
-            copy.iter().for_each(|it| remove_copy(&it.manifest));
-            eprint_line("stopped before the fork; nothing was changed");
-            return Ok(ExitCode::from(INTERRUPTED));
-        }
         Box::pin(self.options.launch(&source, job, gpus, from_step, copy)).await
     }
 

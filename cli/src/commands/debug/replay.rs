@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::job_record::JobRecord;
 use crate::render::output::{eprint_line, print_lines};
-use crate::replay::{Breakpoint, End, Replayed, Request, attempt};
+use crate::replay::{Breakpoint, CurrentCode, End, Replayed, Request, attempt};
 use crate::run_locator::RunLocator;
 use crate::sandbox::SandboxOptions;
 
@@ -17,7 +17,7 @@ use crate::sandbox::SandboxOptions;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example: muster replay gpt --step 4312 --shard 17 --pdb\n\nThe steps since the \
-     nearest earlier checkpoint are recomputed and compared with the job's records. The job is not \
+     nearest earlier checkpoint are recomputed, each with the code and settings that trained it, and compared with the job's records. The job is not \
      changed, and the files that its program writes are discarded.\n\nExit code: 0 no unexpected \
      difference, 1 a step differs or fails, 2 no step could be replayed, 130 interrupted."
 )]
@@ -42,8 +42,11 @@ pub(crate) struct Replay {
     /// Recompute from step 1 if the checkpoints before the step have been deleted
     #[arg(long)]
     from_start: bool,
-    /// Run the code that was saved with the job, if its files have been edited since
+    /// Compute the step with the program's files as they are now. Earlier steps use their own code
     #[arg(long)]
+    current_code: bool,
+    /// Run the code that was saved with the job, which is the default
+    #[arg(long, conflicts_with = "current_code")]
     saved_code: bool,
     #[command(flatten)]
     sandbox: SandboxOptions,
@@ -61,7 +64,10 @@ impl Replay {
         let request = Request {
             step: self.step,
             needs_checkpoint: !self.from_start,
-            allows_changed_code: self.saved_code,
+            current_code: self.current_code.then_some(CurrentCode {
+                first_step: self.step,
+                spec: None,
+            }),
             writable: self.sandbox.writable_folders()?,
             breakpoint: self.pdb.then_some(Breakpoint {
                 shard: self.shard.unwrap_or(0),
@@ -80,7 +86,7 @@ impl Replay {
         } else if replayed.last.is_some() || !replayed.samples.is_empty() {
             let samples = shards.map(|(shard, rows)| json!({"shard": shard, "samples": rows}));
             let result = json!({
-                "job": self.job,
+                "job": job.name,
                 "from_step": replayed.first_step,
                 "last": replayed.last,
                 "compared_by_digest": replayed.num_by_digest,
@@ -100,11 +106,16 @@ impl Replay {
         }
         let is_exact = replayed.inexact_reason.is_none();
         if replayed.differing_samples_step.is_some() || is_exact && replayed.difference.is_some() {
-            let is_outdated = |it: &str| !it.is_empty() && it != job.spec.work.identity;
-            let mut manifests = job.ledger.manifests.iter();
-            if manifests.any(|it| it.step >= replayed.first_step && is_outdated(&it.identity)) {
+            if self.current_code && replayed.differing_step == Some(self.step) {
+                let step = self.step;
+                return Err(Failure::failed(format!(
+                    "the current code does not reproduce step {step}"
+                )));
+            }
+            let mut revisions = job.view.revisions.iter();
+            if revisions.any(|it| it.is_imported && it.last_step > replayed.first_step) {
                 eprint_line(
-                    "note: a replay uses the latest settings; `muster ledger` lists changes",
+                    "note: the job has no record of which settings trained each of these steps",
                 );
             }
             return Err(Failure::failed(
@@ -121,6 +132,11 @@ impl Replay {
         if self.pdb && !spec.is_program() {
             return Err(format!(
                 "job {name} trains a built-in model, which has no Python code; remove --pdb"
+            ));
+        }
+        if self.current_code && !spec.is_program() {
+            return Err(format!(
+                "job {name} trains a built-in model, which has no code; remove --current-code"
             ));
         }
         let group_size = spec.groups().map_or(1, |groups| groups.size);

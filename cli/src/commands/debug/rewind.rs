@@ -11,12 +11,12 @@ use muster_program::jobs::{parse_range, string_array};
 use muster_proto::{JobState, v1};
 use muster_rank::folder_of;
 
+use crate::branch::copy::{self, Original};
 use crate::branch::{Options, Source};
 use crate::failure::{Failure, Outcome};
 use crate::held_checkpoints::needs_download;
+use crate::job_record::SKIPS_KEY;
 use crate::local::is_in_use;
-
-const SKIPS_KEY: &str = "train.skip_steps";
 
 /// Roll a job back to an earlier step and continue, optionally skipping batches
 #[derive(Debug, Args)]
@@ -45,8 +45,8 @@ pub(crate) struct Rewind {
 
 impl Rewind {
     pub(crate) async fn run(self) -> Outcome {
-        let name = &self.job;
-        let mut source = Box::pin(Source::open(name, self.to, &self.options)).await?;
+        let mut source = Box::pin(Source::open(&self.job, self.to, &self.options)).await?;
+        let name = &source.job.name.clone();
         let is_running = match source.cluster() {
             Some(_) => source.job.ledger.outcome.is_none(),
             None => is_in_use(&source.runs_dir.join(name)),
@@ -61,18 +61,24 @@ impl Rewind {
         let from_step = start.map_or(0, |manifest| manifest.step);
         let skips = self.skips(&source)?;
         start.map_or(Ok(()), |it| check_files(&source, it))?;
-        Box::pin(source.check_code(from_step)).await?;
 
-        // An override cannot remove the key, and the replay needs the original settings.
-        let original = source.job.spec.clone();
-        source.job.spec.work.table.remove(SKIPS_KEY);
+        source.clear_skips();
         let skips = (!skips.is_empty())
             .then(|| Override::for_flag("--skip", SKIPS_KEY, &string_array(&skips)));
         let mut job = source.prepare(skips.as_slice())?;
-        source.job.spec = original;
         let gpus = self.options.allocate(&source, &mut job)?;
-        Box::pin(source.check_repeatable(from_step)).await?;
-        Box::pin(self.options.launch(&source, job, gpus, from_step, None)).await
+        if !source.needs_replay(from_step, &job.spec) {
+            Box::pin(source.check_repeatable(from_step)).await?;
+            return Box::pin(self.options.launch(&source, job, gpus, from_step, None)).await;
+        }
+        if !source.job.ledger.records_revisions {
+            return Err(Failure::bad_input(format!(
+                "job {name} is on a cluster that would train the steps after {from_step} again with \
+                 the changes; upgrade its coordinators, or pass --to {from_step}"
+            )));
+        }
+        let copy = Box::pin(copy::prepare(&source, &source.job.spec, Original::Replayed)).await?;
+        Box::pin(self.options.launch(&source, job, gpus, self.to, Some(copy))).await
     }
 
     /// Returns the job's new value of `train.skip_steps`.

@@ -7,6 +7,7 @@ use super::attach;
 use super::interrupts::Interrupts;
 use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
+use crate::project::lookup;
 
 /// Run a command or a shell in a running job
 #[derive(Debug, Args)]
@@ -36,8 +37,9 @@ pub(crate) struct Exec {
 }
 
 impl Exec {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(mut self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
+        self.job = lookup::resolve(&self.job, &client).await?;
         let request = v1::ExecRequest {
             job: self.job,
             rank: self.rank,

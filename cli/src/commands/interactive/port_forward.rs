@@ -18,6 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::attach::{describe_state, send_data};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::project::lookup;
 use crate::render::output::{eprint_line, print_lines};
 use crate::startup::raise_open_file_limit;
 
@@ -68,7 +69,8 @@ impl Ports {
 impl PortForward {
     pub(crate) async fn run(self) -> Outcome {
         raise_open_file_limit();
-        let (client, job) = (self.cluster.client_for_job(&self.job)?, &self.job);
+        let client = self.cluster.client_for_job(&self.job)?;
+        let job = &lookup::resolve(&self.job, &client).await?;
         let has_rank =
             |view: v1::JobView| view.state == JobState::Running && self.rank < view.world_size;
         for &Ports { local, remote } in &self.ports {

@@ -9,7 +9,9 @@ use muster_program::snapshot::name_some;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
 use crate::outputs::{collect, default_folder};
+use crate::project::lookup;
 use crate::render::output::print_lines;
+use crate::review::warn_if_untrained_on;
 
 /// Download the files that a job's program wrote on its workers
 #[derive(Debug, Args)]
@@ -37,8 +39,10 @@ pub(crate) struct Download {
 
 impl Download {
     pub(crate) async fn run(self) -> Outcome {
-        let (job, client) = (&self.job, self.cluster.client_for_job(&self.job)?);
-        let destination = self.output.unwrap_or_else(|| default_folder(job));
+        let client = self.cluster.client_for_job(&self.job)?;
+        let job = &lookup::resolve(&self.job, &client).await?;
+        warn_if_untrained_on(&client, job).await;
+        let destination = self.output.unwrap_or_else(|| default_folder(&self.job));
         let collected = collect(&client, job, &destination, self.force).await?;
         let mut lines = Vec::new();
         if !collected.files.is_empty() {

@@ -52,7 +52,8 @@ pub(crate) struct Ledger {
 const MAX_ATTEMPTS: u32 = 5;
 
 impl Ledger {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(mut self) -> Outcome {
+        self.job = self.locator.resolve_name(&self.job).await?;
         let place = Place::find(&self.job, &self.locator).await?;
         let mut ledger = place.ledger(&self.job).await?;
         self.print(&ledger);

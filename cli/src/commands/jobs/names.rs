@@ -9,6 +9,7 @@ use muster_proto::{JobState, v1};
 
 use crate::failure::{Failure, Outcome};
 use crate::name_use::login_name;
+use crate::project::lookup;
 use crate::render::output::{eprint_line, print_lines};
 
 /// The meaning of a name.
@@ -24,6 +25,7 @@ pub(super) enum Target {
 pub(crate) struct Names<'a> {
     client: &'a Client,
     jobs: Option<Vec<v1::JobView>>,
+    stored: BTreeMap<String, String>,
     resolved: BTreeMap<String, Target>,
 }
 
@@ -32,8 +34,19 @@ impl<'a> Names<'a> {
         Self {
             client,
             jobs: None,
+            stored: BTreeMap::new(),
             resolved: BTreeMap::new(),
         }
+    }
+
+    /// Returns the stored name of this project's job that `name` means, or else `name`.
+    pub(super) async fn in_project(&mut self, name: &str) -> Result<String, Failure> {
+        if let Some(stored) = self.stored.get(name) {
+            return Ok(stored.clone());
+        }
+        let stored = lookup::resolve(name, self.client).await?;
+        self.stored.insert(name.to_owned(), stored.clone());
+        Ok(stored)
     }
 
     /// Returns the meaning of a name. If a job and an array share it, it means the job until that
@@ -114,6 +127,7 @@ pub(super) async fn change_each(
             false => message,
         }]);
     };
+    let name = &lookup::resolve(name, client).await?;
     let Target::Array(mut jobs) = Names::new(client).resolve(name).await? else {
         print(name, change(name).await?);
         return Ok(ExitCode::SUCCESS);

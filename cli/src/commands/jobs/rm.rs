@@ -18,6 +18,7 @@ use muster_proto::v1;
 use super::du;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::project::lookup;
 use crate::render::output::{eprint_line, print_lines};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -51,8 +52,11 @@ pub(crate) struct Rm {
 }
 
 impl Rm {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(mut self) -> Outcome {
         let client = self.cluster.client_for_persistent_cluster()?;
+        for job in &mut self.jobs {
+            *job = lookup::resolve(job, &client).await?;
+        }
         let mut plan = Box::pin(du::measure(&client, &self.jobs)).await?;
         // A job that has just ended may still be storing its outputs.
         if plan.jobs.iter().any(|it| !it.obstacle.is_empty()) {

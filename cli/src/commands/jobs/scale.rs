@@ -6,6 +6,7 @@ use clap::Args;
 
 use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
+use crate::project::lookup;
 use crate::render::output::print_lines;
 
 /// Resize a running job (elastic scaling)
@@ -29,8 +30,9 @@ pub(crate) struct Scale {
 }
 
 impl Scale {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(mut self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
+        self.job = lookup::resolve(&self.job, &client).await?;
         let reply = client.scale(&self.job, self.max).await?;
         print_lines([if self.json {
             serde_json::json!({

@@ -29,7 +29,8 @@ pub(crate) struct Show {
 }
 
 impl Show {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(mut self) -> Outcome {
+        self.job = self.locator.resolve_name(&self.job).await?;
         if self.plot {
             let RunLocator { state, cluster } = &self.locator;
             let steps = Steps::load(&self.job, cluster, state.as_deref()).await?;

@@ -1,33 +1,36 @@
 //! `muster submit`: submits a job, or every job of a sweep or an array, to a cluster.
 
 mod array;
+mod naming;
 pub(crate) mod queue_flags;
 pub(crate) mod resource_flags;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
+use std::rc::Rc;
 use std::time::Duration;
 
 use clap::Args;
 use clap::builder::ArgPredicate;
-use muster_client::{Client, json};
-use muster_cluster::job::Override;
-use muster_program::jobs::quoted;
+use muster_client::{Client, Code, Error, json};
 use muster_proto::{JobState, v1};
 
 use self::array::Array;
+use self::naming::{Existing, Naming, Submission};
 use self::queue_flags::{QueueFlags, check_support, expand_dependencies};
 use self::resource_flags::ResourceFlags;
-use super::names::{Names, unless_refused};
+use super::names::Names;
 use crate::commands::train::run::submitted::CommandOptions;
 use crate::commands::train::sweep;
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::job_record::JobRecord;
 use crate::jobfile::snapshot::{SnapshotOptions, warn_if_outdated};
 use crate::jobfile::{JobArguments, JobRequest, inputs, prepare, read_secrets};
-use crate::name_use::NameUse;
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
+use crate::review::{Changes, Reviewer};
+use crate::sources::Sources;
 
 /// The longest wait for the reason that a submitted job has not started.
 const REASON_TIMEOUT: Duration = Duration::from_millis(500);
@@ -83,6 +86,23 @@ pub(crate) struct Submit {
     command_options: CommandOptions,
 }
 
+/// A job that is ready to be submitted.
+struct Reviewed<'a> {
+    request: &'a JobRequest,
+    /// The job that it continues.
+    job: Option<&'a v1::JobView>,
+    sources: Option<Rc<Sources>>,
+    changes: Changes,
+}
+
+/// The result of trying to submit all jobs.
+enum Attempt {
+    /// Holds the first job that has to run, if any.
+    Submitted { first_queued: Option<String> },
+    /// Another command has used the name in the meantime, and nothing was submitted.
+    NameWasTaken,
+}
+
 impl Submit {
     pub(crate) async fn run(mut self) -> Outcome {
         self.job.locator.cluster = self.cluster.clone().into();
@@ -102,25 +122,31 @@ impl Submit {
             recommend_secrets(first);
             check_support(&client, &first.job.spec.queue).await?;
         }
-        if let [request] = &mut requests[..]
-            && self.may_rename()
-        {
-            avoid_used_names(&client, request).await?;
-        }
         let mut names = Names::new(&client);
         for request in &mut requests {
             request.snapshot = Some(self.snapshot);
             expand_dependencies(&mut request.job, &mut names).await?;
         }
-        let mut first_queued = None;
-        for (index, request) in requests.iter().enumerate() {
-            let reply = self.submit(&client, request, &secrets).await;
-            let reply = reply.map_err(|failure| self.report_partial(failure, &requests, index))?;
-            self.print(&reply);
-            if let v1::SubmitStatus::Queued | v1::SubmitStatus::Resumed = reply.status() {
-                first_queued.get_or_insert(reply.job);
+        let submission = self.submission(&requests);
+        let mut previous = None;
+        let first_queued = loop {
+            let existing = submission.existing(&client, &requests).await?;
+            let precondition = submission.assign(&mut requests, &existing)?;
+            let jobs = requests
+                .iter()
+                .filter_map(|it| existing.get(it.job.spec.name.as_str()));
+            if Box::pin(super::wait::for_previous_runs(&client, jobs.collect())).await? {
+                continue;
             }
-        }
+            // If nothing has changed, the name means a job that the list does not show as the user's.
+            let attempt = Some((requests[0].job.spec.name.clone(), precondition));
+            let precondition = (attempt != previous).then_some(precondition);
+            previous = attempt;
+            let submitted = self.submit_all(&client, &requests, &existing, precondition, &secrets);
+            if let Attempt::Submitted { first_queued } = Box::pin(submitted).await? {
+                break first_queued;
+            }
+        };
         if let Some(first) = requests.first() {
             explain_fresh_start(first);
         }
@@ -162,43 +188,163 @@ impl Submit {
         Ok(())
     }
 
-    /// Whether the job is a single command that the user has not named.
-    fn may_rename(&self) -> bool {
+    fn submission(&self, requests: &[JobRequest]) -> Submission<'_> {
+        let first = &requests[0];
+        let is_command = self.job.generated.is_some();
         let sets_name = |setting: &String| setting.split('=').next().map(str::trim) == Some("name");
-        self.job.generated.is_some()
-            && self.array.is_none()
-            && self.command_options.has_default_name()
-            && !self.job.set.iter().any(sets_name)
+        let naming = if is_command {
+            let is_named =
+                !self.command_options.has_default_name() || self.job.set.iter().any(sets_name);
+            if is_named || sweep::is_sweep(&self.job) {
+                Naming::Fixed
+            } else {
+                Naming::AfterCommand
+            }
+        } else if first.is_named {
+            Naming::Fixed
+        } else {
+            Naming::AfterFolder
+        };
+        let array = first
+            .job
+            .spec
+            .queue
+            .array
+            .as_ref()
+            .filter(|_| self.array.is_some());
+        Submission {
+            naming,
+            name: array.unwrap_or(&first.job.spec.name).to_string(),
+            array: self.array.as_ref().map(|_| &self.job),
+            name_option: if is_command {
+                "--name"
+            } else {
+                "--set name=..."
+            },
+        }
     }
 
+    /// Reviews all requests, and then submits them. Only the first has the precondition.
+    async fn submit_all(
+        &self,
+        client: &Client,
+        requests: &[JobRequest],
+        existing: &Existing,
+        mut precondition: Option<v1::Precondition>,
+        secrets: &BTreeMap<String, Vec<u8>>,
+    ) -> Result<Attempt, Failure> {
+        let mut reviewer = Reviewer::default();
+        let mut reviewed: Vec<Reviewed<'_>> = Vec::new();
+        for request in requests {
+            let earlier = reviewed
+                .last()
+                .filter(|it| has_same_files(it.request, request));
+            let sources = match earlier {
+                Some(earlier) => earlier.sources.clone(),
+                None if self.snapshot.has_files() => request.read_sources(None).map(Rc::new),
+                None => None,
+            };
+            let job = existing.get(request.job.spec.name.as_str());
+            let job = job.filter(|_| !request.is_fresh);
+            let changes = match job.filter(|job| self.keeps_results_of(request, job)) {
+                Some(job) => {
+                    let record = Box::pin(JobRecord::fetch(&job.job, client, None)).await?;
+                    let review = reviewer.review(&record, &request.job.spec, sources.as_deref());
+                    Box::pin(review).await?
+                }
+                None => Changes::of_new_job(sources.as_deref()),
+            };
+            reviewed.push(Reviewed {
+                request,
+                job,
+                sources,
+                changes,
+            });
+        }
+        let mut first_queued = None;
+        for (index, item) in reviewed.iter().enumerate() {
+            let reply = Box::pin(self.submit(client, item, precondition.take(), secrets)).await;
+            let reply = reply.map_err(|failure| self.report_partial(failure, requests, index))?;
+            let Some(reply) = reply else {
+                return Ok(Attempt::NameWasTaken);
+            };
+            self.print(&reply);
+            let was_unknown = item.job.is_none_or(|job| job.last_checkpoint.is_none());
+            match reply.status() {
+                v1::SubmitStatus::AlreadyFinished => item.changes.warn_unused(&reply.job),
+                v1::SubmitStatus::Resumed if was_unknown => {
+                    if let Ok(job) = Box::pin(JobRecord::fetch(&reply.job, client, None)).await {
+                        Box::pin(reviewer.review_imported(&job, item.sources.as_deref())).await;
+                    }
+                }
+                _ => {}
+            }
+            if let v1::SubmitStatus::Queued | v1::SubmitStatus::Resumed = reply.status() {
+                first_queued.get_or_insert(reply.job);
+            }
+        }
+        Ok(Attempt::Submitted { first_queued })
+    }
+
+    /// Whether a request resumes from the checkpoints of a job, or leaves it as it has completed.
+    fn keeps_results_of(&self, request: &JobRequest, job: &v1::JobView) -> bool {
+        let has_ended = JobState::parse(&job.state).is_some_and(JobState::has_ended);
+        has_ended && job.last_checkpoint.is_some() || self.is_completed_script(request, job)
+    }
+
+    /// Whether a torchrun-style script of an array has completed with the same settings. The
+    /// coordinator would run it again, but an array repeats only its unfinished jobs.
+    fn is_completed_script(&self, request: &JobRequest, job: &v1::JobView) -> bool {
+        let spec = &request.job.spec;
+        self.array.is_some()
+            && spec.restarts.is_some()
+            && job.state == JobState::Completed
+            && job.identity == spec.work.identity
+    }
+
+    /// Submits one job. Returns `None` if the precondition is not met.
     async fn submit(
         &self,
         client: &Client,
-        request: &JobRequest,
+        reviewed: &Reviewed<'_>,
+        precondition: Option<v1::Precondition>,
         secrets: &BTreeMap<String, Vec<u8>>,
-    ) -> Result<v1::SubmitReply, Failure> {
-        Box::pin(super::wait::for_previous_run(client, &request.job.spec)).await?;
-        if self.array.is_some()
-            && let Some(job) = completed_script(client, request).await?
+    ) -> Result<Option<v1::SubmitReply>, Failure> {
+        let request = reviewed.request;
+        if let Some(job) = reviewed
+            .job
+            .filter(|job| self.is_completed_script(request, job))
         {
-            return Ok(v1::SubmitReply {
-                job,
+            return Ok(Some(v1::SubmitReply {
+                job: job.job.clone(),
                 status: v1::SubmitStatus::AlreadyFinished.into(),
                 ..v1::SubmitReply::default()
-            });
+            }));
         }
-        let submit = request.to_proto_for(client).await?;
+        let submit = request
+            .to_proto_for(client, Some(&request.claim.project))
+            .await?;
         let inputs = inputs::upload(client, request).await?;
+        let mut source = request.claim.to_source();
+        source.extend(reviewed.changes.code.clone());
         let submit = v1::Submit {
             inputs: inputs.clone(),
+            source,
+            precondition,
             ..submit
         };
-        let reply = client.submit_with_secrets(submit, secrets.clone()).await?;
+        let reply = match client.submit_with_secrets(submit, secrets.clone()).await {
+            Err(Error::Refused {
+                code: Code::AlreadyExists,
+                ..
+            }) if precondition.is_some() => return Ok(None),
+            reply => reply?,
+        };
         request.report_kept_skips(client, &reply).await;
         if reply.status() == v1::SubmitStatus::AlreadyRunning {
             warn_if_outdated(client, &reply.job, &inputs).await;
         }
-        Ok(reply)
+        Ok(Some(reply))
     }
 
     fn print(&self, reply: &v1::SubmitReply) {
@@ -246,49 +392,10 @@ impl Submit {
     }
 }
 
-/// Numbers a script's name if the user's job with that name is unfinished, or has the results of
-/// another command. A job with checkpoints keeps its name, by which it resumes.
-async fn avoid_used_names(client: &Client, request: &mut JobRequest) -> Result<(), Failure> {
-    if request.job.spec.restarts.is_none() {
-        return Ok(());
-    }
-    let (base, mut number) = (request.job.spec.name.to_string(), 1);
-    loop {
-        let spec = &request.job.spec;
-        let name_use = Box::pin(NameUse::find(client, spec.name.as_str())).await;
-        let Some(NameUse::Own(job)) = unless_refused(name_use)? else {
-            break;
-        };
-        let has_ended = JobState::parse(&job.state).is_some_and(JobState::has_ended);
-        if has_ended && job.identity == spec.work.identity {
-            break;
-        }
-        number += 1;
-        // A name has at most 63 characters.
-        let name = quoted(&format!("{base:.56}-{number}"));
-        request
-            .job
-            .set(&[Override::for_flag("--name", "name", &name)])?;
-    }
-    Ok(())
-}
-
-/// Returns the name of a torchrun-style script that has completed with the same settings. The
-/// coordinator would run it again, but an array repeats only its unfinished jobs.
-async fn completed_script(
-    client: &Client,
-    request: &JobRequest,
-) -> Result<Option<String>, Failure> {
-    let spec = &request.job.spec;
-    if request.is_fresh || spec.restarts.is_none() {
-        return Ok(None);
-    }
-    let name_use = Box::pin(NameUse::find(client, spec.name.as_str())).await;
-    let Some(NameUse::Own(job)) = unless_refused(name_use)? else {
-        return Ok(None);
-    };
-    let is_done = job.state == JobState::Completed && job.identity == spec.work.identity;
-    Ok(is_done.then_some(job.job))
+/// Whether two jobs run the same command in the same folder.
+fn has_same_files(a: &JobRequest, b: &JobRequest) -> bool {
+    let is_equal = |key: &&str| a.job.spec.table().get(key) == b.job.spec.table().get(key);
+    ["program.folder", "program.command"].iter().all(is_equal)
 }
 
 /// Waits for the planner's first decision on a job, and prints the reason if the job must wait.

@@ -4,13 +4,15 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_client::Client;
-use muster_cluster::job::JobSpec;
+use muster_proto::{JobState, v1};
 
 use super::names::{Names, Target};
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome, exit_code_for_state};
+use crate::project::lookup;
 use crate::render::output::{eprint_line, print_lines};
 use crate::render::stored_outputs;
+use crate::review::warn_if_untrained_on;
 
 /// Wait for a job to finish
 #[derive(Debug, Args)]
@@ -31,8 +33,9 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(mut self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
+        self.job = lookup::resolve(&self.job, &client).await?;
         let jobs = match Names::new(&client).resolve(&self.job).await? {
             Target::Job => vec![self.job],
             Target::Array(jobs) => jobs.into_iter().map(|view| view.job).collect(),
@@ -46,6 +49,7 @@ impl Wait {
                     "warning: cannot tell whether the outputs of {job} are stored: {error}"
                 )),
             }
+            warn_if_untrained_on(&client, &job).await;
             print_lines([if self.json {
                 outcome.json
             } else if outcome.reason.is_empty() {
@@ -61,20 +65,21 @@ impl Wait {
     }
 }
 
-/// Waits while the program's previous run is storing its outputs. The coordinator would treat the
-/// job as running, and not start it again.
-pub(super) async fn for_previous_run(client: &Client, spec: &JobSpec) -> Result<(), Failure> {
-    // The submission reports any error itself.
-    if spec.is_program()
-        && let Ok(view) = client.job(spec.name.as_str()).await
-        && view.is_storing_outputs
-        && view.outcome.is_none()
-    {
+/// Waits while the previous runs of jobs are storing their outputs. The coordinator would treat
+/// such a job as running, and not start it again. Returns whether there was one.
+pub(super) async fn for_previous_runs(
+    client: &Client,
+    mut jobs: Vec<&v1::JobView>,
+) -> Result<bool, Failure> {
+    jobs.retain(|job| {
+        job.is_storing_outputs && !JobState::parse(&job.state).is_some_and(JobState::has_ended)
+    });
+    for job in &jobs {
         eprint_line(&format!(
             "waiting for job {} to store the outputs of its previous run",
-            view.job
+            job.job
         ));
-        client.wait_for_outputs(spec.name.as_str()).await?;
+        client.wait_for_outputs(&job.job).await?;
     }
-    Ok(())
+    Ok(!jobs.is_empty())
 }

@@ -104,7 +104,7 @@ fn resolve_job(text: &str, client: &muster_client::Client) -> Result<ParsedJob, 
     let settings = spec.table().settings().with_masked_variables();
     let settings = settings.iter().filter(|(key, _)| *key != "data.digest");
     let settings = settings.map(|(key, entry)| format!("{key} = {}", entry.text));
-    let submit = tokio::runtime::Handle::current().block_on(request.to_proto_for(client));
+    let submit = tokio::runtime::Handle::current().block_on(request.to_proto_for(client, None));
     Ok(ParsedJob {
         job: spec.name.to_string(),
         summary_lines: [workers]

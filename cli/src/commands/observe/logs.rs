@@ -10,6 +10,7 @@ use clap::Args;
 use self::merged_log::{Contents, Line, MergedLog};
 use crate::connect::ClusterArguments;
 use crate::failure::Outcome;
+use crate::project::lookup;
 use crate::render::output::{eprint_line, print_colored, print_lines};
 
 /// Print a job's events and the output of its ranks
@@ -42,8 +43,9 @@ pub(crate) struct Logs {
 }
 
 impl Logs {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(mut self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
+        self.job = lookup::resolve(&self.job, &client).await?;
         let contents = match (self.events, self.rank, self.json) {
             (true, ..) => Contents::Events,
             (false, None, false) => Contents::Merged,

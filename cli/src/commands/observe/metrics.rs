@@ -14,6 +14,7 @@ use muster_data::CsvQuoter;
 use crate::connect::ReadArguments;
 use crate::failure::{Failure, Outcome};
 use crate::render::output::{ModelOutput, eprint_line};
+use crate::run_locator::RunLocator;
 use crate::steps::Steps;
 
 /// Export per-step metrics as CSV, Parquet or TensorBoard files
@@ -45,7 +46,12 @@ impl Metrics {
     pub(crate) async fn run(self) -> Outcome {
         let mut jobs = Vec::new();
         for job in &self.jobs {
-            jobs.push(Steps::load(job, &self.cluster, None).await?);
+            let locator = RunLocator {
+                state: None,
+                cluster: self.cluster.clone(),
+            };
+            let job = locator.resolve_name(job).await?;
+            jobs.push(Steps::load(&job, &self.cluster, None).await?);
         }
         let write_error = |path: &Path| {
             let path = path.display().to_string();

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::connect::ClusterArguments;
 use crate::failure::{Failure, Outcome};
+use crate::project::lookup;
 use crate::render::output::{eprint_line, print_lines};
 
 /// The time limit for the workers to collect the stacks.
@@ -33,8 +34,9 @@ pub(crate) struct Stacks {
 }
 
 impl Stacks {
-    pub(crate) async fn run(self) -> Outcome {
+    pub(crate) async fn run(mut self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
+        self.job = lookup::resolve(&self.job, &client).await?;
         let request = v1::LogsRequest {
             job: self.job.clone(),
             ..v1::LogsRequest::default()

@@ -19,6 +19,7 @@ use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::child_run::ChildRun;
 use crate::local::memory_limit::limit_by_memory;
 use crate::local::signals::{Signals, StopRequest};
+use crate::project::Relation;
 use crate::render::output::{eprint_line, escape_control_chars};
 use crate::render::run_table::{RunSummary, differing_keys};
 use crate::run_locator::Settings;
@@ -35,7 +36,14 @@ impl Train {
         // Reserve the sweep's base name. Otherwise an unnamed job from another file in this
         // directory would get the same run names.
         std::fs::create_dir_all(folder.join(&base))?;
-        jobs[0].request.claim_state_folder(&folder.join(&base));
+        let claim = &jobs[0].request.claim;
+        let holder = claim.compare(&folder.join(&base));
+        if let Some((other, _)) =
+            holder.filter(|(_, it)| *it != Relation::Same && !self.job.take_over)
+        {
+            return Err(other.project.refusal(&base, "--set name=..."));
+        }
+        claim.write(&folder.join(&base))?;
         let concurrency = jobs
             .iter()
             .map(|job| self.max_concurrency(job, num_cores))
@@ -161,6 +169,7 @@ impl Train {
         );
         command.arg(format!("--ranks-per-gpu={}", self.ranks_per_gpu));
         command.args(self.job.fresh.then_some("--fresh"));
+        command.args(self.job.take_over.then_some("--take-over"));
         if let Some(interval) = &self.job.checkpoint_every {
             command.arg(format!("--checkpoint-every={interval}"));
         }

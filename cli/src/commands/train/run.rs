@@ -68,6 +68,10 @@ pub(crate) struct Run {
     /// over
     #[arg(long)]
     fresh: bool,
+    /// For a program that trains with muster.Run: continue the job with this name even if it was
+    /// started from another folder or machine
+    #[arg(long)]
+    take_over: bool,
     /// For a program that trains with muster.Run: the checkpoint interval, in steps (500) or time
     /// (10m) [default: 5m, or the interval that a resumed job had]
     #[arg(long, value_name = "INTERVAL", value_parser = parse_checkpoint_interval)]
@@ -108,6 +112,7 @@ impl Run {
             groups: self.program.resolve_groups()?,
             program: self.program,
             is_fresh: self.fresh,
+            takes_over: self.take_over,
             checkpoint_every: self.checkpoint_every,
             set: self.set,
             visible_ranks: self.ranks,

@@ -3,9 +3,9 @@
 use super::new_job;
 use crate::apply::{CommandResult, Effect, Refusal};
 use crate::command::Submission;
-use crate::ids::{FolderId, JobId, Step};
+use crate::ids::{FolderId, Generation, Step};
 use crate::job::JobSpec;
-use crate::state::{Branch, BranchRecord, ClusterState, OutcomeKind};
+use crate::state::{Branch, BranchRecord, ClusterState, Manifest, OutcomeKind};
 
 impl ClusterState {
     /// Refuses a branch that the state does not allow. The client has checked the same, but the
@@ -48,7 +48,8 @@ impl ClusterState {
                 return refuse("has run again in the meantime; check it, and repeat the command");
             }
             let start = job.manifests.iter().rfind(|it| it.step <= branch.step);
-            (job.spec.table(), start)
+            let recomputed = submission.found.as_ref().and_then(|it| it.manifests.last());
+            (job.spec.table(), recomputed.or(start))
         };
         if start.map_or(Step(0), |it| it.step) != branch.from_step {
             return refuse("no longer has the same checkpoints; repeat the command");
@@ -65,7 +66,7 @@ impl ClusterState {
         let mut job = new_job(spec, self.stamp_ms);
         job.ids = submission.new_id.map(Into::into);
         if let Some(found) = submission.found {
-            job.import_checkpoints(*found);
+            job.import_checkpoints(*found, Step(0));
         }
         job.branches.push(BranchRecord {
             branch,
@@ -78,16 +79,16 @@ impl ClusterState {
     }
 
     /// Queues a job without its later checkpoints. It moves to a new folder, where no commit can
-    /// retire them and no rank can find them.
+    /// retire them and no rank can find them. The submission may bring a recomputed checkpoint.
     pub(super) fn rewind(
         &mut self,
         branch: Branch,
-        new_id: Option<JobId>,
+        submission: Submission,
         spec: JobSpec,
     ) -> CommandResult {
         let (name, from, stamp_ms) = (spec.name.clone(), branch.from_step, self.stamp_ms);
         let job = self.job_mut(&name)?;
-        let Some((ids, new_id)) = job.ids.as_mut().zip(new_id) else {
+        let Some((ids, new_id)) = job.ids.as_mut().zip(submission.new_id) else {
             return Err(Refusal::BadJob(format!(
                 "job {name} has no id for a new folder"
             )));
@@ -103,6 +104,16 @@ impl ClusterState {
         job.queue(spec, stamp_ms);
         let num_retained = job.manifests.partition_point(|it| it.step <= from);
         let abandoned = job.manifests.split_off(num_retained);
+        let recomputed = submission.found.and_then(|mut it| it.manifests.pop());
+        if let Some(manifest) = recomputed.filter(|it| it.step > job.committed_step()) {
+            // The folder must stay the job's own after a later rewind.
+            job.earlier_folders.folders.insert(manifest.folder.clone());
+            job.manifests.push(Manifest {
+                history: Manifest::IMPORTED,
+                generation: Generation(0),
+                ..manifest
+            });
+        }
         job.branches.push(BranchRecord {
             branch,
             history: job.history,

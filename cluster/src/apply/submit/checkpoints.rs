@@ -1,6 +1,6 @@
 //! Decides which checkpoints a submitted job starts from, and when it gives them up.
 
-use crate::ids::{Generation, JobId, StorageIds};
+use crate::ids::{Generation, JobId, Step, StorageIds};
 use crate::job::JobSpec;
 use crate::state::{EarlierFolders, FoundCheckpoints, Job, Manifest, Provenance};
 
@@ -48,9 +48,9 @@ impl Job {
                 if let Some(own) = found.manifests.last().filter(|it| !it.is_imported()) {
                     self.return_to_folder(&own.folder);
                 }
-                self.import_checkpoints(found);
+                self.import_checkpoints(found, Step(0));
             }
-            Import::Found(found) => self.import_checkpoints(found),
+            Import::Found(found) => self.import_checkpoints(found, Step(0)),
         }
         self.previous_checkpoints = None;
     }
@@ -114,14 +114,20 @@ impl Job {
         }
         self.record_identity_in_checkpoints();
         self.previous_checkpoints = Some(FoundCheckpoints {
-            settings: self.spec.table().settings(),
+            settings: self.settings_with_source(),
             manifests: std::mem::take(&mut self.manifests),
             provenance: Provenance::default(),
         });
     }
 
-    /// Makes the job resume from checkpoints that are not recorded in its replicated state.
-    pub(in crate::apply) fn import_checkpoints(&mut self, found: FoundCheckpoints) {
+    /// Makes the job resume from checkpoints that are not recorded in its replicated state. They
+    /// continue the job's own steps up to `from_step`.
+    pub(in crate::apply) fn import_checkpoints(
+        &mut self,
+        found: FoundCheckpoints,
+        from_step: Step,
+    ) {
+        self.record_imported_steps(&found, from_step);
         let FoundCheckpoints {
             settings,
             mut manifests,

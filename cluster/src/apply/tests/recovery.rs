@@ -2,6 +2,7 @@
 
 mod branches;
 mod removal;
+mod revisions;
 
 use crate::apply::{CommandResult, Effect};
 use crate::command::{Command, RecoveryCommand, StampedCommand, StopReason};

@@ -101,8 +101,11 @@ impl Coordinator {
                 manifest.identity.clone_from(&job.spec.work.identity);
             }
         }
-        let settings = job.previous_settings.clone();
-        let settings = settings.unwrap_or_else(|| job.spec.table().settings());
+        let current = job.settings_with_source();
+        let settings = match job.previous_settings.clone() {
+            Some(previous) => previous.with_source(&current.source()),
+            None => current,
+        };
         FoundCheckpoints {
             settings: settings.with_digested_variables(),
             manifests,
@@ -157,7 +160,7 @@ pub(super) fn with_metadata(
     ids: StorageIds,
     progress: Option<&JobProgress>,
 ) -> v1::CheckpointCommitted {
-    let settings = job.spec.table().settings().with_digested_variables();
+    let settings = job.settings_with_source().with_digested_variables();
     let metadata = v1::CheckpointMetadata {
         job: job.spec.name.to_string(),
         settings: Some(convert::table_to_proto(&settings)),

@@ -16,6 +16,18 @@ impl Coordinator {
         candidates.find(|name| self.job(name).is_some_and(|job| job.spec.owner == user))
     }
 
+    /// Whether a job belongs to this array. With a `user`, only that user's jobs count.
+    #[must_use]
+    pub fn has_array(&self, array: &JobName, user: Option<&str>) -> bool {
+        let prefix = format!("{array}-");
+        let all = self.state.jobs.keys().chain(self.archive.names());
+        let candidates = all.filter(|name| name.as_str().starts_with(&prefix));
+        candidates.filter_map(|name| self.job(name)).any(|job| {
+            job.spec.queue.array.as_ref() == Some(array)
+                && user.is_none_or(|user| job.spec.owner == user)
+        })
+    }
+
     /// Returns the stored name of the job that `caller` means, or `name` if there is no such job.
     /// This function authorizes nothing.
     ///

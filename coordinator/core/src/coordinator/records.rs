@@ -9,8 +9,9 @@
 //! Each observation carries the generation number of the world that it comes from.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use muster_cluster::ids::{JobName, RankId};
+use muster_cluster::ids::{JobName, RankId, Step};
 use muster_cluster::state::World;
 use muster_proto::convert::LogEntry;
 use muster_proto::event::{Event, EventKind};
@@ -232,7 +233,13 @@ impl Coordinator {
     }
 
     fn apply_record(&mut self, record: &v1::StepRecord, outputs: &mut Vec<Output>) {
-        if let Some((_, event)) = self.record_to_event(record) {
+        if let Some((name, event)) = self.record_to_event(record) {
+            if let EventKind::Step { step, .. } = event.what
+                && let Some(job) = self.state.jobs.get_mut(&name)
+                && !job.has_trained()
+            {
+                Arc::make_mut(job).record_step(Step(step));
+            }
             self.publish(event, outputs);
             if let (Some(key), Some(spike)) = (&record.key, spikes::event(record)) {
                 self.publish(rank_event(key, record.time, spike), outputs);

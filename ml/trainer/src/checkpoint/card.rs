@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use muster_cluster::job::{Affects, Table};
+use muster_cluster::job::{Affects, Table, source};
 use muster_data::formats::csv::{self, MissingValues, Preprocessing};
 use muster_data::formats::images::{ImagePreprocessing, ImageReader};
 use muster_data::{DataError, Objective, SampleReader};
@@ -84,10 +84,10 @@ impl ModelCard {
                 (false, false) => 2,
             },
             family: table.get("model.family")?.to_owned(),
-            // A saved model is the same whether or not the job's inputs were uploaded.
+            // A saved model is the same wherever its job and its inputs came from.
             settings: table
                 .iter()
-                .filter(|(key, _)| !key.starts_with("input."))
+                .filter(|(key, _)| !key.starts_with("input.") && !key.starts_with(source::PREFIX))
                 .map(|(key, entry)| (key.to_owned(), entry.text.clone()))
                 .collect(),
             shape: data.shape.iter().map(|size| *size as usize).collect(),

@@ -15,6 +15,7 @@ use std::path::Path;
 
 use muster_cluster::Step;
 use muster_cluster::ids::{Generation, History, JobId, JobName};
+use muster_cluster::job::source::Source;
 use muster_cluster::job::table::Entry;
 use muster_cluster::job::{Affects, Table};
 use muster_cluster::state::{FileRef, Manifest, Provenance};
@@ -37,7 +38,7 @@ const MAX_BYTES: u64 = 1 << 20;
 pub struct Description {
     /// The job that wrote the checkpoint.
     pub job: JobName,
-    /// The job's settings, as returned by [`Table::settings`].
+    /// The job's settings, as returned by [`Table::settings`], with its source.
     pub settings: Table,
     /// The checkpoint's files and hashes. The manifest's folder is not written to the file.
     pub manifest: Manifest,
@@ -64,6 +65,9 @@ struct DescriptionJson {
     /// The fingerprint of the settings that affect results. The data files also store it.
     identity: String,
     settings: SettingsJson,
+    /// The project and the code of the job. Earlier builds did not record them.
+    #[serde(default, skip_serializing_if = "Source::is_empty")]
+    source: Source,
     files: Vec<FileJson>,
     /// The hash of all parameters.
     arena_hash: String,
@@ -136,6 +140,7 @@ impl Description {
             stamp_ms: self.provenance.stamp_ms,
             identity: manifest.identity.clone(),
             settings: SettingsJson::from_table(&self.settings),
+            source: self.settings.source(),
             files: manifest.files.iter().map(file).collect(),
             arena_hash: manifest.arena_hash.clone(),
             optimizer_hash: manifest.optimizer_hash.clone(),
@@ -170,7 +175,7 @@ impl Description {
         };
         (parsed.version == VERSION).then_some(Self {
             job: JobName::new(&parsed.job).ok()?,
-            settings: parsed.settings.into_table(),
+            settings: parsed.settings.into_table().with_source(&parsed.source),
             manifest,
             provenance: Provenance {
                 job_id: parsed.job_id.as_deref().and_then(JobId::parse),

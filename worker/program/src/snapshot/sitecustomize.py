@@ -17,6 +17,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from types import CodeType
+    from typing import IO, Any
 
 _HERE = os.path.dirname(os.path.abspath(__file__))
 _FILES = os.path.join(os.path.dirname(_HERE), "files")
@@ -102,6 +103,24 @@ class _DeletedModuleFinder:
         return None
 
 
+def _redirect_configs(names: set[str]) -> None:
+    """Makes ``open`` read the submitted version of these files, until the program itself writes them."""
+    import builtins
+
+    original = builtins.open
+
+    def open_submitted(file: Any, mode: str = "r", *arguments: Any, **options: Any) -> IO[Any]:
+        name = _name_in_folder(os.fsdecode(file)) if isinstance(file, (str, bytes, os.PathLike)) else None
+        if name in names:
+            if set(mode) <= set("rbt"):
+                file = os.path.join(_FILES, name)
+            else:
+                names.remove(name)
+        return original(file, mode, *arguments, **options)
+
+    builtins.open = io.open = open_submitted  # type: ignore[assignment]
+
+
 def _restart_if_script_is_edited() -> None:
     """The interpreter reads its script without any hook, so an edited one is started through `_run_script`."""
     try:
@@ -149,3 +168,5 @@ else:
     io.open_code = lambda path: _open_code(_replacement(path) or path)
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _DeletedModuleFinder)
     _import_shadowed_module()
+    if "MUSTER_PROGRAM_CONFIGS" in os.environ:
+        _redirect_configs(set(os.environ["MUSTER_PROGRAM_CONFIGS"].splitlines()))

@@ -132,6 +132,7 @@ impl Group {
             loss: update.means.get("loss").and_then(|text| text.parse().ok()),
             grad_digest: digest::of_group_gradient(&self.statuses),
             sample_digest: update.sample_digest,
+            total_steps: update.total_steps,
         })
     }
 

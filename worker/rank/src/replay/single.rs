@@ -68,6 +68,7 @@ pub(super) fn replay(
             loss: applied.means.get("loss").copied(),
             grad_digest: applied.grad_digest,
             sample_digest: applied.sample_digest,
+            total_steps: trainer.total_steps(),
         }));
     }
     if let Some(folder) = &plan.checkpoint_folder {

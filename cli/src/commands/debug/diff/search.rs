@@ -155,7 +155,6 @@ async fn record(
         latest_start: Some(first - 1),
         variables: vec![(DIFF_PLAN_ENV_VAR.to_owned(), plan.to_string())],
         output_folder: Some(folder.path().to_owned()),
-        allows_changed_code: true,
         writable: writable.to_vec(),
         ..Request::default()
     };

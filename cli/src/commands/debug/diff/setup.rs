@@ -12,14 +12,14 @@ use crate::job_record::JobRecord;
 
 type Named = BTreeMap<String, String>;
 
-/// Adds the differences to the report. The code and the classes are those that computed `step`.
+/// Adds the differences to the report. The settings, code and classes are those that computed `step`.
 pub(super) async fn compare(
     jobs: [&JobRecord; 2],
     records: &[Records; 2],
     step: u64,
     report: &mut Report,
 ) {
-    report.settings = changes(&jobs.map(settings));
+    report.settings = changes(&jobs.map(|job| settings(job, step)));
     report
         .settings
         .retain(|change| jobs.iter().any(|job| is_relevant(job, &change.name)));
@@ -30,7 +30,7 @@ pub(super) async fn compare(
         let Some((_, record)) = records.steps.range(step..).next() else {
             continue;
         };
-        match job.code(record.history).await {
+        match job.code(&job.spec_at(step), record.history).await {
             Ok(Some(code)) => files.push(code.snapshot.index.files.clone()),
             Ok(None) if !job.spec.is_program() => {}
             Ok(None) => report
@@ -74,8 +74,8 @@ pub(super) async fn compare(
     }
 }
 
-fn settings(job: &JobRecord) -> Named {
-    let table = job.spec.table().clone().with_masked_variables();
+fn settings(job: &JobRecord, step: u64) -> Named {
+    let table = job.spec_at(step).work.table.with_masked_variables();
     (table
         .iter()
         .map(|(key, entry)| (key.to_owned(), entry.text.clone())))

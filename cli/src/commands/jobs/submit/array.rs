@@ -102,11 +102,27 @@ impl Array {
         jobs.collect()
     }
 
+    /// Returns the identity that these arguments give the job with an index.
+    pub(super) fn identity_at(arguments: &JobArguments, index: u32) -> Result<String, Failure> {
+        let array = Self {
+            indices: BTreeSet::from([index]),
+            limit: None,
+        };
+        let job = array.jobs(arguments)?.pop();
+        Ok(job.map(|it| it.job.spec.work.identity).unwrap_or_default())
+    }
+
     fn overrides(&self, name: &str) -> impl Iterator<Item = Override> {
         let limit = self.limit.map(|limit| limit.to_string());
         let limit = limit.map(|limit| setting("queue.array_limit", &limit));
         std::iter::once(setting("queue.array", &quoted(name))).chain(limit)
     }
+}
+
+/// Returns the index in the name of an array's job.
+pub(super) fn index_of(job: &str) -> Option<u32> {
+    let (name, _user) = split(job, '@');
+    parse_number(name.rsplit('-').next()?)
 }
 
 /// Names a job after its index, and adds the index to a program's environment.

@@ -94,24 +94,27 @@ pub(super) async fn check_support(client: &Client, queue: &QueueSpec) -> Result<
     }
 }
 
-/// Replaces each array among a job's dependencies with the jobs of that array.
+/// Replaces each array among a job's dependencies with the jobs of that array, and each name with
+/// that of this project's job.
 pub(crate) async fn expand_dependencies(
     job: &mut PreparedJob,
     names: &mut Names<'_>,
 ) -> Result<(), Failure> {
     for (flag, key, condition) in DEPENDENCIES {
-        let (mut expanded, mut has_array) = (Vec::new(), false);
+        let (mut expanded, mut is_changed) = (Vec::new(), false);
         let dependencies = job.spec.queue.after.iter();
         for (name, _) in dependencies.filter(|(_, other)| **other == condition) {
-            match names.resolve(name.as_str()).await? {
-                Target::Job => expanded.push(name.to_string()),
+            let stored = names.in_project(name.as_str()).await?;
+            is_changed |= stored != name.as_str();
+            match names.resolve(&stored).await? {
+                Target::Job => expanded.push(stored),
                 Target::Array(jobs) => {
-                    has_array = true;
+                    is_changed = true;
                     expanded.extend(jobs.into_iter().map(|view| view.job));
                 }
             }
         }
-        if has_array {
+        if is_changed {
             job.set(&[Override::for_flag(flag, key, &toml_list(&expanded))])?;
         }
     }

@@ -17,7 +17,7 @@ use super::ranks::{NumRanks, Ranks};
 use super::torchrun::Torchrun;
 use super::{DEFAULT_SHARDS_ENV_VAR, groups};
 use crate::failure::{Failure, Outcome};
-use crate::jobfile::{first_unclaimed_name, prepare_program};
+use crate::jobfile::prepare_program;
 use crate::local::gpu_pool::{GpuPool, GpusByTask};
 use crate::local::is_in_use;
 use crate::local::local_job::{LocalJob, LocalOptions};
@@ -25,6 +25,7 @@ use crate::local::output::RankFilter;
 use crate::local::past_runs::saved_shards;
 use crate::local::tasks::Rendezvous;
 use crate::local::tasks::nodes::{LocalNode, NodeOptions, run_on_nodes};
+use crate::project::claim::{Claim, DefaultName};
 use crate::render::output::eprint_line;
 use crate::startup::secret;
 
@@ -38,6 +39,7 @@ pub(super) struct JobOptions {
     pub(super) program: ProgramOptions,
     pub(super) groups: Option<GroupSpec>,
     pub(super) is_fresh: bool,
+    pub(super) takes_over: bool,
     pub(super) checkpoint_every: Option<String>,
     pub(super) set: Vec<String>,
     pub(super) visible_ranks: Vec<u32>,
@@ -131,6 +133,7 @@ impl<'a> Launch<'a> {
             role: torchrun.role.clone(),
             log_files: torchrun.create_log_files()?,
             shards_file: None,
+            snapshot: None,
             hides_gpus: options.device == DeviceChoice::Cpu,
         };
         for note in &torchrun.notes {
@@ -343,13 +346,18 @@ impl<'a> Launch<'a> {
         }
         keys.extend(options.program.keys());
         let text = draft(&self.node.command, &keys);
-        let is_fresh = options.is_fresh && shards.is_some();
         let set = shards.map_or(&[][..], |_| &options.set[..]);
         if set.len() < options.set.len() {
             eprint_line("note: --set takes effect only if the program trains with muster.Run");
         }
+        let mut request = prepare_program(&text, name, &self.node.folder, set)?;
+        request.is_fresh = options.is_fresh && shards.is_some();
+        request.takes_over = options.takes_over;
+        let preferred = derive_job_name(&options.command_line, self.torchrun.kind);
+        let is_renamed = options.program.name.is_none() && name != preferred;
+        request.claim.alias = is_renamed.then_some(preferred);
         Ok(LocalJob {
-            request: prepare_program(&text, name, self.node.folder.clone(), is_fresh, set)?,
+            request,
             options: options.local.clone(),
             name_option: "--name",
             workers: match gpus.len() {
@@ -419,11 +427,15 @@ impl<'a> Launch<'a> {
         }
         let folder = &self.node.folder;
         let preferred = derive_job_name(&self.options.command_line, self.torchrun.kind);
+        if has_managed_state && self.options.takes_over {
+            return Ok(preferred);
+        }
         let folder_name = folder.file_name().unwrap_or_default().to_string_lossy();
         let fallback = sanitize_name(&format!("{preferred}-{folder_name}"));
         let runs_dir = self.options.local.runs_dir(has_managed_state)?;
-        let (name, owner) = first_unclaimed_name(preferred, &fallback, folder, &runs_dir);
-        if let Some(owner) = owner {
+        let claim = Claim::of_command(folder, &self.node.command);
+        let DefaultName { name, taken_by } = claim.default_name(preferred, &fallback, &runs_dir);
+        if let Some(owner) = taken_by {
             let owner = owner.display();
             let message = format!(
                 "using job name {name}, because the default name is taken by a program in {owner}"

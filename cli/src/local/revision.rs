@@ -1,0 +1,139 @@
+//! The project and the code of a local run: checks them against the job in its directory, and records
+//! them there.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use muster_client::Client;
+use muster_cluster::job::Table;
+use muster_cluster::job::source::{CODE, Source};
+
+use super::past_runs;
+use crate::failure::Failure;
+use crate::job_record::JobRecord;
+use crate::jobfile::JobRequest;
+use crate::project::claim::Claim;
+use crate::project::{Project, Relation};
+use crate::review::{Changes, Reviewer};
+use crate::sources::{self, Sources};
+
+/// Refuses to continue or replace the run of another project. A job resumes from any project with
+/// which it shares its `checkpoint.folder`.
+pub(super) fn check_project(
+    request: &JobRequest,
+    folder: &Path,
+    name_option: &str,
+) -> Result<(), Failure> {
+    if request.takes_over || request.branch.is_some() {
+        return Ok(());
+    }
+    let Some((recorded, relation)) = request.claim.compare(folder) else {
+        return Ok(());
+    };
+    let name = request.job.spec.name.as_str();
+    let events = past_runs::events_in(folder, name);
+    if relation == Relation::Same || events.is_none() {
+        return Ok(());
+    }
+    let saved = events.and_then(|events| past_runs::checkpoint_folder(&events));
+    let saved = saved.as_deref().and_then(Path::parent);
+    let requested = request.job.spec.checkpoint.folder.as_deref();
+    let is_shared = requested.zip(saved).is_some_and(|(requested, saved)| {
+        let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        resolve(requested) == resolve(saved)
+    });
+    if is_shared && !request.is_fresh {
+        return Ok(());
+    }
+    Err(recorded.project.refusal(name, name_option))
+}
+
+/// Records the project of a run in its directory. A fork belongs to that of its parent.
+pub(super) fn claim(request: &JobRequest, folder: &Path) {
+    let claim = match &request.branch {
+        None => Some(request.claim.clone()),
+        Some(_) if Claim::read(folder).is_some() => None,
+        Some(branch) => Project::from_source(&branch.source).map(Claim::of_project),
+    };
+    // If the directory is not writable, the run reports the error later.
+    let _ = claim.map(|claim| claim.write(folder));
+}
+
+/// The code with which a local run is submitted.
+#[derive(Debug, Default)]
+pub(super) struct Revision {
+    pub(super) source: Source,
+    pub(super) changes: Changes,
+    sources: Option<Sources>,
+    /// Whether the job had no checkpoint to compare with.
+    is_new: bool,
+    /// The copy of the code that this run has saved.
+    new_archive: Option<PathBuf>,
+}
+
+impl Revision {
+    /// Compares the program with the job that it continues, if any, and saves its code.
+    pub(super) async fn prepare(
+        request: &JobRequest,
+        sources: Option<Sources>,
+        client: &Client,
+        folder: &Path,
+    ) -> Result<Self, Failure> {
+        let spec = &request.job.spec;
+        let mut revision = Self {
+            changes: Changes::of_new_job(sources.as_ref()),
+            sources,
+            ..Self::default()
+        };
+        if let Some(branch) = &request.branch {
+            revision.source.clone_from(&branch.source);
+        } else {
+            let job = Box::pin(JobRecord::fetch(spec.name.as_str(), client, Some(folder))).await;
+            match job.ok().filter(|job| job.checkpoint_step() > 0) {
+                Some(job) => {
+                    let mut reviewer = Reviewer::default();
+                    let review = reviewer.review(&job, spec, revision.sources.as_ref());
+                    revision.changes = Box::pin(review).await?;
+                }
+                None => revision.is_new = true,
+            }
+            revision.source = request.claim.to_source();
+            revision.source.extend(revision.changes.code.clone());
+        }
+        if let Some((sources, digest)) = revision.sources.as_ref().zip(revision.source.get(CODE)) {
+            match sources.save(folder, digest) {
+                Ok(path) => revision.new_archive = path,
+                Err(error) => {
+                    tracing::warn!("cannot save the program's code for `muster replay`: {error}");
+                }
+            }
+        }
+        Ok(revision)
+    }
+
+    /// Returns the file in the job's directory that has the code.
+    pub(super) fn archive(&self, folder: &Path) -> Option<PathBuf> {
+        sources::find(folder, &Table::default().with_source(&self.source), 0)
+    }
+
+    /// Reports the changes since the checkpoint that a new job has found, and resumes from.
+    pub(super) async fn review_imported(&self, job: &str, client: &Client, folder: &Path) {
+        if self.is_new
+            && let Ok(job) = Box::pin(JobRecord::fetch(job, client, Some(folder))).await
+        {
+            Box::pin(Reviewer::default().review_imported(&job, self.sources.as_ref())).await;
+        }
+    }
+
+    /// Deletes the saved code if the job has ended without training a step with it.
+    pub(super) async fn discard_unless_trained(&mut self, job: &str, client: &Client) {
+        let Some(archive) = self.new_archive.take() else {
+            return;
+        };
+        let digest = self.source.get(CODE);
+        let view = Box::pin(client.job(job)).await;
+        if view.is_ok_and(|view| view.revisions.iter().all(|it| Some(&it.code) != digest)) {
+            let _ = fs::remove_file(archive);
+        }
+    }
+}

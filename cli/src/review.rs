@@ -1,0 +1,291 @@
+//! Compares a command with the job that it is about to continue. It reports what has changed, and
+//! refuses to hand a finished job's weights to code that would have trained others. See ADR 55.
+
+use std::collections::BTreeMap;
+
+use muster_client::Client;
+use muster_cluster::job::JobSpec;
+use muster_cluster::job::source::{CODE, EDITED, Source};
+use muster_cluster::job::spec::MAX_STEPS;
+use muster_program::jobs::ProgramSpec;
+use muster_program::snapshot::name_some;
+use muster_proto::{JobState, v1};
+
+use crate::failure::Failure;
+use crate::job_record::{JobRecord, SKIPS_KEY};
+use crate::render::output::{eprint_line, escape_control_chars};
+use crate::replay::{self, CurrentCode, End, Request};
+use crate::sources::Sources;
+
+/// The variable with which a user accepts the weights of another experiment.
+const FORCE_VARIABLE: &str = "MUSTER_FORCE_RESUME";
+
+/// The number of steps that are recomputed. A changed update shows only in the next gradient, and
+/// a warm-up may start with a learning rate of zero.
+const NUM_TESTED_STEPS: u64 = 3;
+
+/// The differences between a command and the revision that trained its job's last step.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    /// One phrase for each difference.
+    descriptions: Vec<String>,
+    /// The values of the new submission's source that identify its code.
+    pub(crate) code: Source,
+}
+
+/// The result of recomputing some steps of a finished job with the changed program.
+#[derive(Debug)]
+enum Finding {
+    /// The program has more steps than the job has made.
+    HasStepsLeft,
+    /// This step has another gradient, so the training has changed.
+    Differs(u64),
+    /// The steps have their recorded gradients, or could not be compared. Neither proves anything.
+    Inconclusive,
+}
+
+/// Reviews the jobs of one command. They share their code, so it is fetched and run only once.
+#[derive(Debug, Default)]
+pub(crate) struct Reviewer {
+    /// The edited files, by the digest of the code that they were compared with.
+    edits: BTreeMap<String, Vec<String>>,
+    has_recomputed: bool,
+}
+
+impl Changes {
+    /// Returns the changes of a job that starts from step 0, which has none.
+    pub(crate) fn of_new_job(sources: Option<&Sources>) -> Self {
+        Self {
+            descriptions: Vec::new(),
+            code: sources.map(Sources::to_source).unwrap_or_default(),
+        }
+    }
+
+    /// Warns that a job which had already finished has not run with these changes.
+    pub(crate) fn warn_unused(&self, job: &str) {
+        warn_untrained(job, &self.descriptions);
+    }
+
+    fn text(&self) -> String {
+        escape_control_chars(&self.descriptions.join(", ")).to_string()
+    }
+}
+
+impl Reviewer {
+    /// Reports how `spec` differs from the job that it continues.
+    ///
+    /// # Errors
+    /// Returns an error if the job has finished, and the changed program computes other gradients.
+    pub(crate) async fn review(
+        &mut self,
+        job: &JobRecord,
+        spec: &JobSpec,
+        sources: Option<&Sources>,
+    ) -> Result<Changes, Failure> {
+        let changes = Box::pin(self.compare(job, spec, sources)).await;
+        let step = job.checkpoint_step();
+        // The events of a built-in model report its changes, and a script resumes by itself.
+        if changes.descriptions.is_empty() || !spec.is_program() || step == 0 {
+            return Ok(changes);
+        }
+        // The coordinator refuses these changes.
+        if !job.spec.table().can_resume_with(spec.table()) {
+            return Ok(changes);
+        }
+        let name = &job.name;
+        let is_finished = job.view.state == JobState::Completed || step >= job.view.total_steps;
+        let finding = if !is_finished {
+            Finding::HasStepsLeft
+        } else if is_forced(spec) || self.has_recomputed {
+            Finding::Inconclusive
+        } else {
+            self.has_recomputed = true;
+            Box::pin(recompute(job, spec, &changes)).await?
+        };
+        let text = changes.text();
+        match finding {
+            Finding::HasStepsLeft => eprint_line(&format!(
+                "note: job {name} resumes after step {step}, and since then {text}"
+            )),
+            Finding::Inconclusive => eprint_line(&format!(
+                "warning: job {name} was trained to step {step}, and since then {text}; if no step \
+                 is left, the code after the loop gets the old weights. To train again, pass \
+                 --fresh or choose another name"
+            )),
+            Finding::Differs(differing_step) => {
+                return Err(Failure::bad_input(format!(
+                    "job {name} has already finished at step {step}, and since then {text}. Step \
+                     {differing_step} now has another gradient, so the job's weights belong to \
+                     another experiment; pass --fresh to replace them, or choose another name. To \
+                     use them as they are, set {FORCE_VARIABLE}=1"
+                )));
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Reports the changes of a job that has been submitted, and has found checkpoints that its
+    /// cluster did not know. No step has a recorded digest, so nothing can be recomputed.
+    pub(crate) async fn review_imported(&mut self, job: &JobRecord, sources: Option<&Sources>) {
+        if !job.spec.is_program() || job.revisions.is_empty() {
+            return;
+        }
+        let changes = Box::pin(self.compare(job, &job.spec, sources)).await;
+        if !changes.descriptions.is_empty() {
+            eprint_line(&format!(
+                "warning: job {} resumes from a checkpoint of step {}, and since then {}; if no step \
+                 is left, the code after the loop gets the old weights",
+                job.name,
+                job.checkpoint_step(),
+                changes.text()
+            ));
+        }
+    }
+
+    async fn compare(
+        &mut self,
+        job: &JobRecord,
+        spec: &JobSpec,
+        sources: Option<&Sources>,
+    ) -> Changes {
+        let revision = job.spec_at(job.checkpoint_step());
+        let mut changes = Changes::of_new_job(sources);
+        if let Some(sources) = sources {
+            let known = revision.code_id().and_then(|id| self.edits.get(id));
+            let edited = match known {
+                Some(edited) => edited.clone(),
+                None => Box::pin(job.edited_files(&revision, u64::MAX, sources)).await,
+            };
+            changes.code = code_after(&revision, sources, &edited);
+            if !edited.is_empty() {
+                changes
+                    .descriptions
+                    .push(format!("{} changed", name_some(&edited)));
+            }
+            self.edits
+                .extend(revision.code_id().map(|id| (id.to_owned(), edited)));
+        }
+        let old = revision.table().clone().with_digested_variables();
+        let new = spec.table().clone().with_digested_variables();
+        let mut settings = old.changed(&new);
+        // A resumed job keeps the steps that it skips.
+        settings.retain(|change| change.key != SKIPS_KEY || change.new.is_some());
+        changes
+            .descriptions
+            .extend(settings.iter().map(ToString::to_string));
+        changes
+    }
+}
+
+/// Returns the values of a source for the files that follow `revision`, of which `edited` differ.
+pub(crate) fn code_after(revision: &JobSpec, sources: &Sources, edited: &[String]) -> Source {
+    let mut code = sources.to_source();
+    if !edited.is_empty() {
+        code.insert(EDITED.to_owned(), name_some(edited));
+    } else if let Some(digest) = revision.table().source_value(CODE) {
+        // New files, such as the job's outputs, do not make a new revision.
+        code.insert(CODE.to_owned(), digest.to_owned());
+    }
+    code
+}
+
+/// Warns if a job has completed without a step, although its program had changed.
+pub(crate) fn warn_if_untrained(view: &v1::JobView) {
+    warn_untrained(&view.job, &view.untrained_changes);
+}
+
+/// Like [`warn_if_untrained`], for a job on a cluster.
+pub(crate) async fn warn_if_untrained_on(client: &Client, job: &str) {
+    if let Ok(view) = Box::pin(client.job(job)).await {
+        warn_if_untrained(&view);
+    }
+}
+
+fn warn_untrained(job: &str, changes: &[String]) {
+    if !changes.is_empty() {
+        eprint_line(&format!(
+            "warning: nothing was trained, because job {job} had already finished before {}; to \
+             train again, pass --fresh or choose another name",
+            escape_control_chars(&changes.join(", "))
+        ));
+    }
+}
+
+fn is_forced(spec: &JobSpec) -> bool {
+    let program = ProgramSpec::from_table(spec.table()).ok().flatten();
+    let mut variables = program.into_iter().flat_map(|program| program.variables);
+    let own = variables.rfind(|(name, _)| name == FORCE_VARIABLE);
+    let value = own.map(|(_, value)| value);
+    value
+        .or_else(|| std::env::var(FORCE_VARIABLE).ok())
+        .as_deref()
+        == Some("1")
+}
+
+/// Runs the changed program on steps that the job's last revision has trained.
+async fn recompute(job: &JobRecord, spec: &JobSpec, changes: &Changes) -> Result<Finding, Failure> {
+    let last_step = job.checkpoint_step();
+    let records = Box::pin(job.steps()).await?;
+    let from_step = job.start_of_revision(&records, last_step);
+    let saved = job.ledger.manifests.iter().map(|manifest| manifest.step);
+    let starts = saved
+        .chain([0])
+        .filter(|step| (from_step..last_step).contains(step));
+    // An earlier start is better than one that leaves too few steps.
+    let Some(start) = starts.max_by_key(|step| ((last_step - step).min(NUM_TESTED_STEPS), *step))
+    else {
+        return Ok(Finding::Inconclusive);
+    };
+    let has_digest = records
+        .get(&(start + 1))
+        .is_some_and(|it| it.gradient.is_some());
+    if !has_digest || !replay::is_exact(job, start + 1) {
+        return Ok(Finding::Inconclusive);
+    }
+    // A script that decides its own length may be extended unnoticed, which changes its schedule.
+    let total_steps = job.view.total_steps;
+    let has_known_length = total_steps == last_step && total_steps < MAX_STEPS;
+    let num_steps = if has_known_length {
+        NUM_TESTED_STEPS
+    } else {
+        1
+    };
+    let mut spec = spec.clone();
+    job.copy_skips(&mut spec);
+    let request = Request {
+        step: last_step.min(start + num_steps),
+        latest_start: Some(start),
+        current_code: Some(CurrentCode {
+            first_step: start + 1,
+            spec: Some(Box::new(spec)),
+        }),
+        stops_at_difference: true,
+        is_quiet: true,
+        ..Request::default()
+    };
+    eprint_line(&format!(
+        "job {} has finished, and {}; recomputing step {} to see whether that affects training",
+        job.name,
+        changes.text(),
+        start + 1
+    ));
+    let (replayed, end) = match Box::pin(replay::attempt(job, &request)).await {
+        Ok(result) => result,
+        Err(failure) => (replay::Replayed::default(), End::Failed(failure)),
+    };
+    let new_total = replayed.last.as_ref().map(|last| last.total_steps);
+    Ok(match (end, replayed.differing_step) {
+        (End::Interrupted | End::Quit, _) => {
+            return Err(Failure::interrupted(
+                "stopped before the job started; nothing was changed",
+            ));
+        }
+        _ if new_total > Some(total_steps) => Finding::HasStepsLeft,
+        (_, Some(step)) => Finding::Differs(step),
+        (End::Failed(failure), None) => {
+            eprint_line(&format!("note: nothing was compared: {}", failure.text));
+            Finding::Inconclusive
+        }
+        (End::Done, None) => Finding::Inconclusive,
+    })
+}

@@ -1,0 +1,77 @@
+//! The source of a job: the project that submitted it, and the code that its program runs. The
+//! submitter describes both with a few values, which the job's table stores. See ADR 55.
+
+use std::collections::BTreeMap;
+
+use super::{Affects, Error, JobSpec, Table};
+
+/// The start of the keys in a table.
+pub const PREFIX: &str = "source.";
+
+/// The path of the project's folder.
+pub const FOLDER: &str = "folder";
+/// An id of that folder which a move preserves, and a copy does not.
+pub const FOLDER_ID: &str = "folder_id";
+/// The digest of the program's code and configuration files.
+pub const CODE: &str = "code";
+/// The files that differ from those of the job's previous revision, as text for people.
+pub const EDITED: &str = "edited";
+
+/// The size limit of all keys and values together.
+const MAX_BYTES: usize = 32 << 10;
+
+/// The values that describe a source, by key without [`PREFIX`].
+pub type Source = BTreeMap<String, String>;
+
+impl Table {
+    /// Returns one value of the source.
+    #[must_use]
+    pub fn source_value(&self, key: &str) -> Option<&str> {
+        self.get(&format!("{PREFIX}{key}"))
+    }
+
+    /// Returns the source. It is empty if an earlier release has submitted the job.
+    #[must_use]
+    pub fn source(&self) -> Source {
+        let entries = self.iter().filter_map(|(key, entry)| {
+            let key = key.strip_prefix(PREFIX)?;
+            Some((key.to_owned(), entry.text.clone()))
+        });
+        entries.collect()
+    }
+
+    /// Returns the table with another source.
+    #[must_use]
+    pub fn with_source(mut self, source: &Source) -> Self {
+        for key in self.source().keys() {
+            self.remove(&format!("{PREFIX}{key}"));
+        }
+        for (key, text) in source {
+            self.set(&format!("{PREFIX}{key}"), text, Affects::Nothing);
+        }
+        self
+    }
+
+    /// Whether both tables name a project's folder, and neither its path nor its id is the same.
+    #[must_use]
+    pub fn has_other_folder(&self, other: &Self) -> bool {
+        let is_equal = |key| Some(self.source_value(key)? == other.source_value(key)?);
+        is_equal(FOLDER) == Some(false) && is_equal(FOLDER_ID) != Some(true)
+    }
+}
+
+impl JobSpec {
+    /// Adds a source. It does not change the job's identity.
+    ///
+    /// # Errors
+    /// Returns an error if the source is too large.
+    pub fn with_source(mut self, source: &Source) -> Result<Self, Error> {
+        let sizes = source.iter().map(|(key, text)| key.len() + text.len());
+        if sizes.sum::<usize>() > MAX_BYTES {
+            let message = format!("expected at most {MAX_BYTES} bytes");
+            return Err(Error::new("the job's source", message));
+        }
+        self.work.table = self.work.table.with_source(source);
+        Ok(self)
+    }
+}
