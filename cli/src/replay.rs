@@ -13,12 +13,12 @@ mod request;
 mod session;
 
 use std::collections::BTreeMap;
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
+use std::fs;
 use std::path::Path;
 
 use muster_proto::{convert, frame, v1};
 use muster_rank::replay::Plan;
+use muster_storage::TemporaryFolder;
 
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, Span, StepRecord};
@@ -56,10 +56,7 @@ pub(crate) async fn attempt(
     if request.needs_checkpoint && source.is_none() && !is_in_first_period {
         inputs::check_start(job, &records, request.step - 1, 1)?;
     }
-    let scratch = tempfile::Builder::new()
-        .prefix("muster-replay-")
-        .permissions(Permissions::from_mode(0o700))
-        .tempdir()?;
+    let scratch = TemporaryFolder::new("muster-replay-")?;
     let folder = scratch.path().canonicalize()?;
     if let Some(source) = &mut source {
         Box::pin(inputs::download(job, source, &folder)).await?;

@@ -1,8 +1,7 @@
 //! Unpacks the code that a job's program ran, which may have been edited since.
 
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io::{self, BufReader, Seek as _};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use muster_client::Client;
@@ -10,13 +9,12 @@ use muster_cluster::job::JobSpec;
 use muster_program::snapshot::{
     self, ARCHIVE_INPUT, FILES_DIR, INDEX_INPUT, Index, SharedSnapshot,
 };
-use muster_storage::archive;
-use tempfile::TempDir;
+use muster_storage::{TemporaryFolder, archive};
 
 /// A program's code, in a directory that exists for as long as this value.
 pub(crate) struct Code {
     pub(crate) snapshot: SharedSnapshot,
-    _root: TempDir,
+    _root: TemporaryFolder,
 }
 
 impl Code {
@@ -55,7 +53,7 @@ impl Code {
         Self::install(spec, root, index)
     }
 
-    fn install(spec: &JobSpec, root: TempDir, index: Index) -> io::Result<Self> {
+    fn install(spec: &JobSpec, root: TemporaryFolder, index: Index) -> io::Result<Self> {
         snapshot::install(root.path(), &index)?;
         let folder = spec.table().get("program.folder").unwrap_or_default();
         let snapshot = SharedSnapshot {
@@ -71,7 +69,6 @@ impl Code {
 }
 
 /// Creates a temporary directory that other users cannot read.
-pub(super) fn private_folder() -> io::Result<TempDir> {
-    let permissions = Permissions::from_mode(0o700);
-    tempfile::Builder::new().permissions(permissions).tempdir()
+pub(super) fn private_folder() -> io::Result<TemporaryFolder> {
+    TemporaryFolder::new("muster-")
 }

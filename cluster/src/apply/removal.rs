@@ -8,7 +8,7 @@ use crate::access::Actor;
 use crate::command::RemovalCommand;
 use crate::ids::{FolderId, WorkerName};
 use crate::state::{
-    ClusterState, FoundCheckpoints, Job, JobFiles, Manifest, folder_name, is_folder_of,
+    ClusterState, FoundCheckpoints, Job, JobFiles, Manifest, OutcomeKind, folder_name, is_folder_of,
 };
 
 impl ClusterState {
@@ -107,6 +107,21 @@ impl Job {
         }
         self.is_storing_outputs()
             .then_some("is still storing its outputs; try again in a moment")
+    }
+
+    /// Whether the job's last change was to adopt a checkpoint from a world that the log has lost.
+    /// Its recorded end then says nothing about the age of its work, and its owner may not know
+    /// that the checkpoint has survived. `current` is its folder.
+    #[must_use]
+    pub fn has_stopped_at_lost_checkpoint(&self, current: FolderId) -> bool {
+        let is_adopted =
+            |it: &Manifest| it.is_imported() && FolderId::of_folder(&it.folder) == Some(current);
+        // A checkpoint's stamp is later than those of all earlier worlds, even with a wrong clock.
+        let last_world_ms = self.ledger.last().map_or(0, |world| world.stamp_ms);
+        self.outcome()
+            .is_some_and(|it| it.kind == OutcomeKind::Interrupted)
+            && self.latest_manifest().is_some_and(is_adopted)
+            && self.imported_stamp_ms > last_world_ms
     }
 
     /// Iterates over the job's checkpoints, including those that a rewind has abandoned.

@@ -36,6 +36,8 @@ pub struct CatalogEntry {
     pub state: &'static str,
     /// The reason why it cannot be removed yet.
     pub obstacle: Option<&'static str>,
+    /// See [`Job::has_stopped_at_lost_checkpoint`].
+    pub has_lost_checkpoint: bool,
     /// The size of its checkpoints and outputs in folders and buckets.
     pub folder_bytes: u64,
     /// The size of one copy of those in the file stores.
@@ -177,6 +179,7 @@ impl CatalogEntry {
             key,
             state: job.phase.as_str(),
             obstacle: job.removal_obstacle(),
+            has_lost_checkpoint: job.has_stopped_at_lost_checkpoint(ids.folder),
             folder_bytes: 0,
             store_bytes: 0,
             used_folders,

@@ -227,8 +227,8 @@ impl DiskUse {
                 files.progress = None;
             }
         } else {
-            let records = Vec::from_iter(&plan);
-            let mut inspection = inspect(&self.deletions.directory, &records, &online).await;
+            let entries = Vec::from_iter(plan.iter().map(|it| &catalog.jobs[&it.job]));
+            let mut inspection = inspect(&self.deletions.directory, &entries, &online).await;
             if let Some((job, finding)) = inspection.newer.pop_first() {
                 return Err(Status::failed_precondition(format!(
                     "job {job}: {finding}; nothing was deleted. Submit the job again to continue \

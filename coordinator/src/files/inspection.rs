@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_cluster::ids::JobName;
 use muster_cluster::job::is_url;
-use muster_cluster::state::JobFiles;
+use muster_coordinator_core::catalog::CatalogEntry;
 use muster_proto::v1::{self, JobFilesAction};
 use tokio::task::JoinSet;
 use tonic::Code;
@@ -30,10 +30,10 @@ pub(super) struct Inspection {
 /// worlds that used it.
 pub(super) async fn inspect(
     directory: &Directory,
-    jobs: &[&JobFiles],
+    jobs: &[&CatalogEntry],
     online: &BTreeSet<String>,
 ) -> Inspection {
-    let owned = |files: &&JobFiles| (files.job.clone(), v1::JobFiles::from(*files));
+    let owned = |entry: &&CatalogEntry| (entry.files.job.clone(), v1::JobFiles::from(&entry.files));
     let mut tasks = JoinSet::new();
     let mut ask = |worker: &str, action, jobs| {
         tasks.spawn(ask_worker(
@@ -52,7 +52,7 @@ pub(super) async fn inspect(
     }
     let in_buckets = jobs
         .iter()
-        .filter(|files| files.folders.iter().any(|it| is_url(it)));
+        .filter(|entry| entry.files.folders.iter().any(|it| is_url(it)));
     let in_buckets = in_buckets.map(owned).collect();
     ask(
         any_of(directory, online),
@@ -64,6 +64,11 @@ pub(super) async fn inspect(
     for one in tasks.join_all().await {
         all.newer.extend(one.newer);
         all.is_incomplete |= one.is_incomplete;
+    }
+    for entry in jobs.iter().filter(|entry| entry.has_lost_checkpoint) {
+        let finding = "it has adopted a checkpoint that is newer than its last recorded run";
+        all.newer
+            .insert(entry.files.job.clone(), finding.to_owned());
     }
     all
 }

@@ -100,14 +100,15 @@ impl RetentionPlanner {
                 .removals
                 .iter()
                 .filter_map(|it| catalog.jobs.get(&it.job.key.name));
-            let records = Vec::from_iter(entries.map(|entry| &entry.files));
-            let inspection = inspect(&self.directory, &records, &online).await;
+            let entries = Vec::from_iter(entries);
+            let inspection = inspect(&self.directory, &entries, &online).await;
             plan.is_unverified = inspection.is_incomplete;
             if inspection.newer.is_empty() {
                 break;
             }
-            let found = records
+            let found = entries
                 .into_iter()
+                .map(|entry| &entry.files)
                 .filter(|it| inspection.newer.contains_key(&it.job));
             outdated.extend(found.map(|files| (files.job.clone(), files.clone())));
             plan.newer.extend(inspection.newer);

@@ -33,21 +33,29 @@ fn field_of_each(list: &Value, field: &str) -> Value {
         .collect()
 }
 
+/// Trains `model` to a step. Its ranks use both workers, so that a shared folder needs no copies.
+fn train(site: &Site, steps: u64) {
+    let steps = format!("train.steps={steps}");
+    let settings = [
+        "schedule.kind=constant",
+        "workers.max=3",
+        "workers.min=3",
+        &steps,
+    ];
+    let options = Vec::from_iter(settings.into_iter().flat_map(|it| ["--set", it]));
+    submit_model(site, "model", &options);
+    site.run("alice", &["wait", "model"]);
+}
+
 /// Trains `model` to a step, and runs `script` once more.
 fn run_jobs(site: &Site, steps: u64) {
-    let steps = format!("train.steps={steps}");
-    submit_model(
-        site,
-        "model",
-        &["--set", "schedule.kind=constant", "--set", &steps],
-    );
+    train(site, steps);
     submit_script(
         site,
         "script",
         "date +%N >> out; exit 3",
-        &["--set", "program.max_restarts=0"],
+        &["--set", "program.restarts=0"],
     );
-    site.run("alice", &["wait", "model"]);
     assert!(!site.try_run("alice", &["wait", "script"]).status.success());
 }
 
@@ -86,9 +94,7 @@ fn newer_work_is_kept(test: &str, location: Location) {
     site.run("alice", &["rm", "-y", "--include-newer", "script"]);
     wait_until_gone(&site, &["/script-"]);
 
-    let longer = ["--set", "schedule.kind=constant", "--set", "train.steps=6"];
-    submit_model(&site, "model", &longer);
-    site.run("alice", &["wait", "model"]);
+    train(&site, 6);
     let events = site.json(&["logs", "model", "--events"]);
     let steps = events.iter().filter(|it| it["event"] == "step");
     assert_eq!(Vec::from_iter(steps.map(|it| &it["step"])), [1, 2, 5, 6]);
@@ -101,6 +107,15 @@ fn newer_work_in_a_shared_folder_is_kept() {
     newer_work_is_kept(
         "newer_work_in_a_shared_folder_is_kept",
         Location::SharedFolder,
+    );
+}
+
+/// The leader adopts these checkpoints by itself, which does not make the job's end any later.
+#[test]
+fn newer_work_in_the_file_stores_is_kept() {
+    newer_work_is_kept(
+        "newer_work_in_the_file_stores_is_kept",
+        Location::FileStores,
     );
 }
 

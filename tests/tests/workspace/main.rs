@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod deletion;
 mod harness;
 mod import_table;
 mod layout;

@@ -30,7 +30,7 @@ fn root() -> PathBuf {
 }
 
 /// Returns every text file in the repository, except in root directories listed in `.gitignore`.
-fn text_files() -> Vec<(PathBuf, String)> {
+pub(crate) fn text_files() -> Vec<(PathBuf, String)> {
     let ignored = std::fs::read_to_string(root().join(".gitignore")).unwrap();
     let ignored: Vec<PathBuf> = ignored
         .lines()

@@ -147,7 +147,7 @@ async fn record(
     [first, last]: [u64; 2],
     writable: &[PathBuf],
 ) -> Result<(StepValues, Replayed), Incomplete> {
-    let folder = tempfile::tempdir()?;
+    let folder = muster_storage::TemporaryFolder::new("muster-diff-")?;
     let plan =
         json!({"folder": folder.path().to_string_lossy(), "first_step": first, "last_step": last});
     let request = Request {
