@@ -1,11 +1,13 @@
 //! Stored work survives restores, rolled-back disks, rebuilt clusters and reused names. `scenario`
-//! checks the invariants after each action on a `site`; `random` draws the actions, and `guide` runs
-//! the commands of the disaster recovery guide.
+//! checks the invariants after each `action` on a `site`, and `project` has the users' files.
+//! `random` draws the actions, and `guide` runs the commands of the disaster recovery guide.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod action;
 mod guide;
 mod kept_files;
+mod project;
 mod random;
 mod removal;
 mod scenario;
@@ -15,12 +17,15 @@ use std::time::Duration;
 
 use muster_tests::{Network, S3Fault, eventually};
 
-use scenario::Action::{
-    BackUp, Fork, Rebuild, Restore, Retain, Rewind, RollBack, Snapshot, Stop, Submit, SubmitScript,
+use action::Action::{
+    BackUp, Check, Edit, Fork, Purge, Rebuild, Restore, Retain, Rewind, RollBack, Snapshot, Stop,
+    Submit, SubmitArray, SubmitScript, Train,
 };
-use scenario::Mode::{Finish, Fresh, Resume};
-use scenario::Workers::{KeepRunning, LosePower};
-use scenario::{Action, SCRIPT, Scenario};
+use action::Goal::{Extend, Interrupt, Repeat};
+use action::Mode::{Finish, Fresh, Resume};
+use action::Workers::{KeepRunning, LosePower};
+use action::{Action, Part, Trainer};
+use scenario::{SCRIPT, Scenario};
 use site::{Location, Site, WORKERS};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
@@ -47,6 +52,31 @@ fn rebuilt_cluster_and_reused_name_keep_users_apart() {
     let test = "rebuilt_cluster_and_reused_name_keep_users_apart";
     if let Some(scenario) = run(test, Location::Bucket, &actions) {
         assert_eq!(scenario.site.stored_files().len(), 3);
+    }
+}
+
+#[test]
+fn projects_keep_their_own_results_through_edits_and_retention() {
+    let actions = [
+        SubmitArray("cats"),
+        SubmitArray("cats"),
+        Check("cats"),
+        Train("cats", Trainer::Model, Interrupt),
+        Train("dogs", Trainer::Model, Extend),
+        Train("dogs", Trainer::Program, Extend),
+        BackUp,
+        Edit("cats", Trainer::Model, Part::Training),
+        Train("cats", Trainer::Model, Extend),
+        Edit("dogs", Trainer::Program, Part::Training),
+        Train("dogs", Trainer::Program, Repeat),
+        Restore(KeepRunning),
+        Purge,
+    ];
+    let test = "projects_keep_their_own_results_through_edits_and_retention";
+    if let Some(mut scenario) = run(test, Location::Bucket, &actions) {
+        let jobs = scenario.site.json(&["ps", "--json"]);
+        assert_eq!(jobs.len(), 1, "only the job with newer work is kept");
+        scenario.run(&[Train("cats", Trainer::Model, Extend)]);
     }
 }
 

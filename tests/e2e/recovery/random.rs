@@ -5,7 +5,9 @@ use std::hash::{DefaultHasher, Hasher as _};
 
 use muster_tests::Network;
 
-use super::scenario::{Action, Mode, Scenario, Workers};
+use super::action::{Action, Goal, Mode, Part, Trainer, Workers};
+use super::project::PROJECTS;
+use super::scenario::Scenario;
 use super::site::{Location, Site, WORKERS};
 
 const NUM_ACTIONS: usize = 12;
@@ -17,6 +19,16 @@ impl Choices {
     fn pick<T: Copy>(&mut self, options: &[T]) -> T {
         self.0.write_u8(0);
         options[usize::try_from(self.0.finish() % options.len() as u64).unwrap()]
+    }
+
+    /// Inserts `additions` in their order, at random places before the last action.
+    fn interleave(&mut self, actions: &mut Vec<Action>, additions: Vec<Action>) {
+        let places = Vec::from_iter(1..actions.len());
+        let mut places = Vec::from_iter(additions.iter().map(|_| self.pick(&places)));
+        places.sort_unstable();
+        for (place, action) in places.into_iter().zip(additions).rev() {
+            actions.insert(place, action);
+        }
     }
 
     fn submission(&mut self) -> Action {
@@ -83,6 +95,43 @@ fn draw_actions(choices: &mut Choices, machines: &[&'static str]) -> Vec<Action>
     actions
 }
 
+/// Draws the work on two projects: both train, and one of them is edited twice.
+fn draw_training(choices: &mut Choices, trainer: Trainer) -> Vec<Action> {
+    let edited = choices.pick(&PROJECTS);
+    let mut actions = Vec::new();
+    for project in PROJECTS {
+        let goal = choices.pick(&[Goal::Extend, Goal::Extend, Goal::Interrupt]);
+        actions.push(Action::Train(project, trainer, goal));
+    }
+    let first = choices.pick(&[Goal::Repeat, Goal::Extend]);
+    let second = if first == Goal::Repeat {
+        Goal::Extend
+    } else {
+        Goal::Repeat
+    };
+    for goal in [first, second] {
+        let part = choices.pick(&[Part::Training, Part::Training, Part::Export]);
+        actions.push(Action::Edit(edited, trainer, part));
+        actions.push(Action::Train(edited, trainer, goal));
+    }
+    actions
+}
+
+/// Adds retention that deletes files. Where a log is lost, it mostly meets an outdated record.
+fn add_purge(choices: &mut Choices, actions: &mut Vec<Action>) {
+    let is_save = |it: &Action| matches!(it, Action::BackUp | Action::Snapshot);
+    let is_return = |it: &Action| matches!(it, Action::Restore(_) | Action::RollBack(_));
+    let Some(returned) = actions.iter().position(is_return) else {
+        return choices.interleave(actions, vec![Action::Purge]);
+    };
+    let saved = actions[..returned].iter().rposition(is_save).unwrap();
+    let train = Action::Train(choices.pick(&PROJECTS), Trainer::Model, Goal::Extend);
+    let purged = choices.pick(&[returned, returned + 1, returned + 1, returned + 1]);
+    actions.insert(purged, Action::Purge);
+    actions.insert(returned, train);
+    actions.insert(saved, train);
+}
+
 fn run_seed(test: &str, seed: u64) {
     let Some(network) = Network::enter_privileged(test) else {
         return;
@@ -111,6 +160,19 @@ fn run_seed(test: &str, seed: u64) {
             let action = Action::Remove(name, choices.pick(&[None, Some("w1"), Some("w2")]));
             actions.insert(choices.pick(&Vec::from_iter(1..actions.len())), action);
         }
+    }
+    // Five is coprime to the periods above, so each kind of project meets each kind of site.
+    let additions = match seed % 5 {
+        0 | 2 => draw_training(&mut choices, Trainer::Model),
+        1 | 3 => draw_training(&mut choices, Trainer::Program),
+        _ => Vec::from_iter((0..3).map(|_| Action::SubmitArray(choices.pick(&PROJECTS)))),
+    };
+    choices.interleave(&mut actions, additions);
+    let check = Action::Check(choices.pick(&PROJECTS));
+    choices.interleave(&mut actions, vec![check]);
+    // The seeds with programs are the slowest without this.
+    if seed % 5 % 2 == 0 {
+        add_purge(&mut choices, &mut actions);
     }
     Scenario::new(site, num_ranks).run(&actions);
 }

@@ -5,10 +5,10 @@ use std::fs;
 use muster_tests::{Network, eventually};
 
 use super::TIMEOUT;
-use super::scenario::Action::{BackUp, Fork, Remove, Restore, Rewind, Submit};
-use super::scenario::Mode::{Finish, Resume};
+use super::action::Action::{BackUp, Fork, Remove, Restore, Rewind, Submit};
+use super::action::Mode::{Finish, Resume};
+use super::action::Workers::KeepRunning;
 use super::scenario::Scenario;
-use super::scenario::Workers::KeepRunning;
 use super::site::{Location, Site, WORKERS};
 
 pub(super) fn start(test: &str, location: Location) -> Option<Site> {

@@ -7,81 +7,36 @@
 //! - Each checkpoint that a job commits can be exported, and a job that completes has the hashes of
 //!   an undisturbed run.
 //! - A checkpoint that a rewind has abandoned stays, and no job trains on from it.
-//! - `muster rm` deletes the folders that its job has created, and no others.
+//! - `muster rm` and retention delete the folders that their job has created, and no others. They
+//!   keep work that is newer than the job's record.
 //! - A script sees the files that were submitted with it.
+//! - Only an edit changes the files of a project.
+//!
+//! `training` and `arrays` check the names and the results of the projects' jobs.
 
+mod arrays;
 mod branches;
 mod removal;
+mod script;
+mod training;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::ops::Range;
 use std::time::Instant;
 
 use muster_tests::{baseline_hashes, eventually, parse_hashes};
 use serde_json::Value;
 
+use super::action::{Action, Mode, Workers};
+use super::project::{MODEL, Projects, USER};
 use super::site::{Site, WORKERS};
 use super::{BINARY, TIMEOUT};
 
 /// The name of the job that is a script.
 pub(super) const SCRIPT: &str = "script";
 
-/// The settings that affect results, apart from the learning rate and the number of steps.
-const MODEL: [&str; 6] = [
-    "model.hidden=[8]",
-    "train.global_batch_size=16",
-    "train.logical_shards=2",
-    "train.evaluate_every_steps=1000000",
-    "schedule.kind=constant",
-    "schedule.warmup_steps=0",
-];
-
 /// A number of steps that no job reaches.
 const ENDLESS: u64 = 100_000_000;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
-    /// The job resumes, and trains until it is stopped.
-    Resume,
-    /// The job starts over, and trains until it is stopped.
-    Fresh,
-    /// The job resumes, and completes.
-    Finish,
-}
-
-/// Whether the workers go down together with the coordinators.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Workers {
-    KeepRunning,
-    LosePower,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
-    /// A user submits a job with this name. If the name is another user's, that user does.
-    Submit(&'static str, &'static str, Mode),
-    SubmitScript,
-    /// Rewinds job `a` to its last checkpoint but one, if it has one.
-    Rewind,
-    /// Forks job `b` from that checkpoint, if the name is free.
-    Fork,
-    /// Cancels the jobs that train.
-    Stop,
-    /// Lets retention remove the finished jobs.
-    Retain,
-    /// Deletes a job, possibly while a worker is offline.
-    Remove(&'static str, Option<&'static str>),
-    BackUp,
-    Restore(Workers),
-    Snapshot,
-    RollBack(Workers),
-    /// Founds a new group at the same addresses.
-    Rebuild,
-    Reinstall(&'static str),
-    PowerLoss(&'static str),
-    /// Shifts the coordinators' clocks by this many seconds, and then corrects them.
-    ClockJump(i64),
-}
 
 /// The last observed state of one checkpoint folder.
 #[derive(Clone, Debug)]
@@ -95,7 +50,7 @@ struct Run {
     replaced_by: Option<String>,
     /// Whether the test has destroyed the disks with that checkpoint.
     is_destroyed: bool,
-    /// Whether it has done so with `muster rm`.
+    /// Whether it has done so with `muster rm` or retention.
     is_removed: bool,
 }
 
@@ -111,6 +66,9 @@ pub(super) struct Scenario {
     /// The first event of the job that has created each folder.
     creators: BTreeMap<String, String>,
     has_lost_log: bool,
+    projects: Projects,
+    trainings: training::Trainings,
+    arrays: arrays::Arrays,
 }
 
 fn text(value: &Value) -> &str {
@@ -159,6 +117,9 @@ impl Scenario {
             abandoned: Vec::new(),
             creators: BTreeMap::new(),
             has_lost_log: false,
+            projects: Projects::default(),
+            trainings: training::Trainings::default(),
+            arrays: arrays::Arrays::default(),
         }
     }
 
@@ -170,6 +131,7 @@ impl Scenario {
             self.check();
             println!("  took {:.1?}", start.elapsed());
         }
+        self.check_arrays();
     }
 
     fn apply(&mut self, action: Action) {
@@ -184,6 +146,13 @@ impl Scenario {
             Action::Fork => return self.fork(),
             Action::Stop => return self.stop(),
             Action::Retain => return self.retain(),
+            Action::Purge => return self.purge(),
+            Action::Train(project, trainer, goal) => return self.train(project, trainer, goal),
+            Action::Edit(project, trainer, part) => {
+                return self.projects.edit(&self.site, project, trainer, part);
+            }
+            Action::SubmitArray(project) => return self.submit_array(project),
+            Action::Check(project) => return self.projects.run_check(&self.site, project),
             Action::Remove(name, offline) => return self.remove(name, offline),
             Action::BackUp => return self.site.back_up(),
             Action::Rebuild => return self.rebuild(),
@@ -197,7 +166,10 @@ impl Scenario {
             Action::PowerLoss(machine) => self.site.cut_power(machine),
             Action::Restore(_) => self.destroy(Site::restore),
             Action::RollBack(_) => self.destroy(Site::roll_back),
-            Action::Reinstall(worker) => self.destroy(|site| site.wipe(worker)),
+            Action::Reinstall(worker) => {
+                self.arrays.forget_outputs();
+                self.destroy(|site| site.wipe(worker));
+            }
         }
         self.site.start_all();
     }
@@ -230,51 +202,42 @@ impl Scenario {
     }
 
     fn names(&self) -> Vec<String> {
+        self.names_where(|_| true)
+    }
+
+    fn names_where(&self, is_selected: impl Fn(&Value) -> bool) -> Vec<String> {
         let jobs = self.site.json(&["ps", "--json"]);
         jobs.iter()
+            .filter(|job| is_selected(job))
             .map(|job| text(&job["job"]).to_owned())
             .collect()
     }
 
     fn stop(&mut self) {
-        for name in self.names().iter().filter(|name| *name != SCRIPT) {
+        // A project's job ends within its action.
+        for name in &self.names_where(|job| job["job"] != SCRIPT && job["owner"] != USER) {
             // The job may have ended already.
             self.site.try_run("admin", &["cancel", name]);
-            // Unlike `muster wait`, which has the same condition, this has a time limit.
-            eventually(TIMEOUT, &format!("the end of {name}"), || {
-                let events = self.site.json(&["logs", name, "--events"]);
-                (events.last()?["event"] == "finished").then_some(())
-            });
+            self.wait_for_end(name);
         }
     }
 
-    fn retain(&mut self) {
-        let policy = self.site.path("policy.toml").display().to_string();
-        fs::write(&policy, "[retention]\nmax_age = \"1s\"\n").unwrap();
-        let is_removable = |name: &String| {
-            let job = self.job(name).unwrap();
-            let has_holders = job.to_string().contains("\"holders\":[\"");
-            !has_holders && !["running", "queued", "stopping"].contains(&text(&job["state"]))
-        };
-        let removable: Vec<String> = self.names().into_iter().filter(is_removable).collect();
-        self.site.run("admin", &["policy", "set", &policy]);
-        eventually(TIMEOUT, "the removal of the finished jobs", || {
-            self.names()
-                .iter()
-                .all(|name| !removable.contains(name))
-                .then_some(())
-        });
-        self.site.run("admin", &["policy", "clear"]);
+    /// Returns a job's `finished` event. Unlike `muster wait`, this has a time limit.
+    fn wait_for_end(&self, name: &str) -> Value {
+        eventually(TIMEOUT, &format!("the end of {name}"), || {
+            let last = self.site.json(&["logs", name, "--events"]).pop();
+            last.filter(|event| event["event"] == "finished")
+        })
     }
 
-    /// Returns the runs from which a user's job may resume.
-    fn sources(&self, user: &str, name: &str, job: Option<&Value>) -> Vec<&Run> {
+    /// Returns the runs from which a job may resume. If it lists no checkpoint, `is_own` selects
+    /// them by their folders.
+    fn sources(&self, job: Option<&Value>, is_own: impl Fn(&str, &Run) -> bool) -> Vec<&Run> {
         let Some((_, mut folder)) = job.and_then(newest) else {
             let runs = self.runs.iter().filter(|it| !self.has_vanished(it.0));
-            let runs = runs.map(|it| it.1).filter(|run| run.replaced_by.is_none());
-            return runs
-                .filter(|run| run.job == name && run.owner == user)
-                .collect();
+            let runs =
+                runs.filter(|(folder, run)| run.replaced_by.is_none() && is_own(folder, run));
+            return runs.map(|it| it.1).collect();
         };
         while let Some(next) = &self.runs[&folder].replaced_by {
             folder.clone_from(next);
@@ -287,7 +250,9 @@ impl Scenario {
         let before = self.job(name);
         self.observe_all();
         let user = before.as_ref().map_or(user, |job| text(&job["owner"]));
-        let sources = self.sources(user, name, before.as_ref());
+        let sources = self.sources(before.as_ref(), |_, run| {
+            run.job == name && run.owner == user
+        });
         let min_step = sources.iter().map(|run| run.step).min();
         if sources.iter().any(|run| run.is_destroyed) {
             mode = Mode::Fresh;
@@ -330,6 +295,9 @@ impl Scenario {
             ),
         }
 
+        if mode == Mode::Finish {
+            self.wait_for_steps(name, step..steps);
+        }
         let job = self.settle(name, mode == Mode::Finish);
         let state = text(&job["state"]);
         assert!(state == "running" || state == "completed", "{job}");
@@ -347,37 +315,30 @@ impl Scenario {
                 "the result of {name}"
             );
         }
-        if mode == Mode::Fresh
-            && let Some((checkpoint, old)) = before.as_ref().and_then(newest)
-        {
-            let new = newest(&job).unwrap().1;
+        if mode == Mode::Fresh {
+            self.note_fresh_start(before.as_ref(), &job);
+        }
+    }
+
+    /// Records that a job has replaced the run that it had `before`, if any.
+    fn note_fresh_start(&mut self, before: Option<&Value>, job: &Value) {
+        if let Some((checkpoint, old)) = before.and_then(newest) {
+            let new = newest(job).unwrap().1;
             assert_ne!(old, new, "a fresh start in the old folder: {checkpoint}");
             self.runs.get_mut(&old).unwrap().replaced_by = Some(new);
         }
     }
 
-    fn submit_script(&self) {
-        if self
-            .job(SCRIPT)
-            .is_some_and(|job| job["state"] == "running")
-        {
-            return;
+    /// Follows a job through these steps, or until it ends. The time limit applies to each hundred,
+    /// because their number depends on how long earlier actions took.
+    fn wait_for_steps(&self, name: &str, steps: Range<u64>) {
+        for step in steps.step_by(100).skip(1) {
+            eventually(TIMEOUT, &format!("step {step} of {name}"), || {
+                let job = self.site.json(&["show", name, "--json"]).remove(0);
+                let has_ended = !["running", "queued"].contains(&text(&job["state"]));
+                (has_ended || job["step"].as_u64() >= Some(step)).then_some(())
+            });
         }
-        let (folder, seen) = (self.site.laptop().join(SCRIPT), self.site.path("seen"));
-        let script = format!(
-            "echo result > output.txt\necho \"read $(cat input.txt)\" >> {}\nexec sleep 9999\n",
-            seen.display()
-        );
-        let job = "program.command = ['sh', 'run.sh']\nprogram.restarts = 99\nworkers.max = 1\n";
-        fs::create_dir_all(&folder).unwrap();
-        for (name, content) in [
-            ("run.sh", &*script),
-            ("input.txt", "rows"),
-            ("job.toml", job),
-        ] {
-            fs::write(folder.join(name), content).unwrap();
-        }
-        self.site.run("alice", &["submit", "script/job.toml"]);
     }
 
     /// Waits until a job has ended or, unless `must_end`, has committed a checkpoint.
@@ -403,10 +364,11 @@ impl Scenario {
         self.check_files();
         self.observe_all();
         self.check_files();
+        self.projects.check_files(&self.site);
     }
 
     fn observe_all(&mut self) {
-        for name in self.names() {
+        for name in self.names_where(|job| !arrays::is_member(job)) {
             if name == SCRIPT {
                 self.check_script();
             } else {
@@ -483,24 +445,5 @@ impl Scenario {
                     .then_some(())
             });
         }
-    }
-
-    fn check_script(&self) {
-        let seen = || fs::read_to_string(self.site.path("seen")).unwrap_or_default();
-        let job = eventually(TIMEOUT, "the start of the script", || {
-            let job = self.site.json(&["show", SCRIPT, "--json"]).remove(0);
-            let has_started =
-                job["ranks"][0]["state"] == "ready" || job["ranks"][0]["state"] == "running";
-            (job["state"] == "completed"
-                || job["state"] == "failed"
-                || has_started && !seen().is_empty())
-            .then_some(job)
-        });
-        // A backup does not contain the submitted files.
-        let lacks_files = job["reason"]
-            .as_str()
-            .is_some_and(|it| it.contains("submit the job again"));
-        assert!(job["state"] == "running" || lacks_files, "{job}");
-        assert!(seen().lines().all(|line| line == "read rows"), "{}", seen());
     }
 }

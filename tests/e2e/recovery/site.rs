@@ -19,6 +19,8 @@ const MEMBERS: [&str; 3] = ["c1", "c2", "c3"];
 /// The machine on which the users work.
 const LAPTOP: &str = "laptop";
 
+const PYTHON_PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../python");
+
 const STEP_DELAY: Duration = Duration::from_millis(40);
 
 /// The place of the checkpoints.
@@ -148,6 +150,7 @@ impl Site {
         let mut command = self.sandbox.muster();
         command
             .env("HOME", self.on_disk(""))
+            .env("PYTHONPATH", PYTHON_PACKAGE)
             .env("MUSTER_CACHE", self.on_disk("cache"))
             .env("MUSTER_WORK", self.on_disk("work"))
             .env("MUSTER_COORDINATOR", self.addresses());
@@ -156,7 +159,19 @@ impl Site {
 
     /// Runs a command as a user.
     pub(super) fn try_run(&self, user: &str, arguments: &[&str]) -> Output {
-        let mut command = self.muster();
+        self.try_run_in(".", user, arguments)
+    }
+
+    /// Runs a command as a user, in a folder of the laptop's disk.
+    pub(super) fn try_run_in(&self, folder: &str, user: &str, arguments: &[&str]) -> Output {
+        let mut command = Command::new("env");
+        for (name, value) in self.muster().get_envs() {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
+        command.args(["-C", folder, BINARY]);
         command.args(arguments).env("USER", user);
         let mut command = self.network.command_on(self.machines[LAPTOP], &command);
         command.output().unwrap()
