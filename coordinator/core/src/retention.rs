@@ -307,7 +307,9 @@ mod tests {
         };
         let jobs = [member("x-0", 90), job("a", 50), member("x-1", 20)];
         assert_eq!(removed(limits(Some(30), None), &jobs, u64::MAX), "a");
-        let all = removed(limits(None, Some(100)), &jobs, u64::MAX);
+        let too_large = removed(limits(None, Some(100)), &jobs, u64::MAX);
+        assert_eq!(too_large, "x-0 x-1");
+        let all = removed(limits(None, Some(99)), &jobs, u64::MAX);
         assert_eq!(all, "a x-0 x-1");
 
         let singles = (0..600).map(|index| job(&format!("a{index}"), 50));

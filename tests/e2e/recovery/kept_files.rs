@@ -127,7 +127,7 @@ fn newer_work_in_a_bucket_is_kept() {
 #[test]
 fn worker_that_was_offline_during_the_removal_keeps_newer_work() {
     let test = "worker_that_was_offline_during_the_removal_keeps_newer_work";
-    let Some(mut site) = start(test, Location::FileStores) else {
+    let Some(mut site) = start(test, Location::SharedFolder) else {
         return;
     };
     restore_older_backup(&mut site);
@@ -149,7 +149,7 @@ fn worker_that_was_offline_during_the_removal_keeps_newer_work() {
             .then(|| reply["kept"].clone())
     });
     let paths = field_of_each(&kept, "path").to_string();
-    for place in ["/job-model-", "/job-script-", "-0/script-"] {
+    for place in ["/checkpoints/model-", "/job-script-", "-0/script-"] {
         assert!(paths.contains(place), "{place}: {kept}");
     }
     assert!(

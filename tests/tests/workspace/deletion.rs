@@ -25,7 +25,9 @@ const MAY_USE_TEMPFILE: [&str; 9] = [
 fn is_product_code(path: &Path) -> bool {
     let is_test = |part: &std::ffi::OsStr| {
         let part = part.to_string_lossy();
-        part.ends_with("tests") || part.ends_with("tests.rs") || part == "conformance.rs"
+        ["tests", "tests.rs", "testing.rs", "conformance.rs"]
+            .iter()
+            .any(|end| part.ends_with(end))
     };
     path.extension().is_some_and(|it| it == "rs")
         && !OTHER_CRATES.iter().any(|it| path.starts_with(it))
