@@ -140,6 +140,7 @@ nav:
       - Clusters:
           - Checkpoints: reference/checkpoints.md
           - Checkpoints of replica groups: reference/group-checkpoints.md
+          - Projects and revisions: reference/projects.md
           - Failures and signals: reference/failures.md
           - A coordinator's disk: reference/coordinator-disk.md
           - Debugging tools: reference/debugging.md

@@ -42,11 +42,7 @@ pub(crate) async fn attempt(
     request: &Request,
 ) -> Result<(Replayed, End), Failure> {
     // The user's own command runs none of the job's code.
-    if request
-        .current_code
-        .as_ref()
-        .is_none_or(|it| it.spec.is_none())
-    {
+    if !request.has_new_command() {
         Box::pin(inputs::check_job(job)).await?;
     }
     let records = Box::pin(job.steps()).await?;

@@ -2,6 +2,7 @@
 //! refuses to hand a finished job's weights to code that would have trained others. See ADR 55.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use muster_client::Client;
 use muster_cluster::job::JobSpec;
@@ -14,7 +15,7 @@ use muster_proto::{JobState, v1};
 use crate::failure::Failure;
 use crate::job_record::{JobRecord, SKIPS_KEY};
 use crate::render::output::{eprint_line, escape_control_chars};
-use crate::replay::{self, CurrentCode, End, Request};
+use crate::replay::{self, CurrentCode, End, Replayed, Request};
 use crate::sources::Sources;
 
 /// The variable with which a user accepts the weights of another experiment.
@@ -93,7 +94,8 @@ impl Reviewer {
             return Ok(changes);
         }
         let name = &job.name;
-        let is_finished = job.view.state == JobState::Completed || step >= job.view.total_steps;
+        let is_at_end = known_length(job.view.total_steps).is_some_and(|length| step >= length);
+        let is_finished = job.view.state == JobState::Completed || is_at_end;
         let finding = if !is_finished {
             Finding::HasStepsLeft
         } else if is_forced(spec) || self.has_recomputed {
@@ -182,9 +184,11 @@ pub(crate) fn code_after(revision: &JobSpec, sources: &Sources, edited: &[String
     let mut code = sources.to_source();
     if !edited.is_empty() {
         code.insert(EDITED.to_owned(), name_some(edited));
-    } else if let Some(digest) = revision.table().source_value(CODE) {
+    } else {
         // New files, such as the job's outputs, do not make a new revision.
-        code.insert(CODE.to_owned(), digest.to_owned());
+        let mut recorded = revision.table().source();
+        code.extend(recorded.remove_entry(CODE));
+        code.extend(recorded.remove_entry(EDITED));
     }
     code
 }
@@ -243,25 +247,11 @@ async fn recompute(job: &JobRecord, spec: &JobSpec, changes: &Changes) -> Result
         return Ok(Finding::Inconclusive);
     }
     // A script that decides its own length may be extended unnoticed, which changes its schedule.
-    let total_steps = job.view.total_steps;
-    let has_known_length = total_steps == last_step && total_steps < MAX_STEPS;
-    let num_steps = if has_known_length {
+    let length = known_length(job.view.total_steps);
+    let num_steps = if length == Some(last_step) {
         NUM_TESTED_STEPS
     } else {
         1
-    };
-    let mut spec = spec.clone();
-    job.copy_skips(&mut spec);
-    let request = Request {
-        step: last_step.min(start + num_steps),
-        latest_start: Some(start),
-        current_code: Some(CurrentCode {
-            first_step: start + 1,
-            spec: Some(Box::new(spec)),
-        }),
-        stops_at_difference: true,
-        is_quiet: true,
-        ..Request::default()
     };
     eprint_line(&format!(
         "job {} has finished, and {}; recomputing step {} to see whether that affects training",
@@ -269,23 +259,61 @@ async fn recompute(job: &JobRecord, spec: &JobSpec, changes: &Changes) -> Result
         changes.text(),
         start + 1
     ));
-    let (replayed, end) = match Box::pin(replay::attempt(job, &request)).await {
-        Ok(result) => result,
-        Err(failure) => (replay::Replayed::default(), End::Failed(failure)),
+    let steps = start + 1..=last_step.min(start + num_steps);
+    let (replayed, failure) = Box::pin(try_steps(job, spec, steps)).await?;
+    let new_length = replayed.last.and_then(|it| known_length(it.total_steps));
+    let is_extended = match length.zip(new_length) {
+        Some((length, new_length)) => new_length > length,
+        None if replayed.differing_step.is_some() => {
+            let next_step = last_step + 1;
+            let (next, _) = Box::pin(try_steps(job, spec, next_step..=next_step)).await?;
+            next.last.is_some()
+        }
+        None => false,
     };
-    let new_total = replayed.last.as_ref().map(|last| last.total_steps);
-    Ok(match (end, replayed.differing_step) {
-        (End::Interrupted | End::Quit, _) => {
-            return Err(Failure::interrupted(
-                "stopped before the job started; nothing was changed",
-            ));
-        }
-        _ if new_total > Some(total_steps) => Finding::HasStepsLeft,
-        (_, Some(step)) => Finding::Differs(step),
-        (End::Failed(failure), None) => {
-            eprint_line(&format!("note: nothing was compared: {}", failure.text));
-            Finding::Inconclusive
-        }
-        (End::Done, None) => Finding::Inconclusive,
-    })
+    if is_extended {
+        return Ok(Finding::HasStepsLeft);
+    }
+    if let Some(step) = replayed.differing_step {
+        return Ok(Finding::Differs(step));
+    }
+    if let Some(failure) = failure {
+        eprint_line(&format!("note: nothing was compared: {}", failure.text));
+    }
+    Ok(Finding::Inconclusive)
+}
+
+/// Computes steps with the changed program until one differs. Also returns the failure that has
+/// ended the program early, if any.
+async fn try_steps(
+    job: &JobRecord,
+    spec: &JobSpec,
+    steps: RangeInclusive<u64>,
+) -> Result<(Replayed, Option<Failure>), Failure> {
+    let mut spec = spec.clone();
+    job.copy_skips(&mut spec);
+    let request = Request {
+        step: *steps.end(),
+        latest_start: Some(steps.start() - 1),
+        current_code: Some(CurrentCode {
+            first_step: *steps.start(),
+            spec: Some(Box::new(spec)),
+        }),
+        stops_at_difference: true,
+        is_quiet: true,
+        ..Request::default()
+    };
+    match Box::pin(replay::attempt(job, &request)).await {
+        Ok((replayed, End::Done)) => Ok((replayed, None)),
+        Ok((replayed, End::Failed(failure))) => Ok((replayed, Some(failure))),
+        Ok((_, End::Interrupted | End::Quit)) => Err(Failure::interrupted(
+            "stopped before the job started; nothing was changed",
+        )),
+        Err(failure) => Ok((Replayed::default(), Some(failure))),
+    }
+}
+
+/// Returns a reported number of steps, unless it means that the script decides when to stop.
+fn known_length(total_steps: u64) -> Option<u64> {
+    (1..MAX_STEPS).contains(&total_steps).then_some(total_steps)
 }

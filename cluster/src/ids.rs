@@ -291,6 +291,14 @@ impl JobName {
         }
     }
 
+    /// Returns `ARRAY` if the name has the form of an array's job, `ARRAY-INDEX`.
+    #[must_use]
+    pub fn array_prefix(&self) -> Option<&str> {
+        let base = self.as_str().split('@').next()?;
+        let (prefix, index) = base.rsplit_once('-')?;
+        index.parse::<u32>().is_ok().then_some(prefix)
+    }
+
     /// Returns the name for a message that other users read, who must not learn the job's owner.
     #[must_use]
     pub fn anonymized(&self) -> String {

@@ -55,7 +55,7 @@ class EditedProgramTest(ProgramTest):
         recorded = self.open_job("programs", "finished")
         end = self.assert_resumes("finished", recorded)
         self.assertEqual(end["arena_hash"], recorded["undisturbed"]["arena_hash"])
-        self.assert_replays("finished", "finished", self.read_events("finished"), recorded["to"] - 2)
+        self.assert_replays("finished", "finished", self.read_events("finished"), recorded["edited_after"] + 2)
 
 
 class SubmittedProgramTest(ProgramTest):

@@ -17,4 +17,4 @@ class ReplayTest(ReplayCase):
         self.assertIn("has 4 shards", self.replay(8, "--shard=4", code=2))
         self.assertIn("different training data", self.replay(8, code=2, SHIFT="1"))
         (self.directory / "train.py").write_text("")
-        self.assertRegex(self.replay(8, code=2), "train.py in .* changed after job job ran")
+        self.assertIn("cannot replay step 7", self.replay(7, "--current-code", code=2))

@@ -1,60 +1,14 @@
-"""Tests that editing a program and running it again never gives or replaces the wrong result."""
+"""Tests that editing a program and running it again never gives or replaces the wrong result.
+
+``debugging/test_revisions.py`` has the long tests.
+"""
 
 import json
 import shutil
-import subprocess
 import sys
 
-from launcher import MUSTER
-from replay_case import ReplayCase, contents
-
-PROGRAM = """
-import json, os, signal, sys
-import muster, torch
-import torch.nn.functional as F
-
-torch.manual_seed(0)
-x = torch.randn(32, 4)
-model = torch.nn.Linear(4, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-scale = json.load(open("config.json"))["scale"]
-run = muster.Run(model, optimizer)
-data = torch.utils.data.TensorDataset(x, x.sum(1, keepdim=True))
-for step in run.steps(data, batch_size=8, epochs=int(sys.argv[1])):
-    for inputs, targets in step:
-        if run.step == 5 and os.path.exists("edit"):
-            os.replace("edit", "train.py")
-            os.kill(os.getpid(), signal.SIGKILL)
-        (scale * F.mse_loss(model(inputs), targets)).backward()
-    optimizer.step()
-if run.is_first:
-    open(sys.argv[2] if sys.argv[2:] else "first.txt", "w").write(str(model.weight.tolist()))
-"""
-
-
-class RevisionCase(ReplayCase):
-    def setUp(self):
-        super().setUp()
-        self.root = self.directory
-        self.create_project("vision")
-
-    def create_project(self, name):
-        self.directory = self.root / name
-        self.directory.mkdir()
-        (self.directory / "train.py").write_text(PROGRAM)
-        (self.directory / "config.json").write_text('{"scale": 1}')
-
-    def edit(self, old, new, name="train.py"):
-        path = self.directory / name
-        self.assertIn(old, path.read_text())
-        path.write_text(path.read_text().replace(old, new))
-
-    def read(self, name):
-        return (self.directory / name).read_text()
-
-    def revisions(self, job="train"):
-        revisions = json.loads(self.muster("show", job, "--json"))["revisions"]
-        return [(revision["first_step"], revision["last_step"]) for revision in revisions]
+from replay_case import contents
+from revision_case import PROGRAM, ClusterCase, LocalCase
 
 
 class BothPlaces:
@@ -73,24 +27,6 @@ class BothPlaces:
         self.assertEqual(json.loads(self.muster("show", "train", "--json"))["state"], "completed")
         self.assertEqual(self.revisions(), [(1, 8)])
 
-    def test_each_kept_step_is_recomputed_with_its_own_revision(self):
-        self.start("1")
-        self.edit("mse_loss", "l1_loss")
-        self.edit("1", "3", "config.json")
-        self.assertRegex(self.start("2"), "resumes after step 4, and since then config.json, train.py changed")
-        self.assertEqual(self.revisions(), [(1, 4), (5, 8)])
-        self.edit("l1_loss", "huber_loss")
-        self.assertIn("7 steps: samples and gradient are bitwise identical", self.replay_train(7, "--from-start"))
-        self.assertIn("step 7 differs", self.replay_train(7, "--from-start", "--current-code", code=1))
-
-        self.assertIn("--allow-changes", self.muster("rewind", "train", "--to=6", "--from-start", code=2))
-        self.finish("copy", "fork", "train", "copy", "--step=6", "--from-start", "--allow-changes", "--", "fork.txt")
-        self.finish("train", "rewind", "train", "--to=6", "--from-start", "--allow-changes")
-        self.assertEqual(self.revisions(), [(1, 4), (5, 6), (7, 8)])
-        self.assertEqual(self.read("first.txt"), self.read("fork.txt"))
-        self.assertIn("6 steps: samples and gradient are bitwise identical", self.replay_train(6, "--from-start"))
-        self.assertIn("2 steps: samples and gradient are bitwise identical", self.replay_train(8))
-
     def test_second_project_trains_its_own_job_and_cannot_replace_the_first(self):
         self.start("1")
         self.create_project("speech")
@@ -106,23 +42,31 @@ class BothPlaces:
         self.directory = shutil.copytree(self.root / "vision", self.root / "clone")
         self.assertIn("resumes after step 4", self.start("2", "--take-over"))
 
-    def replay_train(self, step, *flags, **options):
-        return self.muster("replay", "train", f"--step={step}", *flags, **options)
 
-    @staticmethod
-    def command(epochs):
-        # The saved code is selected when an interpreter starts.
-        return "--shards=2", "--set=checkpoint.keep=1", "--", sys.executable, "train.py", epochs
+class LocalTest(BothPlaces, LocalCase):
+    def test_rewind_with_edited_code_keeps_the_steps_of_earlier_revisions(self):
+        self.python = sys.executable
+        self.start("1")
+        self.edit("mse_loss", "l1_loss")
+        self.edit("1", "3", "config.json")
+        self.assertRegex(self.start("2"), "resumes after step 4, and since then config.json, train.py changed")
+        self.edit("l1_loss", "huber_loss")
+        self.assertIn("--allow-changes", self.muster("rewind", "train", "--to=6", "--from-start", code=2))
+        # This fails unless its replay of steps 1 to 6 gives their recorded gradients.
+        self.finish("train", "rewind", "train", "--to=6", "--from-start", "--allow-changes")
+        self.assertEqual(self.revisions(), [(1, 4), (5, 6), (7, 8)])
 
-
-class LocalTest(BothPlaces, RevisionCase):
-    def start(self, epochs, *flags, **options):
-        return self.muster("run", "--detect-ms=20000", *flags, *self.command(epochs), **options)
-
-    def finish(self, _job, command, *arguments):
-        self.muster(command, "--detect-ms=20000", "--workers=1", *arguments)
+    def test_program_of_unknown_length_is_refused_only_if_no_step_is_left(self):
+        stream = "muster.Stream(lambda shard, count: (data[i : i + 4] for i in range(4 * shard, 32, 4 * count)))"
+        self.edit("run.steps(data, batch_size=8", f"run.steps({stream}")
+        self.start("1")
+        self.edit("mse_loss", "l1_loss")
+        self.assertIn("Step 1 now has another gradient", self.start("1", code=2))
+        self.assertIn("resumes after step 4", self.start("2"))
+        self.assertEqual(self.revisions(), [(1, 4), (5, 8)])
 
     def test_program_that_restarts_after_an_edit_runs_the_code_of_its_run(self):
+        self.python = sys.executable
         self.start("2", "--name=undisturbed")
         expected = self.read("first.txt")
         (self.directory / "edit").write_text(PROGRAM.replace("mse_loss", "l1_loss"))
@@ -140,18 +84,5 @@ class LocalTest(BothPlaces, RevisionCase):
         self.assertEqual(contents(self.root / "shared"), before)
 
 
-class ClusterTest(BothPlaces, RevisionCase):
-    def setUp(self):
-        super().setUp()
-        command = [MUSTER, "up", "--workers=1", "--port=0", "--json"]
-        cluster = self.enterContext(subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE))
-        self.addCleanup(cluster.terminate)
-        self.assertIn(b"coordinator", cluster.stdout.readline())
-
-    def start(self, epochs, *flags, code=0):
-        output = self.muster("submit", *flags, *self.command(epochs), code=code)
-        return output if code else output + self.muster("wait", "train")
-
-    def finish(self, job, *arguments):
-        self.muster(*arguments)
-        self.muster("wait", job)
+class ClusterTest(BothPlaces, ClusterCase):
+    pass

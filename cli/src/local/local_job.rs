@@ -23,6 +23,7 @@ use crate::local::tasks::{Rendezvous, TaskOptions};
 use crate::local::{
     OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Signals, Supervisor, lock, previous_group_size,
 };
+use crate::project::claim::Claim;
 use crate::render::output::eprint_line;
 use crate::render::report::{EventFormatter, OutputFormat, Reporter};
 use crate::review::warn_if_untrained;
@@ -185,7 +186,10 @@ impl LocalJob<'_> {
         }
         let reporter = self.reporter();
         let (num_coordinators, previous) = self.load_previous_run(&folder)?;
-        revision::claim(request, &folder);
+        // An existing run changes its project only once the command has passed its review.
+        if Claim::read(&folder).is_none() {
+            revision::claim(request, &folder);
+        }
         if request.is_fresh && previous.is_some() {
             reporter.print_message(
                 "starting over; the previous run is kept until this one has a checkpoint",

@@ -100,6 +100,7 @@ impl Revision {
             revision.source = request.claim.to_source();
             revision.source.extend(revision.changes.code.clone());
         }
+        claim(request, folder);
         if let Some((sources, digest)) = revision.sources.as_ref().zip(revision.source.get(CODE)) {
             match sources.save(folder, digest) {
                 Ok(path) => revision.new_archive = path,

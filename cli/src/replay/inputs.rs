@@ -47,8 +47,9 @@ pub(super) fn choose_checkpoint(
     let (name, step, manifests) = (&job.name, request.step, &job.ledger.manifests);
     let saved = || manifests.iter().map(|manifest| manifest.step);
     let completed = records.keys().copied().chain(saved()).max().unwrap_or(0);
-    // The step in which a job has failed has no record.
-    let last = completed + u64::from(job.view.state == JobState::Failed);
+    // The step in which a job has failed has no record. Nor has the next one of a new command.
+    let has_next_step = job.view.state == JobState::Failed || request.has_new_command();
+    let last = completed + u64::from(has_next_step);
     let has_start = records.contains_key(&1) || manifests.is_empty();
     let first = 1 + saved().min().filter(|_| !has_start).unwrap_or(0);
     let latest_start = request.latest_start.unwrap_or(step.saturating_sub(1));

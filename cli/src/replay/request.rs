@@ -32,6 +32,12 @@ pub(crate) struct Request {
 }
 
 impl Request {
+    /// Whether the last steps run with a command that the job has not recorded.
+    pub(super) fn has_new_command(&self) -> bool {
+        let current_code = self.current_code.as_ref();
+        current_code.is_some_and(|code| code.spec.is_some())
+    }
+
     /// Returns the request for the steps up to `step`. If more follow, it saves a checkpoint for
     /// them in `folder`.
     pub(super) fn up_to(&self, step: u64, folder: &Path) -> Self {

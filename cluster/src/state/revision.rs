@@ -8,7 +8,7 @@ use crate::job::{Affects, JobSpec, Table, inputs, source};
 /// The version of a job that trained a range of steps. The range ends where the next one starts.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Revision {
-    /// The job as it was submitted for the first of these steps.
+    /// The job as it was submitted for the last of these steps.
     pub spec: JobSpec,
     /// The number of steps that were complete before them.
     pub from_step: Step,
@@ -47,7 +47,11 @@ impl Job {
         let from_step = self.committed_step().min(Step(step.0 - 1));
         self.revisions.retain(|it| it.from_step < from_step);
         match self.revisions.last_mut() {
-            Some(last) if is_same(&last.spec, &self.spec) => last.history = self.history,
+            Some(last) if !last.is_imported && is_same(&last.spec, &self.spec) => {
+                // The files that were uploaded for the earlier submission may have expired.
+                last.spec = self.spec.clone();
+                last.history = self.history;
+            }
             _ => self.revisions.push(Revision {
                 spec: self.spec.clone(),
                 from_step,

@@ -23,17 +23,16 @@ use crate::access::Principal;
 pub(crate) struct NameLocks(std::sync::Mutex<BTreeMap<JobName, Arc<Mutex<()>>>>);
 
 impl NameLocks {
-    /// Locks the name of a job, and that of its array if it is the first. Keep the result until the
-    /// submission is applied.
+    /// Locks the name of a job, and that of an array that it must not clash with. Keep the result
+    /// until the submission is applied.
     pub(super) async fn lock(
         &self,
         spec: &JobSpec,
         precondition: Option<v1::Precondition>,
     ) -> Vec<OwnedMutexGuard<()>> {
-        let is_new_array = precondition.is_some_and(|it| it.is_new_array);
-        let array = spec.queue.array.as_ref().filter(|_| is_new_array);
+        let array = precondition.and_then(|it| unused_array(spec, it));
         // A fixed order prevents deadlocks.
-        let names: BTreeSet<&JobName> = array.into_iter().chain([&spec.name]).collect();
+        let names: BTreeSet<&JobName> = array.iter().chain([&spec.name]).collect();
         let mut guards = Vec::new();
         for name in names {
             guards.push(self.get(name).lock_owned().await);
@@ -46,6 +45,14 @@ impl NameLocks {
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(locks.entry(name.clone()).or_default())
     }
+}
+
+/// Returns the array name that the submitter found unused, and that the job's name starts with.
+fn unused_array(spec: &JobSpec, precondition: v1::Precondition) -> Option<JobName> {
+    let prefix = spec.name.array_prefix()?;
+    JobName::new(prefix)
+        .ok()
+        .filter(|_| precondition.is_new_name)
 }
 
 /// The use of a name, from one user's point of view.
@@ -115,15 +122,15 @@ impl ClientsService {
         precondition: v1::Precondition,
     ) -> Result<(), Status> {
         let request = convert::request_id(request).map_err(invalid_argument)?;
-        let name = spec.name.clone();
-        let array = spec.queue.array.clone();
-        let array = array.filter(|_| precondition.is_new_array);
+        let array = unused_array(spec, precondition);
+        let new = spec.clone();
         let owner = caller.identity().map(|actor| actor.name.clone());
         let is_met = self.driver.read_linearizable(move |coordinator, _| {
             let is_retry = request.is_some_and(|it| coordinator.state().response_to(it).is_some());
-            let history = coordinator.job(&name).map_or(0, |job| job.history.0);
-            let has_array = array.is_some_and(|it| coordinator.has_array(&it, owner.as_deref()));
-            is_retry || history == precondition.history && !has_array
+            let history = coordinator.job(&new.name).map_or(0, |job| job.history.0);
+            let has_clash =
+                array.is_some_and(|it| coordinator.has_name_clash(&it, &new, owner.as_deref()));
+            is_retry || history == precondition.history && !has_clash
         });
         if is_met.await? {
             return Ok(());

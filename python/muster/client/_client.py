@@ -53,6 +53,7 @@ class Client:
         name: str | None = None,
         overrides: Mapping[str, object] | None = None,
         fresh: bool = False,
+        take_over: bool = False,
         secrets: Iterable[str] = (),
         priority: int | None = None,
         team: str | None = None,
@@ -73,6 +74,7 @@ class Client:
             name: The name of the job or the array.
             overrides: Values for keys of the job file, such as ``{"train.seed": 7}``.
             fresh: Discard any earlier run with this name and start over.
+            take_over: Continue the job with this name even if another project submitted it.
             secrets: Names of environment variables to pass to the job's ranks, encrypted.
             priority: From -1000 to 1000. Higher goes first.
             team: The team whose quota the job uses.
@@ -90,6 +92,7 @@ class Client:
         options = [
             *flag("set", *settings(values, array is not None)),
             *(["--fresh"] if fresh else []),
+            *(["--take-over"] if take_over else []),
             *flag("secret", *([secrets] if isinstance(secrets, str) else secrets)),
             *flag("priority", priority),
             *flag("team", team),

@@ -82,12 +82,13 @@ fn each_project_reaches_its_own_job_by_a_shared_name() {
             "/cats",
         );
     }
+    assert_eq!(run_in(cluster, "dogs", "download sh --json").0, ["sh-2"]);
     fs::rename(
         cluster.sandbox.path().join("dogs"),
         cluster.sandbox.path().join("wolves"),
     )
     .unwrap();
-    assert_eq!(run_in(cluster, "wolves", "download sh --json").0, ["sh-2"]);
+    assert_eq!(run_in(cluster, "wolves", "show sh --json").0, ["sh-2"]);
     assert_eq!(
         run_in(cluster, "wolves", "submit --json -- sh train.sh a").0,
         ["sh-2"]

@@ -2,6 +2,7 @@
 
 use muster_cluster::access::{Actor, Role};
 use muster_cluster::ids::JobName;
+use muster_cluster::job::JobSpec;
 
 use super::Coordinator;
 
@@ -16,15 +17,17 @@ impl Coordinator {
         candidates.find(|name| self.job(name).is_some_and(|job| job.spec.owner == user))
     }
 
-    /// Whether a job belongs to this array. With a `user`, only that user's jobs count.
+    /// Whether the names of the form `ARRAY-INDEX` are contested for a new job. A new array needs
+    /// all of them, and a single job must not take one from an array that is being submitted. With
+    /// a `user`, only that user's jobs count.
     #[must_use]
-    pub fn has_array(&self, array: &JobName, user: Option<&str>) -> bool {
-        let prefix = format!("{array}-");
+    pub fn has_name_clash(&self, array: &JobName, spec: &JobSpec, user: Option<&str>) -> bool {
         let all = self.state.jobs.keys().chain(self.archive.names());
-        let candidates = all.filter(|name| name.as_str().starts_with(&prefix));
-        candidates.filter_map(|name| self.job(name)).any(|job| {
-            job.spec.queue.array.as_ref() == Some(array)
-                && user.is_none_or(|user| job.spec.owner == user)
+        let similar = all.filter(|name| name.array_prefix() == Some(array.as_str()));
+        let mut jobs = similar.filter_map(|name| self.job(name));
+        jobs.any(|job| {
+            let involves_array = spec.queue.array.is_some() || job.spec.queue.array.is_some();
+            involves_array && user.is_none_or(|user| job.spec.owner == user)
         })
     }
 

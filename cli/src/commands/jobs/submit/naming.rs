@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use muster_client::Client;
+use muster_cluster::ids::JobName;
 use muster_cluster::job::Override;
 use muster_program::jobs::quoted;
 use muster_proto::{JobState, v1};
@@ -93,8 +94,10 @@ impl Submission<'_> {
         requests: &mut [JobRequest],
         existing: &Existing,
     ) -> Result<v1::Precondition, Failure> {
+        let mut is_new_name = false;
         if self.naming != Naming::Fixed && !requests[0].takes_over {
             let (name, alias) = self.choose(requests, existing)?;
+            is_new_name = self.is_free(&name, existing);
             for request in requests.iter_mut() {
                 self.rename(request, &name)?;
                 request.claim.alias.clone_from(&alias);
@@ -110,16 +113,11 @@ impl Submission<'_> {
             request.claim.alias = job.source.get(ALIAS).cloned();
         }
         let first = &requests[0].job.spec;
-        let array = first
-            .queue
-            .array
-            .as_ref()
-            .filter(|_| self.naming != Naming::Fixed);
         Ok(v1::Precondition {
             history: existing
                 .get(first.name.as_str())
                 .map_or(0, |job| job.history),
-            is_new_array: array.is_some_and(|it| members(existing, it.as_str()).next().is_none()),
+            is_new_name,
         })
     }
 
@@ -155,11 +153,12 @@ impl Submission<'_> {
             let alias = best.jobs.iter().find_map(|job| job.source.get(ALIAS));
             return Ok((best.name.clone(), alias.cloned()));
         }
-        let is_free = |name: &String| {
-            candidates.iter().all(|it| it.name != *name)
-                && (requests.iter()).all(|it| !existing.contains_key(&self.job_name(it, name)))
-        };
-        let name = (1..).map(|number| self.numbered(number)).find(is_free);
+        // The jobs of an array are called `NAME-INDEX`, so a name next to one has a dot instead.
+        let mut arrays = existing.values().filter_map(array_of);
+        let has_array = self.array.is_some() || arrays.any(|array| array == self.name);
+        let separator = if has_array { '.' } else { '-' };
+        let mut names = (1..).map(|number| self.numbered(number, separator));
+        let name = names.find(|name| self.is_free(name, existing));
         let name = name.unwrap_or_default();
         let needs_alias = name != self.name && !own().any(holds_name);
         let holder = candidates.iter().find(|it| it.name == self.name);
@@ -180,7 +179,7 @@ impl Submission<'_> {
         requests: &[JobRequest],
         existing: &'j Existing,
     ) -> Result<Vec<Candidate<'j>>, Failure> {
-        let mut by_number: BTreeMap<u32, Vec<&v1::JobView>> = BTreeMap::new();
+        let mut by_number: BTreeMap<(u32, &str), Vec<&v1::JobView>> = BTreeMap::new();
         for (name, job) in existing {
             let array = array_of(job);
             let name = if self.array.is_some() {
@@ -188,19 +187,19 @@ impl Submission<'_> {
             } else {
                 Some(name.as_str()).filter(|_| array.is_none())
             };
-            if let Some(number) = name.and_then(|name| self.number_of(name)) {
-                by_number.entry(number).or_default().push(job);
+            if let Some(key) = name.and_then(|name| Some((self.number_of(name)?, name))) {
+                by_number.entry(key).or_default().push(job);
             }
         }
         let mut candidates = Vec::new();
-        for (number, jobs) in by_number {
+        for ((_, name), jobs) in by_number {
             let relation = relation(&requests[0], jobs[0]);
             let fit = match relation {
                 Relation::Other => Fit::Unusable,
                 _ => self.fit(&requests[0], &jobs)?,
             };
             candidates.push(Candidate {
-                name: self.numbered(number),
+                name: name.to_owned(),
                 jobs,
                 relation,
                 fit,
@@ -234,21 +233,32 @@ impl Submission<'_> {
         )
     }
 
-    /// Returns the name with a number. An array's has a dot, because `NAME-2` is one of its jobs.
-    fn numbered(&self, number: u32) -> String {
+    /// Whether a new job or array can have this name.
+    fn is_free(&self, name: &str, existing: &Existing) -> bool {
+        if self.array.is_none() {
+            return !existing.contains_key(name);
+        }
+        let mut names = existing.keys().filter_map(|job| JobName::new(job).ok());
+        !names.any(|job| job.array_prefix() == Some(name))
+    }
+
+    fn numbered(&self, number: u32, separator: char) -> String {
         let name = &self.name;
-        // A job's name has at most 63 characters.
+        // A job's name has at most 63 characters, including its index in an array.
         match (number, self.array) {
             (1, _) => name.clone(),
-            (_, Some(_)) => format!("{name:.46}.{number}"),
-            (_, None) => format!("{name:.56}-{number}"),
+            (_, Some(_)) => format!("{name:.46}{separator}{number}"),
+            (_, None) => format!("{name:.56}{separator}{number}"),
         }
     }
 
     fn number_of(&self, name: &str) -> Option<u32> {
         let suffix = name.rsplit(['-', '.']).next()?.parse().ok();
-        let mut numbers = [1].into_iter().chain(suffix);
-        numbers.find(|number| *number > 0 && self.numbered(*number) == name)
+        let mut numbers = [1].into_iter().chain(suffix).filter(|number| *number > 0);
+        numbers.find(|number| {
+            let dotted = self.numbered(*number, '.');
+            name == dotted || self.array.is_none() && name == self.numbered(*number, '-')
+        })
     }
 
     /// Returns the name that a request gets if the submission is called `name`.
@@ -278,12 +288,6 @@ impl Submission<'_> {
 fn array_of(job: &v1::JobView) -> Option<&str> {
     let array = job.queue.as_ref()?.array.as_str();
     (!array.is_empty()).then_some(array)
-}
-
-fn members<'a>(existing: &'a Existing, array: &str) -> impl Iterator<Item = &'a v1::JobView> {
-    existing
-        .values()
-        .filter(move |job| array_of(job) == Some(array))
 }
 
 /// Returns the project of a job, unless it is the request's.

@@ -27,10 +27,14 @@ def patch(module: str, substitutes: dict[str, Substitute]) -> None:
 def wrap(original: Any, substitute: Substitute) -> Any:
     """Return an object that resembles ``original``, but calls ``substitute``."""
     if isinstance(original, type):
-        members: dict[str, Callable[..., Any]] = {
-            "__call__": lambda _, /, *args, **kwargs: substitute(original, *args, **kwargs),
-            "__instancecheck__": lambda _, value: isinstance(value, original),
-        }
+
+        def call(_: type, /, *args: Any, **kwargs: Any) -> Any:
+            return substitute(original, *args, **kwargs)
+
+        def is_instance(_: type, value: object) -> bool:
+            return isinstance(value, original)
+
+        members = {"__call__": call, "__instancecheck__": is_instance}
         return type("Substitute", (type,), members)(original.__name__, (), {})
 
     def wrapper(*args: Any, **kwargs: Any) -> Any:
