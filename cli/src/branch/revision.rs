@@ -48,7 +48,9 @@ impl Continuation {
         };
         let mut trained = span_of(last_step.max(job.checkpoint_step()));
         let next = span_of(trained.last_step.min(step.saturating_add(1)));
-        if job.revisions.last().is_some_and(|last| last.is_imported) {
+        let is_imported = job.revisions.last().is_some_and(|last| last.is_imported);
+        let latest_branch = job.ledger.branches.last().and_then(|it| it.branch.as_ref());
+        if is_imported && latest_branch.is_some_and(|it| it.step == job.checkpoint_step()) {
             // A fork that has not trained yet keeps its own settings.
             trained.spec = job.spec.clone();
         } else if !allows_changes && !job.has_same_code(&trained, &next) {

@@ -239,8 +239,9 @@ impl Records {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
-            "the workers have checkpoints of a job {} from the project in {folder:?}; pass \
-             --take-over to resume from them, or --fresh to start from step 0 and keep them",
+            "the workers have checkpoints of a job {0} from the project in {folder:?}; pass \
+             --take-over if this is that project, or --fresh to start from step 0 and keep them. \
+             If your job had another name, such as {0}-2, submit it with that name",
             spec.name
         )))
     }

@@ -45,6 +45,14 @@ pub(super) fn replay(
     let pool = Pool::default();
     let mut sums = PartialSums::new(num_shards, trainer.num_elements(), pool, is_on_device);
     let recorder = Recorder::from_env();
+    // A program may have stopped, or run out of data, at the step of its checkpoint.
+    let has_ended = trainer
+        .as_program()
+        .and_then(Program::requested_end)
+        .is_some();
+    if has_ended && trainer.step().0 < plan.step {
+        return Err(ended_early(trainer.step().0));
+    }
     while trainer.step().0 < plan.step {
         evaluate_if_due(trainer, train)?;
         let step = trainer.step();
