@@ -55,6 +55,10 @@ pub(crate) async fn attempt(
     let scratch = TemporaryFolder::new("muster-replay-")?;
     let folder = scratch.path().canonicalize()?;
     if let Some(source) = &mut source {
+        // No identity means that of the job's latest command, which the replay may not be running.
+        if source.identity.is_empty() {
+            source.identity.clone_from(&job.spec.work.identity);
+        }
         Box::pin(inputs::download(job, source, &folder)).await?;
     }
     let mut replayed = Replayed {
