@@ -70,7 +70,7 @@ impl Train {
         self.job.locator.state = self.local.state().map(Path::to_owned);
         self.job.is_standalone = true;
         run_on_all_tasks(&self.local.task_options(), async |rendezvous| {
-            self.run_locally(rendezvous).await
+            Box::pin(self.run_locally(rendezvous)).await
         })
         .await
     }

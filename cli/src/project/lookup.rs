@@ -135,3 +135,12 @@ pub(crate) async fn resolve(name: &str, client: &Client) -> Result<String, muste
     let candidates = Box::pin(Candidates::of_cluster(name, client)).await?;
     Ok(candidates.choose_and_explain(name))
 }
+
+/// Like [`resolve`], for a command that shows a job's own output. It names no folder.
+pub(crate) async fn resolve_quietly(
+    name: &str,
+    client: &Client,
+) -> Result<String, muster_client::Error> {
+    let candidates = Box::pin(Candidates::of_cluster(name, client)).await?;
+    Ok(candidates.choose(name))
+}

@@ -68,12 +68,12 @@ impl ClusterState {
         let reason = adopted(job.committed_step().0);
         if job.outcome().is_some() {
             // The job ends again, because clients wait until its last event is `finished`.
-            return self.end_at_checkpoint(name, OutcomeKind::Interrupted, reason);
+            return self.end_at_checkpoint(&name, OutcomeKind::Interrupted, reason);
         }
         if has_other_settings {
             // Training on with the older settings would retire the newer work.
             let reason = joined(&reason, OTHER_SETTINGS);
-            return self.end_at_checkpoint(name, OutcomeKind::Interrupted, reason);
+            return self.end_at_checkpoint(&name, OutcomeKind::Interrupted, reason);
         }
         self.restart(name, reason)
     }
@@ -87,7 +87,7 @@ impl ClusterState {
         if let Phase::Stopping(stop) = job.phase
             && !is_suspending
         {
-            return self.end_at_checkpoint(name, stop.into(), reason);
+            return self.end_at_checkpoint(&name, stop.into(), reason);
         }
         job.requeue(stamp_ms);
         job.queue.eviction = Some(Eviction {
@@ -99,13 +99,13 @@ impl ClusterState {
 
     fn end_at_checkpoint(
         &mut self,
-        name: JobName,
+        name: &JobName,
         kind: OutcomeKind,
         reason: String,
     ) -> CommandResult {
-        let job = self.job_mut(&name)?;
+        let job = self.job_mut(name)?;
         let outcome = job.outcome_at_checkpoint(kind, reason);
-        self.conclude(&name, outcome)
+        self.conclude(name, outcome)
     }
 }
 

@@ -171,7 +171,7 @@ fn run_seed(test: &str, seed: u64) {
     let check = Action::Check(choices.pick(&PROJECTS));
     choices.interleave(&mut actions, vec![check]);
     // The seeds with programs are the slowest without this.
-    if seed % 5 % 2 == 0 {
+    if matches!(seed % 5, 0 | 2 | 4) {
         add_purge(&mut choices, &mut actions);
     }
     Scenario::new(site, num_ranks).run(&actions);

@@ -39,7 +39,7 @@ pub(crate) struct Exec {
 impl Exec {
     pub(crate) async fn run(mut self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
-        self.job = lookup::resolve(&self.job, &client).await?;
+        self.job = lookup::resolve_quietly(&self.job, &client).await?;
         let request = v1::ExecRequest {
             job: self.job,
             rank: self.rank,

@@ -70,7 +70,7 @@ impl PortForward {
     pub(crate) async fn run(self) -> Outcome {
         raise_open_file_limit();
         let client = self.cluster.client_for_job(&self.job)?;
-        let job = &lookup::resolve(&self.job, &client).await?;
+        let job = &lookup::resolve_quietly(&self.job, &client).await?;
         let has_rank =
             |view: v1::JobView| view.state == JobState::Running && self.rank < view.world_size;
         for &Ports { local, remote } in &self.ports {

@@ -45,7 +45,7 @@ pub(crate) struct Logs {
 impl Logs {
     pub(crate) async fn run(mut self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
-        self.job = lookup::resolve(&self.job, &client).await?;
+        self.job = lookup::resolve_quietly(&self.job, &client).await?;
         let contents = match (self.events, self.rank, self.json) {
             (true, ..) => Contents::Events,
             (false, None, false) => Contents::Merged,

@@ -36,7 +36,7 @@ pub(crate) struct Stacks {
 impl Stacks {
     pub(crate) async fn run(mut self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
-        self.job = lookup::resolve(&self.job, &client).await?;
+        self.job = lookup::resolve_quietly(&self.job, &client).await?;
         let request = v1::LogsRequest {
             job: self.job.clone(),
             ..v1::LogsRequest::default()

@@ -121,15 +121,13 @@ impl Run {
         };
         match &torchrun.launchers {
             Launchers::Single => {
-                Launch::new(&options, &torchrun, None)
-                    .await?
-                    .run(None)
-                    .await
+                let launch = Launch::new(&options, &torchrun, None).await?;
+                Box::pin(launch.run(None)).await
             }
             Launchers::Tasks => {
                 run_on_all_tasks(&tasks, async |rendezvous| {
                     let launch = Launch::new(&options, &torchrun, rendezvous).await?;
-                    launch.run(rendezvous).await
+                    Box::pin(launch.run(rendezvous)).await
                 })
                 .await
             }
