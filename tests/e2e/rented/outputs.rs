@@ -22,11 +22,14 @@ pub(super) fn submit(fleet: &Fleet, text: &str, options: &[&str]) {
     );
 }
 
-/// Waits for the job, and returns the warnings.
+/// Waits for the job from outside its project, and returns the warnings.
 pub(super) fn wait(fleet: &Fleet) -> String {
     let output = fleet.cluster.run(&["wait", "p"]);
     assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stderr).unwrap()
+    let messages = String::from_utf8(output.stderr).unwrap();
+    let (notice, warnings) = messages.split_once('\n').unwrap();
+    assert!(notice.starts_with("job p belongs to"), "{messages}");
+    warnings.to_owned()
 }
 
 pub(super) fn download(fleet: &Fleet) -> String {
