@@ -1,4 +1,4 @@
-//! The code and configuration files of a program, by which its revisions are told apart.
+//! The code and configuration files of a program, which identify its revisions.
 //!
 //! A local run saves them as `code/DIGEST.tar` in the job's directory, so that its steps can be
 //! replayed after an edit. Release 0.4.0 saved `code/HISTORY.tar`, for that history and later ones.
