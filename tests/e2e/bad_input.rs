@@ -66,7 +66,7 @@ fn assert_usage_error(sandbox: &Sandbox, output: &Output, fragments: &[&str]) {
 #[test]
 fn gpu_job_is_rejected_immediately_without_usable_gpu() {
     if cfg!(feature = "cuda") {
-        eprintln!("skipped: this build has CUDA, and the machine may have a GPU");
+        eprintln!("SKIPPED: this build has CUDA, and the machine may have a GPU");
         return;
     }
     for device in ["cuda", "cuda:0"] {

@@ -386,7 +386,7 @@ fn partitioned_worker_is_excluded_and_rejoins() {
         let output = cluster.run(&[&["chaos", JOB, "--seed", "7"][..], &chaos_args[..]].concat());
         let stderr = String::from_utf8(output.stderr).unwrap();
         if stderr.contains("this user may not trace it") {
-            eprintln!("SKIPPED: {stderr}");
+            eprintln!("SKIPPED: this user may not trace processes");
             return;
         }
         assert!(output.status.success(), "{stderr}");

@@ -81,7 +81,7 @@ fn full_disk_refuses_jobs_but_allows_cancel_and_rm() {
         .status()
         .is_ok_and(|status| status.success())
     {
-        println!("SKIPPED: mounting a tmpfs is not permitted here");
+        eprintln!("SKIPPED: mounting a tmpfs is not permitted here");
         return;
     }
     let mut command = on_small_disk(BINARY);

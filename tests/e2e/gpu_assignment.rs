@@ -250,7 +250,9 @@ fn impossible_gpu_requests_are_explained() {
     }
     machine.write("nvmlInit_v2.error", "18");
     refused(&mut per_gpu(), "driver on this machine is not responding");
-    if !std::path::Path::new("/proc/driver/nvidia").exists() {
+    if std::path::Path::new("/proc/driver/nvidia").exists() {
+        eprintln!("SKIPPED: an NVIDIA driver is present");
+    } else {
         refused(
             per_gpu().env_remove("LD_LIBRARY_PATH"),
             "has no NVIDIA driver",

@@ -29,7 +29,7 @@ pub(crate) fn cluster_with_accounts() -> Option<Cluster> {
     let mut probe = Command::new("unshare");
     probe.args(["--mount", "setpriv", &format!("--reuid={ANN}"), "true"]);
     if !probe.output().is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: this test needs root, unshare and setpriv");
+        eprintln!("SKIPPED: this test needs root, unshare and setpriv");
         return None;
     }
     let cluster = Cluster::secure(BINARY, &["--gather-ms", "0"]);

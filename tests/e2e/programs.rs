@@ -69,6 +69,7 @@ fn release_ranks(sandbox: &Sandbox) {
 #[test]
 fn limit_to_avx2_applies_to_pytorch() {
     if !is_x86_feature_detected!("avx2") {
+        eprintln!("SKIPPED: this CPU has no AVX2");
         return;
     }
     let sandbox = sandbox();

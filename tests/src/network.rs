@@ -64,7 +64,7 @@ impl Network {
         }
         if let Err(reason) = probe_namespace_support() {
             // The test runner shows this only if output capture is disabled.
-            eprintln!("{test}: SKIPPED, network namespaces are unavailable: {reason}");
+            eprintln!("SKIPPED: network namespaces are unavailable: {reason}");
             return None;
         }
         let program = std::env::current_exe().expect("find the test executable");

@@ -139,7 +139,7 @@ mod tests {
         for name in ["a", "a/work", "a/work/work-42001", "own", "own/notes"] {
             create(&path(name), 0o700);
             if std::os::unix::fs::chown(path(name), Some(USER), None).is_err() {
-                eprintln!("skipped: this test needs root");
+                eprintln!("SKIPPED: this test needs root");
                 return;
             }
         }

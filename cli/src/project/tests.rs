@@ -63,6 +63,8 @@ fn renamed_folder_keeps_its_jobs_and_no_other_folder_gets_them() {
     if twin.id.is_some_and(|id| id.created.is_some()) {
         let later = SystemTime::now() + Duration::from_secs(1);
         assert_eq!(twin.relation_to(&first, later), Relation::Other);
+    } else {
+        eprintln!("SKIPPED: this file system does not record creation times");
     }
 }
 

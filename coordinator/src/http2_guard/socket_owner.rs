@@ -158,7 +158,7 @@ mod tests {
     fn kernel_reports_the_owner_of_a_connection() {
         for address in ["127.0.0.1:0", "[::1]:0"] {
             let Ok(listener) = TcpListener::bind(address) else {
-                eprintln!("skipped: cannot listen on {address}");
+                eprintln!("SKIPPED: cannot listen on {address}");
                 continue;
             };
             let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

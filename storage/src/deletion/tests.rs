@@ -17,7 +17,7 @@ fn is_inside(test: &str, options: &[&str]) -> bool {
     }
     let probe = Command::new("unshare").args(options).arg("true").output();
     if !probe.is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: this machine has no user namespaces");
+        eprintln!("SKIPPED: this machine has no user namespaces");
         return false;
     }
     let mut command = Command::new("unshare");

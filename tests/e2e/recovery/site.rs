@@ -75,7 +75,9 @@ impl Site {
             .servers()
             .all(|name| site.try_shell(name, &mount).status.success());
         if !site.has_images {
-            eprintln!("no disk image can be mounted, so a power loss keeps unsynced writes");
+            eprintln!(
+                "SKIPPED: no disk image can be mounted, so a power loss keeps unsynced writes"
+            );
         }
         site.start_all();
         site

@@ -214,7 +214,7 @@ fn outputs_belong_to_the_jobs_account_and_other_users_cannot_download_them() {
 fn run_on_hosts_sends_its_folder_and_brings_the_outputs_back() {
     let probe = Command::new("unshare").args(["--mount", "true"]).output();
     if !probe.is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: this test needs root and unshare");
+        eprintln!("SKIPPED: this test needs root and unshare");
         return;
     }
     let cluster = muster_tests::Cluster::without_processes(super::BINARY);

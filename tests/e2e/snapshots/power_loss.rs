@@ -36,7 +36,7 @@ fn inputs_outputs_and_downloads_of_a_completed_job_survive_a_power_loss() {
     File::create(&image).unwrap().set_len(32 << 20).unwrap();
     let is_formatted = succeeds(Command::new("mkfs.ext4").arg("-q").arg(&image));
     let Some(disk) = Disk::mount(&image, root.join("disk-w")).filter(|_| is_formatted) else {
-        eprintln!("skipped: this test needs root, mkfs.ext4 and a loop device");
+        eprintln!("SKIPPED: this test needs root, mkfs.ext4 and a loop device");
         return;
     };
     // Returns the contents of the files with this name, as a power loss would leave them.

@@ -128,6 +128,8 @@ async fn kernel_enforces_the_limit_and_no_group_remains() {
         let folder = Subgroup::Job.within(group.unlimited.as_ref().unwrap());
         assert!(!hierarchy::pids(&folder).is_empty());
         groups.push(group);
+    } else {
+        eprintln!("SKIPPED: cannot create a control group on this system");
     }
     groups.extend(limiter.create(&key, limits, |warning| eprintln!("SKIPPED: {warning}")));
     if let Some(group) = groups.iter().find(|group| group.memory.is_some()) {

@@ -31,7 +31,7 @@ fn on_small_disk(test: &str) -> bool {
     let output = match output {
         Ok(output) => output,
         Err(error) => {
-            println!("SKIPPED: unshare: {error}");
+            eprintln!("SKIPPED: unshare: {error}");
             return false;
         }
     };
@@ -39,7 +39,8 @@ fn on_small_disk(test: &str) -> bool {
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let text = text.concat();
     if !output.status.success() && !text.contains("running 1 test") {
-        println!("SKIPPED: mounting a tmpfs is not permitted here: {text}");
+        let reason = text.lines().next().unwrap_or_default();
+        eprintln!("SKIPPED: mounting a tmpfs is not permitted here: {reason}");
         return false;
     }
     assert!(output.status.success(), "{text}");

@@ -175,7 +175,7 @@ fn recorder() -> Option<(tempfile::TempDir, std::path::PathBuf)> {
     match compile(temp_dir.path()) {
         Ok(library) => Some((temp_dir, library)),
         Err(reason) => {
-            println!("SKIPPED: cannot compile the write recorder: {reason}");
+            eprintln!("SKIPPED: cannot compile the write recorder: {reason}");
             None
         }
     }

@@ -147,6 +147,9 @@ fn wide_sets() -> impl Iterator<Item = InstructionSet> {
 
 #[test]
 fn avx2_and_avx512_agree_bitwise_for_any_number_of_threads() {
+    if wide_sets().count() < 2 {
+        eprintln!("SKIPPED: this CPU has no AVX-512");
+    }
     let pools = [1, 2, 6].map(|num_threads| {
         let builder = rayon::ThreadPoolBuilder::new().num_threads(num_threads);
         builder.build().unwrap()
@@ -172,6 +175,9 @@ fn avx2_and_avx512_agree_bitwise_for_any_number_of_threads() {
 /// Pins the order of operations, which must not follow the cache sizes of the machine.
 #[test]
 fn elements_are_chains_of_fused_multiply_adds_in_fixed_blocks() {
+    if wide_sets().next().is_none() {
+        eprintln!("SKIPPED: this CPU has no AVX2");
+    }
     for (sizes, block) in [
         ([9, 1100, 37], 512),
         ([70, 1100, 37], 367),

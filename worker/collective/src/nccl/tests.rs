@@ -16,11 +16,11 @@ use crate::memory;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns this machine's NCCL library, or prints a skip notice and returns `None`.
-fn find_or_skip(test: &str) -> Option<Library> {
+fn find_or_skip() -> Option<Library> {
     match Library::find(None) {
         Ok(library) => Some(library),
         Err(error) => {
-            eprintln!("SKIPPED {test}: {error}");
+            eprintln!("SKIPPED: NCCL is unavailable: {error}");
             None
         }
     }
@@ -93,7 +93,7 @@ fn library_without_nccl_functions_is_rejected_with_the_missing_name() {
 
 #[test]
 fn library_reports_its_version_and_creates_ids() {
-    let Some(library) = find_or_skip("library_reports_its_version_and_creates_ids") else {
+    let Some(library) = find_or_skip() else {
         return;
     };
     assert!(library.version() >= 21800, "{library:?}");
@@ -106,13 +106,11 @@ fn library_reports_its_version_and_creates_ids() {
 
 #[test]
 fn communicator_without_a_device_fails_with_a_message() {
-    let Some(library) = find_or_skip("communicator_without_a_device_fails_with_a_message") else {
+    let Some(library) = find_or_skip() else {
         return;
     };
     if has_device() {
-        eprintln!(
-            "SKIPPED communicator_without_a_device_fails_with_a_message: a device is present"
-        );
+        eprintln!("SKIPPED: a CUDA device is present");
         return;
     }
     // NCCL either accepts the call or rejects it immediately, but never connects.
@@ -146,7 +144,7 @@ fn communicator_without_a_device_fails_with_a_message() {
 #[test]
 fn connect_failure_is_reported_on_all_ranks_and_group_stays_usable() {
     if has_device() {
-        eprintln!("SKIPPED connect_failure_is_reported_on_all_ranks: a device is present");
+        eprintln!("SKIPPED: a CUDA device is present");
         return;
     }
     let groups = memory::groups(History(1), Generation(1), 2);
