@@ -188,6 +188,7 @@ fn stalled_store_does_not_stop_training() {
     s3.inject(S3Fault::Stall, usize::MAX, "PUT params");
     let run = train(&sandbox, &s3).start_and_kill(1, 50);
     run.wait_for_step(120, TIMEOUT);
+    eventually(TIMEOUT, "a stall", || s3.failed_requests().pop());
     assert_eq!(steps(&s3, "manifest"), BTreeSet::new());
     s3.heal();
     let outcome = run.finish();
@@ -312,6 +313,7 @@ fn large_checkpoint_is_streamed_and_verified() {
     run("resumed", 2);
     s3.inject(S3Fault::Disconnect, 3, "GET optimizer");
     assert_eq!(run("resumed", 4).steps().len(), 2);
+    assert!(!s3.failed_requests().is_empty(), "no download was cut");
 
     let is_newest = |key: &String| key.starts_with("resumed/") && key.contains("00004-optimizer");
     let key = s3.keys().into_iter().find(is_newest).unwrap();

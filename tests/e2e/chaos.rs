@@ -424,12 +424,10 @@ fn partitioned_worker_is_excluded_and_rejoins() {
     assert!(text.contains("verified up to step"), "{text}");
 }
 
-/// Runs the seed in `CHAOS_SEED`, if set, and prints its kills and events.
+/// Runs the seed in `CHAOS_SEED`, or seed 0, and prints its kills and events.
 #[test]
 fn one_seed() {
-    let Ok(seed) = std::env::var("CHAOS_SEED") else {
-        return;
-    };
+    let seed = std::env::var("CHAOS_SEED").unwrap_or_else(|_| "0".to_owned());
     let (killed, outcome) = run_seed(seed.parse().unwrap());
     println!("{killed:#?}");
     for event in &outcome.events {
@@ -441,11 +439,9 @@ fn one_seed() {
 #[test]
 #[ignore = "takes about 15 minutes"]
 fn many_seeds() {
-    let range = std::env::var("CHAOS_SEEDS").unwrap_or_else(|_| "0..200".to_owned());
-    let (from, to) = range.split_once("..").unwrap();
     let mut failed = Vec::new();
     let (mut num_runs, mut num_kills, mut num_worlds) = (0, 0, 0);
-    for seed in from.parse::<u64>().unwrap()..to.parse().unwrap() {
+    for seed in muster_tests::seed_range("CHAOS_SEEDS", 0..200) {
         match catch_unwind(AssertUnwindSafe(|| run_seed(seed))) {
             Ok((killed, outcome)) => {
                 num_kills += killed.len();

@@ -45,6 +45,7 @@ pub(crate) fn wait_for_failure(cluster: &Cluster, cause: &str) -> Value {
             && failure["step"].as_u64() > failure["first_step"].as_u64()
     });
     let failure = &job["checkpoint_failure"];
+    assert!(!failure["since"].is_null(), "{job:#}");
     assert!(
         failure["last_checkpoint_age_s"].as_f64() > Some(0.0),
         "{job:#}"

@@ -195,6 +195,7 @@ fn cancelled_job_stops_and_survives_coordinator_restart() {
         "peak_memory_bytes",
         "identity",
     ] {
+        assert!(before.get(key).is_some(), "no {key} in {before:#}");
         assert_eq!(after[key], before[key], "{key}");
     }
     assert_eq!(

@@ -40,7 +40,7 @@ fn cnn_results_are_identical_for_any_workers_and_threads() {
         assert_eq!(other.hashes(), baseline.hashes(), "{label}");
         let losses = |run: &TrainOutcome| {
             run.events_of_kind("step")
-                .map(|step| step["loss"].clone())
+                .map(|step| step["loss"].as_f64().expect("a step has a loss"))
                 .collect::<Vec<_>>()
         };
         assert_eq!(losses(&other), losses(&baseline), "{label}");

@@ -466,11 +466,9 @@ fn checker_detects_stale_reads_from_partitioned_leader() {
 #[test]
 #[ignore = "takes several minutes"]
 fn many_seeds() {
-    let range = std::env::var("LINEARIZABLE_SEEDS").unwrap_or_else(|_| "10..40".to_owned());
     let num_faults = std::env::var("LINEARIZABLE_FAULTS").unwrap_or_else(|_| "20".to_owned());
-    let (from, to) = range.split_once("..").unwrap();
     let mut totals = (0, 0);
-    for seed in from.parse().unwrap()..to.parse::<u64>().unwrap() {
+    for seed in muster_tests::seed_range("LINEARIZABLE_SEEDS", 10..40) {
         let (answered, unanswered) = run_seed(seed, num_faults.parse().unwrap());
         totals = (totals.0 + answered, totals.1 + unanswered);
     }

@@ -170,7 +170,7 @@ fn init_train_and_predict_agree_with_evaluation() {
     assert!(
         worst
             .iter()
-            .filter_map(|entry| entry["row"].as_u64())
+            .map(|entry| entry["row"].as_u64().unwrap())
             .all(|row| row % 7 == 0 || row % 50 == 10)
             && worst.len() == 10,
         "{worst:?}"

@@ -50,6 +50,7 @@ fn finished_run_extends_with_new_settings_identically_on_any_workers() {
         ] {
             assert!(reason.contains(change), "no {change:?} in {reason:?}");
         }
+        assert!(!outcome.steps().is_empty());
         let mut rates = outcome
             .events_of_kind("step")
             .map(|step| &step["learning_rate"]);

@@ -67,7 +67,7 @@ fn gpt_results_are_identical_for_any_partition() {
             run.events_of_kind("step")
                 .map(|step| {
                     ["loss", "grad_norm", "grad_digest", "sample_digest"]
-                        .map(|key| step[key].clone())
+                        .map(|key| step.get(key).expect(key).clone())
                 })
                 .collect()
         };

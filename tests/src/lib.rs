@@ -12,6 +12,7 @@
 //! 9. [`eventually`]: waits for a condition instead of a fixed time.
 //! 10. [`S3`]: an S3 server that can be made slow or faulty.
 //! 11. [`ReservedPort`]: a port that no other test can take before its server starts.
+//! 12. [`seed_range`]: the seeds that a randomized test runs.
 //!
 //! Helpers panic on failure, like assertions, and print the program's output.
 
@@ -27,6 +28,7 @@ mod port;
 mod s3;
 mod sandbox;
 mod secure;
+mod seeds;
 mod train;
 mod wait;
 
@@ -42,5 +44,6 @@ pub use port::ReservedPort;
 pub use rustix::process::Signal;
 pub use s3::{S3, S3Fault};
 pub use sandbox::{Sandbox, list_processes};
+pub use seeds::seed_range;
 pub use train::{TrainCommand, TrainProcess};
 pub use wait::eventually;

@@ -80,7 +80,7 @@ impl Network {
         eprintln!("{stderr}");
         assert!(output.status.success(), "{test} failed in its namespaces");
         assert!(
-            stdout.contains("1 passed"),
+            stdout.contains(" 1 passed"),
             "{test} does not match exactly one test"
         );
         None

@@ -20,7 +20,7 @@ fn killed_and_interrupted_sweep_resumes_to_the_same_results() {
     let baseline = run_json(&trees_sandbox(), &line);
     assert!(
         baseline.len() == rates.len()
-            && baseline.is_sorted_by_key(|run| run["metrics"]["best_loss"].as_f64())
+            && baseline.is_sorted_by_key(|run| run["metrics"]["best_loss"].as_f64().unwrap())
     );
 
     let sandbox = trees_sandbox();

@@ -157,6 +157,7 @@ fn worker_that_was_offline_during_the_removal_keeps_newer_work() {
             .contains("newer than the job's record")
     );
     let remaining = site.stored_files();
+    assert!(stored.keys().any(|it| it.starts_with("model-")));
     for (folder, files) in stored.iter().filter(|(it, _)| it.starts_with("model-")) {
         assert_eq!(remaining.get(folder), Some(files));
     }
@@ -180,7 +181,7 @@ fn mounted_data_is_kept_and_the_deletion_ends_once_it_is_unmounted() {
     );
     site.run("alice", &["wait", "script"]);
     let row = &site.json(&["du", "--json"])[0]["jobs"][0];
-    assert!(row["work_bytes"].as_u64() < Some(1 << 20), "{row}");
+    assert!(row["work_bytes"].as_u64().unwrap() < 1 << 20, "{row}");
 
     assert_exit(
         &site.try_run("alice", &["rm", "-y", "script"]),

@@ -158,7 +158,7 @@ fn group_size() -> Option<u64> {
     Some(size.parse().unwrap())
 }
 
-/// Runs the seed in `SIM_SEED`, if set, and prints its log.
+/// Runs the seed in `SIM_SEED`, or seed 0, and prints its log.
 #[test]
 fn one_seed() {
     print_seed(run);
@@ -168,9 +168,7 @@ fn one_seed() {
 type Simulation = fn(u64, Option<u64>, PlantedBug, bool) -> Report;
 
 fn print_seed(run: Simulation) {
-    let Ok(seed) = std::env::var("SIM_SEED") else {
-        return;
-    };
+    let seed = std::env::var("SIM_SEED").unwrap_or_else(|_| "0".to_owned());
     let report = run(seed.parse().unwrap(), group_size(), PlantedBug::NoBug, true);
     for line in &report.log {
         println!("{line}");
@@ -192,12 +190,10 @@ fn many_seeds() {
 }
 
 fn check_seed_range(run: Simulation) {
-    let range = std::env::var("SIM_SEEDS").unwrap_or_else(|_| "0..1000".to_owned());
-    let (from, to) = range.split_once("..").unwrap();
     let mut num_failed = 0;
     let mut total = oracle::Counts::default();
     let mut coverage = queue::Coverage::default();
-    for seed in from.parse::<u64>().unwrap()..to.parse().unwrap() {
+    for seed in muster_tests::seed_range("SIM_SEEDS", 0..1000) {
         let report = run(seed, group_size(), PlantedBug::NoBug, false);
         total += report.counts;
         coverage.add_seed(&report.coverage);

@@ -44,6 +44,7 @@ fn on_small_disk(test: &str) -> bool {
         return false;
     }
     assert!(output.status.success(), "{text}");
+    assert!(text.contains("running 1 test"), "{text}");
     println!("{text}");
     true
 }

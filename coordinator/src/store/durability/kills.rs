@@ -54,7 +54,12 @@ fn kill_once(
     };
     std::thread::sleep(Duration::from_micros(pause));
     child.kill().unwrap();
-    child.wait().unwrap();
+    let status = child.wait().unwrap();
+    assert_eq!(
+        status.code(),
+        None,
+        "seed {seed}: the writer exited before the kill"
+    );
     reader.join().unwrap();
     acknowledged = lines.try_iter().last().or(acknowledged);
 
@@ -98,6 +103,7 @@ fn kill(num_kills: u64, seed: u64) {
         std::fs::remove_dir_all(folder).unwrap();
     }
     println!("seed {seed}: {stats:?}");
+    assert!(stats.num_acknowledged > 0, "no write was acknowledged");
 }
 
 #[test]

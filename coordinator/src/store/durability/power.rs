@@ -169,7 +169,7 @@ fn outline(event: &Event) -> String {
     }
 }
 
-/// Compiles the recorder. Returns `None` if this machine has no working C compiler.
+/// Compiles the recorder. Returns `None` if this machine has no C compiler.
 fn recorder() -> Option<(tempfile::TempDir, std::path::PathBuf)> {
     let temp_dir = tempfile::tempdir().unwrap();
     match compile(temp_dir.path()) {
@@ -196,7 +196,9 @@ fn acknowledged_writes_survive_power_loss() {
     let Some((_temp_dir, library)) = recorder() else {
         return;
     };
-    println!("{:?}", simulate_power_loss(plan(), &library).unwrap());
+    let stats = simulate_power_loss(plan(), &library).unwrap();
+    println!("{stats:?}");
+    assert!(stats.num_acknowledged > 0 && stats.num_crashes > stats.num_during_creation);
 }
 
 #[test]

@@ -52,7 +52,7 @@ pub(super) enum Event {
     Output(String),
 }
 
-/// Compiles the recorder. The error explains why it is unavailable on this machine.
+/// Compiles the recorder. Returns an error if there is no compiler, and panics on a compile error.
 pub(super) fn compile(folder: &Path) -> Result<PathBuf, String> {
     let (source, library) = (folder.join("record.c"), folder.join("record.so"));
     fs::write(&source, include_str!("record.c")).unwrap();
@@ -63,7 +63,7 @@ pub(super) fn compile(folder: &Path) -> Result<PathBuf, String> {
         .arg(&source);
     match compiler.args(["-ldl", "-lpthread"]).output() {
         Ok(output) if output.status.success() => Ok(library),
-        Ok(output) => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+        Ok(output) => panic!("{}", String::from_utf8_lossy(&output.stderr)),
         Err(error) => Err(format!("cc: {error}")),
     }
 }

@@ -82,7 +82,7 @@ fn ignored_policy_settings_are_detected() {
     }
 }
 
-/// Runs the seed in `SIM_SEED`, if set, and prints its log.
+/// Runs the seed in `SIM_SEED`, or seed 0, and prints its log.
 #[test]
 fn logged_seed() {
     crate::print_seed(run);

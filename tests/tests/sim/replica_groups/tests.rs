@@ -36,7 +36,7 @@ fn rank_that_skips_a_missed_action_causes_a_deadlock() {
     assert!(found.is_some(), "the planted bug was not detected");
 }
 
-/// Runs the seed in `SIM_SEED`, if set, and prints its log.
+/// Runs the seed in `SIM_SEED`, or seed 0, and prints its log.
 #[test]
 fn log() {
     crate::print_seed(run);

@@ -12,7 +12,9 @@ use super::{Counts, Simulation, run};
 fn many_seeds() {
     let range = std::env::var("SEEDS").unwrap_or_else(|_| "0..5000".to_owned());
     let (from, to) = range.split_once("..").unwrap();
-    for seed in from.parse::<u64>().unwrap()..to.parse().unwrap() {
+    let seeds = from.parse::<u64>().unwrap()..to.parse().unwrap();
+    assert!(!seeds.is_empty(), "SEEDS={range} is empty");
+    for seed in seeds {
         run(Simulation::new(seed));
     }
 }

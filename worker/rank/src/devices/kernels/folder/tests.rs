@@ -62,6 +62,9 @@ fn lock_waits_for_its_holder() {
     let first = lock_file(&path).unwrap();
     thread::scope(|scope| {
         let second = scope.spawn(|| lock_file(&path).map(drop));
+        // A slow machine can only hide a broken lock, and cannot fail a working one.
+        thread::sleep(Duration::from_millis(100));
+        assert!(!second.is_finished(), "the lock was taken twice");
         drop(first);
         second.join().unwrap().unwrap();
     });
