@@ -167,7 +167,7 @@ fn unprivileged_worker_warns_once_and_runs_the_jobs() {
 }
 
 #[test]
-#[ignore = "run by scripts/test-team.sh"]
+#[ignore = "trains 1,000 steps twice, once beside greedy jobs"]
 fn job_keeps_its_hashes_beside_another_users_greedy_jobs() {
     let Some(mut cluster) = cluster_with_accounts().filter(|_| can_create_groups()) else {
         return;

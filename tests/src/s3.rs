@@ -1,7 +1,7 @@
 //! An S3 server with one bucket, a mock of the instance metadata service, and injected faults.
 //!
 //! The objects are kept in memory. If `MUSTER_TEST_S3` holds the address of a real server, requests
-//! that meet no fault are passed on to it instead (`scripts/test-s3.sh`).
+//! that meet no fault are passed on to it instead (`sh scripts/test.sh s3`).
 
 mod http;
 mod memory;

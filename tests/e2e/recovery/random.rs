@@ -1,9 +1,15 @@
-//! Random sequences of submissions and disasters. `scripts/test-recovery.sh` runs many seeds, and
-//! `RECOVERY_SEED=7 cargo test --test e2e recovery::random::one_seed -- --ignored` repeats one.
+//! Random sequences of submissions and disasters.
+//!
+//! ```text
+//! RECOVERY_SEEDS=30..44 sh scripts/test.sh rust --full recovery::random::many_seeds
+//! RECOVERY_SEED=7 cargo test --workspace --test e2e recovery::random::one_seed -- --ignored
+//! ```
 
 use std::hash::{DefaultHasher, Hasher as _};
+use std::process::Command;
+use std::sync::Mutex;
 
-use muster_tests::Network;
+use muster_tests::{Network, seed_range};
 
 use super::action::{Action, Goal, Mode, Part, Trainer, Workers};
 use super::project::PROJECTS;
@@ -11,6 +17,10 @@ use super::scenario::Scenario;
 use super::site::{Location, Site, WORKERS};
 
 const NUM_ACTIONS: usize = 12;
+const NUM_CONCURRENT_SEEDS: usize = 2;
+
+/// The full name of the test that runs the seed in `RECOVERY_SEED`.
+const ONE_SEED_TEST: &str = "recovery::random::one_seed";
 
 /// A stream of choices that depends only on its seed.
 struct Choices(DefaultHasher);
@@ -183,8 +193,50 @@ fn random_disasters_lose_no_stored_work() {
 }
 
 #[test]
-#[ignore = "needs RECOVERY_SEED"]
+#[ignore = "the child process of `many_seeds`"]
 fn one_seed() {
     let seed = std::env::var("RECOVERY_SEED").expect("RECOVERY_SEED is a number");
-    run_seed("recovery::random::one_seed", seed.parse().unwrap());
+    run_seed(ONE_SEED_TEST, seed.parse().unwrap());
+}
+
+/// Runs a seed in a child process and prints its result. Returns false if it failed.
+fn run_in_child(seed: u64) -> bool {
+    let output = Command::new(std::env::current_exe().unwrap())
+        .args([ONE_SEED_TEST, "--exact", "--ignored", "--nocapture"])
+        .env("RECOVERY_SEED", seed.to_string())
+        .output()
+        .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    if !output.status.success() || !stdout.contains(" 1 passed") {
+        eprintln!("{stdout}\n{stderr}\nseed {seed}: FAILED");
+        return false;
+    }
+    for notice in stderr.lines().filter(|line| line.starts_with("SKIPPED: ")) {
+        eprintln!("{notice}");
+    }
+    eprintln!("seed {seed}: passed");
+    true
+}
+
+/// Runs the seeds in `RECOVERY_SEEDS=from..to`, and prints the log of each that fails.
+#[test]
+#[ignore = "each seed takes a cluster through a sequence of disasters"]
+fn many_seeds() {
+    let seeds = Mutex::new(seed_range("RECOVERY_SEEDS", 1..11));
+    let next_seed = || seeds.lock().unwrap().next();
+    let failed = Mutex::new(Vec::<u64>::new());
+    std::thread::scope(|scope| {
+        for _ in 0..NUM_CONCURRENT_SEEDS {
+            scope.spawn(|| {
+                while let Some(seed) = next_seed() {
+                    if !run_in_child(seed) {
+                        failed.lock().unwrap().push(seed);
+                    }
+                }
+            });
+        }
+    });
+    let failed = failed.into_inner().unwrap();
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
 }

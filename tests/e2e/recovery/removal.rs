@@ -185,7 +185,7 @@ fn offline_worker_deletes_a_removed_job_but_not_the_next_with_its_name() {
 }
 
 #[test]
-#[ignore = "scripts/test-team.sh runs it"]
+#[ignore = "trains several jobs and restores a backup"]
 fn fork_survives_the_removal_of_its_parent_before_and_after_a_restore() {
     let test =
         "recovery::removal::fork_survives_the_removal_of_its_parent_before_and_after_a_restore";
@@ -209,7 +209,7 @@ fn fork_survives_the_removal_of_its_parent_before_and_after_a_restore() {
 }
 
 #[test]
-#[ignore = "scripts/test-team.sh runs it"]
+#[ignore = "runs 500 jobs"]
 fn disk_use_returns_to_its_start_after_500_jobs() {
     let test = "recovery::removal::disk_use_returns_to_its_start_after_500_jobs";
     let Some(mut site) = start(test, Location::Bucket) else {

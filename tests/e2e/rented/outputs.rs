@@ -221,7 +221,7 @@ fn outputs_reach_the_bucket_despite_a_new_leader() {
 }
 
 #[test]
-#[ignore = "waits for a timeout; scripts/test-team.sh runs it"]
+#[ignore = "waits for a timeout"]
 fn worker_that_is_lost_during_the_upload_is_reported() {
     let Some(network) = Network::enter("worker_that_is_lost_during_the_upload_is_reported") else {
         return;

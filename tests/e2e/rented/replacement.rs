@@ -137,7 +137,7 @@ fn model_survives_the_replacement_of_every_worker_with_a_bucket() {
 }
 
 #[test]
-#[ignore = "needs transformers; scripts/test-rented.sh runs it"]
+#[ignore = "starts a Transformers trainer on each new worker, which takes minutes"]
 fn trainer_survives_the_replacement_of_every_worker_with_a_bucket() {
     let test = "trainer_survives_the_replacement_of_every_worker_with_a_bucket";
     if let Some(network) = Network::enter(test) {
@@ -157,7 +157,7 @@ fn model_survives_the_replacement_of_every_worker_without_a_bucket() {
 }
 
 #[test]
-#[ignore = "needs transformers; scripts/test-rented.sh runs it"]
+#[ignore = "starts a Transformers trainer on each new worker, which takes minutes"]
 fn trainer_survives_the_replacement_of_every_worker_without_a_bucket() {
     let test = "trainer_survives_the_replacement_of_every_worker_without_a_bucket";
     if let Some(network) = Network::enter(test) {

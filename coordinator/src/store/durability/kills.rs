@@ -112,7 +112,7 @@ fn acknowledged_writes_survive_kills() {
 }
 
 #[test]
-#[ignore = "long: KILLS=500 cargo test --release -p muster-coordinator -- --ignored many_kills"]
+#[ignore = "kills 500 writers; KILLS sets the number"]
 fn acknowledged_writes_survive_many_kills() {
     kill(
         env_number("KILLS").unwrap_or(500),
