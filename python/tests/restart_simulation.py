@@ -44,9 +44,14 @@ def run_program(program, crashes=(), restarted=None):
         while True:
             torch.manual_seed(0)
             try:
-                return program(), hosts[0].digests, warnings
+                result = program()
+                break
             except Crash:
                 program = restarted or program
+
+    if crashes:
+        assert hosts[0].crashes != set(crashes), "the program never crashed"
+    return result, hosts[0].digests, warnings
 
 
 def flat_weights(*modules):

@@ -30,7 +30,10 @@ class SpikeCase(ReplayCase):
         return [json.loads(line) for line in output.splitlines() if line.startswith('{"time"')]
 
     def run_loop(self, *flags, **options):
-        return self.events("run", "--name=job", "--fresh", "--shards=4", *flags, "--", *self.command(**options))
+        events = self.events("run", "--name=job", "--fresh", "--shards=4", *flags, "--", *self.command(**options))
+        if "kill" in options:
+            self.assertTrue((self.directory / "killed").exists(), "no process was killed")
+        return events
 
     def assert_found(self, events, sample):
         """Check that each spike names only the sample's shard, and return the first."""

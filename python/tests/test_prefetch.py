@@ -46,6 +46,7 @@ def train(workers: int, kill_at: int = -1) -> list[Tensor]:
             seen += [batch, torch.rand(1)]
             model(batch).square().mean().backward()
         if run.step == kill_at:
+            assert active_children(), "there is no reader to kill"
             for reader in active_children():
                 os.kill(reader.pid or 0, signal.SIGKILL)
         optimizer.step()

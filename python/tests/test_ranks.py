@@ -148,6 +148,7 @@ class RanksTest(unittest.TestCase):
 
     def test_break_after_the_update_completes_the_job_and_a_rerun_continues(self):
         outcome = self.run_job("break kill-after-loop", nproc="2")
+        self.assertTrue((self.folder / "kill-after-loop").exists(), "no process was killed")
         self.assertEqual((outcome.steps("checkpoint"), outcome.end()), ([7], single_process("break")[0]))
         self.assertEqual(outcome.named("finished")[0]["state"], "completed")
         self.assertTrue((self.folder / "final.safetensors").exists())

@@ -52,6 +52,7 @@ class RankTest(unittest.TestCase):
             output = "".join(lines)
             run.stdout.close()
             self.assertEqual(run.wait(), 0, output)
+            self.assertFalse(kill, f"no process was killed:\n{output}")
             return output
 
     def test_killed_program_resumes_and_matches_a_single_process(self) -> None:

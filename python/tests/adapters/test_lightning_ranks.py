@@ -26,6 +26,7 @@ class Ranks(unittest.TestCase):
         (folder / "result.json").unlink(missing_ok=True)
         outcome = cls.server.run(folder, [SCRIPT, *variations], ranks, options, kills)
         assert outcome.code == 0, outcome.output
+        assert outcome.num_kills > 0 or not kills, outcome.output
         return json.loads((folder / "result.json").read_text()), outcome
 
     def folder(self, name=""):

@@ -62,7 +62,9 @@ class GroupTest(AuditCase):
 
     def test_groups_and_audits_change_no_result_despite_a_kill(self):
         expected = results(self.train(2, "--group-size=2"))
-        self.assertEqual(results(self.train(4, "--group-size=2", AUDIT, FAULT="4 4 0 kill")), expected)
+        launcher = self.train(4, "--group-size=2", AUDIT, FAULT="4 4 0 kill")
+        self.assertTrue(launcher.read("victim-4"), "no process was killed")
+        self.assertEqual(results(launcher), expected)
 
     def test_size_of_an_elastic_group_changes_no_result(self):
         expected = results(self.train(3, "--group-size=3", "--elastic-group"))

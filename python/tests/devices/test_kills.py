@@ -10,6 +10,8 @@ from kills import seeds
 POINTS = ["forward", "backward", "collective", "before reduce", "after reduce", "commit", "update", "after update"]
 RARE_POINTS = ["evaluate", "before connect", "after connect", "after copy_to_host"]
 SHARDED_POINTS = ["between optimizers", "before gather", "after gather", "after hold"]
+# Whether a run reaches these depends on its ranks and on earlier failures.
+UNCERTAIN_POINTS = ["collective", "after hold", *RARE_POINTS]
 DEVICES = ["sim"] + ["cpu"] * 2 + ["unshared"] * 7
 OPTIONS = ["--detect-ms", "500"]
 
@@ -35,6 +37,13 @@ class KillTest(DeviceCase):
         steps = Counter((step["pid"], step["step"]) for step in lines(outcome, "step"))
         self.assertEqual({step for _, step in steps}, set(range(1, 13)))
         self.assertEqual(set(steps.values()), {1})
+
+    def require_kills(self, outcome, kills):
+        """Fail if too few kills happened. Skip a plan that has only uncertain points, and reached none."""
+        certain = [planned for planned in kills if planned["point"] not in UNCERTAIN_POINTS]
+        self.assertGreaterEqual(outcome.num_kills, len(certain), outcome.output)
+        if outcome.num_kills == 0:
+            self.skipTest("the run reached none of this seed's kill points")
 
     def report(self, seed, nproc, outcome):
         done = re.findall(r"KILL \{'point': '(.*?)'(.*?'silent': True)?", outcome.output)
@@ -83,6 +92,7 @@ class KillTest(DeviceCase):
                     outcome = self.train(nproc, DEVICE + OPTIONS, kills, device=generator.choice(DEVICES))
                     self.assert_result(outcome)
                     self.assertNotIn("copied to the host", outcome.output)
+                    self.require_kills(outcome, kills)
                     self.report(seed, nproc, outcome)
 
     def test_random_kill_of_one_rank_with_a_sharded_optimizer(self):
@@ -94,4 +104,5 @@ class KillTest(DeviceCase):
                 outcome = self.train(nproc, SHARDED + OPTIONS, kills, device=generator.choice(DEVICES))
                 self.assert_result(outcome)
                 self.assert_no_step_lost(outcome)
+                self.require_kills(outcome, kills)
                 self.report(seed, nproc, outcome)

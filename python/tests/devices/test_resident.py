@@ -89,5 +89,6 @@ class ResidentTest(DeviceCase):
         for step in (0, 5):
             with self.subTest(step):
                 outcome = self.train("2:2", DEVICE, kills, broken_from=step)
+                self.assertEqual(outcome.num_kills, 1, outcome.output)
                 self.assertIn("the network is broken), so gradients and state are copied to the host", outcome.output)
                 self.assert_result(outcome)

@@ -61,4 +61,5 @@ class FaultTest(unittest.TestCase):
             run.wait_for_step(3)
             machine.inject(1, "hang")
             self.assertEqual(run.finish(timeout_s=600).hashes(), reference.hashes())
+            self.assertTrue(run.world_changes())
             print(run.world_changes())

@@ -55,6 +55,7 @@ class TrainingTest(unittest.TestCase):
             run.wait_for_step(3)
             run.kill_rank(1)
             self.assert_close(run.finish(), reference)
+            self.assertTrue(run.world_changes())
             self.assert_used_nccl(machine)
 
     def test_partitioned_model_gives_the_same_result(self):
