@@ -73,6 +73,7 @@ class CopiesTest(unittest.TestCase):
 
         def check(_):
             memory = run._host.memory
+            self.assertIn("exp_avg", optimizer.state[model[0].weight])
             for value in optimizer.state[model[0].weight].values():
                 self.assertIn(value.data_ptr(), range(memory.data_ptr(), memory.data_ptr() + 4 * len(memory)))
 

@@ -180,6 +180,7 @@ class DiskTest(unittest.TestCase):
         self.start_member(3)
         wait_for((self.folder / "3/events/long.compressed/tail").exists)
         self.assertTrue(self.has_logged(3, "receiving a snapshot"))
+        wait_for((self.folder / "3/events/long.compressed/00000000").exists)
         for block in (self.folder / "3/events/long.compressed").glob("0000000?"):
             self.assertTrue(filecmp.cmp(block, self.folder / "1/events/long.compressed" / block.name, shallow=False))
         expected = self.muster("metrics", "long")

@@ -43,7 +43,8 @@ class RanksTest(AccelerateTest):
                     self.compare(ranks=ranks, kills=plan(seed * 3 + ranks, LAST_STEPS))
 
     def test_main_process_is_killed_in_training_saving_and_evaluation(self):
-        self.compare(ranks=2, kills=[kill("forward", 1), kill("save", 3), kill("evaluation", 8)])
+        actual = self.compare(ranks=2, kills=[kill("forward", 1), kill("save", 3), kill("evaluation", 8)])
+        self.assertIn("step_3", checkpoints(actual))
 
     def test_main_process_is_killed_while_the_model_has_averaged_weights(self):
         for ranks in (1, 2):

@@ -76,6 +76,7 @@ class RanksTest(TransformersTest):
         # The stock callback opens a second file for the evaluation after training.
         num_files = [len(list(result.folder.rglob("events.out.tfevents.*"))) for result in (actual, expected)]
         self.assertEqual(num_files[0], num_files[1])
+        self.assertGreater(num_files[0], 0)
 
     def test_metrics_reach_the_events_of_the_job(self):
         actual = self.train(ranks=2, options=["--shards", "2", "--json"], model="bert")

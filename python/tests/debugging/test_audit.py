@@ -86,6 +86,7 @@ class AdapterTest(AuditCase):
         audited = self.train(2, EVERY_STEP, shards=shards, script=script)
         self.assertEqual(events(audited, "distrusted"), [])
         self.assertEqual(results(audited), results(plain))
+        self.assertTrue(plain.read("result.json"), plain.read())
         self.assertEqual(*(TIMING.sub("", run.read("result.json")) for run in (audited, plain)))
 
     def test_transformers(self):

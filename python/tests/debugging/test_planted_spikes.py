@@ -103,7 +103,9 @@ class PlantedTest(SpikeCase):
 
 class HealthyTest(SpikeCase):
     def test_built_in_examples_have_no_spike(self):
-        for job in sorted(EXAMPLES.glob("digits/*.toml")):
+        jobs = sorted(EXAMPLES.glob("digits/*.toml"))
+        self.assertTrue(jobs)
+        for job in jobs:
             with self.subTest(job.name):
                 self.assertEqual(of_kind("spike", self.events("train", job, "--fresh", "--workers=1")), [])
 

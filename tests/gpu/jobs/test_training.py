@@ -2,7 +2,7 @@
 
 import unittest
 
-from machine import Machine, undisturbed
+from machine import Machine, eventually, undisturbed
 
 # Sums in another order differ by about 1e-7 per operation, and training amplifies that over its few dozen steps.
 TOLERANCE = 1e-4
@@ -75,5 +75,11 @@ class TrainingTest(unittest.TestCase):
         reference = undisturbed("mlp")
         with Machine(2, STANDIN_SKIP_WAITS="1") as machine:
             run = machine.train("mlp", 2)
-            run.reader.join(120)
+
+            def has_diverged():
+                losses = run.losses()
+                return losses != reference.losses()[: len(losses)]
+
+            # A run that is only slow has fewer losses, which must not count as a difference.
+            eventually(lambda: has_diverged() or not run.reader.is_alive())
             self.assertNotEqual(run.losses(), reference.losses())
