@@ -61,6 +61,7 @@ class Ranks(unittest.TestCase):
         result, _ = self.train(self.folder("sharded"), "weights_only", ranks=3, options=options, kills=kills[:1])
         self.assertEqual(result["weights"], self.expected["weights"])
         outcome = self.server.run(self.folder("refused"), [SCRIPT], 2, options)
+        self.assertNotEqual(outcome.code, 0, outcome.output)
         self.assertIn("pass ModelCheckpoint(save_weights_only=True)", outcome.output)
 
     def test_new_first_rank_appends_to_log_files_after_a_launch_without_shards(self):

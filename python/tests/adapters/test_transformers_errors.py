@@ -79,6 +79,7 @@ class BadInputTest(TransformersTest):
     def test_torchrun_is_refused_with_advice(self):
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", SCRIPT, "{}"]
         outcome = subprocess.run(command, cwd=self.folder(), capture_output=True, text=True, timeout=TIMEOUT_S)
+        self.assertNotEqual(outcome.returncode, 0, outcome.stderr)
         self.assertIn("`muster run` instead of torchrun", outcome.stderr)
 
 
