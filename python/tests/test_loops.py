@@ -123,11 +123,6 @@ def compiled() -> Job:
 
 
 JobFactory = Callable[[], Job]
-JOB_FACTORIES: list[JobFactory] = [plain, clipped, groups, averaged, tied, frozen, sparse]
-if hasattr(torch.amp, "GradScaler"):
-    JOB_FACTORIES.append(scaled)
-if hasattr(torch, "compile"):
-    JOB_FACTORIES.append(compiled)
 
 
 def make_job(kind: JobFactory) -> Job:
@@ -200,6 +195,8 @@ def train(
 
 
 class TrainingLoopTest(unittest.TestCase):
+    kinds: tuple[JobFactory, ...] = (plain, clipped, groups, averaged, tied, frozen, sparse)
+
     def assert_same(
         self, found: dict[str, Tensor], expected: dict[str, Tensor], kind: JobFactory, error: float = 0
     ) -> None:
@@ -210,7 +207,7 @@ class TrainingLoopTest(unittest.TestCase):
 
     def test_one_shard_is_bitwise_identical_to_a_plain_loop(self) -> None:
         samples = Samples(DATA, 6, 0)
-        for kind in JOB_FACTORIES:
+        for kind in self.kinds:
             job = make_job(kind)
             before = weights(job)
             for step in range(6):
@@ -226,7 +223,7 @@ class TrainingLoopTest(unittest.TestCase):
             self.assert_same(weights(job), expected, kind, error=1e-6 if kind is sparse else 0)
 
     def test_interrupted_update_is_redone_with_identical_results(self) -> None:
-        for kind in JOB_FACTORIES:
+        for kind in self.kinds:
             job = make_job(kind)
             train(job, shards=3)
             expected = weights(job)
@@ -238,7 +235,7 @@ class TrainingLoopTest(unittest.TestCase):
             self.assert_same(weights(job), expected, kind)
 
     def test_state_received_during_a_step_replaces_the_current_state(self) -> None:
-        for kind in JOB_FACTORIES:
+        for kind in self.kinds:
             job = make_job(kind)
             train(job, shards=3)
             expected = weights(job)
@@ -249,7 +246,7 @@ class TrainingLoopTest(unittest.TestCase):
 
     def test_tensors_copied_as_on_a_gpu_give_identical_results(self) -> None:
         self.addCleanup(torch.use_deterministic_algorithms, False)
-        for kind in JOB_FACTORIES:
+        for kind in self.kinds:
             job = make_job(kind)
             train(job, shards=3)
             expected = weights(job)
@@ -264,6 +261,18 @@ class TrainingLoopTest(unittest.TestCase):
                     self.assert_same(weights(job), expected, kind)
                     self.assertTrue(on_device.called)
 
+
+@unittest.skipUnless(hasattr(torch.amp, "GradScaler"), "this PyTorch has no GradScaler for CPUs")
+class ScaledLoopTest(TrainingLoopTest):
+    kinds = (scaled,)
+
+
+@unittest.skipUnless(hasattr(torch, "compile"), "this PyTorch has no torch.compile")
+class CompiledLoopTest(TrainingLoopTest):
+    kinds = (compiled,)
+
+
+class ResultsTest(unittest.TestCase):
     def test_changes_after_the_last_step_do_not_affect_the_state(self) -> None:
         job = make_job(plain)
         host = train(job, shards=3)
