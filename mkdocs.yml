@@ -161,5 +161,6 @@ nav:
       - Decisions: adr/README.md
       - Extending: internals/extending.md
       - Testing: internals/testing.md
+      - Randomized tests: internals/randomized-tests.md
       - Contributing: repository/CONTRIBUTING.md
       - Security policy: repository/SECURITY.md

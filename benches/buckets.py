@@ -1,6 +1,6 @@
 """Compare the time to upload and to restore a checkpoint with the time that rclone takes for the same files.
 
-sh scripts/test-s3.sh python3 benches/buckets.py MUSTER [MEGABYTES] [ROUNDS]
+sh tests/s3/with-seaweedfs.sh python3 benches/buckets.py MUSTER [MEGABYTES] [ROUNDS]
 
 A rank's failpoints mark the start and end of each phase. The upload includes encoding and hashing. The restore
 includes the download, the hash check and loading the state into the trainer, so its memory includes that state.

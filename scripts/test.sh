@@ -1,37 +1,40 @@
 #!/bin/sh
-# Runs the Rust tests. Needs Rust and a C compiler, nothing else. With cargo-nextest the tests run
-# side by side, each in a process of its own.
+# The entry point of all tests. See docs/internals/testing.md.
 #
-#     sh scripts/test.sh          # unit tests, simulations, and the end-to-end tests in tests/e2e/selection.txt
-#     sh scripts/test.sh --all    # every end-to-end test as well, and the tests of the benchmarks
+#     sh scripts/test.sh           # the default tier: unit tests, simulations, and an end-to-end test of each feature
+#     sh scripts/test.sh --all     # the other end-to-end tests as well, and the tests of the benchmarks
+#     sh scripts/test.sh SUITE     # one suite, or the tier `ci` or `full`; --help lists them
+#
+# The first two need only Rust and a C compiler, and use cargo-nextest if it is installed.
 # shellcheck disable=SC2086 # $packages has several options
 set -eu
 cd "$(dirname "$0")/.."
 
 case $* in
-    --all) packages=--workspace selection= ;;
-    "") packages="--workspace --exclude muster-bench" selection=tests/e2e/selection.txt ;;
-    *)
-        echo "usage: sh scripts/test.sh [--all]" >&2
+"") profile=default packages="--workspace --exclude muster-bench" ;;
+--all) profile=ci packages=--workspace ;;
+*)
+    if ! python3 -c 'import tomllib' 2>/dev/null; then
+        echo "error: the suites need Python 3.11 or later as python3; without it, run sh scripts/test.sh [--all]" >&2
         exit 2
-        ;;
+    fi
+    exec python3 -m tests.runner "$@"
+    ;;
 esac
 
-set --
 if cargo nextest --version >/dev/null 2>&1; then
-    if [ -n "$selection" ]; then
-        set -- --filterset "not binary(e2e) $(sed -n 's/^[^#].*/| test(=&)/p' "$selection" | tr '\n' ' ')"
-    fi
     # One more than there are processors: end-to-end tests, of which two run at a time, often wait.
-    cargo nextest run $packages --test-threads $(($(getconf _NPROCESSORS_ONLN) + 1)) "$@"
-    cargo test $packages --doc
-else
-    if [ -n "$selection" ]; then
-        # `cargo test` cannot filter the tests of one executable, so the others are skipped by name.
-        tests=$(cargo test $packages --test e2e -- --list)
-        for name in $(echo "$tests" | sed -n 's/: test$//p' | grep -vxFf "$selection"); do
-            set -- "$@" --skip "$name"
-        done
-    fi
-    cargo test $packages -- --exact "$@"
+    cargo nextest run $packages --profile $profile --test-threads $(($(getconf _NPROCESSORS_ONLN) + 1))
+    exec cargo test $packages --doc
 fi
+
+set --
+if [ $profile = default ]; then
+    # `cargo test` cannot filter the tests of one executable, so the others are skipped by name.
+    selected=$(sed -n '/^\[profile.default\]/,/^"""/s/^| test(=\(.*\))$/\1/p' .config/nextest.toml)
+    tests=$(cargo test $packages --test e2e -- --list)
+    for name in $(echo "$tests" | sed -n 's/: test$//p' | grep -vxF "$selected"); do
+        set -- "$@" --skip "$name"
+    done
+fi
+cargo test $packages -- --exact "$@"

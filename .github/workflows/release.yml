@@ -23,11 +23,11 @@ jobs:
       - name: Check that the tag matches the version
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: scripts/build-wheel.sh
-      - run: scripts/test-wheel.sh target/dist-wheel/*.whl
+      - run: sh scripts/test.sh wheel target/dist-wheel/*.whl
       - name: Build the sdist
         working-directory: python
         run: ../target/wheel-tools/bin/maturin sdist --out ../target/dist-wheel
-      - run: scripts/test-wheel.sh target/dist-wheel/*.tar.gz
+      - run: sh scripts/test.sh wheel target/dist-wheel/*.tar.gz
       - uses: actions/upload-artifact@v4
         with:
           name: packages

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from . import ROOT
 
-# scripts/test-s3.sh installs its tools there.
+# tests/s3/with-seaweedfs.sh installs its tools there.
 S3_TOOLS = Path(os.environ.get("S3_TOOLS", ROOT / "target/s3"), "bin")
 PACKAGES = {
     "PyTorch": "torch",

@@ -61,7 +61,7 @@ SECTIONS = (
     Section("protocol", "python benches/protocol.py muster 2", TORCH),
     Section("join", "muster-bench join 1000"),
     Section("all-reduce-hosts", "muster-bench peers 3 hosts", MPI, tunes_allocator=True),
-    Section("buckets", "sh scripts/test-s3.sh python benches/buckets.py muster 500 3", ("rclone", "SeaweedFS")),
+    Section("buckets", "sh tests/s3/with-seaweedfs.sh python benches/buckets.py muster 500 3", ("rclone", "SeaweedFS")),
     Section("workers", "muster-bench control workers"),
     Section("secure-commits", "muster-bench control --secure commits 3"),
     Section("inference", "python benches/models/speed.py muster 3", TORCH, tunes_allocator=True),

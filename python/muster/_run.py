@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from muster._checks.sharded_models import check_sharding
+from muster._checks.versions import warn_if_torch_is_untested
 from muster._data.phases import Phase, Steps, create_source
 from muster._data.sources import LoaderSource
 from muster._host.launcher import bench_plan, is_in_group
@@ -67,6 +68,7 @@ class Run(OuterLoop):
             raise ValueError(f'not_finite must be "stop" or "skip", got {not_finite!r}')
         require_at_least(1, shards=shards)
         require_at_least(0, reserve_bytes=reserve_bytes)
+        warn_if_torch_is_untested()
         check_sharding(parts, data_mesh)
         reject_wrappers(parts)
         state = self._create_state(parts, reserve_bytes, unfreeze, data_mesh)

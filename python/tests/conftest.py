@@ -1,20 +1,22 @@
-"""Settings for pytest, which runs these unittest tests in parallel."""
+"""Hooks for the tests of the Python package."""
 
 import gc
-import os
 
-# These suites need other packages, and have their own scripts.
-collect_ignore = ["adapters", "debugging", "devices", "groups"]
+import pytest
+from launcher import MUSTER
 
 
-def pytest_collection_finish():
+def pytest_configure(config):
+    if not MUSTER and not config.option.collectonly:
+        raise pytest.UsageError("MUSTER does not name a binary; run these tests with `sh scripts/test.sh SUITE`")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
     """Exclude the imported modules from garbage collection, and from each run's search for schedulers."""
-    gc.freeze()
-
-
-def pytest_terminal_summary(terminalreporter):
-    """Add the skipped tests to the list that CI prints at its end."""
-    with open(os.environ.get("SKIPPED_SUITES", os.devnull), "a") as notices:
-        for report in terminalreporter.stats.get("skipped", []):
-            _, _, reason = report.longrepr
-            print(f"SKIPPED: tests in python/{report.fspath}: {reason.removeprefix('Skipped: ')}", file=notices)
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()

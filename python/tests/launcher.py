@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import signal
 import subprocess
 import sys
 import tempfile
@@ -10,12 +9,8 @@ import time
 import unittest
 from pathlib import Path
 
-MUSTER = os.environ.get("MUSTER")
+MUSTER = os.environ.get("MUSTER", "")
 TIMEOUT_S = 120
-
-# A background job of a shell ignores SIGINT, and the processes that the tests interrupt would inherit that.
-if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
-    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 class Launcher:
@@ -68,7 +63,6 @@ class Launcher:
         return self.process.wait(TIMEOUT_S)
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class LauncherTest(unittest.TestCase):
     def folder(self, **sources):
         """Create a temporary folder with these Python modules."""

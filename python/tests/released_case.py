@@ -10,12 +10,13 @@ import unittest
 from pathlib import Path
 from typing import Any
 
+from launcher import MUSTER
+
 PACKAGE = Path(__file__).resolve().parents[1]
 RECORDINGS = PACKAGE.parent / "tests/released"
 FOURTH_RELEASE = RECORDINGS / "35e5dfb1"
 # The recorded data contains this absolute path.
 UNPACKED = Path("/var/tmp/muster-released")
-MUSTER = os.environ.get("MUSTER", "")
 
 # Another CPU or version of PyTorch may round differently, which a few dozen steps of a smooth model hardly amplify.
 TOLERANCE = 1e-5
@@ -27,7 +28,6 @@ def json_lines(text: str) -> list[Json]:
     return [json.loads(line) for line in text.splitlines()]
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class ReleasedTest(unittest.TestCase):
     def unpack(self, archive: Path) -> None:
         """Unpack an archive at its recorded path, for the duration of the test."""

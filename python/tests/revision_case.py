@@ -77,7 +77,9 @@ class ClusterCase(RevisionCase):
     def setUp(self):
         super().setUp()
         command = [MUSTER, "up", "--workers=1", "--port=0", "--json"]
-        cluster = self.enterContext(subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE))
+        cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
+        self.addCleanup(cluster.wait)
+        self.addCleanup(cluster.stdout.close)
         self.addCleanup(cluster.terminate)
         self.assertIn(b"coordinator", cluster.stdout.readline())
 

@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import unittest
 from pathlib import Path
 
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
@@ -56,7 +55,3 @@ class BenchTest(LauncherTest):
             ([LOOP, "killed_at=4"], "was killed"),
         ]:
             self.assertIn(text, self.bench(*arguments, code=2))
-
-
-if __name__ == "__main__":
-    unittest.main()

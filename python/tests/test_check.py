@@ -1,4 +1,4 @@
-"""Tests ``muster check`` on planted faults and on correct programs. ``scripts/test-check.sh`` runs the long lists."""
+"""Tests ``muster check`` on planted faults and on correct programs."""
 
 import json
 import os
@@ -6,16 +6,15 @@ import signal
 import subprocess
 import sys
 import time
-import unittest
 from pathlib import Path
 
+import pytest
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
 from warm_python import warm_python
 
 TESTS = Path(__file__).resolve().parent
 LOOP = TESTS / "checked_loop.py"
 
-long_test = unittest.skipUnless(os.environ.get("MUSTER_TEST_CHECK"), "scripts/test-check.sh runs this")
 
 # The scenario that finds each fault, the first step, and parts of the message, a variable and the likely cause.
 FAULTS = {
@@ -104,13 +103,13 @@ class CheckTest(LauncherTest):
         self.finish(process, code=130)
         self.assertFalse(Path("/proc", (self.directory / "pid").read_text().strip()).exists())
 
-    @long_test
+    @pytest.mark.full
     def test_every_fault_is_found(self):
         for fault in FAULTS:
             with self.subTest(fault):
                 self.assert_found(fault)
 
-    @long_test
+    @pytest.mark.full
     def test_correct_programs_pass(self):
         examples = TESTS.parents[1] / "examples"
         scripts = sorted([*examples.glob("pytorch/*.py"), *examples.glob("lightning/*.py")])
@@ -120,7 +119,3 @@ class CheckTest(LauncherTest):
         for command in commands + [[script] for script in scripts if script.name not in ("exported.py", "llama.py")]:
             with self.subTest(command):
                 self.finish(self.start("--steps=24", *command), code=0)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import muster
 import torch
+from launcher import MUSTER
 from test_export import read
 from torch import nn
 from warm_python import warm_python
 
 PACKAGE = Path(__file__).resolve().parents[1]
-MUSTER = os.environ.get("MUSTER")
 EXACT_TYPES = ["float16", "bfloat16", "int64", "int32", "int16", "int8", "uint8", "bool"]
 
 
@@ -52,7 +52,6 @@ def train(variant):
     torch.save(model.state_dict(), "expected.pt")
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class CheckpointExportTest(unittest.TestCase):
     def setUp(self):
         folder = tempfile.TemporaryDirectory()

@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import importlib.util
 import json
 import os
 import pickle
@@ -19,6 +18,7 @@ from datetime import timedelta
 from pathlib import Path
 from unittest import mock
 
+from launcher import MUSTER
 from muster.client import (
     BinaryNotFoundError,
     Client,
@@ -31,7 +31,6 @@ from muster.client import (
     WaitTimeoutError,
 )
 
-MUSTER = os.environ.get("MUSTER") and os.path.abspath(os.environ["MUSTER"])
 PACKAGE = Path(__file__).resolve().parents[1]
 DIGITS = PACKAGE.parent / "examples/digits/job.toml"
 TIMEOUT_S = 60
@@ -67,7 +66,6 @@ def is_any_thread_waiting():
 
 
 class ImportTest(unittest.TestCase):
-    @unittest.skipUnless(importlib.util.find_spec("torch"), "torch is not installed")
     def test_client_does_not_import_an_installed_torch(self):
         source = "import sys, muster.client\nprint('torch' in sys.modules, 'numpy' in sys.modules)"
         self.assertEqual(run_python(source), ["False", "False"])
@@ -112,7 +110,6 @@ class BinaryTest(unittest.TestCase):
                     Client(binary=explicit)
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class ClusterTest(unittest.TestCase):
     """Starts one cluster for all tests of a subclass."""
 

@@ -1,6 +1,5 @@
 """Tests that exported files contain the model weights under the right names, in valid safetensors format."""
 
-import importlib.util
 import json
 import struct
 import tempfile
@@ -88,7 +87,6 @@ class ExportTest(unittest.TestCase):
         write(self.path, self.tensors())
         self.assert_same(read(self.path), self.tensors())
 
-    @unittest.skipUnless(importlib.util.find_spec("safetensors"), "safetensors is not installed")
     def test_safetensors_package_reads_the_same_tensors(self) -> None:
         from safetensors.torch import load_file
 
@@ -101,7 +99,3 @@ class ExportTest(unittest.TestCase):
             with self.assertRaisesRegex(TypeError, "layer.extra is .* torch.save"):
                 write(self.path, {"layer.extra": value})
         self.assert_same(read(self.path), {"a": torch.ones(1)})
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -1,23 +1,19 @@
 """Tests the GPUs of ``muster.Run`` programs against the stand-in for NVML.
 
-The programs compute on the CPU, and raise the errors that PyTorch raises on a GPU. Tests that start many ranks run
-only if MUSTER_TEST_ALL_GPUS is set.
+The programs compute on the CPU, and raise the errors that PyTorch raises on a GPU.
 """
 
 import json
 import os
 import re
 import subprocess
-import unittest
 from pathlib import Path
 
+import pytest
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
 
-NVML = Path(MUSTER or ".").parent / "deps" / "libmuster_standin_nvml.so"
-if "GPU_TEST_DIR" in os.environ:  # Set by scripts/test-gpu.sh, which runs a copy of the binary.
-    NVML = Path(os.environ["GPU_TEST_DIR"], "lib", "libnvidia-ml.so.1")
+NVML = Path(MUSTER).parent / "deps" / "libmuster_standin_nvml.so"
 ECC_ERROR = "CUDA error: uncorrectable ECC error encountered"
-slow = unittest.skipUnless(os.environ.get("MUSTER_TEST_ALL_GPUS"), "MUSTER_TEST_ALL_GPUS is not set")
 
 # At step 5, the ranks on the GPUs in FAILING raise ERROR, or abort with it. At PAUSE, all wait for the file `go`.
 PROGRAM = """
@@ -46,13 +42,12 @@ for step in run.steps(data, batch_size=8, epochs=1):
 """
 
 
-@unittest.skipUnless(NVML.exists(), "the stand-in for NVML is not built")
 class GpuTest(LauncherTest):
     undisturbed_hash = None
 
     def start(self, num_gpus, *options, **variables):
         folder = self.folder(main=PROGRAM)
-        (folder / "libnvidia-ml.so.1").symlink_to(NVML.resolve())
+        (folder / "libnvidia-ml.so.1").symlink_to(NVML.resolve(strict=True))
         libraries = os.pathsep.join(filter(None, [str(folder), os.environ.get("LD_LIBRARY_PATH")]))
         standin = {"STANDIN_GPUS": str(num_gpus), "STANDIN_MACHINE": str(os.getpid()), "STANDIN_FAULTS": str(folder)}
         options = ("--detect-ms", "10000", *options)
@@ -99,25 +94,25 @@ class GpuTest(LauncherTest):
     def test_job_survives_an_ecc_error_that_the_program_raises(self):
         self.assert_survives_ecc_error(FAILING="2", ERROR=ECC_ERROR)
 
-    @slow
+    @pytest.mark.full
     def test_job_survives_an_ecc_error_that_the_driver_reports(self):
         self.assert_survives_ecc_error()
 
-    @slow
+    @pytest.mark.full
     def test_job_survives_an_ecc_error_that_aborts_the_program(self):
         self.assert_survives_ecc_error(FAILING="2", ERROR=ECC_ERROR, ABORT="1")
 
-    @slow
+    @pytest.mark.full
     def test_job_with_device_resident_state_survives_an_ecc_error(self):
         self.assert_survives_ecc_error("--state-location", "device", FAILING="2", ERROR=ECC_ERROR)
         self.assert_survives_ecc_error("--state-location", "device")
 
-    @slow
+    @pytest.mark.full
     def test_each_rank_gets_its_own_gpu(self):
         self.assert_own_gpus(self.start(8, "--nproc", "gpu", "--shards", "8"), 8)
         self.assert_own_gpus(self.start(8, "--nproc", "2"), 2)
 
-    @slow
+    @pytest.mark.full
     def test_slurm_tasks_divide_the_gpus(self):
         for step, accessible in enumerate([["0,1,2,3,4,5,6,7"] * 2, ["0,1,2,3", "4,5,6,7"]]):
             slurm = {"STEP_NUM_TASKS": 2, "JOB_ID": os.getpid(), "STEP_ID": step, "LAUNCH_NODE_IPADDR": "127.0.0.1"}
@@ -130,27 +125,27 @@ class GpuTest(LauncherTest):
             self.assert_own_gpus(tasks[0], 8)
             self.assertEqual(tasks[1].wait(), 0, tasks[1].read())
 
-    @slow
+    @pytest.mark.full
     def test_ranks_without_a_gpu_of_their_own_get_a_warning(self):
         launcher = self.start(1, "--nproc", "2", "--shards", "8")
         self.assertEqual(launcher.wait(), 0, launcher.read())
         self.assertIn("no GPUs of their own, because there is only 1 GPU", launcher.read())
 
-    @slow
+    @pytest.mark.full
     def test_error_of_unknown_cause_ends_the_job_without_removing_a_gpu(self):
         launcher = self.start(1, "--shards", "8", FAILING="1", ERROR="CUDA error: unspecified launch failure")
         self.assertEqual(launcher.wait(), 1, launcher.read())
         self.assertRegex(launcher.read(), "5 consecutive attempts .*unspecified launch failure")
         self.assertNotIn("faulty", launcher.read())
 
-    @slow
+    @pytest.mark.full
     def test_run_saves_a_checkpoint_when_too_few_gpus_are_left(self):
         launcher = self.start(2, "--nproc", "2:2", "--shards", "8", FAILING="2", ERROR=ECC_ERROR)
         self.assertEqual(launcher.wait(), 1, launcher.read())
         checkpoints = [event["step"] for event in self.events(launcher) if event["event"] == "checkpoint"]
         self.assertGreaterEqual(checkpoints[-1], 5, launcher.read())
 
-    @slow
+    @pytest.mark.full
     def test_program_errors_fail_the_job_and_no_gpu(self):
         for error, expected in [
             ("CUDA error: device-side assert triggered", "device-side assert triggered (main.py, line"),
@@ -161,7 +156,7 @@ class GpuTest(LauncherTest):
             self.assertIn(expected, self.events(launcher)[-1]["reason"])
             self.assertNotIn("faulty", launcher.read())
 
-    @slow
+    @pytest.mark.full
     def test_run_ends_when_its_last_gpu_fails(self):
         launcher = self.start(1, "--shards", "8", FAILING="1", ERROR=ECC_ERROR)
         self.assertEqual(launcher.wait(), 1, launcher.read())

@@ -7,9 +7,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
+from launcher import MUSTER
 from warm_python import warm_python
-
-MUSTER = os.environ.get("MUSTER")
 
 SCRIPT = """
 import sys, torch, muster
@@ -57,7 +56,6 @@ class LauncherTest(unittest.TestCase):
         _, stderr = self.finish(self.start(self.node(), [warm_python(), "train.py"], WORLD_SIZE="2", RANK="0"), 1)
         self.assertIn("`muster run` instead of torchrun", stderr)
 
-    @unittest.skipUnless(MUSTER, "MUSTER is not set")
     def test_nodes_train_together_with_the_shards_of_the_run(self):
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]
@@ -74,11 +72,6 @@ class LauncherTest(unittest.TestCase):
         self.assertEqual(ends, [plain])
         self.assertIn("starting over", stderr)
 
-    @unittest.skipUnless(MUSTER, "MUSTER is not set")
     def test_process_group_is_refused(self):
         _, stderr = self.finish(self.start(self.node(), [MUSTER, "run", "--nproc=2", "train.py", "group"]), 2)
         self.assertIn("remove init_process_group", stderr)
-
-
-if __name__ == "__main__":
-    unittest.main()

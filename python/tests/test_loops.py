@@ -409,7 +409,3 @@ class MisuseTest(unittest.TestCase):
             self.model[0].weight.data = torch.full((1, 1), 7.0)
         assert isinstance(run._host, InProcessHost)
         self.assertEqual(float(run._host.memory[len(run._host._gradient)]), 7)
-
-
-if __name__ == "__main__":
-    unittest.main()

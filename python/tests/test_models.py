@@ -7,17 +7,16 @@ import runpy
 import subprocess
 import tempfile
 import unittest
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
+from launcher import MUSTER
 from torch import Tensor, nn
 from warm_python import warm_python
 
 ROOT = Path(__file__).resolve().parents[2]
-MUSTER = os.environ.get("MUSTER", "")
 DIGITS = np.loadtxt(ROOT / "examples/digits/digits.csv.gz", delimiter=",")[:300]
 IMAGES = torch.tensor(DIGITS[:, :64] / 16).float().view(-1, 1, 8, 8)
 TABLE = "data.source=digits.csv data.shape=[1,8,8] data.scale=16"
@@ -25,7 +24,6 @@ TABLE = "data.source=digits.csv data.shape=[1,8,8] data.scale=16"
 NO_OP_STEP = "train.steps=1 optimizer.kind=sgd optimizer.learning_rate=1e-30"
 
 
-@unittest.skipUnless(MUSTER and find_spec("safetensors"), "requires MUSTER and the safetensors package")
 class ModelExchangeTest(unittest.TestCase):
     def setUp(self) -> None:
         folder = tempfile.TemporaryDirectory()

@@ -1,8 +1,5 @@
 """Tests what ``muster run`` prints for a program with a progress bar that is killed."""
 
-import importlib.util
-import unittest
-
 from launcher import LauncherTest
 from warm_python import warm_python
 
@@ -50,12 +47,7 @@ class OutputTest(LauncherTest):
             self.assertIn("unfinished line\n", output)
             self.assertIn("step 20/20", output)
 
-    @unittest.skipUnless(importlib.util.find_spec("tqdm"), "tqdm is not installed")
     def test_tqdm_bar_is_the_only_progress_display(self):
         output = self.output(num_ranks=1, bar="tqdm")
         self.assertNotIn("samples/s", output)
         self.assertIn("\nwarning: example\n", output)
-
-
-if __name__ == "__main__":
-    unittest.main()

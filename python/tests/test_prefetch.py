@@ -140,7 +140,3 @@ class PrefetchTest(unittest.TestCase):
             os.close(read_end)
             program.join()
             self.assertEqual(program.exitcode, exit_code)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -11,10 +11,10 @@ from functools import cache
 from pathlib import Path
 
 import muster
+from launcher import MUSTER
 from warm_python import warm_python
 
 LOOP = Path(__file__).parent / "faulty_loop.py"
-MUSTER = os.environ.get("MUSTER")
 
 
 @dataclass
@@ -55,7 +55,6 @@ def single_process(faults=""):
         return launch(Path(folder), [], faults).end(), Path(folder, "best.safetensors").read_bytes()
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class RanksTest(unittest.TestCase):
     def setUp(self):
         folder = tempfile.TemporaryDirectory()

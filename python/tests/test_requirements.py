@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import sys
 import time
-import unittest
 from pathlib import Path
 
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
@@ -58,7 +57,6 @@ def write_wheel(*arguments):
     backend["write_wheel"](*arguments)
 
 
-@unittest.skipUnless(shutil.which("uv"), "uv is not installed")
 class RequirementsTest(LauncherTest):
     def setUp(self):
         self.root = self.folder()

@@ -17,18 +17,17 @@ from pathlib import Path
 
 import muster
 import torch
+from launcher import MUSTER
 from torch import nn
 from torch.utils.data import IterableDataset, TensorDataset
 
 JOB = Path(__file__).parent / "job.py"
-MUSTER = os.environ.get("MUSTER")
 
 
 def state_hashes(output: str) -> set[str]:
     return set(re.findall(r"bits (\w+)", output))
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class RankTest(unittest.TestCase):
     def run_job(self, *options: str, workers: int = 0, kill: bool = False) -> str:
         with tempfile.TemporaryDirectory() as state:
@@ -98,7 +97,3 @@ class MisuseTest(unittest.TestCase):
         with self.assertRaisesRegex(RuntimeError, "must run to completion"):
             for step in muster.Run(self.model, self.optimizer, shards=2).steps(data, 4, 1):
                 next(iter(step))
-
-
-if __name__ == "__main__":
-    unittest.main()

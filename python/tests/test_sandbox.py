@@ -130,7 +130,3 @@ class SandboxTest(LauncherTest):
         command[1] = warm_python()
         self.muster("run", "--name=job", "--shards=2", *command)
         self.assertIn("bitwise identical", self.trial("replay", "job", "--step=2"))
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -7,7 +7,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-MUSTER = os.environ.get("MUSTER")
+from launcher import MUSTER
 
 SCRIPT = """
 import torch
@@ -18,7 +18,6 @@ print(torch.get_num_threads())
 """
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class ScriptTest(unittest.TestCase):
     def test_script_uses_the_given_thread_count_and_flushes_files_on_exit(self) -> None:
         with tempfile.TemporaryDirectory() as folder:
@@ -31,7 +30,3 @@ class ScriptTest(unittest.TestCase):
             self.assertEqual((run.returncode, run.stdout.strip()), (0, "1"), run.stderr)
             written = {file.read_text() for file in Path(folder).glob("?.txt")}
             self.assertEqual(written, {"a line that is written at the end"})
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -52,7 +52,3 @@ class StagingTest(unittest.TestCase):
             with as_job(submission):
                 remove_abandoned(self.parent, PREFIX)
             self.assertEqual(len(os.listdir(self.parent)), num_left)
-
-
-if __name__ == "__main__":
-    unittest.main()

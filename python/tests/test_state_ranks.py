@@ -11,15 +11,14 @@ import unittest
 from pathlib import Path
 
 import torch
+from launcher import MUSTER
 from test_export import read
 from warm_python import warm_python
 
 LOOP = Path(__file__).resolve().parent / "fine_tuning_loop.py"
-MUSTER = os.environ.get("MUSTER")
 RANKS = os.environ.get("STATE_RANKS", "1").split()
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class StateRanksTest(unittest.TestCase):
     def new_folder(self):
         folder = tempfile.TemporaryDirectory()

@@ -12,9 +12,8 @@ import termios
 import unittest
 from pathlib import Path
 
+from launcher import MUSTER
 from warm_python import warm_python
-
-MUSTER = os.environ.get("MUSTER")
 
 NAME = "a\x1b[2J\nb\x9b"
 
@@ -34,7 +33,6 @@ for step in run.steps(data, batch_size=2, epochs=1):
 """
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class TerminalTest(unittest.TestCase):
     def setUp(self):
         folder = tempfile.TemporaryDirectory()
@@ -76,7 +74,3 @@ class TerminalTest(unittest.TestCase):
         command = [MUSTER, "run", "--state", "state", "--name", "x", "--shards", "1", "--", *program]
         subprocess.run(command, cwd=self.folder, capture_output=True, check=False)
         self.assert_escaped("show", "x")
-
-
-if __name__ == "__main__":
-    unittest.main()

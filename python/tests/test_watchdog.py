@@ -1,4 +1,4 @@
-"""Tests the hang watchdog on one hang. ``scripts/test-debug.sh`` runs the other kinds."""
+"""Tests the hang watchdog on one hang. ``debugging/test_hangs.py`` has the other kinds."""
 
 import sys
 from pathlib import Path

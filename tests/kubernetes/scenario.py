@@ -1,6 +1,6 @@
 """Install the chart, train while its pods are replaced, and then train on the Compose file's cluster.
 
-scripts/test-kubernetes.sh runs this in a folder with the image, and passes on its options for Helm.
+run.sh runs this in a folder with the image, and passes on its options for Helm.
 """
 
 import json

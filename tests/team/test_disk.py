@@ -1,7 +1,7 @@
 """Long tests of a coordinator's disk: a million steps, a group that compresses, and a disk that stays full.
 
-COORDINATOR, WORKER and CLIENT name the binaries (default: `muster`). STEPS and MEMBERS size the long run.
-The full disk is a tmpfs, so run this in a private mount namespace: `unshare --mount`.
+COORDINATOR, WORKER and CLIENT name the binaries (default: MUSTER). STEPS and MEMBERS size the long run.
+The full disk is a tmpfs, so the runner starts this suite in a private mount namespace.
 """
 
 import contextlib
@@ -18,7 +18,8 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-COORDINATOR, WORKER, CLIENT = (os.environ.get(role, "muster") for role in ("COORDINATOR", "WORKER", "CLIENT"))
+MUSTER = os.environ.get("MUSTER")
+COORDINATOR, WORKER, CLIENT = (os.environ.get(role, MUSTER) for role in ("COORDINATOR", "WORKER", "CLIENT"))
 JOB = """
 model = { family = "mlp", hidden = [2] }
 data.source = "data.csv"
@@ -234,7 +235,3 @@ class DiskTest(unittest.TestCase):
             wait_for(lambda: self.has_logged(first, "no longer the leader"))
             self.submit("second", 100)
             self.muster("wait", "second")
-
-
-if __name__ == "__main__":
-    unittest.main()

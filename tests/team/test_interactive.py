@@ -1,8 +1,4 @@
-"""``muster exec`` and ``muster shell`` in tmux, and Jupyter through ``muster port-forward``, on a secure cluster.
-
-``scripts/test-team.sh interactive`` runs these tests. They need tmux, jupyter-server and ipykernel, and ``muster`` on
-the ``PATH``.
-"""
+"""``muster exec`` and ``muster shell`` in tmux, and Jupyter through ``muster port-forward``, on a secure cluster."""
 
 import json
 import os
@@ -41,7 +37,8 @@ class Interactive(unittest.TestCase):
         self.root = Path(folder.name)
         self.project = self.root / "project"
         self.project.mkdir()
-        self.environment = {"PATH": os.environ["PATH"], "SHELL": "/bin/sh", "LANG": "C.UTF-8"}
+        (self.root / "muster").symlink_to(os.environ["MUSTER"])
+        self.environment = {"PATH": f"{self.root}:{os.environ['PATH']}", "SHELL": "/bin/sh", "LANG": "C.UTF-8"}
         self.coordinator = self.start(
             "coordinator --secure --data ../data --listen 127.0.0.1:0 --gather-ms 0 --ready-json", user="admin"
         )
@@ -231,7 +228,3 @@ class Interactive(unittest.TestCase):
         self.assertEqual(result["content"]["data"]["text/plain"], repr((42, job)))
         self.muster(f"cancel {job}")
         self.expect_exit(255)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -6,4 +6,5 @@ The checks only observe the loop, and never change its results.
 - ``monitor``: watches the models and the backward passes. ``loss_graph`` analyzes a loss for it.
 - ``variables``: watches the loop's own variables.
 - ``devices``: warns about avoidable copies from a GPU.
+- ``versions``: warns about untested versions of PyTorch and of frameworks.
 """

@@ -75,6 +75,14 @@ def has_process_group() -> bool:
     return torch.distributed.is_available() and torch.distributed.is_initialized()
 
 
+def is_relaunch_expected() -> bool:
+    """Return whether ``muster run`` will start this program again, once it has learned the number of shards."""
+    if is_on_rank() or not os.environ.get("MUSTER_SHARDS_FILE"):
+        return False
+    # A program with a process group cannot start without torchrun's variables, so it trains in this process.
+    return _world_size() > 1 or not has_process_group()
+
+
 def require_ranks(num_shards: int, is_default: bool = False) -> None:
     """Ensure that this process is not one of several that would each run the whole loop.
 
@@ -82,12 +90,9 @@ def require_ranks(num_shards: int, is_default: bool = False) -> None:
     again with ``num_shards``, and does not return. Under any other launcher of several processes, exits with advice.
     ``is_default`` means that the user has not chosen the number.
     """
-    text = os.environ.get("WORLD_SIZE", "")
-    world_size = int(text) if text.isdecimal() else 1
-    report = os.environ.get("MUSTER_SHARDS_FILE")
-    # A program with a process group cannot start without torchrun's variables, so it trains in this process.
-    if report and (world_size > 1 or not has_process_group()):
-        _request_relaunch(report, num_shards, is_default)
+    if is_relaunch_expected():
+        _request_relaunch(os.environ["MUSTER_SHARDS_FILE"], num_shards, is_default)
+    world_size = _world_size()
     if world_size <= 1:
         return
     if "MUSTER_RANK_JOB" in os.environ:
@@ -97,6 +102,11 @@ def require_ranks(num_shards: int, is_default: bool = False) -> None:
     if has_process_group():
         advice += ", and remove init_process_group and DistributedDataParallel"
     raise SystemExit(f"each of the {world_size} processes (WORLD_SIZE) would train its muster.Run alone; {advice}")
+
+
+def _world_size() -> int:
+    text = os.environ.get("WORLD_SIZE", "")
+    return int(text) if text.isdecimal() else 1
 
 
 def _request_relaunch(report: str, num_shards: int, is_default: bool) -> None:

@@ -15,7 +15,7 @@ In this package, "stock" refers to the unmodified ``accelerate.Accelerator``.
 
 import accelerate
 
-from muster._adapter.versions import warn_if_untested
+from muster._checks.versions import warn_if_untested
 from muster.accelerate._accelerator import Accelerator
 from muster.accelerate._process import follow_first_rank
 

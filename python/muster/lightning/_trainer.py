@@ -19,7 +19,7 @@ from lightning.pytorch.utilities.argparse import _parse_env_variables
 from lightning.pytorch.utilities.combined_loader import _SUPPORTED_MODES, CombinedLoader
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
-from muster._adapter.versions import warn_if_untested
+from muster._checks.versions import warn_if_untested
 from muster._host.launcher import is_in_group, is_on_rank, is_trial, require_ranks
 from muster._loop.barrier import BARRIER
 from muster._run import require_at_least

@@ -7,7 +7,7 @@ They take the additional arguments of :class:`muster.transformers.TrainerMixin`,
 
 import sentence_transformers as stock
 
-from muster._adapter.versions import warn_if_untested
+from muster._checks.versions import warn_if_untested
 from muster.sentence_transformers._trainer import TrainerMixin
 
 __all__ = ["CrossEncoderTrainer", "SentenceTransformerTrainer", "SparseEncoderTrainer", "TrainerMixin"]

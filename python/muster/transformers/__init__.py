@@ -12,7 +12,7 @@ In this package, "stock" refers to the unmodified ``transformers.Trainer``.
 
 import transformers
 
-from muster._adapter.versions import warn_if_untested
+from muster._checks.versions import warn_if_untested
 from muster.transformers._process import follow_first_rank
 from muster.transformers._trainer import Seq2SeqTrainer, Trainer, TrainerMixin
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import trl
 
-from muster._adapter.versions import warn_if_untested
+from muster._checks.versions import warn_if_untested
 
 if trl.__version__.startswith("0."):
     raise ImportError(
@@ -22,7 +22,7 @@ from muster.trl._trainers import DPOTrainer, KTOTrainer, RewardTrainer, SFTTrain
 
 __all__ = ["DPOTrainer", "GRPOTrainer", "KTOTrainer", "RewardTrainer", "SFTTrainer"]
 
-warn_if_untested("trl", trl.__version__, "1.20", "1.20")
+warn_if_untested("trl", trl.__version__, "1.20", "1.21")
 
 
 def __getattr__(name: str) -> Any:

@@ -1,6 +1,5 @@
 """The base class of the tests of `muster.accelerate`, which run edited copies of `accelerate_script.py`."""
 
-import atexit
 import functools
 import json
 import re
@@ -11,18 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
-from kills import ForkServer
+from script_runner import ScriptRunner
 
 SOURCE = Path(__file__).with_name("accelerate_script.py").read_text()
 STOCK = {"muster.accelerate": "accelerate", "accelerator.completed_steps": "0", "accelerator.epochs": "iter"}
 RANDOM_LAYERS = {"nn.Tanh()": "nn.BatchNorm1d(8), nn.Dropout(0.2)"}
-
-
-@functools.cache
-def server():
-    fork_server = ForkServer("accelerate")
-    atexit.register(fork_server.close)
-    return fork_server
+RUNNER = ScriptRunner("accelerate")
 
 
 def option(text):
@@ -71,7 +64,7 @@ class AccelerateTest(unittest.TestCase):
         """Run the script, and return its exit code and output."""
         _write_script(folder, *edits, option(f"shards={shards}"))
         options = ["--detect-ms=20000", *options, *([f"--shards={shards}"] if shards else [])]
-        outcome = server().run(folder, ["script.py"], ranks, options, kills, **variables)
+        outcome = RUNNER.run(folder, ["script.py"], ranks, options, kills, **variables)
         self.assertEqual(outcome.num_kills, len(kills), outcome.output)
         return outcome
 
@@ -88,7 +81,7 @@ class AccelerateTest(unittest.TestCase):
         _write_script(folder, *edits, STOCK)
         with socket.create_server(("127.0.0.1", 0)) as free:
             world = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1]), "GLOO_SOCKET_IFNAME": "lo"}
-        run = functools.partial(server().run, folder, ["script.py"], WORLD_SIZE=str(processes), **world)
+        run = functools.partial(RUNNER.run, folder, ["script.py"], WORLD_SIZE=str(processes), **world)
         with ThreadPoolExecutor(processes) as pool:
             outcomes = list(pool.map(lambda rank: run(RANK=rank, LOCAL_RANK=rank), map(str, range(processes))))
         for outcome in outcomes:

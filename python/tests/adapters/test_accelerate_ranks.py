@@ -1,9 +1,7 @@
 """Runs `muster.accelerate` under `muster run`, kills ranks, and compares the results with those of one process."""
 
-import unittest
-
 from accelerate_case import RANDOM_LAYERS, AccelerateTest, kill, loader_option, step_limit
-from kills import MUSTER, plan, seeds
+from kills import plan, seeds
 
 LAST_STEPS = {"forward": 9, "update": 10, "evaluation": 8, "swapped": 8, "save": 9}
 
@@ -24,7 +22,6 @@ def checkpoints(result):
     return {path.parent.name: path.read_bytes() for path in result.folder.glob("step_*/model.safetensors")}
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class RanksTest(AccelerateTest):
     def compare(self, *edits, shards=3, **settings):
         expected = self.train(RANDOM_LAYERS, *edits, shards=shards)

@@ -1,20 +1,17 @@
 """Tests ``wait_for_everyone`` on real ranks."""
 
-import unittest
 from pathlib import Path
 
-from kills import MUSTER
-from transformers_case import TransformersTest, server
+from transformers_case import RUNNER, TransformersTest
 
 POINTS = ("before", "during", "evaluated", "after")
 
 
-@unittest.skipUnless(MUSTER, "set MUSTER to the path of the binary")
 class BarrierTest(TransformersTest):
     def read_files(self, kill_points=()):
         folder, script = self.folder(), Path(__file__).with_name("barrier_script.py")
         kills = [{"point": point, "step": 0, "only_first": True, "whole_rank": False} for point in kill_points]
-        outcome = server().run(folder, [script], 2, ["--shards", "3", "--detect-ms", "20000"], kills)
+        outcome = RUNNER.run(folder, [script], 2, ["--shards", "3", "--detect-ms", "20000"], kills)
         self.assertEqual((outcome.code, outcome.num_kills), (0, len(kills)), outcome.output)
         return (folder / "reads").read_text().splitlines(), outcome.output
 

@@ -1,12 +1,8 @@
 """Tests resuming a job whose default number of shards has changed."""
 
-import unittest
-
-from kills import MUSTER
 from transformers_case import TransformersTest
 
 
-@unittest.skipUnless(MUSTER, "set MUSTER to the path of the binary")
 class DefaultShardsTest(TransformersTest):
     def test_job_keeps_its_shards_with_smaller_batches_unless_it_starts_over(self):
         folder, args = self.folder(), {"eval_strategy": "no", "save_strategy": "no", "max_steps": 2}

@@ -5,7 +5,7 @@ import unittest
 from importlib.metadata import version
 from pathlib import Path
 
-from kills import MUSTER, plan, seeds
+from kills import plan, seeds
 from transformers_case import TransformersTest
 
 # With SGD, the two trainers differ by a few rounding errors of float32.
@@ -89,7 +89,6 @@ class StockTest(GrpoTest):
             self.assertIn(name, message)
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class RanksTest(GrpoTest):
     def test_kills_and_checkpoints_give_one_hash(self):
         args = {"beta": 0.1, "sync_ref_model": True, "ref_model_sync_steps": 2, "log_completions": True, **EVALUATION}

@@ -7,7 +7,7 @@ import unittest
 from pathlib import Path
 
 import torch
-from kills import MUSTER, ForkServer
+from script_runner import ScriptRunner
 
 SCRIPT = Path(__file__).with_name("hydra_script.py")
 
@@ -19,14 +19,14 @@ def kills(*steps):
 class HydraTest(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.server = cls.enterClassContext(ForkServer("lightning.pytorch", "pytorch_lightning", "hydra"))
+        cls.runner = ScriptRunner("lightning.pytorch", "pytorch_lightning", "hydra")
         cls.root = Path(cls.enterClassContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         cls.expected, cls.plain = cls.train("plain")
 
     @classmethod
     def train(cls, name, *overrides, package="lightning.pytorch", **settings):
         folder, options = cls.root / name, ["--shards", "8", "--detect-ms", "20000"]
-        outcome = cls.server.run(folder, [SCRIPT, *overrides], options=options, PACKAGE=package, **settings)
+        outcome = cls.runner.run(folder, [SCRIPT, *overrides], options=options, PACKAGE=package, **settings)
         assert outcome.code == 0, outcome.output
         return json.loads((folder / "result.json").read_text()), outcome
 
@@ -41,7 +41,6 @@ class HydraTest(unittest.TestCase):
         for name, variables in {"both": {}, "alone": {"WITHOUT_LIGHTNING": "1"}}.items():
             self.assertEqual(self.train(name, package="pytorch_lightning", **variables)[0], self.expected)
 
-    @unittest.skipUnless(MUSTER, "MUSTER is not set")
     def test_ranks_share_one_folder_and_survive_kills(self):
         result, outcome = self.train("kills", "hydra.job.chdir=true", ranks=2, kills=kills(6))
         self.assertEqual((result, outcome.num_kills), (self.expected, 1), outcome.output)
@@ -52,7 +51,6 @@ class HydraTest(unittest.TestCase):
         folders = [path.parent for name in names for path in self.root.glob(f"kills/logs/*/{name}")]
         self.assertEqual(folders, folders[:1] * len(names))
 
-    @unittest.skipUnless(MUSTER, "MUSTER is not set")
     def test_run_that_resumes_in_a_new_folder_keeps_its_best_checkpoint(self):
         self.train("resumed", "trainer.max_epochs=1", ranks=2)
         # A single rank must restart, both at the start of an epoch and within one.

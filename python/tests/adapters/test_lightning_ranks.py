@@ -7,24 +7,24 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from kills import MUSTER, ForkServer, plan, seeds
+from kills import plan, seeds
+from script_runner import ScriptRunner
 
 SCRIPT = Path(__file__).with_name("lightning_script.py")
 POINTS = {"forward": 14, "update": 15, "validation": 15, "validation end": 15, "save": 15}
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class Ranks(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.server = cls.enterClassContext(ForkServer("torch", "lightning.pytorch", "torch.utils.tensorboard"))
+        cls.runner = ScriptRunner("torch", "lightning.pytorch", "torch.utils.tensorboard")
         cls.root = Path(cls.enterClassContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         cls.expected, _ = cls.train(cls.root / "plain")
 
     @classmethod
     def train(cls, folder, *variations, ranks=0, options=("--shards", "4"), kills=()):
         (folder / "result.json").unlink(missing_ok=True)
-        outcome = cls.server.run(folder, [SCRIPT, *variations], ranks, options, kills)
+        outcome = cls.runner.run(folder, [SCRIPT, *variations], ranks, options, kills)
         assert outcome.code == 0, outcome.output
         assert outcome.num_kills > 0 or not kills, outcome.output
         return json.loads((folder / "result.json").read_text()), outcome
@@ -60,7 +60,7 @@ class Ranks(unittest.TestCase):
         options.append("--shard-optimizer")
         result, _ = self.train(self.folder("sharded"), "weights_only", ranks=3, options=options, kills=kills[:1])
         self.assertEqual(result["weights"], self.expected["weights"])
-        outcome = self.server.run(self.folder("refused"), [SCRIPT], 2, options)
+        outcome = self.runner.run(self.folder("refused"), [SCRIPT], 2, options)
         self.assertNotEqual(outcome.code, 0, outcome.output)
         self.assertIn("pass ModelCheckpoint(save_weights_only=True)", outcome.output)
 
@@ -128,7 +128,7 @@ class Ranks(unittest.TestCase):
         ]:
             with self.subTest(where, others=others):
                 folder, options = self.folder(f"{where}{others}"), ("--shards", "4", "--json")
-                outcome = self.server.run(folder, [SCRIPT, f"stop_alone={where}", *others], 2, options)
+                outcome = self.runner.run(folder, [SCRIPT, f"stop_alone={where}", *others], 2, options)
                 saved_steps = [saved_step] if saved_step else []
                 self.assertEqual((outcome.code, outcome.steps("checkpoint")), (1, saved_steps), outcome.output)
                 self.assertIn(message, outcome.events("finished")[0]["reason"])
@@ -140,6 +140,6 @@ class Ranks(unittest.TestCase):
 
     def test_bench_leaves_no_logs_or_checkpoints(self):
         (folder := self.root / "bench").mkdir()
-        report = self.server.bench(folder, [SCRIPT, "tensorboard"], ["--nproc=2"])
+        report = self.runner.bench(folder, [SCRIPT, "tensorboard"], ["--nproc=2"])
         self.assertEqual(report["checkpoints"], 1)
         self.assertEqual(os.listdir(folder), [])

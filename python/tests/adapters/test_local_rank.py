@@ -5,7 +5,7 @@ import subprocess
 import sys
 import unittest
 
-from kills import TIMEOUT_S
+from script_runner import TIMEOUT_S
 
 # With `cpu=True`, Accelerate reacts to LOCAL_RANK as it does on a machine with a GPU.
 CHECK = "print(accelerate.PartialState(cpu=True).distributed_type.value, os.environ['LOCAL_RANK'])"

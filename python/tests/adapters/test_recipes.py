@@ -1,21 +1,18 @@
 """Compares the recipes of `recipes_script.py` with the stock trainers, and with ranks that are killed."""
 
-import unittest
 from pathlib import Path
 
 import torch
-from kills import MUSTER
-from transformers_case import TransformersTest, server
+from transformers_case import RUNNER, TransformersTest
 
 SCRIPT = Path(__file__).with_name("recipes_script.py")
 KILL = {"point": "step", "step": 4, "only_first": True, "whole_rank": False}
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class RecipesTest(TransformersTest):
     def run_script(self, *arguments, **options):
         folder = self.folder()
-        outcome = server().run(folder, [SCRIPT, *arguments], **options)
+        outcome = RUNNER.run(folder, [SCRIPT, *arguments], **options)
         self.assertEqual(outcome.code, 0, outcome.output)
         return outcome, *torch.load(folder / "weights.pt")
 

@@ -8,8 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import torch
-from kills import MUSTER
-from transformers_case import TransformersTest, server, without_timings
+from transformers_case import RUNNER, TransformersTest, without_timings
 
 SCRIPT = Path(__file__).with_name("sentence_transformers_script.py")
 IS_VERSION_5 = version("sentence-transformers").startswith("5.")
@@ -29,7 +28,7 @@ def by_step(history):
 class RecipeTest(TransformersTest):
     def run_recipe(self, recipe, ranks=0, kills=(), shards=2, **settings):
         folder, options = self.folder(), ["--shards", str(shards), "--detect-ms", "20000"]
-        outcome = server().run(folder, [SCRIPT, recipe, json.dumps(settings)], ranks, options, kills)
+        outcome = RUNNER.run(folder, [SCRIPT, recipe, json.dumps(settings)], ranks, options, kills)
         self.assertEqual((outcome.code, outcome.num_kills), (0, len(kills)), outcome.output)
         result = SimpleNamespace(**torch.load(folder / "result.pt", weights_only=False), folder=folder)
         result.history, result.warnings = without_timings(result.history), re.findall("warning: .*", outcome.output)
@@ -67,12 +66,11 @@ class StockTest(RecipeTest):
         self.compare("multi_vector")
 
     def test_gather_across_devices_is_refused_in_a_nested_loss(self):
-        outcome = server().run(self.folder(), [SCRIPT, "sparse", '{"gather": true}'])
+        outcome = RUNNER.run(self.folder(), [SCRIPT, "sparse", '{"gather": true}'])
         self.assertNotEqual(outcome.code, 0)
         self.assertIn("gather_across_devices in SparseMultipleNegativesRankingLoss", outcome.output)
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class FailureTest(RecipeTest):
     def assert_same(self, actual, expected, names=("history", "best", "card", "files")):
         self.assertTrue(torch.equal(actual.update, expected.update))

@@ -1,16 +1,13 @@
 """Runs `curriculum_script.py` on ranks, whose `output_dir` has a timestamp."""
 
 import re
-import unittest
 from pathlib import Path
 
-from kills import MUSTER
-from transformers_case import TransformersTest, server
+from transformers_case import RUNNER, TransformersTest
 
 SCRIPT = Path(__file__).with_name("curriculum_script.py")
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class AttributesTest(TransformersTest):
     def test_attributes_and_output_dir_survive_restarts(self):
         self.assertEqual(self.reported_attributes(ranks=1, kill_steps=[4, 6]), set())
@@ -22,7 +19,7 @@ class AttributesTest(TransformersTest):
         """Check the result of a run, and return the start of each warning about an attribute."""
         folder = self.folder()
         kills = [{"point": "begin", "step": step, "only_first": True, "whole_rank": False} for step in kill_steps]
-        outcome = server().run(folder, [SCRIPT], ranks, ["--shards", "2", "--detect-ms", "20000"], kills)
+        outcome = RUNNER.run(folder, [SCRIPT], ranks, ["--shards", "2", "--detect-ms", "20000"], kills)
         self.assertEqual((outcome.code, outcome.num_kills), (0, len(kills)), outcome.output)
         (run,) = {path.parent.name for path in folder.glob("runs/*/checkpoint-*")}
         # Each of the three epochs has four steps.

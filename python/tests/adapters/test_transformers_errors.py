@@ -2,12 +2,11 @@
 
 import subprocess
 import sys
-import unittest
 
 import transformers
-from kills import MUSTER, TIMEOUT_S
-from muster._adapter.versions import warn_if_untested
+from muster._checks.versions import warn_if_untested
 from muster.transformers import Trainer, TrainerMixin, _history
+from script_runner import TIMEOUT_S
 from transformers_case import SCRIPT, TransformersTest, checkpoints
 
 
@@ -66,7 +65,6 @@ class BadInputTest(TransformersTest):
     def test_undeclared_unfreezing_is_refused(self):
         self.assert_fails("to the trainer as unfreeze=[", callbacks=["Unfreezes"], variations=["frozen"])
 
-    @unittest.skipUnless(MUSTER, "MUSTER is not set")
     def test_second_call_of_train_is_refused_on_ranks(self):
         self.assert_fails("train() can be called only once", ranks=1, options=["--shards", "2"], variations=["twice"])
 
@@ -83,7 +81,6 @@ class BadInputTest(TransformersTest):
         self.assertIn("`muster run` instead of torchrun", outcome.stderr)
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class BadCallbackTest(TransformersTest):
     def assert_fails_without_damage(self, callback, message):
         """Check that the job fails, and that it produces the correct result once the callback is removed."""

@@ -2,11 +2,10 @@
 
 import json
 import re
-import unittest
 from collections import Counter
 
-from kills import MUSTER, plan, seeds
-from transformers_case import SCRIPT, TransformersTest, checkpoints, server
+from kills import plan, seeds
+from transformers_case import RUNNER, SCRIPT, TransformersTest, checkpoints
 
 # A run with dropout and every stateful feature. It stops early, after 24 of 30 steps.
 ALL_FEATURES = {
@@ -31,7 +30,6 @@ def kill(point, step, whole_rank=False):
     return {"point": point, "step": step, "only_first": True, "whole_rank": whole_rank}
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class RanksTest(TransformersTest):
     def test_seeded_kills_give_one_hash_on_any_number_of_ranks(self):
         expected = self.train(**ALL_FEATURES)
@@ -164,6 +162,6 @@ class RanksTest(TransformersTest):
     def test_bench_leaves_the_checkpoints_of_the_real_job_alone(self):
         settings = {"with": ["finds checkpoint"], "args": {"save_steps": 2, "save_total_limit": 1}}
         (saved := self.folder() / "out/checkpoint-1").mkdir(parents=True)
-        report = server().bench(saved.parents[1], [SCRIPT, json.dumps(settings)], ["--nproc=2"])
+        report = RUNNER.bench(saved.parents[1], [SCRIPT, json.dumps(settings)], ["--nproc=2"])
         self.assertEqual(report["checkpoints"], 1)
         self.assertEqual(list(saved.parent.iterdir()), [saved])

@@ -10,7 +10,8 @@ import unittest
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
-from kills import MUSTER, TIMEOUT_S
+from launcher import MUSTER
+from script_runner import TIMEOUT_S
 
 SCRIPT = Path(__file__).resolve().with_name("publishing_script.py")
 
@@ -30,7 +31,6 @@ class Hub(BaseHTTPRequestHandler):
         pass
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class TrialsTest(unittest.TestCase):
     def test_checkpoints_are_neither_rotated_nor_pushed(self):
         with tempfile.TemporaryDirectory() as folder, HTTPServer(("127.0.0.1", 0), Hub) as hub:
@@ -49,7 +49,3 @@ class TrialsTest(unittest.TestCase):
             self.assertEqual(real.read_text(), "real")
             self.assertIn("GET /api/models/team/base", hub.requests)
             self.assertEqual([request for request in hub.requests if not request.startswith("GET ")], [])
-
-
-if __name__ == "__main__":
-    unittest.main()

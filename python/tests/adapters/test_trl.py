@@ -5,7 +5,7 @@ import unittest
 from importlib.metadata import version
 from pathlib import Path
 
-from kills import MUSTER, plan, seeds
+from kills import plan, seeds
 from transformers_case import TransformersTest
 
 # The first three depend on the other samples of a batch.
@@ -77,7 +77,6 @@ class ErrorsTest(TrlTest):
         self.assert_no_warnings(self.train(variations=["changes reference", "declares reference"]))
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class RanksTest(TrlTest):
     def survive(self, kills, ranks=2, **settings):
         expected, actual = self.train(**settings), self.train(ranks=ranks, options=SHARDS, kills=kills, **settings)

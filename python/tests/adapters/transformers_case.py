@@ -1,26 +1,16 @@
 """The base class of the tests of `muster.transformers`, which run `transformers_script.py`."""
 
-import atexit
-import functools
 import json
-import os
 import tempfile
 import unittest
 from pathlib import Path
 from types import SimpleNamespace
 
-from kills import ForkServer
+from script_runner import ScriptRunner
 
 SCRIPT = Path(__file__).with_name("transformers_script.py")
 TIMINGS = ("_runtime", "_per_second", "_time")
-
-
-@functools.cache
-def server():
-    os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
-    fork_server = ForkServer("transformers_preload")
-    atexit.register(fork_server.close)
-    return fork_server
+RUNNER = ScriptRunner("transformers_preload")
 
 
 def without_timings(history):
@@ -42,7 +32,7 @@ class TransformersTest(unittest.TestCase):
     def start(self, folder, ranks=0, options=(), kills=(), variables=None, variations=(), **settings):
         """Run the script, and return its exit code and output."""
         arguments = [self.script, json.dumps({**settings, "with": variations})]
-        return server().run(folder, arguments, ranks, options, kills, **(variables or {}))
+        return RUNNER.run(folder, arguments, ranks, options, kills, **(variables or {}))
 
     def train(self, folder=None, **settings):
         """Run the script, which must succeed, and return its results."""

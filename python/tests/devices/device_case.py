@@ -7,24 +7,17 @@ import unittest
 from functools import cache
 from pathlib import Path
 
-from kills import MUSTER, ForkServer
+from script_runner import ScriptRunner
 
 LOOP = Path(__file__).with_name("device_loop.py")
 DEVICE = ["--state-location", "device"]
 SHARDED = ["--shard-optimizer"]
-
-
-@cache
-def server():
-    started = ForkServer("torch", "torch.distributed")
-    unittest.addModuleCleanup(server.cache_clear)
-    unittest.addModuleCleanup(started.close)
-    return started
+RUNNER = ScriptRunner("torch", "torch.distributed")
 
 
 def launch(folder, ranks=0, options=(), kills=(), **settings):
     options = ["--shards", "6", *options]
-    outcome = server().run(folder, [LOOP], ranks, options, kills, SETTINGS=json.dumps(settings))
+    outcome = RUNNER.run(folder, [LOOP], ranks, options, kills, SETTINGS=json.dumps(settings))
     assert "NCCL violation" not in outcome.output, outcome.output
     return outcome
 
@@ -44,7 +37,6 @@ def expected(**settings):
     return lines(outcome, "result")[0]
 
 
-@unittest.skipUnless(MUSTER, "MUSTER is not set")
 class DeviceCase(unittest.TestCase):
     def folder(self):
         folder = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)

@@ -6,8 +6,8 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from device_case import DEVICE, SHARDED, DeviceCase, lines, server
-from kills import MUSTER
+from device_case import DEVICE, RUNNER, SHARDED, DeviceCase, lines
+from launcher import MUSTER
 
 LOOP = Path(__file__).with_name("sliced_loop.py")
 
@@ -33,7 +33,7 @@ class SlowDisk(socketserver.StreamRequestHandler):
 class SlicedCheckpointTest(DeviceCase):
     def run_loop(self, folder, ranks, options, steps, device="cpu", code=0, kills=(), **variables):
         options = ["--shards", "3", "--detect-ms", "20000", *options]
-        outcome = server().run(folder, [LOOP], ranks, options, kills, DEVICE=device, STEPS=str(steps), **variables)
+        outcome = RUNNER.run(folder, [LOOP], ranks, options, kills, DEVICE=device, STEPS=str(steps), **variables)
         self.assertEqual(outcome.code, code, outcome.output)
         return outcome
 

@@ -5,7 +5,7 @@ import signal
 import sys
 from pathlib import Path
 
-from device_case import DEVICE, LOOP, SHARDED, DeviceCase, expected, lines, server
+from device_case import DEVICE, LOOP, RUNNER, SHARDED, DeviceCase, expected, lines
 from launcher import LauncherTest
 
 # Runs pipeline_loop.py with CPU tensors that Muster treats as on a device.
@@ -24,7 +24,7 @@ class PipelinesTest(DeviceCase):
         folder = self.folder()
         (folder / "main.py").write_text(WRAPPER)
         options = ["--shards", "4", *options]
-        outcome = server().run(folder, [folder / "main.py"], ranks, options, PIPELINE_KILLS=kills)
+        outcome = RUNNER.run(folder, [folder / "main.py"], ranks, options, PIPELINE_KILLS=kills)
         self.assertEqual((outcome.code, len(list(folder.glob("*-[0-9]*")))), (0, len(kills.split())), outcome.output)
         self.assertNotIn("falling back", outcome.output)
         return (folder / "result").read_text()

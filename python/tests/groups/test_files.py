@@ -17,20 +17,16 @@ from muster._groups.files import GradientReader, StateReader, _encode, hash_term
 from muster._groups.layout import Layout, distribute_like
 from muster._state.export import write
 from muster._tensors.dtensor import local
+from safetensors.torch import load_file
 from torch import nn
-
-try:
-    from safetensors.torch import load_file
-    from torch.distributed._functional_collectives import AsyncCollectiveTensor
-    from torch.distributed.checkpoint import HuggingFaceStorageReader, load
-    from torch.distributed.checkpoint.state_dict import get_state_dict
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
-    from torch.distributed.tensor import DTensor, Partial, Shard
-    from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
-    from torch.distributed.tensor.placement_types import _StridedShard
-except ImportError as error:
-    raise unittest.SkipTest("they need a recent PyTorch, and safetensors") from error
+from torch.distributed._functional_collectives import AsyncCollectiveTensor
+from torch.distributed.checkpoint import HuggingFaceStorageReader, load
+from torch.distributed.checkpoint.state_dict import get_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, Partial, Shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.distributed.tensor.placement_types import _StridedShard
 
 # `Member("2d").update().save(...)` wrote the positions in format version 1. Never record them again.
 RECORDED = Path(__file__).resolve().parents[3] / "ml/inference/testdata/group-v1"

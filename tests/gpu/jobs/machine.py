@@ -1,4 +1,4 @@
-"""Runs the `cuda` build of Muster on a machine with stand-in GPUs. scripts/test-gpu.sh sets the variables used here."""
+"""Runs the `cuda` build of Muster on a machine with stand-in GPUs. tests/runner/gpu.py sets the variables used here."""
 
 import contextlib
 import functools
@@ -12,9 +12,9 @@ import threading
 import time
 from pathlib import Path
 
-MUSTER = os.environ["MUSTER_CUDA"]
+MUSTER = os.environ.get("MUSTER_CUDA", "")
 # Holds the libraries, the kernel cache that all tests share, and the PTX of every kernel that they load.
-WORK = Path(os.environ["GPU_TEST_DIR"])
+WORK = Path(os.environ.get("GPU_TEST_DIR", "target/gpu"))
 JOBS = Path(__file__).resolve().parent
 
 # A debug build needs up to half a minute to compile one kernel, and a job has hundreds.

@@ -1,4 +1,4 @@
-//! Checks `tests/e2e/selection.txt`, the end-to-end tests that `scripts/test.sh` runs by default.
+//! Checks the end-to-end tests of the default tier, which `.config/nextest.toml` lists.
 
 use std::path::Path;
 
@@ -11,9 +11,14 @@ fn read(file: &str) -> String {
 }
 
 fn selection() -> Vec<String> {
-    let list = read("selection.txt");
-    let names = list.lines().filter(|line| !line.starts_with('#'));
-    names.map(str::to_owned).collect()
+    let config = read("../../.config/nextest.toml");
+    config
+        .lines()
+        .skip_while(|line| *line != "[profile.default]")
+        .take_while(|line| *line != r#"""""#)
+        .filter_map(|line| line.strip_prefix("| test(=")?.strip_suffix(')'))
+        .map(str::to_owned)
+        .collect()
 }
 
 #[test]
@@ -23,7 +28,7 @@ fn selected_tests_exist() {
         let source = read(&format!("{}.rs", module.replace("::", "/")));
         assert!(
             source.contains(&format!("fn {function}()")),
-            "{name} is not a test; update tests/e2e/selection.txt"
+            "{name} is not a test; update .config/nextest.toml"
         );
     }
 }
@@ -38,7 +43,7 @@ fn every_module_has_a_selected_test() {
         let prefix = format!("{module}::");
         assert!(
             selection.iter().any(|name| name.starts_with(&prefix)),
-            "add a short test of `{module}` to tests/e2e/selection.txt"
+            "add a short test of `{module}` to .config/nextest.toml"
         );
     }
 }

@@ -62,9 +62,8 @@ fn lock_waits_for_its_holder() {
     let first = lock_file(&path).unwrap();
     thread::scope(|scope| {
         let second = scope.spawn(|| lock_file(&path).map(drop));
-        // A slow machine can only hide a broken lock, and cannot fail a working one.
-        thread::sleep(Duration::from_millis(100));
-        assert!(!second.is_finished(), "the lock was taken twice");
+        let other = std::fs::File::open(&path).unwrap();
+        assert!(other.try_lock().is_err(), "the file is not locked");
         drop(first);
         second.join().unwrap().unwrap();
     });

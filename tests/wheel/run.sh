@@ -1,11 +1,11 @@
 #!/bin/sh
 # Installs Muster into a clean virtual environment outside the checkout, and trains the digits examples there.
 #
-#   scripts/test-wheel.sh WHEEL
-#   scripts/test-wheel.sh SDIST                                   # these two compile it
-#   scripts/test-wheel.sh "git+file://$PWD#subdirectory=python"
+#   sh scripts/test.sh wheel WHEEL
+#   sh scripts/test.sh wheel SDIST                                   # these two compile it
+#   sh scripts/test.sh wheel "git+file://$PWD#subdirectory=python"
 #
-# PYTHON names the interpreter. If it has torch, the environment can import that, and a muster.Run script is tested too.
+# PYTHON names an interpreter with torch, which the new environment imports to test a muster.Run script.
 set -eu
 case $#:${1:-} in
 1:git+*) package=$1 ;;
@@ -19,7 +19,7 @@ case $#:${1:-} in
     exit 2
     ;;
 esac
-examples=$(realpath "$(dirname "$0")/../examples")
+examples=$(realpath "$(dirname "$0")/../../examples")
 python=${PYTHON:-python3}
 digits_hash=38bcc38d9c13
 
@@ -32,7 +32,7 @@ export MUSTER_STATE="$work/state" MUSTER_CACHE="$work/cache" XDG_CONFIG_HOME="$w
 
 "$python" -m venv venv
 venv/bin/pip install --quiet "$package"
-torch=$("$python" -c 'import importlib.util as u; s = u.find_spec("torch"); print(s.origin if s else "")')
+torch=$("$python" -c 'import importlib.util as u; print(u.find_spec("torch").origin)')
 PATH=$work/venv/bin:$PATH
 
 # Runs muster with --json among these arguments, and prints the hash of the parameters that it trained.
@@ -52,10 +52,6 @@ muster --version
 expect "the command" "$(command -v muster)" "$work/venv/bin/muster"
 expect "the digits job on two ranks" "$(final_hash train --json digits/job.toml --workers 2)" $digits_hash
 
-if [ -z "$torch" ]; then
-    echo "SKIPPED: $python has no torch; PYTHON=... names one that does"
-    exit
-fi
 # Appended to the search path, so the wheel takes precedence over a package beside torch.
 dirname "$(dirname "$torch")" > "$(python -c 'import site; print(site.getsitepackages()[0])')/torch.pth"
 expect "the package" "$(python -c 'import muster, sys; print(muster.__file__.startswith(sys.prefix))')" True

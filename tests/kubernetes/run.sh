@@ -1,7 +1,7 @@
 #!/bin/bash
 # Tests the Helm chart, the Dockerfile's last stage and the Compose file, without Docker and without a kubelet.
 #
-#   scripts/test-kubernetes.sh WHEEL_OR_BINARY [HELM_OPTION...]     for example: --set worker.jobAccount=muster
+#   sh scripts/test.sh kubernetes [WHEEL_OR_BINARY [HELM_OPTION...]]    for example: --set worker.jobAccount=muster
 #
 # The chart is installed on a real control plane, and its pods are run with runc. Apart from building the image,
 # everything runs in network, mount and process namespaces of its own, with no route out.
@@ -9,7 +9,7 @@
 # Needs root, and on the PATH: etcd, kube-apiserver, kube-controller-manager, kube-scheduler, kubectl, helm,
 # docker-compose, runc, debootstrap, ip, curl, openssl and python3. See docs/internals/testing.md.
 set -euo pipefail
-tests=$(realpath "$(dirname "$0")/../tests/kubernetes")
+tests=$(realpath "$(dirname "$0")")
 
 if [ "${1:-}" != --in-namespaces ]; then
     [ -f "${1:-}" ] || { echo "usage: $0 WHEEL_OR_BINARY [HELM_OPTION...]" >&2; exit 2; }

@@ -1,21 +1,18 @@
 #!/bin/sh
-# Runs the bucket tests against SeaweedFS, a real S3 server, in a network namespace with no route out.
+# Runs a command beside SeaweedFS, a real S3 server, in a network namespace with no route out. The command gets the
+# AWS_* variables, and an empty bucket named `muster`.
 #
-#     sh scripts/test-s3.sh              the tests in tests/e2e/buckets
-#     sh scripts/test-s3.sh COMMAND...   any command, with AWS_* set and an empty bucket named `muster`
+#     sh tests/s3/with-seaweedfs.sh COMMAND...
 #
 # SeaweedFS and rclone are installed from conda-forge into S3_TOOLS (default: target/s3), with micromamba.
 set -eu
 script=$(realpath "$0")
-cd "$(dirname "$script")/.."
+cd "$(dirname "$script")/../.."
+[ $# -gt 0 ] || { echo "usage: $0 COMMAND..." >&2; exit 2; }
 
 if [ -z "${MUSTER_TEST_S3:-}" ]; then
     S3_TOOLS=$(realpath -m "${S3_TOOLS:-target/s3}")
     [ -x "$S3_TOOLS/bin/weed" ] || micromamba create -y -q -p "$S3_TOOLS" -c conda-forge seaweedfs rclone
-    if [ $# = 0 ]; then
-        cargo test --workspace --test e2e --no-run
-        set -- cargo test --offline --workspace --test e2e -- buckets::
-    fi
     S3_DATA=$(mktemp -d)
     trap 'rm -rf "$S3_DATA"' EXIT
     export S3_TOOLS S3_DATA MUSTER_TEST_S3=127.0.0.1:8333

@@ -1,0 +1,50 @@
+"""The warnings for versions of PyTorch and of frameworks that Muster was not tested with."""
+
+import functools
+import logging
+import re
+
+import torch
+
+from muster._host.launcher import is_in_group, is_relaunch_expected, starts_as_first_rank
+
+_OLDEST_TORCH = "1.13"
+_OLDEST_TORCH_FOR_GROUPS = "2.13"
+_NEWEST_TORCH = "2.16"
+
+
+@functools.cache
+def warn_if_torch_is_untested() -> None:
+    """Warn once on rank 0 if PyTorch is outside the tested range."""
+    if not starts_as_first_rank() or is_relaunch_expected():
+        return
+    if is_in_group():
+        subject = "Muster's replica groups were"
+        oldest = _OLDEST_TORCH_FOR_GROUPS
+    else:
+        subject = "Muster was"
+        oldest = _OLDEST_TORCH
+    if not _is_in_range(torch.__version__, oldest, _NEWEST_TORCH):
+        logging.getLogger("muster").warning(
+            f"warning: PyTorch {torch.__version__} is installed, but {subject} tested only with {oldest} to"
+            f" {_NEWEST_TORCH}; install a version in that range, or compare a few steps with plain PyTorch"
+        )
+
+
+def warn_if_untested(package: str, installed: str, oldest: str, newest: str) -> None:
+    """Warn on rank 0 if ``installed`` is outside the tested range."""
+    if not _is_in_range(installed, oldest, newest) and starts_as_first_rank():
+        tested = oldest if oldest == newest else f"{oldest} and {newest}"
+        logging.getLogger("muster").warning(
+            f"warning: {package} {installed} is installed, but Muster's adapter uses its private APIs and was tested"
+            f" only with {tested}; install a version in that range, or compare a few steps with the stock trainer"
+        )
+
+
+def _is_in_range(installed: str, oldest: str, newest: str) -> bool:
+    """Compare versions without their patch numbers."""
+    return _minor_version(oldest) <= _minor_version(installed) <= _minor_version(newest)
+
+
+def _minor_version(version: str) -> tuple[int, ...]:
+    return tuple(int(number) for number in re.findall(r"\d+", version)[:2])

@@ -1,0 +1,106 @@
+"""The command line of the test runner."""
+
+import argparse
+import difflib
+import os
+import signal
+import sys
+
+from . import environments, inventory, lint, tiers, tools
+from .catalog import PACKAGE_SUITES, SUITES
+from .suite import Options, Tier, Versions
+from .system import Failure
+
+DESCRIPTION = """\
+Without a suite, runs the default tier, which needs only Rust and a C compiler.
+--all adds the other end-to-end tests. Further arguments go to the suite's tool:
+
+  sh scripts/test.sh rust kills::
+  sh scripts/test.sh adapters --full -k lightning
+"""
+
+
+def install() -> None:
+    environments.NEWEST.python()
+    environments.LINTERS.python()
+    tools.add_prometheus_to_path()
+
+
+def pin() -> None:
+    for environment in environments.PINNED:
+        environment.pin()
+
+
+TIERS = {"ci": Tier.CI, "full": Tier.FULL}
+TASKS = {
+    "tiers": (inventory.check, "count the tests per tier, and check that none is left out"),
+    "lint": (lint.check, "run ruff and mypy"),
+    "install": (install, "install the packages of the CI tier in advance"),
+    "pin": (pin, "update the pinned versions in tests/environments"),
+}
+
+
+def create_parser() -> argparse.ArgumentParser:
+    lines = ["suites:"]
+    lines += [f"  {suite.name:<12}{suite.summary}" for suite in SUITES.values()]
+    lines += ["", "in place of a suite:"]
+    lines += [f"  {name:<12}run all suites of the {name} tier" for name in TIERS]
+    lines += [f"  {name:<12}{summary}" for name, (_, summary) in TASKS.items()]
+    parser = argparse.ArgumentParser(
+        prog="sh scripts/test.sh",
+        usage="%(prog)s [--all | SUITE [OPTION...] [ARGUMENT...]]",
+        description=DESCRIPTION,
+        epilog="\n".join(lines),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    parser.add_argument("suite", metavar="SUITE", help=argparse.SUPPRESS)
+    parser.add_argument("--full", action="store_true", help="also run the suite's tests that CI leaves out")
+    parser.add_argument(
+        "--env",
+        choices=[versions.value for versions in Versions],
+        default="newest",
+        help="the versions of PyTorch and the frameworks (default: newest)",
+    )
+    parser.add_argument("--allow-skips", action="store_true", help="pass even if this machine cannot run some tests")
+    return parser
+
+
+def main() -> None:
+    parser = create_parser()
+    parsed, arguments = parser.parse_known_args()
+    name = parsed.suite
+    versions = Versions(parsed.env)
+    names = [*SUITES, *TIERS, *TASKS]
+    if name not in names:
+        similar = difflib.get_close_matches(name, names, n=1)
+        advice = f"did you mean {similar[0]!r}?" if similar else "--help lists the suites"
+        parser.error(f"unknown suite {name!r}; {advice}")
+    if name not in SUITES and (arguments or parsed.full):
+        parser.error(f"{name} takes neither --full nor arguments; name one suite instead")
+    if versions != Versions.NEWEST and name not in TIERS and SUITES.get(name) not in PACKAGE_SUITES:
+        parser.error(f"--env does not apply to {name}, only to the suites of the Python package")
+
+    # The tests start Python hundreds of times, and each start would compile the same modules.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    # A shell's background job ignores SIGINT, and the processes that tests interrupt would inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    if name in TASKS:
+        task, _ = TASKS[name]
+        task()
+    elif name in TIERS:
+        tiers.run(Options(TIERS[name], versions, parsed.allow_skips, arguments))
+    else:
+        suite = SUITES[name]
+        tier = Tier.FULL if parsed.full else max(suite.tier, Tier.CI)
+        suite.run(Options(tier, versions, parsed.allow_skips, arguments))
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except Failure as failure:
+        sys.exit(f"error: {failure}")
+    except KeyboardInterrupt:
+        sys.exit(128 + signal.SIGINT)

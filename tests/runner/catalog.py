@@ -1,0 +1,73 @@
+"""All suites, in the order in which a tier runs them."""
+
+from . import commands
+from .commands import CommandSuite
+from .environments import OLDEST_FRAMEWORKS, OLDEST_TORCH, OLDEST_TRANSFORMERS_5
+from .gpu import CudaSuite, KernelSuite
+from .python import ALL_FILES, PythonSuite
+from .rust import RustSuite
+from .suite import Suite, Tier
+
+# The suites of the Python package, with the longest first.
+PACKAGE_SUITES: list[Suite] = [
+    PythonSuite(
+        "python",
+        Tier.CI,
+        "muster.Run, the client, and the commands that run programs",
+        folder="python/tests",
+        oldest={OLDEST_TORCH: ALL_FILES},
+    ),
+    PythonSuite(
+        "adapters",
+        Tier.CI,
+        "Accelerate, Transformers, TRL, Sentence Transformers and Lightning",
+        folder="python/tests/adapters",
+        oldest={
+            OLDEST_FRAMEWORKS: ALL_FILES,
+            OLDEST_TRANSFORMERS_5: ("test_trl.py", "test_grpo.py", "test_quantization.py"),
+        },
+    ),
+    PythonSuite(
+        "groups",
+        Tier.CI,
+        "replica groups: FSDP, tensor and pipeline parallelism",
+        folder="python/tests/groups",
+        oldest={OLDEST_TRANSFORMERS_5: ALL_FILES},
+    ),
+    PythonSuite(
+        "devices",
+        Tier.CI,
+        "muster.Run with its state on a simulated device",
+        folder="python/tests/devices",
+        oldest={OLDEST_TRANSFORMERS_5: ALL_FILES},
+    ),
+    PythonSuite(
+        "debugging",
+        Tier.CI,
+        "hangs, loss spikes, audits, replay, diff, rewind and fork",
+        folder="python/tests/debugging",
+        oldest={OLDEST_TRANSFORMERS_5: ALL_FILES},
+    ),
+]
+
+OTHER_SUITES: list[Suite] = [
+    RustSuite("rust", Tier.DEFAULT, "unit tests, simulations and end-to-end tests"),
+    CommandSuite("dashboard", Tier.CI, "the dashboard, in Chromium", commands.dashboard, ("tests/page/*.test.js",)),
+    CommandSuite("alerts", Tier.CI, "the Prometheus alerts", commands.alerts),
+    PythonSuite("runner", Tier.CI, "this test runner", folder="tests/runner/tests"),
+    PythonSuite("systemd", Tier.FULL, "limits under cgroup v2 and systemd, in user-mode Linux", folder="tests/systemd"),
+    PythonSuite(
+        "team",
+        Tier.FULL,
+        "terminals, Jupyter and full disks on a shared cluster",
+        folder="tests/team",
+        wrapper=("unshare", "--mount"),
+    ),
+    CommandSuite("s3", Tier.FULL, "the bucket tests, against SeaweedFS", commands.s3),
+    CommandSuite("kubernetes", Tier.FULL, "the Helm chart, the image and the Compose file", commands.kubernetes),
+    CommandSuite("wheel", Tier.FULL, "installing the wheel, or a given package", commands.wheel),
+    CudaSuite("cuda", Tier.FULL, "the CUDA build, against a stand-in driver", folder="tests/gpu/jobs"),
+    KernelSuite("kernels", Tier.FULL, "the device code, on CubeCL's CPU runtime"),
+]
+
+SUITES = {suite.name: suite for suite in OTHER_SUITES + PACKAGE_SUITES}

@@ -1,0 +1,69 @@
+"""The Python environments in tests/environments: ``NAME.in`` lists the packages, and ``NAME.txt`` pins them."""
+
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from . import cuda_stubs, tools
+from .system import ROOT, TARGET, installation, output, run
+
+SOURCES = ROOT / "tests/environments"
+# PyTorch's wheel depends on gigabytes of these packages, which only a GPU needs.
+GPU_PACKAGES = ("nvidia-", "cuda-", "triton==")
+
+
+@dataclass(frozen=True)
+class Environment:
+    """A virtual environment with pinned packages."""
+
+    name: str
+    python_version: str
+
+    def requirements(self) -> str:
+        return (SOURCES / f"{self.name}.txt").read_text()
+
+    def resolve(self) -> str:
+        """Return the latest versions that the list of packages allows."""
+        options = ["--quiet", "--no-header", "--no-annotate", f"--python-version={self.python_version}"]
+        resolved = output(tools.uv(), "pip", "compile", *options, SOURCES / f"{self.name}.in")
+        return "".join(line for line in resolved.splitlines(keepends=True) if not line.startswith(GPU_PACKAGES))
+
+    def pin(self) -> None:
+        header = f"# Generated from {self.name}.in by `sh scripts/test.sh pin`.\n"
+        (SOURCES / f"{self.name}.txt").write_text(header + self.resolve())
+
+    def python(self) -> Path:
+        """Install the environment if necessary, and return its interpreter."""
+        folder = TARGET / "environments" / self.name
+        python = folder / "bin/python"
+        requirements = [line for line in self.requirements().splitlines() if not line.startswith("#")]
+        with installation(folder, "\n".join([self.python_version, *requirements])) as is_needed:
+            if is_needed:
+                run(tools.uv(), "venv", "--quiet", "--no-project", "--python", self._base_python(), folder)
+                run(tools.uv(), "pip", "install", "--quiet", "--no-deps", "--python", python, *requirements)
+                for torch in folder.glob("lib/python*/site-packages/torch"):
+                    cuda_stubs.build(torch / "lib")
+        return python
+
+    def _base_python(self) -> str | Path:
+        if not shutil.which("micromamba"):
+            # uv finds this version on the machine, or downloads it.
+            return self.python_version
+        return tools.conda_packages(f"python-{self.python_version}", f"python={self.python_version}") / "python"
+
+
+class UnpinnedEnvironment(Environment):
+    """A virtual environment with today's releases."""
+
+    def requirements(self) -> str:
+        return self.resolve()
+
+
+NEWEST = Environment("newest", python_version="3.13")
+OLDEST_TORCH = Environment("oldest-torch", python_version="3.10")
+OLDEST_FRAMEWORKS = Environment("oldest-frameworks", python_version="3.11")
+OLDEST_TRANSFORMERS_5 = Environment("oldest-transformers-5", python_version="3.11")
+LINTERS = Environment("linters", python_version="3.13")
+UNPINNED = UnpinnedEnvironment("unpinned", python_version="3.13")
+
+PINNED = (NEWEST, OLDEST_TORCH, OLDEST_FRAMEWORKS, OLDEST_TRANSFORMERS_5, LINTERS)

@@ -1,0 +1,41 @@
+"""Runs ruff on the Python code, and mypy on the code that is not a test."""
+
+from . import environments
+from .system import TARGET, run
+
+LINTED = """
+    benches cli/src/sandbox examples ml/tables/testdata python scripts/docs
+    tests/gpu/jobs tests/kubernetes tests/runner tests/systemd tests/team
+    worker/program/src/hang worker/program/src/snapshot
+"""
+TYPE_CHECKED = """
+    benches/batches.py benches/buckets.py benches/checkpoints.py benches/checkpoints_script.py benches/device_memory.py
+    benches/frameworks.py benches/frameworks_script.py benches/groups.py benches/groups_script.py benches/kill_curve.py
+    benches/models/forecasts.py benches/recording.py benches/reduction.py benches/report benches/trainers.py
+    cli/src/sandbox/python examples python/muster scripts/docs tests/kubernetes tests/runner
+    worker/program/src/hang worker/program/src/snapshot/sitecustomize.py
+"""
+
+
+def check() -> None:
+    programs = environments.LINTERS.python().parent
+    ruff_options = ["--no-cache", "--config=python/pyproject.toml", "--extend-exclude=examples/gpt2"]
+    run(programs / "ruff", "check", *ruff_options, *LINTED.split())
+    run(programs / "ruff", "format", "--check", *ruff_options, *LINTED.split())
+    run(
+        programs / "mypy",
+        "--config-file=python/pyproject.toml",
+        "--python-version=3.11",
+        f"--cache-dir={TARGET / 'mypy'}",
+        "--explicit-package-bases",
+        "--exclude=examples/gpt2/|tests/runner/tests/",
+        # Third-party types are ignored, so that the result does not depend on a version of PyTorch.
+        "--no-site-packages",
+        "--ignore-missing-imports",
+        "--allow-subclassing-any",
+        "--allow-untyped-decorators",
+        "--no-warn-return-any",
+        "--no-warn-unused-ignores",
+        *TYPE_CHECKED.split(),
+        variables={"MYPYPATH": "python:scripts/docs:examples/gallery:tests/kubernetes:cli/src/sandbox/python"},
+    )
