@@ -17,16 +17,27 @@ jobs:
         versions: [newest, oldest, unpinned]
     runs-on: ubuntu-24.04
     timeout-minutes: 360
+    # The systemd suite needs Debian 12's packages, and other tests mount disks and create control groups.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --cgroupns=host --init --shm-size=4g
     env:
       CARGO_INCREMENTAL: "0"
     steps:
       - uses: actions/checkout@v5
-      - uses: ./.github/actions/setup
+      - uses: actions/setup-node@v5
+        with:
+          node-version: "22"
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-nextest
       - name: Install system packages
         run: |
-          sudo apt-get update
-          sudo apt-get install -y tmux debootstrap debian-archive-keyring
-      - run: sudo --preserve-env env "PATH=$PATH" sh scripts/test.sh full --env ${{ matrix.versions }}
+          apt-get update
+          apt-get install -y --no-install-recommends chromium debootstrap fonts-dejavu-core iproute2 \
+            python3-pip python3-venv runc tmux
+      - run: sh scripts/test.sh full --env ${{ matrix.versions }}
       - uses: actions/upload-artifact@v4
         if: always()
         with:

@@ -49,8 +49,7 @@ def _compile(library: Path, functions: dict[str, set[str]]) -> None:
     version_script = "STUB {};\n"
     for version, names in functions.items():
         for name in names:
-            result = 0 if SUCCESSFUL_FUNCTION.match(name) else CUDA_ERROR_NO_DEVICE
-            definitions.add(f"long {name}(void) {{ return {result}; }}\n")
+            definitions.add(_definition(name))
         if version:
             members = "".join(f"{name}; " for name in names)
             version_script += f"{version} {{ {members}}};\n"
@@ -59,3 +58,10 @@ def _compile(library: Path, functions: dict[str, set[str]]) -> None:
         Path(folder, "stub.map").write_text(version_script)
         linker_options = f"-Wl,-soname,{library.name},--version-script=stub.map"
         run("cc", "-shared", "-fPIC", linker_options, "-o", library, "stub.c", folder=Path(folder))
+
+
+def _definition(name: str) -> str:
+    if name in ("cudaGetErrorString", "cudaGetErrorName"):
+        return f'const char *{name}(void) {{ return "no CUDA-capable device is detected"; }}\n'
+    result = 0 if SUCCESSFUL_FUNCTION.match(name) else CUDA_ERROR_NO_DEVICE
+    return f"long {name}(void) {{ return {result}; }}\n"

@@ -3,8 +3,6 @@
 import pytest
 from uml import wait_for
 
-pytestmark = pytest.mark.full
-
 SERVICE_GROUP = "/sys/fs/cgroup/system.slice/muster-worker.service"
 LIMITS = "--cpus 0.5 --memory 128MiB"
 # The buffer fits in the guest, so only the job's limit can cause a kill.

@@ -5,7 +5,8 @@ environment, directory and standard streams. It accepts a script or ``-c``, and 
 Python, so programs are still started, restarted and killed by Muster's own code.
 
 Use ``sys.executable`` instead if a test signals a tree of processes, or depends on what happens before torch is
-imported: the interpreter is not a descendant of the command, and has one thread and a fixed hash seed.
+imported or after the ``atexit`` handlers. The interpreter is not a descendant of the command, has one thread and a
+fixed hash seed, and runs no destructors at its exit.
 """
 
 import atexit
@@ -28,6 +29,8 @@ _START_VARIABLES = {
     "PYTHONHASHSEED": "0",
     "PYTHONUNBUFFERED": "1",
 }
+# Frameworks look for a GPU on import. If that called CUDA, Muster would not fork programs from this interpreter.
+_IMPORT_VARIABLES = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1", "CUDA_VISIBLE_DEVICES": ""}
 
 
 @cache
@@ -43,7 +46,7 @@ def warm_python(*modules):
         code = f"__import__('runpy').run_path({str(_HERE / 'server.py')!r})['main']({listener.fileno()}, {modules})"
         server = subprocess.Popen(
             [sys.executable, "-c", code],
-            env=os.environ | _START_VARIABLES,
+            env=os.environ | _START_VARIABLES | _IMPORT_VARIABLES,
             pass_fds=[listener.fileno()],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

@@ -1,8 +1,10 @@
 """Imports torch, and forks two processes for each client: an interpreter, and a supervisor that waits for it."""
 
+import atexit
 import ctypes
 import gc
 import importlib
+import io
 import marshal
 import os
 import select
@@ -41,7 +43,27 @@ def main(descriptor, modules):
             supervise(interpreter, connection)
     os.chdir(folder)
     initialize(variables)
-    run(arguments)
+    try:
+        run(arguments)
+    except SystemExit as error:
+        if not isinstance(error.code, int | None):
+            raise
+        exit_quickly(error.code or 0)
+    except Exception:
+        sys.excepthook(*sys.exc_info())
+        exit_quickly(1)
+    exit_quickly(0)
+
+
+def exit_quickly(code):
+    """Exit as Python does, but without destroying the imported modules, which takes longer than a short job."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    for stream in [sys.stdout, sys.stderr, *gc.get_objects()]:
+        if type(stream) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            with suppress(OSError, ValueError):
+                stream.flush()
+    os._exit(code)
 
 
 def fork_for_each_client(descriptor):
