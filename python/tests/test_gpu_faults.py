@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from warm_python import warm_python
 
 NVML = Path(MUSTER).parent / "deps" / "libmuster_standin_nvml.so"
 ECC_ERROR = "CUDA error: uncorrectable ECC error encountered"
@@ -51,7 +52,8 @@ class GpuTest(LauncherTest):
         libraries = os.pathsep.join(filter(None, [str(folder), os.environ.get("LD_LIBRARY_PATH")]))
         standin = {"STANDIN_GPUS": str(num_gpus), "STANDIN_MACHINE": str(os.getpid()), "STANDIN_FAULTS": str(folder)}
         options = ("--detect-ms", "10000", *options)
-        return self.launch(folder, *options, LD_LIBRARY_PATH=libraries, **standin, **variables)
+        command = (warm_python(), "main.py")
+        return self.launch(folder, *options, command=command, LD_LIBRARY_PATH=libraries, **standin, **variables)
 
     def events(self, launcher):
         lines = launcher.read("state/train/job/coordinator/events/job.jsonl").splitlines()

@@ -71,11 +71,14 @@ class ScriptRunner:
             with suppress(subprocess.TimeoutExpired):
                 for process in processes:
                     process.wait(TIMEOUT_S)
+            code = processes[0].poll()
             for process in processes:
                 process.kill()
                 process.wait()
             log.seek(0)
-            return RunResult(processes[0].returncode, log.read(), len(os.listdir(markers)))
+            output = log.read()
+            assert code is not None, f"the run did not end within {TIMEOUT_S} s:\n{output}"
+            return RunResult(code, output, len(os.listdir(markers)))
 
 
 def _launchers(ranks):

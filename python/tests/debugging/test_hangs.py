@@ -80,7 +80,8 @@ class HangTest(LauncherTest):
             "deadlock": f"^rank 1 is blocked at {location('deadlock')}; ranks 0, 2 are waiting in all_reduce",
             "gil": f"^rank 1 is holding the GIL at {location('gil')}; ranks 0, 2",
             "subgroup": f"each other: rank 1 is waiting in all_reduce[^;]* at {location('subgroup')}; ranks 0, 2",
-            "recv": f"each other: rank 1 is waiting in recv at {location('recv')}; ranks 0, 2",
+            # PyTorch 2.16 also records the peer.
+            "recv": f"each other: rank 1 is waiting in recv( 1<-0)? at {location('recv')}; ranks 0, 2",
             "start": "^rank 1 is yet to call init_process_group; ranks 0, 2 are waiting in init_process_group",
         }
         options = (*OPTIONS, "--nproc", "3", "--json", "--max-restarts", str(len(reasons)))

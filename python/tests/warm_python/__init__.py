@@ -50,7 +50,6 @@ def warm_python(*modules):
             pass_fds=[listener.fileno()],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            start_new_session=True,
         )
     atexit.register(server.communicate)
     atexit.register(server.kill)

@@ -22,6 +22,8 @@ PR_SET_CHILD_SUBREAPER = 36
 
 
 def main(descriptor, modules):
+    # Linux divides CPU time equally among sessions, so in a new session the programs would starve their ranks.
+    os.setpgid(0, 0)
     gc.disable()
     for module in modules:
         importlib.import_module(module)
