@@ -4,6 +4,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
+from torch import nn
+
 from muster._adapter.split_effect import NOISE_LEVELS, SplitEffect, SplitMeter
 from muster._adapter.splitting import SplitMode, Splitting, choose_mode
 from muster._checks.monitor import LOSS_TOPICS
@@ -50,9 +52,9 @@ class AdapterRun(Run):
         """Whether the optimizer's state is divided among the ranks, so that the trainer cannot save it."""
         return self._state.is_sharded
 
-    def watch_frozen(self, parameters: list[tuple[str, Any]]) -> None:
-        """Check named parameters outside the run's models like its own frozen ones. Call this before :meth:`steps`."""
-        self._state.frozen += parameters
+    def watch_frozen(self, model: nn.Module, parameters: list[tuple[str, Any]]) -> None:
+        """Check named parameters of another model like the run's frozen ones. Call this before :meth:`steps`."""
+        self._state.watch_frozen(model, parameters)
 
     def set_evaluator(self, evaluator: Evaluator) -> None:
         """Run ``evaluator`` after each :meth:`request_evaluation`. Call this once, before :meth:`steps`."""

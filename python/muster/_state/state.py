@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 
 from muster._serialize import dumps, dumps_loadable, loads, require_serializable
 from muster._state.appendix import Appendix
-from muster._state.bitsandbytes import prepare_layers
+from muster._state.bitsandbytes import is_from_bitsandbytes, prepare_layers
 from muster._state.buffers import Buffers
 from muster._state.export import describe_weights
 from muster._state.journal import Journal
@@ -132,6 +132,13 @@ class State:
         self._undeclared = [parameter for key, parameter in optimized.items() if key not in stored]
         addable = [parameter for key, (_, parameter) in named.items() if key in declared and key not in optimized]
         self.optimizer_states = [self._optimizer_type(part, self._weights, addable) for part in self.optimizers]
+
+    def watch_frozen(self, model: nn.Module, parameters: list[tuple[str, Any]]) -> None:
+        """Add frozen parameters of a model that is not part of the state. Call this before :meth:`attach`."""
+        # A quantized layer may change the dtype of its bias in a forward pass.
+        converted = {id(getattr(layer, "bias", None)) for layer in model.modules() if is_from_bitsandbytes(layer)}
+        self.frozen += parameters
+        self._constant += [pair for pair in parameters if id(pair[1]) not in converted]
 
     def plan_layout(self) -> None:
         """Record the initial settings, and size the memory. Call this again if the parts or values have changed."""

@@ -50,7 +50,7 @@ class TrlLoop(Loop):
             options["unfreeze"] = [*options["unfreeze"], self._reference]
             return super()._create_run(*parts, self._reference, **options)
         run = super()._create_run(*parts, **options)
-        run.watch_frozen(own)
+        run.watch_frozen(self._reference, own)
         return run
 
     def _settings(self) -> dict[str, Any]:

@@ -5,6 +5,7 @@ import unittest
 from importlib.metadata import version
 from pathlib import Path
 
+import pytest
 from kills import plan, seeds
 from transformers_case import TransformersTest
 
@@ -40,12 +41,15 @@ class StockTest(TrlTest):
         self.assert_no_warnings(actual)
         return actual
 
+    @pytest.mark.full
     def test_sum_of_all_dpo_losses_matches_with_a_synchronized_reference(self):
         self.compare(args={"loss_type": DPO_LOSSES, "label_smoothing": 0.1, **SYNC})
 
+    @pytest.mark.full
     def test_dpo_matches_with_an_adapter_and_precomputed_log_probabilities(self):
         self.compare(variations=["new adapter"], args={"ld_alpha": 0.5, **PRECOMPUTE})
 
+    @pytest.mark.full
     def test_kto_keeps_its_batches_whole_with_surplus_shards(self):
         actual = self.compare(kind="KTO", trainer={"shards": 7})
         self.assertGreater(actual.history[0]["kl"], 0)
@@ -88,22 +92,29 @@ class RanksTest(TrlTest):
     def test_synchronized_reference_survives_kills(self):
         self.survive([kill("update", 2), kill("forward", 3)], ranks=1, args=SYNC)
 
+    @pytest.mark.full
     def test_reference_adapter_survives_seeded_kills(self):
         for seed in seeds(1):
             with self.subTest(seed=seed):
                 kills = plan(seed, {"forward": 2, "update": 3}, count=2)
                 self.survive(kills, kind="KTO", variations=["trained adapter"])
 
+    @pytest.mark.full
     def test_each_rank_precomputes_for_a_dataset_in_memory(self):
         self.survive([], kind="KTO", args=PRECOMPUTE)
 
+    @pytest.mark.full
     def test_ranks_and_restarts_share_the_cache_of_a_dataset_in_files(self):
         actual = self.survive([kill("forward", 1)], args=PRECOMPUTE, variations=["files"])
         # There are five training batches and two validation batches.
         self.assertEqual(actual.output.count("PRECOMPUTING"), 7, actual.output)
 
+    @pytest.mark.full
     def test_another_reference_or_loss_is_another_experiment(self):
         job = {"folder": self.folder(), "ranks": 1, "options": SHARDS}
         self.train(**job)
-        self.assert_fails("different frozen weights (ref_model.", reference_seed=2, **job)
-        self.assert_fails("beta changed from 0.1 to 0.2", args={"beta": 0.2}, **job)
+        self.assert_fails("belong to another experiment", reference_seed=2, **job)
+        self.assert_fails("belong to another experiment", args={"beta": 0.2}, **job)
+        longer = {"num_train_epochs": 3}
+        self.assert_fails("different frozen weights (ref_model.", reference_seed=2, args=longer, **job)
+        self.assertIn("beta changed from 0.1 to 0.2", self.train(args={"beta": 0.2, **longer}, **job).output)
