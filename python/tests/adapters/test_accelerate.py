@@ -1,5 +1,6 @@
 """Compares `muster.accelerate` in one process with as many stock processes as it has shards."""
 
+import pytest
 from accelerate_case import RANDOM_LAYERS, AccelerateTest, loader_option, option, step_limit
 
 STREAM = """
@@ -37,6 +38,7 @@ class StockTest(AccelerateTest):
         actual = self.compare(shards=3)
         self.assertEqual((actual.final["step"], actual.final["metrics"]["ids"]), (12, list(range(39, 50))))
 
+    @pytest.mark.full
     def test_loaders_match(self):
         for edits in (
             {"batch_size=2": "batch_size=2, drop_last=True, num_workers=1"},
@@ -50,29 +52,35 @@ class StockTest(AccelerateTest):
             with self.subTest(edits):
                 self.compare(edits)
 
+    @pytest.mark.full
     def test_one_shard_matches_a_plain_process(self):
         self.compare(loader_option("use_seedable_sampler=True"), shards=1)
 
+    @pytest.mark.full
     def test_loop_without_accumulate_matches_up_to_a_step_limit(self):
         edits = {"steps=2": "steps=1", "with accelerator.accumulate(model)": "if True"}
         self.assertEqual(self.compare(edits, step_limit(13)).final["step"], 13)
 
+    @pytest.mark.full
     def test_scheduler_that_steps_once_per_epoch_matches(self):
         edits = {"scheduler.step()": "", "# After the epoch.": "scheduler.step()"}
         self.compare(edits, option("step_scheduler_with_optimizer=False"))
 
+    @pytest.mark.full
     def test_options_of_the_process_group_and_the_project_are_accepted(self):
         project = {"accelerator = ": "project = accelerate.utils.ProjectConfiguration('.')\naccelerator = "}
         self.compare(
             project, option("project_config=project, kwargs_handlers=[accelerate.InitProcessGroupKwargs('gloo')]")
         )
 
+    @pytest.mark.full
     def test_autocast_matches(self):
         # In later steps, rounding to bfloat16 would amplify the differences.
         edits = {"loss = F.": "record('dtypes', str((inputs @ inputs.T).dtype))\nloss = F."}
         actual = self.compare(edits, option("mixed_precision='bf16'"), step_limit(1))
         self.assertEqual(set(actual.dtypes), {"torch.bfloat16"})
 
+    @pytest.mark.full
     def test_checkpoints_load_in_both_directions(self):
         adam = {"SGD(model.parameters(), 0.2, momentum=0.9)": "AdamW(model.parameters(), 0.01)"}
         stock = self.train_stock(adam)

@@ -1,5 +1,6 @@
 """Runs `muster.accelerate` under `muster run`, kills ranks, and compares the results with those of one process."""
 
+import pytest
 from accelerate_case import RANDOM_LAYERS, AccelerateTest, kill, loader_option, step_limit
 from kills import plan, seeds
 
@@ -33,6 +34,7 @@ class RanksTest(AccelerateTest):
         self.assertEqual([line for line in actual.warnings if not any(text in line for text in reports)], [])
         return actual
 
+    @pytest.mark.full
     def test_seeded_kills_give_one_result_on_any_number_of_ranks(self):
         for seed in seeds(1):
             for ranks in (1, 2, 3):
@@ -43,11 +45,13 @@ class RanksTest(AccelerateTest):
         actual = self.compare(ranks=2, kills=[kill("forward", 1), kill("save", 3), kill("evaluation", 8)])
         self.assertIn("step_3", checkpoints(actual))
 
+    @pytest.mark.full
     def test_main_process_is_killed_while_the_model_has_averaged_weights(self):
         for ranks in (1, 2):
             with self.subTest(ranks=ranks):
                 self.compare(ranks=ranks, kills=[kill("swapped", 8)])
 
+    @pytest.mark.full
     def test_main_process_is_killed_at_the_end_of_training(self):
         for edits, step in (({}, 12), (step_limit(6), 6), (EARLY_STOPPING, 8)):
             for point in ("evaluation", "after"):
@@ -55,6 +59,7 @@ class RanksTest(AccelerateTest):
                     actual = self.compare(edits, ranks=2, kills=[kill(point, step, whole_rank=True)])
                     self.assertEqual(actual.final["step"], step)
 
+    @pytest.mark.full
     def test_restart_repeats_no_finished_epoch_or_step(self):
         actual = self.compare(ranks=1, kills=[kill("forward", 4), kill("forward", 9)])
         self.assertEqual([epoch for epoch, _ in actual.epochs], [0, 1, 2])
@@ -63,9 +68,11 @@ class RanksTest(AccelerateTest):
     def test_more_ranks_than_shards_are_refused(self):
         self.assert_fails("3 ranks are more than the 2 shards", shards=2, ranks=3)
 
+    @pytest.mark.full
     def test_ranks_without_a_batch_in_the_last_step_still_update(self):
         self.compare(loader_option("even_batches=False"), {"rows[:39]": "rows[:38]"}, ranks=3)
 
+    @pytest.mark.full
     def test_only_the_main_process_writes_and_the_others_wait_for_it(self):
         reads = (
             "accelerator.wait_for_everyone()\nrecord('reads', Path('epochs.jsonl').read_text().count('\\n') > epoch)"
@@ -73,11 +80,13 @@ class RanksTest(AccelerateTest):
         actual = self.compare({"# After the epoch.": reads}, ranks=2)
         self.assertEqual((actual.reads, len(actual.epochs), len(actual.log)), ([True] * 6, 3, 15))
 
+    @pytest.mark.full
     def test_job_keeps_the_shards_of_its_first_launch(self):
         first = self.train({"range(3)": "range(1)"}, shards=None, ranks=2)
         self.assertIn("in 2 shards", first.output)
         self.assert_identical(self.train(folder=first.folder, shards=None, ranks=1), self.train(shards=2))
 
+    @pytest.mark.full
     def test_finished_job_trains_on_only_with_a_higher_limit(self):
         first = self.train(step_limit(6), ranks=2)
         self.assertEqual(self.train(step_limit(6), folder=first.folder, ranks=1).final, first.final)
@@ -93,14 +102,17 @@ class RanksTest(AccelerateTest):
         edits = {"Average()": "Average()\ntorch.manual_seed(accelerator.process_index)"}
         self.assert_fails("torch.manual_seed", edits, ranks=2)
 
+    @pytest.mark.full
     def test_restart_that_draws_fewer_random_numbers_keeps_the_order_of_the_samples(self):
         edits = {"Average()": "Average()\nif not Path('log.jsonl').exists(): torch.rand(1)"}
         self.compare(edits, ranks=1, kills=[kill("forward", 5)])
 
+    @pytest.mark.full
     def test_script_that_loads_its_latest_checkpoint_survives_kills(self):
         edits = {"# Before training.": "if found := list(Path().glob('step_?')): accelerator.load_state(max(found))"}
         self.compare(edits, ranks=1, kills=[kill("forward", 4), kill("update", 8, whole_rank=True)])
 
+    @pytest.mark.full
     def test_trigger_of_one_batch_stops_all_ranks(self):
         check = "if 7 in ids: accelerator.set_trigger()\nif stop := accelerator.check_trigger(): break"
         actual = self.compare({"# After the batch.": check, "# After the epoch.": "if stop: break"}, ranks=3)

@@ -2,11 +2,13 @@
 
 from pathlib import Path
 
+import pytest
 from transformers_case import RUNNER, TransformersTest
 
 POINTS = ("before", "during", "evaluated", "after")
 
 
+@pytest.mark.full
 class BarrierTest(TransformersTest):
     def read_files(self, kill_points=()):
         folder, script = self.folder(), Path(__file__).with_name("barrier_script.py")

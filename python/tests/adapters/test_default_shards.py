@@ -1,8 +1,10 @@
 """Tests resuming a job whose default number of shards has changed."""
 
+import pytest
 from transformers_case import TransformersTest
 
 
+@pytest.mark.full
 class DefaultShardsTest(TransformersTest):
     def test_job_keeps_its_shards_with_smaller_batches_unless_it_starts_over(self):
         folder, args = self.folder(), {"eval_strategy": "no", "save_strategy": "no", "max_steps": 2}

@@ -5,6 +5,7 @@ import unittest
 from importlib.metadata import version
 from pathlib import Path
 
+import pytest
 from kills import plan, seeds
 from transformers_case import TransformersTest
 
@@ -38,11 +39,13 @@ class StockTest(GrpoTest):
     def test_defaults_match(self):
         self.compare({}, variations=["defaults"], ignored=())
 
+    @pytest.mark.full
     def test_rewards_evaluation_and_completions_match_with_uneven_shards(self):
         args = {"beta": 0.1, "reward_weights": [1, 2, 0.5], "log_completions": True, **EVALUATION}
         actual = self.compare(args, variations=["reward model", "chat"], shards=2)
         self.assertEqual(len(actual.table), 3 * 12)
 
+    @pytest.mark.full
     def test_other_losses_match(self):
         for loss_type in ("cispo", "vespo", "grpo", "dr_grpo", "sapo", "luspo"):
             with self.subTest(loss_type):
@@ -58,6 +61,7 @@ class StockTest(GrpoTest):
         actual = self.compare({**args, "num_generations": 2, "gradient_accumulation_steps": 2})
         self.assertIn(1.0, [entry.get("completions/clipped_ratio") for entry in actual.history])
 
+    @pytest.mark.full
     def test_global_batch_of_a_stream_matches_with_an_adapter(self):
         args = {"beta": 0.1, "per_device_train_batch_size": 4, "num_generations": 2, "gradient_accumulation_steps": 1}
         self.compare(args, {"gradient_accumulation_steps": 3}, ["stream", "new adapter"], global_batch_size=12)

@@ -8,6 +8,7 @@ from unittest import mock
 
 import lightning as L
 import muster.lightning
+import pytest
 import torch
 import torchmetrics
 from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor, ModelCheckpoint
@@ -85,6 +86,7 @@ class StockComparison(LightningTest):
         self.assertEqual(len(self.messages), 1, self.messages)
         self.assertRegex(self.messages[0], "global batch size: 10 .*set accumulate_grad_batches=1 x N")
 
+    @pytest.mark.full
     def test_accumulated_batches_stay_whole_and_need_no_denominator(self):
         class Plain(Tagger):
             def training_step(self, batch, batch_idx):
@@ -95,6 +97,7 @@ class StockComparison(LightningTest):
                 self.compare(Plain, accumulate_grad_batches=per_step, shards=shards)
         self.assertEqual([message for message in self.messages if message.startswith("warning")], [])
 
+    @pytest.mark.full
     def test_accumulated_batches_can_be_split_if_samples_count_equally(self):
         class FirstToken(Tagger):
             def training_step(self, batch, batch_idx):
@@ -102,6 +105,7 @@ class StockComparison(LightningTest):
 
         self.compare(FirstToken, accumulate_grad_batches=2, shards=6)
 
+    @pytest.mark.full
     def test_hooks_see_the_same_order_counters_batches_and_outputs(self):
         for options in [{}, {"accumulate_grad_batches": 2}]:
             with self.subTest(**options):
@@ -114,6 +118,7 @@ class StockComparison(LightningTest):
                             argument.pop("loss_denominator", None)
                 self.assert_close(actual, expected)
 
+    @pytest.mark.full
     def test_limits_and_validation_intervals_match(self):
         for options in [
             {"limit_train_batches": 3, "limit_val_batches": 0.5},
@@ -130,6 +135,7 @@ class StockComparison(LightningTest):
         with mock.patch.dict(os.environ, PL_TRAINER_LIMIT_TRAIN_BATCHES="2"):
             self.assertEqual(self.compare()[1].global_step, 4)
 
+    @pytest.mark.full
     def test_plateau_scheduler_and_early_stopping_match(self):
         for options in [{}, {"val_check_interval": 2, "min_epochs": 2}]:
             with self.subTest(**options):
@@ -141,6 +147,7 @@ class StockComparison(LightningTest):
                 )
                 self.assertLess(ours.current_epoch, 4)
 
+    @pytest.mark.full
     def test_stop_from_any_hook_ends_at_the_same_step(self):
         for hook in ("training_step", "on_train_batch_end", "on_train_epoch_start"):
 
@@ -164,6 +171,7 @@ class StockComparison(LightningTest):
         self.assertEqual(ours.global_step, 0)
         self.assert_close(ours.model.state_dict(), Tagger().state_dict())
 
+    @pytest.mark.full
     def test_checkpoint_callbacks_keep_the_same_files(self):
         def callbacks():
             best = ModelCheckpoint(filename="best", monitor="val_loss", save_top_k=2, save_last="link")
@@ -174,6 +182,7 @@ class StockComparison(LightningTest):
         self.assertEqual(actual["loops"], expected["loops"])
         self.assert_close(actual["optimizer_states"][0]["state"], expected["optimizer_states"][0]["state"])
 
+    @pytest.mark.full
     def test_streams_and_several_validation_loaders_match(self):
         def stream():
             return DataLoader(Stream(), 10, collate_fn=collate)
@@ -213,6 +222,7 @@ class StockComparison(LightningTest):
             self.fit(Normalized(), loader(count, batch_size), max_epochs=1, shards=8)
             self.assertEqual(sizes, expected)
 
+    @pytest.mark.full
     def test_other_collections_and_metrics_match(self):
         class Collecting(Tagger):
             def __init__(self):
@@ -235,6 +245,7 @@ class StockComparison(LightningTest):
         for name in ("tags", "by_length", "by_batch"):
             self.assert_close(getattr(ours.model, name), getattr(stock.model, name))
 
+    @pytest.mark.full
     def test_test_validate_and_predict_use_the_best_checkpoint(self):
         results = []
         for trainer in self.compare(callbacks=lambda: [ModelCheckpoint(monitor="val_loss", mode="max")]):
@@ -246,6 +257,7 @@ class StockComparison(LightningTest):
     def test_mixed_precision_matches_with_whole_batches(self):
         self.compare(precision="bf16-mixed", shards=1)
 
+    @pytest.mark.full
     def test_bfloat16_parameters_stay_close(self):
         stock, ours = (
             self.fit(Tagger(), kind=kind, precision="bf16-true") for kind in (L.Trainer, muster.lightning.Trainer)
@@ -267,6 +279,7 @@ class StockComparison(LightningTest):
         self.assert_close(ours.model.state_dict(), stock.model.state_dict())
         self.assertEqual(ours.scaler.state_dict(), stock.scaler.state_dict())
 
+    @pytest.mark.full
     def test_frozen_average_that_on_before_zero_grad_updates_matches(self):
         class SelfDistilled(Tagger):
             def __init__(self):
@@ -283,6 +296,7 @@ class StockComparison(LightningTest):
 
         self.compare(SelfDistilled, gradient_clip_val=0.3)
 
+    @pytest.mark.full
     def test_layer_that_a_hook_unfreezes_matches(self):
         class Gradual(Tagger):
             def __init__(self):
@@ -295,6 +309,7 @@ class StockComparison(LightningTest):
         self.compare(Gradual)
 
 
+@pytest.mark.full
 class Resuming(LightningTest):
     def test_ckpt_path_continues_bitwise_identically_from_any_step(self):
         def train(**options):

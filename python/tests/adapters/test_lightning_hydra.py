@@ -6,6 +6,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import pytest
 import torch
 from script_runner import ScriptRunner
 
@@ -41,6 +42,7 @@ class HydraTest(unittest.TestCase):
         for name, variables in {"both": {}, "alone": {"WITHOUT_LIGHTNING": "1"}}.items():
             self.assertEqual(self.train(name, package="pytorch_lightning", **variables)[0], self.expected)
 
+    @pytest.mark.full
     def test_ranks_share_one_folder_and_survive_kills(self):
         result, outcome = self.train("kills", "hydra.job.chdir=true", ranks=2, kills=kills(6))
         self.assertEqual((result, outcome.num_kills), (self.expected, 1), outcome.output)
@@ -51,6 +53,7 @@ class HydraTest(unittest.TestCase):
         folders = [path.parent for name in names for path in self.root.glob(f"kills/logs/*/{name}")]
         self.assertEqual(folders, folders[:1] * len(names))
 
+    @pytest.mark.full
     def test_run_that_resumes_in_a_new_folder_keeps_its_best_checkpoint(self):
         self.train("resumed", "trainer.max_epochs=1", ranks=2)
         # A single rank must restart, both at the start of an epoch and within one.

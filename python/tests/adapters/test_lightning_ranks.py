@@ -7,6 +7,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import pytest
 from kills import plan, seeds
 from script_runner import ScriptRunner
 
@@ -39,6 +40,7 @@ class Ranks(unittest.TestCase):
         with open(folder / "lightning_logs/version_0/metrics.csv") as file:
             return {int(row["step"]) for row in csv.DictReader(file) if row["loss_step"]}
 
+    @pytest.mark.full
     def test_results_and_files_are_identical_despite_kills(self):
         self.assertEqual(self.expected["step"], 15)
         for seed in seeds(1):
@@ -52,6 +54,7 @@ class Ranks(unittest.TestCase):
                     self.assertEqual(list(folder.rglob("*.partial")), [])
                     print(f"seed {seed}, {ranks} ranks, {outcome.num_kills} kills: {result['weights']}", flush=True)
 
+    @pytest.mark.full
     def test_state_on_the_device_survives_kills_and_can_be_sharded(self):
         kills, options = [self.kill("forward", 4), self.kill("validation", 10, whole_rank=True)], ["--shards", "4"]
         result, outcome = self.train(self.folder(), ranks=3, options=[*options, "--state-location=device"], kills=kills)
@@ -73,6 +76,7 @@ class Ranks(unittest.TestCase):
         # Only the row for the step in which rank 0 was killed may be missing.
         self.assertLessEqual(set(range(15)) - {5}, self.logged_steps(folder))
 
+    @pytest.mark.full
     def test_moving_averages_hyperparameters_and_dataset_settings_survive_a_restart(self):
         expected, _ = self.train(self.folder("plain"), "averages=all", "epochs=2")
         result, outcome = self.train(
@@ -84,6 +88,7 @@ class Ranks(unittest.TestCase):
         # The run resumes even though the callback whose attributes it saved has been removed.
         self.assertEqual(self.train(self.folder(), "averages=module", "epochs=3", ranks=1)[0]["step"], 15)
 
+    @pytest.mark.full
     def test_resumed_run_keeps_its_folder_and_fresh_run_gets_the_next(self):
         folder = self.folder()
         self.train(folder, "epochs=1", ranks=2)
@@ -92,6 +97,7 @@ class Ranks(unittest.TestCase):
         self.train(folder, "epochs=1", ranks=2, options=("--shards", "4", "--fresh"))
         self.assertEqual(sorted(os.listdir(folder / "lightning_logs")), ["version_0", "version_1"])
 
+    @pytest.mark.full
     def test_restart_ignores_that_the_run_has_overwritten_its_ckpt_path(self):
         results = []
         for ranks, kills in [(0, []), (2, [self.kill("forward", 12), self.kill("after fit", 0)])]:
@@ -102,17 +108,20 @@ class Ranks(unittest.TestCase):
             results.append(result)
         self.assertEqual(*results)
 
+    @pytest.mark.full
     def test_run_that_has_stopped_early_ends_again_with_the_same_results(self):
         for ranks, kills in [(1, [self.kill("after fit", 0)]), (2, [])]:
             self.assertEqual(
                 self.train(self.folder(), ranks=ranks, kills=kills)[0]["metrics"], self.expected["metrics"]
             )
 
+    @pytest.mark.full
     def test_run_that_has_stopped_early_continues_with_more_epochs(self):
         self.train(self.folder(), ranks=2)
         # EarlyStopping keeps its wait count, so it stops the run after the next epoch.
         self.assertEqual(self.train(self.folder(), "epochs=10", ranks=2)[0]["step"], 20)
 
+    @pytest.mark.full
     def test_stop_on_one_rank_is_an_error_and_the_corrected_run_resumes(self):
         # An epoch has five steps. The hooks from validation_end on follow the update of step 10.
         for where, message, saved_step, *others in [
@@ -138,6 +147,7 @@ class Ranks(unittest.TestCase):
                 if saved_step:
                     self.assertEqual(result, self.expected)
 
+    @pytest.mark.full
     def test_bench_leaves_no_logs_or_checkpoints(self):
         (folder := self.root / "bench").mkdir()
         report = self.runner.bench(folder, [SCRIPT, "tensorboard"], ["--nproc=2"])

@@ -5,12 +5,14 @@ import subprocess
 import sys
 import unittest
 
+import pytest
 from script_runner import TIMEOUT_S
 
 # With `cpu=True`, Accelerate reacts to LOCAL_RANK as it does on a machine with a GPU.
 CHECK = "print(accelerate.PartialState(cpu=True).distributed_type.value, os.environ['LOCAL_RANK'])"
 
 
+@pytest.mark.full
 class LocalRankTest(unittest.TestCase):
     def test_accelerate_stays_in_one_process_in_either_import_order(self):
         variables = {**os.environ, "MUSTER_RANK_JOB": "job", "MUSTER_PROGRAM": "socket", "LOCAL_RANK": "0"}

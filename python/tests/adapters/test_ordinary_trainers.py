@@ -9,6 +9,7 @@ from unittest import mock
 import lightning as L
 import muster.lightning
 import muster.transformers
+import pytest
 import schedulefree
 import torch
 import transformers
@@ -166,6 +167,7 @@ def fit(package, size=4, sampler=None, module=Model):
     return model.state_dict(), trainer.global_step, trainer.callback_metrics["loss"]
 
 
+@pytest.mark.full
 class OrdinaryTrainersTest(unittest.TestCase):
     def compare(self, program, step=5, **options):
         stock, adapter = (L, muster.lightning) if program is fit else (transformers, muster.transformers)

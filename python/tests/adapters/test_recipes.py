@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 import torch
 from transformers_case import RUNNER, TransformersTest
 
@@ -9,6 +10,7 @@ SCRIPT = Path(__file__).with_name("recipes_script.py")
 KILL = {"point": "step", "step": 4, "only_first": True, "whole_rank": False}
 
 
+@pytest.mark.full
 class RecipesTest(TransformersTest):
     def run_script(self, *arguments, **options):
         folder = self.folder()

@@ -7,6 +7,7 @@ from importlib.metadata import version
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
 import torch
 from transformers_case import RUNNER, TransformersTest, without_timings
 
@@ -52,9 +53,11 @@ class StockTest(RecipeTest):
     def test_batches_by_label_and_an_evaluator_without_a_validation_set_match(self):
         self.compare("labels")
 
+    @pytest.mark.full
     def test_router_and_streams_match(self):
         self.compare("routed", num_warnings=1)
 
+    @pytest.mark.full
     def test_sparse_encoder_matches_with_its_loss_components_and_schedule(self):
         self.compare("sparse")
 
@@ -62,6 +65,7 @@ class StockTest(RecipeTest):
         self.compare("cross")
 
     @unittest.skipIf(IS_VERSION_5, "version 5 has no MultiVectorEncoder")
+    @pytest.mark.full
     def test_multi_vector_encoder_matches(self):
         self.compare("multi_vector")
 
@@ -78,6 +82,7 @@ class FailureTest(RecipeTest):
             self.assertEqual(getattr(actual, name), getattr(expected, name), name)
         self.assertEqual(actual.warnings, [])
 
+    @pytest.mark.full
     def test_loss_parameters_files_and_model_card_survive_kills_and_a_checkpoint(self):
         best = {"load_best_model_at_end": True, "metric_for_best_model": "dev_pearson_cosine"}
         settings = {"dropout": 0.1, "args": {"optim": "adamw_torch", "save_strategy": "epoch", **best}}

@@ -3,6 +3,7 @@
 import re
 import shutil
 
+import pytest
 from transformers_case import TransformersTest, checkpoints
 
 # A single batch per step, twice the script's default size. The adapter splits it into micro-batches.
@@ -39,10 +40,12 @@ class StockTest(TransformersTest):
         ]
         self.assertEqual({name for name in files[0] if not name.endswith("muster_state.bin")}, files[1])
 
+    @pytest.mark.full
     def test_single_batch_is_split_into_shards(self):
         actual, _ = self.compare(args=ONE_BATCH)
         self.assertIn("global batch size 8 for any number of ranks, in 4 shards", actual.output)
 
+    @pytest.mark.full
     def test_global_batch_size_replaces_accumulation(self):
         actual, _ = self.compare(trainer={"global_batch_size": 12}, stock_args={"gradient_accumulation_steps": 3})
         self.assertIn("global batch size 12 for any number of ranks, in 3 shards", actual.output)
@@ -51,14 +54,17 @@ class StockTest(TransformersTest):
     def test_large_shard_is_split_into_micro_batches(self):
         self.compare(trainer={"shards": 1})
 
+    @pytest.mark.full
     def test_lora_matches_and_loads_the_best_adapter(self):
         actual, stock = self.compare(model="lora", args={**BEST, "save_total_limit": 1})
         self.assertEqual((actual.best, checkpoints(actual.folder)), (stock.best, [4]))
 
+    @pytest.mark.full
     def test_classifier_matches(self):
         for args in ({}, ONE_BATCH):
             self.compare(model="bert", args=args)
 
+    @pytest.mark.full
     def test_translation_with_generation_matches(self):
         for settings in (
             {},
@@ -69,6 +75,7 @@ class StockTest(TransformersTest):
                 actual, _ = self.compare(model="t5", **settings)
                 self.assertNotIn("warning:", actual.output)
 
+    @pytest.mark.full
     def test_class_weights_match_unless_a_warning_names_the_shards(self):
         weighted = {"model": "bert", "variations": ["class weights"]}
         self.assertNotIn("warning:", self.compare(**weighted)[0].output)
@@ -79,10 +86,12 @@ class StockTest(TransformersTest):
     def test_stream_keeps_the_batches_of_a_short_step_whole(self):
         self.compare(model="bert", variations=["stream", "class weights"], args={"max_steps": 8, "eval_strategy": "no"})
 
+    @pytest.mark.full
     def test_label_smoothing_matches(self):
         actual, _ = self.compare(model="bert", args={**ONE_BATCH, "label_smoothing_factor": 0.1})
         self.assertNotIn("warning:", actual.output)
 
+    @pytest.mark.full
     def test_callbacks_freeze_and_unfreeze_layers(self):
         # Adam's first step for a layer magnifies the rounding error of a gradient near zero.
         self.compare(callbacks=["Freezes", "Unfreezes"], args={"optim": "sgd", "learning_rate": 0.3})
@@ -99,6 +108,7 @@ class StockTest(TransformersTest):
             # The weight of a micro-batch includes the first token of each sequence, which is not predicted.
             self.assertAlmostEqual(entry.get("mean_token_accuracy"), expected.get("mean_token_accuracy"), delta=0.02)
 
+    @pytest.mark.full
     def test_epoch_strategies_and_early_stopping_match(self):
         by_epoch = {f"{name}_strategy": "epoch" for name in ("logging", "eval", "save")}
         args = {**by_epoch, **BEST, "num_train_epochs": 6, "save_total_limit": 2}
@@ -115,6 +125,7 @@ class StockTest(TransformersTest):
         actual, _ = self.compare(args={**plateau, "eval_on_start": True})
         self.assertLess(actual.history[-3]["learning_rate"], 1e-2)
 
+    @pytest.mark.full
     def test_other_optimizers_and_activation_checkpointing_match(self):
         args = {"gradient_checkpointing": True, "learning_rate": 1e-3, "max_steps": 4}
         for optimizer in ("adamw_torch", "adagrad", "rmsprop", "sgd"):
@@ -146,6 +157,7 @@ class StockTest(TransformersTest):
         self.assertEqual(rates[:2], [0, 0])
         self.assertLess(actual.history[-3]["loss"], actual.history[0]["loss"] - 0.1)
 
+    @pytest.mark.full
     def test_bf16_loss_is_close_to_float32(self):
         expected = self.train().final["eval_loss"]
         for settings in ({"args": {"bf16": True}}, {"variations": ["bf16 weights"]}):
@@ -157,6 +169,7 @@ class ResumeTest(TransformersTest):
     def resume(self, first, step, **settings):
         return self.train(train={"resume_from_checkpoint": str(first.folder / f"out/checkpoint-{step}")}, **settings)
 
+    @pytest.mark.full
     def test_resumed_run_is_identical_to_an_uninterrupted_one(self):
         stream = {"variations": ["stream"], "args": {"max_steps": 12}}
         stopping = {"callbacks": ["EarlyStopping"], "args": {"metric_for_best_model": "loss", "eval_steps": 3}}
@@ -165,6 +178,7 @@ class ResumeTest(TransformersTest):
                 uninterrupted = self.train(dropout=0.1, **settings)
                 self.assert_identical(self.resume(uninterrupted, 8, dropout=0.1, **settings), uninterrupted)
 
+    @pytest.mark.full
     def test_checkpoints_are_interchangeable_with_the_stock_trainer(self):
         actual, stock = self.train(), self.train(stock=True)
         # Transformers 4 does not restore its own sample order within a later epoch.

@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+import pytest
 from transformers_case import RUNNER, TransformersTest
 
 SCRIPT = Path(__file__).with_name("curriculum_script.py")
@@ -12,6 +13,7 @@ class AttributesTest(TransformersTest):
     def test_attributes_and_output_dir_survive_restarts(self):
         self.assertEqual(self.reported_attributes(ranks=1, kill_steps=[4, 6]), set())
 
+    @pytest.mark.full
     def test_ranks_share_output_dir_and_report_the_note_of_the_first(self):
         self.assertEqual(self.reported_attributes(ranks=2, kill_steps=[9]), {"Curriculum.notes differs"})
 

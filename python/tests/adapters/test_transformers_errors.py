@@ -3,6 +3,7 @@
 import subprocess
 import sys
 
+import pytest
 import transformers
 from muster._checks.versions import warn_if_untested
 from muster.transformers import Trainer, TrainerMixin, _history
@@ -65,6 +66,7 @@ class BadInputTest(TransformersTest):
     def test_undeclared_unfreezing_is_refused(self):
         self.assert_fails("to the trainer as unfreeze=[", callbacks=["Unfreezes"], variations=["frozen"])
 
+    @pytest.mark.full
     def test_second_call_of_train_is_refused_on_ranks(self):
         self.assert_fails("train() can be called only once", ranks=1, options=["--shards", "2"], variations=["twice"])
 
@@ -74,6 +76,7 @@ class BadInputTest(TransformersTest):
     def test_callback_with_a_counter_gets_no_warning(self):
         self.assertNotIn("warning:", self.train(callbacks=["Counts"]).output)
 
+    @pytest.mark.full
     def test_torchrun_is_refused_with_advice(self):
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", SCRIPT, "{}"]
         outcome = subprocess.run(command, cwd=self.folder(), capture_output=True, text=True, timeout=TIMEOUT_S)
@@ -81,6 +84,7 @@ class BadInputTest(TransformersTest):
         self.assertIn("`muster run` instead of torchrun", outcome.stderr)
 
 
+@pytest.mark.full
 class BadCallbackTest(TransformersTest):
     def assert_fails_without_damage(self, callback, message):
         """Check that the job fails, and that it produces the correct result once the callback is removed."""

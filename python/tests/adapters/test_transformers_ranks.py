@@ -4,6 +4,7 @@ import json
 import re
 from collections import Counter
 
+import pytest
 from kills import plan, seeds
 from transformers_case import RUNNER, SCRIPT, TransformersTest, checkpoints
 
@@ -31,6 +32,7 @@ def kill(point, step, whole_rank=False):
 
 
 class RanksTest(TransformersTest):
+    @pytest.mark.full
     def test_seeded_kills_give_one_hash_on_any_number_of_ranks(self):
         expected = self.train(**ALL_FEATURES)
         self.assertEqual((expected.step, checkpoints(expected.folder)), (24, [18, 24]))
@@ -50,6 +52,7 @@ class RanksTest(TransformersTest):
                     logged = set((actual.folder / "tracker").read_text().split()) - {"open"}
                     self.assertEqual(logged, {str(step) for step in range(2, 25, 2)}, actual.output)
 
+    @pytest.mark.full
     def test_state_on_the_device_and_a_sharded_optimizer_survive_kills(self):
         settings = {"dropout": 0.1, "args": {"gradient_accumulation_steps": 3, "save_only_model": True}}
         expected, options = self.train(**settings), ["--shards", "3"]
@@ -76,6 +79,7 @@ class RanksTest(TransformersTest):
         self.assertEqual(num_files[0], num_files[1])
         self.assertGreater(num_files[0], 0)
 
+    @pytest.mark.full
     def test_metrics_reach_the_events_of_the_job(self):
         actual = self.train(ranks=2, options=["--shards", "2", "--json"], model="bert")
         events = [json.loads(line) for line in actual.output.splitlines() if line.startswith('{"')]
@@ -93,6 +97,7 @@ class RanksTest(TransformersTest):
         counts = Counter(re.findall(r"VALIDATION BATCH on (\d)", actual.output))
         self.assertEqual(sorted(counts.values()), [3, 4], actual.output)
 
+    @pytest.mark.full
     def test_no_checkpoint_is_lost_with_the_first_rank(self):
         expected = self.train()
         for ranks, kills in ((1, [kill("save", 4)]), (2, [kill("save", 4, True)]), (3, [kill("save", 14, True)])):
@@ -107,6 +112,7 @@ class RanksTest(TransformersTest):
                     ]
                     self.assertEqual(*files)
 
+    @pytest.mark.full
     def test_new_first_rank_discards_the_changes_of_on_train_begin(self):
         settings = {"callbacks": ["Freezes", "Unfreezes"]}
         expected = self.train(**settings)
@@ -116,17 +122,20 @@ class RanksTest(TransformersTest):
                 self.assertEqual(actual.num_kills, len(kills))
                 self.assert_identical(actual, expected)
 
+    @pytest.mark.full
     def test_code_after_training_completes_if_the_first_rank_is_killed(self):
         actual = self.train(ranks=2, options=["--shards", "2"], kills=[kill("after", 1, True)])
         self.assertEqual(actual.num_kills, 1)
         self.assert_identical(actual, self.train())
         self.assertTrue((actual.folder / "out/model.safetensors").is_file())
 
+    @pytest.mark.full
     def test_restart_before_the_first_checkpoint_accepts_the_files_of_its_run(self):
         settings = {"variations": ["checks output_dir"], "args": {"report_to": "tensorboard"}}
         actual = self.train(ranks=1, options=["--shards", "2"], kills=[kill("forward", 2)], **settings)
         self.assertEqual((actual.num_kills, actual.step), (1, 14))
 
+    @pytest.mark.full
     def test_other_trainers_and_data_survive_kills(self):
         workers = {"args": {"dataloader_num_workers": 1, "eval_on_start": True, "neftune_noise_alpha": 5}}
         stream = {"variations": ["stream"], "args": {"max_steps": 12}}
@@ -146,6 +155,7 @@ class RanksTest(TransformersTest):
         self.assertEqual(actual.num_kills, 2)
         self.assert_identical(actual, expected)
 
+    @pytest.mark.full
     def test_checkpoint_found_after_losing_all_ranks_keeps_its_early_stop(self):
         actual = self.train(ranks=1, options=["--shards", "3"], kills=[kill("on_save", 24, True)], **ALL_FEATURES)
         self.assertIn("resuming from out/checkpoint-24", actual.output)
@@ -153,12 +163,14 @@ class RanksTest(TransformersTest):
         self.assert_identical(actual, expected)
         self.assertEqual(actual.events, expected.events)
 
+    @pytest.mark.full
     def test_completed_job_continues_with_more_epochs(self):
         constant, folder = {"lr_scheduler_type": "constant", "eval_strategy": "no"}, self.folder()
         self.train(folder, ranks=2, options=["--shards", "2"], args={**constant, "num_train_epochs": 1})
         actual = self.train(folder, ranks=1, options=["--shards", "2"], args=constant)
         self.assert_identical(actual, self.train(args=constant))
 
+    @pytest.mark.full
     def test_bench_leaves_the_checkpoints_of_the_real_job_alone(self):
         settings = {"with": ["finds checkpoint"], "args": {"save_steps": 2, "save_total_limit": 1}}
         (saved := self.folder() / "out/checkpoint-1").mkdir(parents=True)

@@ -4,6 +4,7 @@ import random
 import re
 from pathlib import Path
 
+import pytest
 from audit_case import AUDIT, DEVICE, HOST, SHARDED, AuditCase, events, results
 
 ADAPTERS = Path(__file__).resolve().parents[1] / "adapters"
@@ -23,6 +24,7 @@ class LoopTest(AuditCase):
         steps, _ = self.reference()
         self.assertEqual(len({digest for step in steps for digest in step[-2:]}), 16)
 
+    @pytest.mark.full
     def test_one_flipped_bit_changes_only_the_digest_of_the_gradient(self):
         for location in HOST, DEVICE:
             runs = [self.train(1, location, shards=1, FAULT=fault) for fault in ("", "8 0 0 once")]
@@ -30,16 +32,19 @@ class LoopTest(AuditCase):
             self.assertEqual(before, flipped_before)
             self.assertEqual([a == b for a, b in zip(last, flipped, strict=True)], [True, True, True, False, True])
 
+    @pytest.mark.full
     def test_audits_change_no_result(self):
         self.assert_healthy(2, AUDIT, HOST, DATA="stream")
         self.assert_healthy(2, EVERY_STEP, SHARDED, DATA="iterable")
         self.assert_healthy(1, EVERY_STEP, HOST)
         self.assert_healthy(2, AUDIT, DEVICE, DTYPE="bfloat16", DATA="loader")
 
+    @pytest.mark.full
     def test_kill_during_an_audit_accuses_nobody(self):
         for location in HOST, DEVICE:
             self.assert_healthy(3, AUDIT, location, fault="4 3 0 kill")
 
+    @pytest.mark.full
     def test_twenty_corrupting_ranks_are_excluded(self):
         draw = random.Random(0)
         for location in SHARDED, HOST, DEVICE, HOST, DEVICE:
@@ -50,6 +55,7 @@ class LoopTest(AuditCase):
             with self.subTest(location=location, faults=faults):
                 self.assert_excluded(6, location, faults=faults)
 
+    @pytest.mark.full
     def test_job_fails_without_a_majority(self):
         for num_ranks, fault in (1, "2 0 0 once"), (2, "2 0 0 lasting"), (3, "0 0 0 noise"):
             launcher = self.train(num_ranks, AUDIT, code=1, FAULT=fault)
@@ -57,6 +63,7 @@ class LoopTest(AuditCase):
             self.assertRegex(events(launcher, "finished")[0]["reason"], "step 2 was not applied.*muster check")
 
 
+@pytest.mark.full
 class GroupTest(AuditCase):
     modules = ("torch.distributed.fsdp",)
 
@@ -77,6 +84,7 @@ class GroupTest(AuditCase):
         self.assertEqual(events(launcher, "checkpoint")[-1]["step"], 3)
 
 
+@pytest.mark.full
 class AdapterTest(AuditCase):
     modules = ("transformers.trainer", "lightning")
 

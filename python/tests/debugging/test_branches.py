@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 
+import pytest
 from branch_case import BranchCase
 from launcher import MUSTER
 from replay_case import TESTS, contents
@@ -19,6 +20,7 @@ class EveryKind:
         command = json.dumps([os.environ.get("PYTHON_EXEC") or str(warm_python()), *arguments])
         self.write_job(f"program.command = {command}\ntrain.logical_shards = 2")
 
+    @pytest.mark.full
     def test_built_in_model(self):
         parent, rewound = self.check_fork_and_rewind("workers.partition=segments")
         # The new setting must not affect step 6, which comes after the checkpoint.
@@ -36,6 +38,7 @@ class EveryKind:
         self.assert_refused("rewind a --to 4", "train.py in")
         self.finish("a", "rewind", "a", "--to=8", "--allow-changes")
 
+    @pytest.mark.full
     def test_lightning(self):
         shutil.copy(TESTS / "debugging/branched_lightning.py", self.directory / "train.py")
         self.write_program("train.py")
@@ -47,10 +50,12 @@ class EveryKind:
 
 
 class LocalTest(EveryKind, BranchCase):
+    @pytest.mark.full
     def test_replica_group(self):
         self.write_program("train.py", '{"epochs": 3, "is_sharded": true}')
         self.check_fork_and_rewind("program.group_size=2")
 
+    @pytest.mark.full
     def test_original_command_and_export_follow_a_rewind(self):
         folder = "checkpoint.folder=checkpoints"
         self.start("a", folder, FEWER_CHECKPOINTS)
@@ -68,6 +73,7 @@ class LocalTest(EveryKind, BranchCase):
         self.assertEqual(self.start("a", folder, FEWER_CHECKPOINTS), rewound)
         self.assertIn("8..12", self.muster("ledger", "a"))
 
+    @pytest.mark.full
     def test_branches_survive_a_move_and_the_removal_of_the_parent(self):
         parent = self.start("a", FEWER_CHECKPOINTS)
         self.muster("fork", "a", "b", "--step=8", "--hold")
@@ -80,6 +86,7 @@ class LocalTest(EveryKind, BranchCase):
         self.assertIn("8..12", self.muster("ledger", "b"))
 
 
+@pytest.mark.full
 class ClusterTest(EveryKind, BranchCase):
     is_local = False
 

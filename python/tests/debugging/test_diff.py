@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from launcher import MUSTER, TIMEOUT_S, LauncherTest
 from warm_python import warm_python
 
@@ -62,6 +63,7 @@ class DiffTest(LauncherTest):
     def diff(self, name, code=1):
         return json.loads(self.muster("diff", "base", name, "--json", code=code))
 
+    @pytest.mark.full
     def test_twenty_divergences_are_located_by_step_and_tensor(self):
         for number, (change, step, tensor, kind) in enumerate(PLANTED):
             with self.subTest(change=change, step=step):
@@ -75,6 +77,7 @@ class DiffTest(LauncherTest):
                 self.assertEqual([key["name"] for key in report["settings"]], ["program.command"])
                 self.assertEqual((report["not_reproduced"], report["notes"]), ([], []))
 
+    @pytest.mark.full
     def test_script_that_was_edited_in_place_is_replayed_in_both_versions(self):
         # The saved code is selected when an interpreter starts.
         self.python, script = sys.executable, self.directory / "train.py"
@@ -85,6 +88,7 @@ class DiffTest(LauncherTest):
         text = self.muster("diff", "before", "after", code=1)
         self.assertIn("update of step 7\n  1 of 9 tensors: 4.bias\ncode:\n  train.py: ", text)
 
+    @pytest.mark.full
     def test_shorter_run_on_two_ranks_is_identical(self):
         self.train("short", "length", 11, nproc=2)
         report = self.diff("short", code=0)

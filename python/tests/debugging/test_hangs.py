@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 
+import pytest
 from launcher import MUSTER, LauncherTest
 from test_watchdog import SCRIPT, location
 
@@ -70,6 +71,7 @@ def events(launcher, kind):
     return [event for event in parsed if event["event"] == kind]
 
 
+@pytest.mark.full
 class HangTest(LauncherTest):
     def test_each_kind_of_hang_is_named_within_30_s_of_the_limit(self):
         reasons = {

@@ -3,6 +3,7 @@
 import math
 import random
 
+import pytest
 from replay_case import TESTS
 from spike_case import SKIP, SpikeCase, hashes, of_kind, skipped_steps
 
@@ -42,6 +43,7 @@ class PlantedTest(SpikeCase):
         (self.directory / "job.toml").write_text(job)
         return self.events("train", "job.toml", *flags, *(f"--set={setting}" for setting in settings))
 
+    @pytest.mark.full
     def test_bad_sample_of_each_program_is_reported(self):
         for seed, (flags, options) in enumerate(PROGRAMS):
             with self.subTest(flags=flags, **options):
@@ -49,11 +51,13 @@ class PlantedTest(SpikeCase):
                 spike = self.assert_found(self.run_loop(*flags, bad=bad, seed=seed, **options), bad)
                 self.assertEqual(spike["skipped"], SKIP in flags)
 
+    @pytest.mark.full
     def test_bad_row_of_each_built_in_model_is_reported(self):
         for bad, family in [(17, "mlp"), (203, "rbf"), (388, "bayesian")]:
             with self.subTest(family):
                 self.assert_found(self.train_table(bad, f"model.family={family}"), bad)
 
+    @pytest.mark.full
     def test_built_in_model_skips_alike_in_each_layout_and_after_a_resume(self):
         common = 17, "train.on_spike=skip", "train.skip_steps=2..3"
         expected = self.train_table(*common)
@@ -67,6 +71,7 @@ class PlantedTest(SpikeCase):
         self.assertEqual((skipped_steps(events), hashes(events)), ([last], hashes(expected)))
         self.assert_exact(90)
 
+    @pytest.mark.full
     def test_program_skips_alike_on_any_ranks_and_after_kills_and_resumes(self):
         expected = self.run_loop(SKIP, bad=325)
         self.assertEqual(skipped_steps(expected), [21])
@@ -82,6 +87,7 @@ class PlantedTest(SpikeCase):
         self.assertEqual((of_kind("step", events)[0]["step"], hashes(events)), (21, hashes(expected)))
         self.assert_exact(25)
 
+    @pytest.mark.full
     def test_skipped_nan_equals_a_skipped_spike(self):
         for flags, body in [((), "norm"), ((*GROUP, "--shards=2"), "mlp")]:
             with self.subTest(flags):
@@ -91,6 +97,7 @@ class PlantedTest(SpikeCase):
                 self.assertEqual((skipped_steps(spiked), skipped_steps(listed)), ([21], [21]))
                 self.assertEqual(hashes(spiked)[0], hashes(listed)[0])
 
+    @pytest.mark.full
     def test_bad_label_is_reported_from_the_second_step_on(self):
         for step, shards in [(2, 4), (2, 1), (3, 4), (5, 1)]:
             bad = 16 * step - 1
@@ -101,6 +108,7 @@ class PlantedTest(SpikeCase):
         self.assertEqual(self.assert_found(self.run_loop(bad=325, kill=18), 325)["step"], 21)
 
 
+@pytest.mark.full
 class HealthyTest(SpikeCase):
     def test_built_in_examples_have_no_spike(self):
         jobs = sorted(EXAMPLES.glob("digits/*.toml"))

@@ -4,11 +4,13 @@ import random
 import shutil
 import sys
 
+import pytest
 from replay_case import TESTS, ReplayCase
 
 EXAMPLES = TESTS.parents[1] / "examples"
 
 
+@pytest.mark.full
 class ReplaysTest(ReplayCase):
     def test_twenty_random_steps_of_a_run_with_kills_are_bitwise_identical(self):
         kills = [7, 16, 25]

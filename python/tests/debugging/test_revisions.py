@@ -2,12 +2,14 @@
 
 import sys
 
+import pytest
 from revision_case import ClusterCase, LocalCase
 
 
 class BothPlaces:
     python = sys.executable
 
+    @pytest.mark.full
     def test_each_kept_step_is_recomputed_with_its_own_revision(self):
         self.start("1")
         self.edit("mse_loss", "l1_loss")

@@ -6,6 +6,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
 from device_case import DEVICE, RUNNER, SHARDED, DeviceCase, lines
 from launcher import MUSTER
 
@@ -74,6 +75,7 @@ class SlicedCheckpointTest(DeviceCase):
         self.assertEqual(self.state_hashes(resumed), self.state_hashes(first))
         self.assertEqual(len(self.files(folder, 4, "segment")), 32)
 
+    @pytest.mark.full
     def test_checkpoint_whose_writer_is_killed_is_not_committed(self):
         kills = [{"point": "forward", "step": 4, "only_first": True, "whole_rank": True}]
         options = [*DEVICE, "--checkpoint-every", "3", "--json"]
@@ -81,11 +83,13 @@ class SlicedCheckpointTest(DeviceCase):
         self.assertEqual(outcome.steps("checkpoint"), [3, 4])
         self.assertEqual({event["history"] for event in outcome.events("checkpoint")}, {2})
 
+    @pytest.mark.full
     def test_parts_of_diverged_ranks_are_not_combined(self):
         outcome = self.run_loop(self.folder(), "2:2", ["--checkpoint-every", "1"], steps=2, code=1, DIVERGES="1")
         self.assertIn("the ranks disagree on the state after step 1", outcome.output)
         self.assertNotIn("checkpoint saved", outcome.output)
 
+    @pytest.mark.full
     def test_device_and_host_compute_the_same_checksums(self):
         options = [*DEVICE, "--checkpoint-every", "1", "--json"]
         outcome = self.run_loop(self.folder(), "2:2", options, steps=2, device="sim", OLD_PACKAGE="1")

@@ -4,6 +4,7 @@ import random
 import re
 from collections import Counter
 
+import pytest
 from device_case import DEVICE, SHARDED, DeviceCase, lines
 from kills import seeds
 
@@ -67,6 +68,7 @@ class KillTest(DeviceCase):
         self.assert_result(outcome)
         self.assert_no_step_lost(outcome)
 
+    @pytest.mark.full
     def test_silent_peer_costs_no_step(self):
         for device in ("sim", "cpu"):
             outcome = self.train(3, DEVICE + OPTIONS, [kill("collective", 5, silent=True)], device=device)
@@ -74,6 +76,7 @@ class KillTest(DeviceCase):
             self.assert_result(outcome)
             self.assert_no_step_lost(outcome)
 
+    @pytest.mark.full
     def test_network_error_and_endless_abort_cost_no_step_and_no_program(self):
         outcome = self.train("2:2", DEVICE, network_error_at=3)
         self.assertIn("NCCL reported COMM_ERROR on rank 1", outcome.output)
@@ -82,6 +85,7 @@ class KillTest(DeviceCase):
         self.assert_result(outcome)
         self.assert_no_step_lost(outcome)
 
+    @pytest.mark.full
     def test_random_kills(self):
         for seed in seeds(1):
             generator = random.Random(seed)
@@ -95,6 +99,7 @@ class KillTest(DeviceCase):
                     self.require_kills(outcome, kills)
                     self.report(seed, nproc, outcome)
 
+    @pytest.mark.full
     def test_random_kill_of_one_rank_with_a_sharded_optimizer(self):
         for seed in seeds(1):
             generator = random.Random(seed)

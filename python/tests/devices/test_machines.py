@@ -3,6 +3,7 @@
 import random
 from itertools import groupby
 
+import pytest
 from device_case import DEVICE, SHARDED, DeviceCase, lines
 from kills import seeds
 from test_kills import POINTS, kill
@@ -20,6 +21,7 @@ LATER_POINTS = [point for point in POINTS if point != "collective"]
 OPTIONS = ["--detect-ms", "3000"]
 
 
+@pytest.mark.full
 class MachineTest(DeviceCase):
     def assert_trained_on_device(self, outcome):
         self.assert_result(outcome, steps=NUM_STEPS)

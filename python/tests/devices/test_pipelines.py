@@ -5,6 +5,7 @@ import signal
 import sys
 from pathlib import Path
 
+import pytest
 from device_case import DEVICE, LOOP, RUNNER, SHARDED, DeviceCase, expected, lines
 from launcher import LauncherTest
 
@@ -19,6 +20,7 @@ runpy.run_module("pipeline_loop")
 """
 
 
+@pytest.mark.full
 class PipelinesTest(DeviceCase):
     def result(self, ranks=0, options=(), kills=""):
         folder = self.folder()
@@ -38,6 +40,7 @@ class PipelinesTest(DeviceCase):
                 )
 
 
+@pytest.mark.full
 class InterruptTest(LauncherTest):
     def test_ctrl_c_saves_a_checkpoint_from_which_the_run_resumes(self):
         variables = {"SETTINGS": '{"device": "unshared", "steps": 60}', "PYTHONPATH": os.environ["PYTHONPATH"]}

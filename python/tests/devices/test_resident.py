@@ -2,6 +2,7 @@
 
 from itertools import pairwise
 
+import pytest
 from device_case import DEVICE, DeviceCase, expected, lines
 
 HOST = ["--state-location", "host"]
@@ -17,6 +18,7 @@ def step_costs(outcome):
 
 
 class ResidentTest(DeviceCase):
+    @pytest.mark.full
     def test_results_and_state_equal_those_of_the_host_copy(self):
         host = self.train(2, HOST)
         self.assert_result(host)
@@ -42,6 +44,7 @@ class ResidentTest(DeviceCase):
         self.assertNotIn("cannot overlap", large.output)
         self.assertGreater(min(step["early_buckets"] for step in steps if step["step"] % 3 != 1), 10)
 
+    @pytest.mark.full
     def test_other_dtypes_layouts_and_micro_batches(self):
         for settings in [{"half": True}, {"channels_last": True}, {"micro_batch_size": 4}, {"late": "nan"}]:
             with self.subTest(**settings):
@@ -50,6 +53,7 @@ class ResidentTest(DeviceCase):
                 if "late" in settings:
                     self.assertIn("shard 1", outcome.output)
 
+    @pytest.mark.full
     def test_gradient_changed_after_the_backward_pass_is_reduced_again(self):
         for late in ["weigh", "backward", "data", "negate"]:
             with self.subTest(late):
@@ -57,17 +61,20 @@ class ResidentTest(DeviceCase):
                 self.assert_result(outcome, late=late)
                 self.assertIn("communication cannot overlap", outcome.output)
 
+    @pytest.mark.full
     def test_rank_without_overlap_repeats_the_reduction_too(self):
         outcome = self.train("2:2", DEVICE, device="cpu", late="weigh", overlaps_on_first=False)
         self.assert_result(outcome, late="weigh")
         self.assertIn("communication cannot overlap", outcome.output)
 
+    @pytest.mark.full
     def test_fast_reduction_is_close_to_the_canonical_one(self):
         results = lines(self.train("3:3", ["--reduction", "fast"]), "result")
         self.assertEqual(results, results[:1] * 3)
         # Only the order of float32 additions differs.
         self.assertAlmostEqual(results[0]["means"]["loss"], expected()["means"]["loss"], places=4)
 
+    @pytest.mark.full
     def test_checkpoints_are_interchangeable(self):
         folder = self.folder()
         for steps, options in [(4, DEVICE), (8, HOST), (12, DEVICE)]:
@@ -75,6 +82,7 @@ class ResidentTest(DeviceCase):
             self.assertEqual(min(step["step"] for step in lines(outcome, "step")), steps - 3)
         self.assert_result(outcome)
 
+    @pytest.mark.full
     def test_exception_outside_the_update_saves_a_checkpoint(self):
         for event, next_step in [("raise", 7), ("raise-in-evaluation", 9), ("break", 8)]:
             with self.subTest(event):
@@ -84,6 +92,7 @@ class ResidentTest(DeviceCase):
                 self.assertEqual(min(step["step"] for step in lines(outcome, "step")), next_step)
                 self.assert_result(outcome)
 
+    @pytest.mark.full
     def test_broken_group_falls_back_to_the_host_copy(self):
         kills = [{"point": "forward", "step": 10, "only_first": False, "whole_rank": True}]
         for step in (0, 5):

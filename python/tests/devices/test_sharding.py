@@ -2,6 +2,7 @@
 
 import unittest
 
+import pytest
 from device_case import DEVICE, SHARDED, DeviceCase, lines
 from muster._state.sharding import NUM_SEGMENTS, cut
 
@@ -17,6 +18,7 @@ class CutTest(unittest.TestCase):
         self.assertLess(max(loads) - min(loads), 200)
 
 
+@pytest.mark.full
 class ShardingTest(DeviceCase):
     def test_results_and_state_equal_those_without_sharding(self):
         for ranks, settings in [

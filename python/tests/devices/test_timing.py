@@ -4,11 +4,13 @@ import json
 from pathlib import Path
 from statistics import median
 
+import pytest
 from device_case import DEVICE, RUNNER, DeviceCase
 
 LOOP = Path(__file__).with_name("throttled_loop.py")
 
 
+@pytest.mark.full
 class TimingTest(DeviceCase):
     def test_throttled_device_is_slow_to_compute_and_not_to_reduce(self):
         outcome = RUNNER.run(self.folder(), [LOOP], "2:2", ["--shards=2", "--json", *DEVICE])

@@ -2,6 +2,7 @@
 
 import subprocess
 
+import pytest
 from group_support import VARIABLES, GroupTest, group_python
 from launcher import MUSTER
 
@@ -27,6 +28,7 @@ run.export("expected.safetensors")
 """
 
 
+@pytest.mark.full
 class CheckpointTest(GroupTest):
     def test_checkpoint_is_exported_and_resumes_only_in_a_group(self):
         folder = self.folder()

@@ -2,6 +2,7 @@
 
 import unittest
 
+import pytest
 import torch
 from faults import Faults
 from group_support import HERE, VARIABLES, Cluster, group_python
@@ -53,25 +54,30 @@ class ElasticTest(ShardedCase):
         self.assert_close(folder, reference, tolerance=0)
         self.assertEqual((folder / "result").read_text(), (reference / "result").read_text())
 
+    @pytest.mark.full
     def test_any_group_size_equals_the_unsharded_model(self):
         reference = self.train_unsharded()
         for groups, size in [(1, 1), (1, 2), (1, 3), (1, 4), (2, 2)]:
             with self.subTest(groups=groups, size=size):
                 self.assert_same(self.train(groups=groups, size=size), reference)
 
+    @pytest.mark.full
     def test_group_may_have_more_members_than_shards(self):
         self.assert_same(self.train(size=3, shards=2), self.train_unsharded(shards=2))
 
+    @pytest.mark.full
     def test_shards_may_have_different_numbers_of_micro_batches(self):
         folder = self.train("micro-batches", size=2)
         self.assert_same(self.train("micro-batches", size=3), folder)
         # Without groups, a micro-batch is scaled and added with one rounding instead of two. An update is about 1e-2.
         self.assert_close(folder, self.train_unsharded("micro-batches"), tolerance=1e-5)
 
+    @pytest.mark.full
     def test_shards_may_use_different_parameters_if_fsdp_reduces_all(self):
         variants = "branch", "forward:model.set_reduce_scatter_unused_params(True, recurse=False)"
         self.assert_same(self.train(*variants, steps=2), self.train_unsharded("branch", steps=2))
 
+    @pytest.mark.full
     def test_exact_operations_on_sharded_tensors_are_allowed(self):
         variants = [
             "clip:assert model.head.bias.grad.isfinite().all()",
@@ -86,6 +92,7 @@ class ElasticTest(ShardedCase):
         self.assertEqual(Faults(folder).recomputed_steps(), set())
         self.assert_same(folder, self.train("bfloat16", size=2))
 
+    @pytest.mark.full
     def test_lone_group_shrinks_and_grows_back(self):
         faults, cluster = Faults(folder := self.folder()), Cluster(self, folder, detect_ms=5000)
         (folder / "slow").touch()
@@ -106,11 +113,13 @@ class ElasticTest(ShardedCase):
         self.assertEqual(faults.recomputed_steps(), set())
         self.assert_same(folder, self.train_unsharded(steps=(folder / "result").read_text().split()[0]))
 
+    @pytest.mark.full
     def test_programs_that_depend_on_the_size_are_refused(self):
         for variant, message in REFUSED.items():
             with self.subTest(variant):
                 self.assertIn(message, (self.train(variant, code=1) / "output").read_text())
 
+    @pytest.mark.full
     def test_norm_counts_replicas_once_in_a_group_that_is_not_elastic(self):
         stock = "nn.utils.clip_grad_norm_(model.parameters(), 1e9).full_tensor()"
         check = f"clip:torch.testing.assert_close(run.clip_grad_norm_(model.parameters(), 1e9), {stock})"

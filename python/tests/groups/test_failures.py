@@ -5,6 +5,7 @@ import random
 import signal
 from collections import Counter
 
+import pytest
 from faults import KINDS, POINTS, Faults
 from group_support import ROOT, Cluster, group_python
 from sharded_case import ShardedCase, result, script
@@ -33,6 +34,7 @@ class FailureTest(ShardedCase):
         self.run_groups(folder, script=script(folder, steps=6))
         self.assert_undisturbed_result(folder)
 
+    @pytest.mark.full
     def test_hung_member_restarts_its_group_after_the_timeout(self):
         faults = Faults(folder := self.folder())
         # The other member then waits in a message of Muster's, not in one of the program's collectives.
@@ -41,6 +43,7 @@ class FailureTest(ShardedCase):
         self.assertEqual(len(faults.victims()), 1)
         self.assert_undisturbed_result(folder)
 
+    @pytest.mark.full
     def test_lone_group_without_shadows_falls_back_to_its_checkpoint(self):
         faults, reference = Faults(folder := self.folder()), self.folder()
         faults.arm("kill program", "forward", position=0, step=5)
@@ -50,6 +53,7 @@ class FailureTest(ShardedCase):
         self.run_groups(reference, script=script(reference, steps=6))
         self.assertEqual(result(folder), result(reference))
 
+    @pytest.mark.full
     def test_interrupted_job_resumes_on_more_groups(self):
         faults = Faults(folder := self.folder())
         launcher = self.start_groups(folder, script=script(folder))
@@ -60,6 +64,7 @@ class FailureTest(ShardedCase):
         self.run_groups(folder, groups=2, script=script(folder))
         self.assert_undisturbed_result(folder)
 
+    @pytest.mark.full
     def test_drain_drops_a_whole_group_and_moves_the_last_one(self):
         faults, cluster = Faults(folder := self.folder()), Cluster(self, folder)
         (folder / "slow").touch()
@@ -76,6 +81,7 @@ class FailureTest(ShardedCase):
         self.finish(cluster)
         self.assert_undisturbed_result(folder)
 
+    @pytest.mark.full
     def test_example_trains_and_exports(self):
         example = [ROOT / "examples/pytorch/llama.py", "--steps=3", "--tensor-parallel=2"]
         self.run_groups(folder := self.folder(), script=example)
@@ -121,15 +127,19 @@ class RandomFailureTest(ShardedCase):
         (cluster.folder / "slow").unlink(missing_ok=True)
         self.assertEqual(faults.recomputed_steps(), set(), f"seed {seed}")
 
+    @pytest.mark.full
     def test_fsdp_on_one_group(self):
         self.check("fsdp", groups=1, size=2, num_seeds=NUM_SEEDS)
 
+    @pytest.mark.full
     def test_fsdp_on_two_groups(self):
         self.check("fsdp", groups=2, size=2, num_seeds=NUM_SEEDS)
 
+    @pytest.mark.full
     def test_tensor_parallelism_on_one_group(self):
         self.check("tensor", groups=1, size=4, num_seeds=NUM_SEEDS)
 
+    @pytest.mark.full
     def test_tensor_parallelism_on_two_groups(self):
         self.check("tensor", groups=2, size=4, num_seeds=NUM_SEEDS)
 

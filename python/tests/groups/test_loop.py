@@ -5,6 +5,7 @@ import unittest
 from unittest import mock
 
 import muster
+import pytest
 import torch
 from faults import Faults
 from group_support import HERE, VARIABLES, GroupTest, group_python
@@ -118,6 +119,7 @@ class LoopTest(GroupTest):
         self.assertEqual(output.count("job failed"), 1, output)
         self.assertNotIn(" ERROR ", output)
 
+    @pytest.mark.full
     def test_features_match_an_unsharded_model_and_survive_kills(self):
         reference, folder = self.folder(), self.folder()
         self.run_groups(reference, groups=2, script=[HERE / "feature_loop.py", reference])
@@ -134,6 +136,7 @@ class LoopTest(GroupTest):
     def test_pipeline_has_the_weights_and_metrics_of_the_whole_model(self):
         self.assertIn("the pipeline matches", self.run_groups(self.folder(), script=[HERE / "staged_loop.py"]))
 
+    @pytest.mark.full
     def test_stages_have_their_own_dropout_masks(self):
         output = self.run_groups(self.folder(), size=4, script=[HERE / "dropout_loop.py"])
         self.assertIn("the masks are independent", output)
@@ -150,12 +153,14 @@ class LoopTest(GroupTest):
     def test_unsupported_programs_are_refused_before_training(self):
         self.assert_one_error(self.run_groups(self.folder(main=SETUP + REFUSED), code=1), "all were refused")
 
+    @pytest.mark.full
     def test_mistakes_in_the_loop_fail_the_job(self):
         for message, changes in MISTAKES.items():
             with self.subTest(message):
                 output = self.run_groups(self.folder(main=program(**changes)), code=1)
                 self.assert_one_error(output, message)
 
+    @pytest.mark.full
     def test_error_of_one_member_is_not_reported_as_a_lost_peer(self):
         main = program(before="assert (run.step, position) != (1, 1), 'planted'")
         output = self.run_groups(self.folder(main=main), "--no-shadows", code=1)
@@ -167,6 +172,7 @@ class LoopTest(GroupTest):
             self.assertEqual(launcher.wait(), 2, launcher.read())
             self.assertRegex(launcher.read(), rf"\Aerror: .*{message}.*\n\Z")
 
+    @pytest.mark.full
     def test_non_finite_gradient_leaves_a_checkpoint_for_only_this_experiment(self):
         setup = "model.bfloat16()[0].requires_grad_(False).bias.add_('OTHER' in os.environ); data = data.bfloat16()"
         inner = "if run.step == 2 and step.shard == 3 and 'NAN' in os.environ: model[1].weight.grad.mul_(torch.nan)"
@@ -178,11 +184,13 @@ class LoopTest(GroupTest):
         self.assertRegex(output, "step 2 of another experiment.*different frozen weights")
         self.assertIn("finite: True", self.run_groups(folder))
 
+    @pytest.mark.full
     def test_group_with_other_libraries_cannot_join(self):
         setup = """if '"in_first_group":false' in os.environ["MUSTER_GROUP"]: torch.__version__ += ".1" """
         output = self.run_groups(self.folder(main=program(setup)), groups=2, code=1)
         self.assertIn("use the same PyTorch and hardware", output)
 
+    @pytest.mark.full
     def test_sharded_model_needs_a_group_size(self):
         for options in ([], ["--shards=2"]):
             command = [group_python(), "main.py"]

@@ -9,6 +9,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
 from faults import Faults
 from group_support import VARIABLES, Cluster, group_python
 from launcher import TIMEOUT_S
@@ -24,6 +25,7 @@ def ip(command):
     return subprocess.run(["ip", *command.split()], check=True, capture_output=True, text=True).stdout
 
 
+@pytest.mark.full
 class MachineTest(ShardedCase):
     def namespace(self, name):
         name = f"muster-groups-{os.getpid()}-{name}"
@@ -67,6 +69,7 @@ class MachineTest(ShardedCase):
         self.assert_undisturbed_result(folder, size=4)
 
 
+@pytest.mark.full
 class MemoryTest(ShardedCase):
     def limited(self, name, limit_bytes):
         """Return a prefix that runs a command in a new control group."""

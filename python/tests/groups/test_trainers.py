@@ -3,6 +3,7 @@
 import json
 import re
 
+import pytest
 import torch
 from faults import Faults
 from group_support import HERE, VARIABLES, GroupTest, group_python
@@ -62,15 +63,18 @@ class TransformersTest(TrainerCase):
     SCRIPT = "fsdp_transformers.py"
     MODULES = ("transformers.trainer", "transformers.trainer_seq2seq", "transformers.models.llama.modeling_llama")
 
+    @pytest.mark.full
     def test_matches_stock_and_either_resumes_from_the_other(self):
         options = {"load_best_model_at_end": True}
         actual, expected = self.assert_matches_stock(**options)
         resumed = self.train(groups=2, resume=f"{expected}/out/checkpoint-2", **options)
         self.assert_same(resumed, self.stock(resume=f"{actual}/out/checkpoint-2", **options), tolerance=2e-6)
 
+    @pytest.mark.full
     def test_mean_loss_on_a_stream_matches_stock(self):
         self.assert_matches_stock(shards=1, mean_loss=True, stream=True, max_steps=4, optim="sgd", eval_on_start=True)
 
+    @pytest.mark.full
     def test_lora_with_activation_checkpointing_matches_stock(self):
         options = {"fsdp_config": {"activation_checkpointing": True}, "dataloader_drop_last": True}
         self.assert_matches_stock(shards=8, lora=True, save_total_limit=1, **options)
@@ -78,6 +82,7 @@ class TransformersTest(TrainerCase):
     def test_kills_change_nothing(self):
         self.assert_kills_change_nothing([("save", 2, 0), ("forward", 4, 1)])
 
+    @pytest.mark.full
     def test_unsupported_options_are_refused(self):
         self.assert_refused("has not enabled FSDP on the device cpu", cpu_fsdp=False)
         self.assert_refused("does not support FSDP1", fsdp_config={"version": 1})
@@ -89,6 +94,7 @@ class LightningTest(TrainerCase):
     SCRIPT = "fsdp_lightning.py"
     MODULES = ("lightning",)
 
+    @pytest.mark.full
     def test_matches_stock_and_either_resumes_from_the_other(self):
         actual, expected = self.assert_matches_stock()
         resumed = self.train(resume=f"{expected}/out/last.ckpt", max_epochs=4)
@@ -97,12 +103,15 @@ class LightningTest(TrainerCase):
     def test_tensor_parallelism_matches_stock(self):
         self.assert_matches_stock(shards=1, layout=[1, 2], sgd=True)
 
+    @pytest.mark.full
     def test_both_kinds_of_parallelism_match_stock_with_single_files(self):
         self.assert_matches_stock(size=4, shards=8, layout=[2, 2], distributed=False)
 
+    @pytest.mark.full
     def test_kills_change_nothing(self):
         self.assert_kills_change_nothing([("save", 6, 0), ("forward", 7, 1)])
 
+    @pytest.mark.full
     def test_unsupported_options_are_refused(self):
         self.assert_refused("does not support strategy='fsdp'", strategy="fsdp")
         self.assert_refused("does not support strategy='deepspeed'", strategy="deepspeed")
