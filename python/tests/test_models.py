@@ -1,4 +1,4 @@
-"""Tests that models moved between Muster and PyTorch give the same predictions. Set MUSTER to the binary's path."""
+"""Tests that models moved between Muster and PyTorch give the same predictions."""
 
 import json
 import os

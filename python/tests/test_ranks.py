@@ -1,4 +1,4 @@
-"""Tests of how a ``muster.Run`` job on two ranks ends, fails and resumes. Skipped unless MUSTER names the binary."""
+"""Tests of how a ``muster.Run`` job on two ranks ends, fails and resumes."""
 
 import json
 import os
