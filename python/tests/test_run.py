@@ -1,7 +1,7 @@
 """Tests of ``muster.Run``: crash recovery and the errors raised for incorrect use.
 
 The recovery test kills a training process under ``muster run``. The final state must be bitwise identical to that of
-an uninterrupted single-process run. That test is skipped unless MUSTER is set to the path of the ``muster`` binary.
+an uninterrupted single-process run.
 """
 
 import os
