@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use muster_client::Client;
 use muster_cluster::job::JobSpec;
 use muster_cluster::job::source::{CODE, EDITED, Source};
-use muster_cluster::job::spec::MAX_STEPS;
+use muster_cluster::job::spec::{MAX_STEPS, StopSpec};
 use muster_program::jobs::ProgramSpec;
 use muster_program::snapshot::name_some;
 use muster_proto::{JobState, v1};
@@ -65,6 +65,15 @@ impl Changes {
     /// Warns that a job which had already finished has not run with these changes.
     pub(crate) fn warn_unused(&self, job: &str) {
         warn_untrained(job, &self.descriptions);
+    }
+
+    /// Warns if a built-in model resumes at `step` with no step left for these changes. Only the
+    /// ranks know the length of an epoch, so [`warn_if_untrained`] reports such a job once it ends.
+    pub(crate) fn warn_if_no_step_is_left(&self, job: &str, spec: &JobSpec, step: u64) {
+        let is_at_end = matches!(spec.stop, StopSpec::Steps(num_steps) if num_steps <= step);
+        if is_at_end && !spec.is_program() {
+            self.warn_unused(job);
+        }
     }
 
     fn text(&self) -> String {
@@ -129,11 +138,12 @@ impl Reviewer {
     /// Reports the changes of a job that has been submitted, and has found checkpoints that its
     /// cluster did not know. No step has a recorded digest, so nothing can be recomputed.
     pub(crate) async fn review_imported(&mut self, job: &JobRecord, sources: Option<&Sources>) {
-        if !job.spec.is_program() || job.revisions.is_empty() {
+        if job.revisions.is_empty() {
             return;
         }
         let changes = Box::pin(self.compare(job, &job.spec, sources)).await;
-        if !changes.descriptions.is_empty() {
+        changes.warn_if_no_step_is_left(&job.name, &job.spec, job.checkpoint_step());
+        if job.spec.is_program() && !changes.descriptions.is_empty() {
             eprint_line(&format!(
                 "warning: job {} resumes from a checkpoint of step {}, and since then {}; if no step \
                  is left, the code after the loop gets the old weights",
@@ -193,7 +203,7 @@ pub(crate) fn code_after(revision: &JobSpec, sources: &Sources, edited: &[String
     code
 }
 
-/// Warns if a job has completed without a step, although its program had changed.
+/// Warns if a job has completed without a step, although its program or settings had changed.
 pub(crate) fn warn_if_untrained(view: &v1::JobView) {
     warn_untrained(&view.job, &view.untrained_changes);
 }

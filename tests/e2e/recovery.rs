@@ -81,6 +81,22 @@ fn projects_keep_their_own_results_through_edits_and_retention() {
 }
 
 #[test]
+fn edited_model_that_resumes_at_its_last_step_is_reported() {
+    let actions = [
+        Train("cats", Trainer::Model, Interrupt),
+        Edit("cats", Trainer::Model, Part::Training),
+        Train("cats", Trainer::Model, Repeat),
+    ];
+    let test = "edited_model_that_resumes_at_its_last_step_is_reported";
+    if let Some(mut scenario) = run(test, Location::Bucket, &actions) {
+        let changes = scenario.site.json(&["ps", "--json"])[0]["untrained_changes"].to_string();
+        assert!(changes.contains("optimizer.learning_rate"), "{changes}");
+        // The cluster forgets the job, and the next submission finds its checkpoint.
+        scenario.run(&[Retain, Train("cats", Trainer::Model, Repeat)]);
+    }
+}
+
+#[test]
 fn rebuilt_cluster_reports_the_workers_files_and_resumes_from_them() {
     let actions = [Submit("alice", "a", Resume), Stop, Rebuild];
     let test = "rebuilt_cluster_reports_the_workers_files_and_resumes_from_them";

@@ -47,10 +47,10 @@ pub(crate) fn views(job: &Job, num_steps: u64) -> Vec<v1::RevisionView> {
     views
 }
 
-/// Describes how the last submission of a completed program differs from what trained its last step.
+/// Describes how the last submission of a completed job differs from what trained its last step.
 pub(crate) fn untrained_changes(job: &Job, num_steps: u64) -> Vec<String> {
     let revision = job.revision_at(Step(num_steps));
-    match revision.filter(|_| job.has_completed() && job.spec.is_program()) {
+    match revision.filter(|_| job.has_completed()) {
         Some(revision) => changes(&revision.spec, &job.spec),
         None => Vec::new(),
     }

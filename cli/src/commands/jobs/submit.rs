@@ -277,6 +277,11 @@ impl Submit {
                         Box::pin(reviewer.review_imported(&job, item.sources.as_deref())).await;
                     }
                 }
+                v1::SubmitStatus::Resumed => {
+                    let spec = &item.request.job.spec;
+                    item.changes
+                        .warn_if_no_step_is_left(&reply.job, spec, reply.step);
+                }
                 _ => {}
             }
             if let v1::SubmitStatus::Queued | v1::SubmitStatus::Resumed = reply.status() {
