@@ -54,7 +54,7 @@ def s3(options: Options) -> None:
     # The server's namespace has no network, so Cargo could not download anything there.
     rust.build()
     run("cargo", "fetch", "--locked")
-    selection = ["--workspace", "--test=e2e", "--filterset=test(/^buckets::/)"]
+    selection = ["--workspace", "--filterset=binary(e2e) & test(/^buckets::/)"]
     rust.nextest(selection, options, wrapper=["sh", "tests/s3/with-seaweedfs.sh"])
 
 

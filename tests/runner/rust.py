@@ -65,8 +65,8 @@ def _command(action: str, tier: Tier, arguments: Sequence[str] = ()) -> list[str
 
 
 def build() -> None:
-    """Build the binary and its end-to-end tests. ``cargo build`` would compile most dependencies a second time."""
-    run("cargo", "test", "--workspace", "--locked", "--test=e2e", "--no-run")
+    """Build the binary with all tests. A narrower selection would compile most dependencies a second time."""
+    run("cargo", "test", "--workspace", "--locked", "--no-run")
 
 
 def binary() -> Path:
