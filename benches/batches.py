@@ -34,7 +34,8 @@ class Images(Dataset[Tensor]):
     """Decoded images, which only need to be converted to floats."""
 
     def __init__(self, length: int) -> None:
-        self._length, self._pixels = length, torch.randint(256, (3, 224, 224), dtype=torch.uint8)
+        self._length = length
+        self._pixels = torch.randint(256, (3, 224, 224), dtype=torch.uint8)
 
     def __len__(self) -> int:
         return self._length
@@ -65,7 +66,8 @@ def is_in_memory_file(tensor: Tensor) -> bool:
 
 def bytes_on_training_thread(loader: DataLoader[Tensor]) -> float:
     """Return the bytes per batch that the training thread reads before the loop gets the batch."""
-    counts, receive = [], socket.socket.recv
+    counts = []
+    receive = socket.socket.recv
 
     def receive_and_count(*args: Any) -> bytes:
         data = receive(*args)

@@ -42,7 +42,8 @@ class Meter:
     """Measures the time until `stop`, and the peak growth of a process's anonymous memory."""
 
     def __init__(self, pid: int) -> None:
-        self._pid, self._stopped = pid, threading.Event()
+        self._pid = pid
+        self._stopped = threading.Event()
         self._initial = self._peak = anonymous_megabytes(pid)
         self._started_at = time.monotonic()
         threading.Thread(target=self._poll, daemon=True).start()
@@ -122,7 +123,8 @@ def rclone(*arguments: str) -> Sample:
 
 def measure(muster: str, megabytes: int, number: int, files: Path) -> dict[str, Sample]:
     """Run one round. Odd rounds start each pair with rclone, which uploads the files of the round before."""
-    ours, theirs = f"muster-{number}", f"s3:muster/rclone-{number}"
+    ours = f"muster-{number}"
+    theirs = f"s3:muster/rclone-{number}"
     actions = {
         "muster upload": lambda: train(muster, megabytes, ours, is_restore=False),
         "muster restore": lambda: train(muster, megabytes, ours, is_restore=True),

@@ -43,7 +43,8 @@ def copy_ms(source: bytes) -> list[float]:
 
 def follow_checkpoint(lines: Iterable[str], step: int, pid: int) -> tuple[float, int]:
     """Wait until a checkpoint is committed and the program is idle. Return the pause and the highest memory seen."""
-    pause_ms, peak_bytes = 0.0, 0
+    pause_ms = 0.0
+    peak_bytes = 0
     awaited = {("step", step + INTERVAL - 1)}
     if step:
         awaited.add(("checkpoint", step))
@@ -61,7 +62,8 @@ def measure(command: list[str], source: bytes, num_rounds: int, folder: str) -> 
     """Run one job, and return the cells of its row."""
     paths = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     variables = {**os.environ, "MUSTER_STATE": f"{folder}/state", "PYTHONPATH": os.pathsep.join(paths)}
-    last_step, rounds = INTERVAL * (num_rounds + 2), []
+    last_step = INTERVAL * (num_rounds + 2)
+    rounds = []
     command = [*command, str(len(source)), str(last_step)]
     with (
         subprocess.Popen(command, cwd=folder, env=variables, stdout=subprocess.PIPE, text=True) as job,

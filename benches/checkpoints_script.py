@@ -16,7 +16,9 @@ from torch.utils.data import TensorDataset
 
 NUM_TENSORS = 100
 
-device, num_bytes, num_steps = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+device = sys.argv[1]
+num_bytes = int(sys.argv[2])
+num_steps = int(sys.argv[3])
 if device == "simulated":
     # Muster then handles CPU tensors as it does those on a GPU.
     memory._HOST_DEVICE_TYPE = "none"

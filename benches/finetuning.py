@@ -82,7 +82,9 @@ def read_size(path: str, field: str) -> int:
 
 def memory_bytes(root: int) -> int:
     """Return the memory of a process tree. Shared pages count once, and memfd pages count even if unmapped."""
-    private, memfds, libraries = 0, {}, {}
+    private = 0
+    memfds = {}
+    libraries = {}
     for pid in descendants(root):
         with suppress(OSError):
             private += read_size(f"/proc/{pid}/smaps_rollup", "Pss_Anon")
@@ -132,13 +134,15 @@ def run(
         if not sampled_steps:
             # The trainer measures split batches in its first step, which is not timed.
             variables["MUSTER_MEASURE_SPLIT"] = "0"
-        log, peak_bytes = Path(folder, "log"), {}
+        log = Path(folder, "log")
+        peak_bytes = {}
         with log.open("w") as output:
             process = subprocess.Popen(command, stdout=output, stderr=output, cwd=folder, env=os.environ | variables)
         while sampled_steps and process.poll() is None:
             if current_step(log) in sampled_steps:
                 # A sample that ends in the next step may include that step's checkpoint.
-                num_bytes, step = memory_bytes(process.pid), current_step(log)
+                num_bytes = memory_bytes(process.pid)
+                step = current_step(log)
                 peak_bytes[step] = max(peak_bytes.get(step, 0), num_bytes)
             time.sleep(SAMPLING_INTERVAL_S)
         exit_code = process.wait()

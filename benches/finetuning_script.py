@@ -11,14 +11,17 @@ import torch
 import transformers
 from torch import Tensor, nn
 
-NUM_RANKS, NUM_TOKENS = 2, 64
+NUM_RANKS = 2
+NUM_TOKENS = 64
 
 
 class Clock:
     """Prints when each step ends, how long this process spent in forward and backward passes, and its CPU time."""
 
     def __init__(self, options: argparse.Namespace) -> None:
-        self._options, self._compute_s, self._waited_s = options, 0.0, 0.0
+        self._options = options
+        self._compute_s = 0.0
+        self._waited_s = 0.0
 
     def on_backward(self, start: float, step: int, is_first: bool) -> None:
         """Record a micro-batch of ``step``, or kill this process if that was requested."""
@@ -38,7 +41,8 @@ class Clock:
 
     def _wait_for_turn(self, folder: Path, step: int) -> None:
         """Stop the clock until the other job has run a step, or has exited. The baseline goes first."""
-        start, job = time.monotonic(), "baseline" if self._options.baseline else "muster"
+        start = time.monotonic()
+        job = "baseline" if self._options.baseline else "muster"
         with (folder / f"{job}-{step}").open("a") as finished:
             finished.write(".")
         awaited = folder / (f"muster-{step}" if job == "baseline" else f"baseline-{step + 1}")
@@ -98,7 +102,8 @@ def with_loop(model: nn.Module, tokens: Tensor, options: argparse.Namespace) -> 
 
 
 def with_trainer(model: nn.Module, tokens: Tensor, options: argparse.Namespace) -> None:
-    clock, batch_size = Clock(options), options.batch_size
+    clock = Clock(options)
+    batch_size = options.batch_size
     if options.system == "muster":
         import muster.transformers
 
@@ -107,7 +112,8 @@ def with_trainer(model: nn.Module, tokens: Tensor, options: argparse.Namespace) 
             os.environ["MUSTER_GLOBAL_BATCH_SIZE"] = str(batch_size)
             batch_size //= NUM_RANKS
     else:
-        base, batch_size = transformers.Trainer, batch_size // NUM_RANKS
+        base = transformers.Trainer
+        batch_size = batch_size // NUM_RANKS
 
     class TimedTrainer(base):
         def training_step(self, *args: Any, **kwargs: Any) -> Tensor:

@@ -41,7 +41,8 @@ class Job:
         # For each step, the number of tokens on each rank that has finished it.
         self.tokens: dict[int, list[int]] = defaultdict(list)
         os.mkfifo(folder / "steps")
-        self._steps, self._log = os.open(folder / "steps", os.O_RDWR), folder / "log"
+        self._steps = os.open(folder / "steps", os.O_RDWR)
+        self._log = folder / "log"
         paths = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
         variables = os.environ | allocator_variables() | {"PYTHONPATH": os.pathsep.join(paths)}
         variables |= {"MUSTER_STATE": str(folder / "state"), "TMPDIR": str(folder)}

@@ -14,14 +14,17 @@ from finetuning_script import NUM_RANKS, reserve_heap_as_muster_does
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-ENCODER, LANGUAGE_MODEL = "sentence-transformers/all-MiniLM-L6-v2", "distilbert/distilgpt2"
+ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+LANGUAGE_MODEL = "distilbert/distilgpt2"
 # Each word is one token, so all batches take the same work.
 WORDS = ("the", "of", "and", "to", "in", "is", "you", "that", "it", "for", "on", "are", "as", "with", "be", "at")
 
 
 def report_steps(model: Any, system: str) -> None:
     """After each optimizer step, write its number and this rank's number of tokens to the pipe ``steps``."""
-    pipe, step, num_tokens = os.open("steps", os.O_WRONLY), 0, 0
+    pipe = os.open("steps", os.O_WRONLY)
+    step = 0
+    num_tokens = 0
 
     def count(module: nn.Module, inputs: tuple[Tensor]) -> None:
         nonlocal num_tokens
@@ -48,7 +51,8 @@ def import_framework(name: str, system: str) -> ModuleType:
 
 def random_texts(options: argparse.Namespace, **num_words: int) -> datasets.Dataset:
     """Return a dataset with one column for each keyword."""
-    rows, generator = range(options.steps * options.batch_size * NUM_RANKS), random.Random(0)
+    rows = range(options.steps * options.batch_size * NUM_RANKS)
+    generator = random.Random(0)
 
     def text(length: int) -> str:
         return "".join(f" {word}" for word in generator.choices(WORDS, k=length))

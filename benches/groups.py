@@ -22,7 +22,9 @@ from report.allocator import allocator_variables
 from report.tables import Spread, format_header, format_row
 
 SCRIPT = Path(__file__).with_name("groups_script.py")
-GROUP_SIZE, WARM_UP_STEPS, KILLED_STEP = 2, 2, 10
+GROUP_SIZE = 2
+WARM_UP_STEPS = 2
+KILLED_STEP = 10
 
 
 class Event(NamedTuple):
@@ -38,7 +40,8 @@ class Job:
         variables = os.environ | allocator_variables(in_group=True) | {"MUSTER_STATE": str(folder)}
         variables |= {"PYTHONPATH": f"{ROOT}/python:{ROOT}/examples/pytorch"}
         variables |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
-        self._events, self._log = folder / "events", folder / "log"
+        self._events = folder / "events"
+        self._log = folder / "log"
         self._events.touch()
         with self._log.open("w") as log:
             command = [*launcher, str(SCRIPT), str(folder), *options]

@@ -43,7 +43,8 @@ def main() -> None:
     num_replicas = int(os.environ["WORLD_SIZE"]) // 2
     mesh = init_device_mesh("cpu", (num_replicas, 2), mesh_dim_names=("replicate", "shard"))
     torch.manual_seed(0)
-    model, windows = Llama(args.width, args.layers), read_windows(args.length)
+    model = Llama(args.width, args.layers)
+    windows = read_windows(args.length)
     shard(model, mesh if num_replicas > 1 else mesh["shard"])
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
     record("ready")

@@ -60,7 +60,8 @@ def draw(baseline: list[Event], killed: list[Event], path: str) -> None:
     for events, label, color, width in curves:
         label += f": final parameter hash {events[-1]['arena_hash'][:12]}"
         loss.plot(steps, column(events, "step", "loss"), color=color, linewidth=width, label=label)
-    last_step, kills = 0, []
+    last_step = 0
+    kills = []
     for event in killed:
         if event["event"] == "step":
             last_step = event["step"]
@@ -81,7 +82,8 @@ def draw(baseline: list[Event], killed: list[Event], path: str) -> None:
 
 
 def main(muster: str, path: str) -> None:
-    baseline, killed = train(muster, 1, range(0)), train(muster, NUM_RANKS, KILL_STEPS)
+    baseline = train(muster, 1, range(0))
+    killed = train(muster, NUM_RANKS, KILL_STEPS)
     for kind, field in (("step", "step"), ("step", "loss"), ("finished", "arena_hash")):
         if column(baseline, kind, field) != column(killed, kind, field):
             raise SystemExit(f"the runs differ in {field}")

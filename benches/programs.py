@@ -21,7 +21,8 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 BATCH = {"mlp": 128, "cnn": 64, "gpt": 8}
-STEPS, WARM_UP_STEPS = 60, 15
+STEPS = 60
+WARM_UP_STEPS = 15
 
 
 def build_model(name: str) -> nn.Module:
@@ -60,9 +61,11 @@ def with_muster(name: str) -> None:
     import muster
 
     torch.manual_seed(0)
-    model, data = build_model(name), build_dataset(name)
+    model = build_model(name)
+    data = build_dataset(name)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
-    run, times = muster.Run(model, optimizer), []
+    run = muster.Run(model, optimizer)
+    times = []
     for step in run.steps(data, BATCH[name], STEPS / 8):
         for samples, labels in step:
             compute_loss(model, samples, labels).backward()
@@ -77,9 +80,12 @@ def with_ddp(name: str) -> None:
 
     torch.manual_seed(0)
     dist.init_process_group("gloo")
-    rank, size = dist.get_rank(), dist.get_world_size()
-    data, model = build_dataset(name), DistributedDataParallel(build_model(name))
-    optimizer, times = torch.optim.AdamW(model.parameters(), 1e-3), []
+    rank = dist.get_rank()
+    size = dist.get_world_size()
+    data = build_dataset(name)
+    model = DistributedDataParallel(build_model(name))
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
+    times = []
     part = BATCH[name] // size
     for _ in range(STEPS):
         order = torch.randperm(len(data))[: BATCH[name]][rank * part : (rank + 1) * part]
@@ -100,7 +106,8 @@ def measure(muster: str, name: str, variant: str) -> float:
 
 
 def main() -> None:
-    muster, rounds = sys.argv[1], int(sys.argv[2]) if len(sys.argv) > 2 else 3
+    muster = sys.argv[1]
+    rounds = int(sys.argv[2]) if len(sys.argv) > 2 else 3
     print(format_header("model", "Muster, ms", "DDP, ms", "speedup"))
     for name in BATCH:
         both = [(measure(muster, name, "ddp"), measure(muster, name, "muster")) for _ in range(rounds)]

@@ -13,7 +13,8 @@ import time
 
 from report.tables import format_header, format_row
 
-STEPS, WARM_UP_STEPS = 5_000, 500
+STEPS = 5_000
+WARM_UP_STEPS = 500
 
 
 def program() -> None:
@@ -29,7 +30,9 @@ def program() -> None:
         "num_samples": 8,
     }
     rank = create_host(hello, num_shards=1, num_elements=16, length=48)
-    reply, step, times = rank.request(0, Status()), 0, [time.perf_counter()]
+    reply = rank.request(0, Status())
+    step = 0
+    times = [time.perf_counter()]
     while reply.action == COMPUTE:
         while reply.action == COMPUTE:
             reply = rank.request(step, ShardResult(reply.shard, 1, bytes(32)))
@@ -42,7 +45,8 @@ def program() -> None:
 
 
 def main() -> None:
-    muster, ranks = sys.argv[1], sys.argv[2] if len(sys.argv) > 2 else "1"
+    muster = sys.argv[1]
+    ranks = sys.argv[2] if len(sys.argv) > 2 else "1"
     command = [muster, "run", "--nproc", ranks, "--shards", ranks, "--fresh", "--", sys.executable, __file__]
     output = subprocess.run([*command, "program"], capture_output=True, text=True, check=True).stdout
     step_ms = max(float(line.split()[-1]) for line in output.splitlines() if "ms per step:" in line)

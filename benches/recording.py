@@ -31,7 +31,8 @@ def measure(case: Case, baseline: str) -> dict[str, str]:
     with tempfile.TemporaryDirectory() as turns, ThreadPoolExecutor() as pool:
         earlier = replace(case, muster=baseline, python_path=os.environ["BASELINE_PYTHONPATH"])
         pending = pool.submit(run, earlier, "muster", options=options, turns=turns, is_baseline=True)
-        new, old = run(case, "muster", options=options, turns=turns), pending.result()
+        new = run(case, "muster", options=options, turns=turns)
+        old = pending.result()
     # The baseline's final checkpoint overlaps with the last step.
     timed = range(WARM_UP_STEPS + 1, case.num_steps)
     added = [2 * new.step_s[step] / (old.step_s[step] + old.step_s[step + 1]) - 1 for step in timed]

@@ -71,7 +71,8 @@ def count(machines: list[str], num_shards: int, rank: int) -> tuple[float, float
     holdings = [cover((0, num_shards), starts[peer], starts[peer + 1]) for peer in range(len(machines))]
     group = CountingGroup(META, generation=0, rank=rank, size=len(machines))
     group.machines = machines
-    worker, result = InlineWorker(META), new_area()
+    worker = InlineWorker(META)
+    result = new_area()
     terms = [Term(new_area(), factor=0.5) for _ in holdings[rank]]
     checksum = VectorChecksum(NUM_PARAMETERS, META)
     for _ in range(2):

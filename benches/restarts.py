@@ -43,19 +43,25 @@ def measure(launcher: list[str], num_kills: int) -> list[float]:
         assert run.stdout is not None
         pid_by_rank: dict[str, int] = {}
         old_pids: set[int] = set()
-        killed_at, next_kill_at = 0.0, 0.0
+        killed_at = 0.0
+        next_kill_at = 0.0
         for line in run.stdout:
             if not (found := re.search(r"step (\d) (\d+) ([\d.]+)", line)):
                 continue
-            rank, pid, now = found[1], int(found[2]), float(found[3])
+            rank = found[1]
+            pid = int(found[2])
+            now = float(found[3])
             if killed_at and pid not in old_pids:
                 delays.append(now - killed_at)
-                killed_at, next_kill_at, pid_by_rank = 0.0, now + rng.uniform(0.05, 0.4), {}
+                killed_at = 0.0
+                next_kill_at = now + rng.uniform(0.05, 0.4)
+                pid_by_rank = {}
                 if len(delays) == num_kills:
                     break
             pid_by_rank[rank] = pid
             if not killed_at and now > next_kill_at and len(pid_by_rank) == 2:
-                old_pids, killed_at = set(pid_by_rank.values()), time.time()
+                old_pids = set(pid_by_rank.values())
+                killed_at = time.time()
                 os.kill(pid_by_rank[rng.choice("01")], signal.SIGKILL)
         run.send_signal(signal.SIGINT)
         run.communicate()

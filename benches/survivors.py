@@ -19,7 +19,8 @@ from report.tables import Spread, format_header, format_row
 from torch import nn
 from torch.utils.data import TensorDataset
 
-KILL_AT, STEPS = 300, 2000
+KILL_AT = 300
+STEPS = 2000
 
 
 def program(killed: Path) -> None:
@@ -28,7 +29,9 @@ def program(killed: Path) -> None:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    run, longest, last = muster.Run(model, optimizer), 0.0, time.perf_counter()
+    run = muster.Run(model, optimizer)
+    longest = 0.0
+    last = time.perf_counter()
     for step in run.steps(TensorDataset(torch.randn(640, 64)), 32, STEPS / 20):
         for (samples,) in step:
             nn.functional.cross_entropy(model(samples), (samples[:, 0] > 0).long()).backward()
@@ -45,7 +48,8 @@ def program(killed: Path) -> None:
 
 
 def main() -> None:
-    muster, rounds = sys.argv[1], int(sys.argv[2]) if len(sys.argv) > 2 else 5
+    muster = sys.argv[1]
+    rounds = int(sys.argv[2]) if len(sys.argv) > 2 else 5
     command = [muster, "run", "--nproc", "2", "--shards", "2", "--fresh", "--", sys.executable, __file__, "program"]
     pauses = []
     for _ in range(rounds):

@@ -98,7 +98,8 @@ def fit_lightning(trainer_class: Any, model: Any, rows: list[Any]) -> None:
 def run_in_turns(command: list[str], environments: dict[str, dict[str, str]]) -> dict[str, dict[str, float]]:
     """Run one step of each variant in turn, and return their measurements."""
     with ExitStack() as stack:
-        folder, children = stack.enter_context(tempfile.TemporaryDirectory()), {}
+        folder = stack.enter_context(tempfile.TemporaryDirectory())
+        children = {}
         for name, environment in environments.items():
             children[name] = subprocess.Popen([*command, name], cwd=folder, env=environment, stdout=subprocess.PIPE)
             stack.callback(children[name].kill)

@@ -58,7 +58,8 @@ def muster_speed(threads: int) -> float:
 def torch_speed(model: torch.nn.Module, threads: int) -> float:
     torch.set_num_threads(threads)
     past: dict[int, object] = {}
-    token, times = torch.tensor([10]), []
+    token = torch.tensor([10])
+    times = []
     for _ in range(TOKENS):
         token = model(token, past)[-1].softmax(0).multinomial(1)
         times.append(time.perf_counter())

@@ -22,7 +22,8 @@ from pathlib import Path
 
 from runs import Run, gpt, settings, train
 
-LIMIT, RANKS = 1_000_000_000, 4
+LIMIT = 1_000_000_000
+RANKS = 4
 # Failpoints (places where a rank can be paused). At `reduce`, the ranks confirm that their sums are complete.
 FAILPOINTS = ("sum", "reduce", "gather", "compute", "reduced")
 
@@ -37,7 +38,9 @@ class Killer(socketserver.ThreadingTCPServer):
 
     def __init__(self, num_kills: int) -> None:
         super().__init__(("127.0.0.1", 0), FailpointHandler)
-        self.num_kills, self.from_step, self.lock = num_kills, 2, threading.Lock()
+        self.num_kills = num_kills
+        self.from_step = 2
+        self.lock = threading.Lock()
         self.kills: Counter[str] = Counter()
         self.peak = 0
 
@@ -105,7 +108,8 @@ def capped(muster: str, job: list[str], killer: Killer) -> Run:
 
 
 def main() -> None:
-    muster, num_kills = sys.argv[1], int(sys.argv[2])
+    muster = sys.argv[1]
+    num_kills = int(sys.argv[2])
     steps = num_kills + num_kills // len(FAILPOINTS) + 4
     job = gpt(layers=24, heads=8, width=512, context=32, batch=RANKS, shards=RANKS, steps=steps)
     baseline = train([muster], job, 1, threads=2)
@@ -116,10 +120,12 @@ def main() -> None:
             overrides = f"workers.partition={partition} workers.max={RANKS} checkpoint.every_steps={steps // 2}"
             run = capped(muster, job + settings(overrides), killer)
             killer.shutdown()
-        end, plans = run.events[-1], run.events_of_kind("partition")
+        end = run.events[-1]
+        plans = run.events_of_kind("partition")
         if end["state"] != "completed":
             raise SystemExit(end["reason"])
-        planned, peak = max(max(plan["need_bytes"]) for plan in plans), max(killer.peak, *end["peak_memory_bytes"])
+        planned = max(max(plan["need_bytes"]) for plan in plans)
+        peak = max(killer.peak, *end["peak_memory_bytes"])
         names = " or ".join(sorted({plan["name"] for plan in plans}))
         print(f"{names}: {run.hashes()}, {end['steps_run']} of {steps} steps run")
         print(f"  killed at {dict(killer.kills)}; {len(run.events_of_kind('lost'))} ranks lost")

@@ -22,7 +22,9 @@ from threading import Event, Thread
 
 from runs import ROOT, WARM_UP_STEPS, gpt, settings, train
 
-CONTEXT, BATCH, SHARDS = 128, 32, 16
+CONTEXT = 128
+BATCH = 32
+SHARDS = 16
 # In the order of the arguments of `torch_pipeline.py`.
 SIZES = {"layers": 8, "heads": 4, "width": 256, "context": CONTEXT, "batch": BATCH, "shards": SHARDS, "steps": 8}
 LINE = "Muster {:.0f} tokens/s, PyTorch {:.0f} tokens/s, ratio {:.3f}; bubble {:.1%}, or {:.1%} when swapping cores"
@@ -51,7 +53,9 @@ def descendant_ranks(pid: str) -> Iterator[str]:
 
 @contextmanager
 def swapping_cores() -> Iterator[None]:
-    cores, ranks, done = sorted(os.sched_getaffinity(0))[:2], list[str](), Event()
+    cores = sorted(os.sched_getaffinity(0))[:2]
+    ranks = list[str]()
+    done = Event()
 
     def swap() -> None:
         while not done.wait(SWAP_S):

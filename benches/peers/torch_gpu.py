@@ -32,9 +32,12 @@ class Block(nn.Module):
     def __init__(self, width, heads):
         super().__init__()
         self.heads = heads
-        self.ln_1, self.ln_2 = nn.LayerNorm(width), nn.LayerNorm(width)
-        self.c_attn, self.c_proj = nn.Linear(width, 3 * width), nn.Linear(width, width)
-        self.c_fc, self.mlp_proj = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
+        self.ln_1 = nn.LayerNorm(width)
+        self.ln_2 = nn.LayerNorm(width)
+        self.c_attn = nn.Linear(width, 3 * width)
+        self.c_proj = nn.Linear(width, width)
+        self.c_fc = nn.Linear(width, 4 * width)
+        self.mlp_proj = nn.Linear(4 * width, width)
 
     def forward(self, x):
         samples, context, width = x.shape
@@ -78,7 +81,8 @@ def conv(inputs, outputs, size, stride=1):
 class Residual(nn.Module):
     def __init__(self, inputs, outputs, stride):
         super().__init__()
-        self.first, self.second = conv(inputs, outputs, 3, stride), conv(outputs, outputs, 3)
+        self.first = conv(inputs, outputs, 3, stride)
+        self.second = conv(outputs, outputs, 3)
         is_same = inputs == outputs and stride == 1
         self.shortcut = nn.Identity() if is_same else conv(inputs, outputs, 1, stride)
 
@@ -89,12 +93,14 @@ class Residual(nn.Module):
 class Resnet(nn.Module):
     def __init__(self, width):
         super().__init__()
-        layers, inputs = [conv(3, width, 3), nn.ReLU()], width
+        layers = [conv(3, width, 3), nn.ReLU()]
+        inputs = width
         for factor in (1, 2, 4, 8):
             outputs = factor * width
             layers += [Residual(inputs, outputs, 1 if factor == 1 else 2), Residual(outputs, outputs, 1)]
             inputs = outputs
-        self.layers, self.fc = nn.Sequential(*layers), nn.Linear(inputs, 10)
+        self.layers = nn.Sequential(*layers)
+        self.fc = nn.Linear(inputs, 10)
 
     def forward(self, images, labels):
         scores = self.fc(self.layers(images).mean((2, 3)))
@@ -166,7 +172,8 @@ def measure(options, device, mode, precision):
     num_parameters = sum(parameter.numel() for parameter in model.parameters())
     if is_cuda:
         torch.cuda.reset_peak_memory_stats(device)
-    times, losses = [], []
+    times = []
+    losses = []
     for _ in range(options.warmup + options.steps):
         started_at = time.perf_counter()
         loss = backward()
@@ -213,7 +220,8 @@ def main():
     for name, default in sizes.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     options = parser.parse_args()
-    options.rank, options.world = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
+    options.rank = int(os.environ.get("RANK", 0))
+    options.world = int(os.environ.get("WORLD_SIZE", 1))
     device = torch.device("cpu")
     if options.device == "cuda":
         if not torch.cuda.is_available():
@@ -223,7 +231,8 @@ def main():
     torch.backends.cuda.matmul.allow_tf32 = options.tf32
     torch.backends.cudnn.allow_tf32 = options.tf32
     if options.muster:
-        options.rank, options.world = 0, 1
+        options.rank = 0
+        options.world = 1
         train_with_muster(options, device)
         return
     if options.world > 1:

@@ -39,12 +39,15 @@ def train(rank: int, store: str, family: str, ranks: int, batch: int, steps: int
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=ranks)
     model = nn.parallel.DistributedDataParallel(build(family))
-    optimizer, local_batch = torch.optim.AdamW(model.parameters()), batch // ranks
+    optimizer = torch.optim.AdamW(model.parameters())
+    local_batch = batch // ranks
     for _ in range(steps):
         if family == "gpt":
-            samples, labels = torch.randint(26, (local_batch, 128)), torch.randint(26, (local_batch * 128,))
+            samples = torch.randint(26, (local_batch, 128))
+            labels = torch.randint(26, (local_batch * 128,))
         else:
-            samples, labels = torch.rand(local_batch, 1, 28, 28), torch.randint(10, (local_batch,))
+            samples = torch.rand(local_batch, 1, 28, 28)
+            labels = torch.randint(10, (local_batch,))
         started_at = time.perf_counter()
         optimizer.zero_grad()
         F.cross_entropy(model(samples), labels).backward()

@@ -33,7 +33,8 @@ def main() -> None:
         parser.error(f"unknown section {unknown[0]}; expected one of: {', '.join(sections)}")
     if not options.names and not options.write:
         shown = {name for path in page.PAGES for name in page.section_names(path)}
-        options.names, options.write = [name for name in sections if name in shown], True
+        options.names = [name for name in sections if name in shown]
+        options.write = True
     if options.names:
         binaries = options.binaries or build()
         measure_all([sections[name] for name in options.names], binaries.resolve(), options.results)

@@ -10,10 +10,16 @@ from html import escape
 
 from .tables import Spread, parse_rows
 
-WIDTH, MARGIN, ROW_HEIGHT = 420, 12, 20
-CENTRE, HALF_AXIS = 252, 112
-INK, GRID = "#1f2328", "#d0d7de"
-FASTER, SLOWER, UNCLEAR = "#4a9fe0", "#ee8133", "#b4bbc3"
+WIDTH = 420
+MARGIN = 12
+ROW_HEIGHT = 20
+CENTRE = 252
+HALF_AXIS = 112
+INK = "#1f2328"
+GRID = "#d0d7de"
+FASTER = "#4a9fe0"
+SLOWER = "#ee8133"
+UNCLEAR = "#b4bbc3"
 
 
 @dataclass(frozen=True)

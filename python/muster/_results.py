@@ -64,7 +64,8 @@ class Results:
     @staticmethod
     def decode(data: bytes) -> list["Results"]:
         """Deserialize the concatenated outputs of one or more calls of :meth:`encode`."""
-        stream, decoded = io.BytesIO(data), []
+        stream = io.BytesIO(data)
+        decoded = []
         while stream.tell() < len(data):
             decoded.append(Results(**load(stream)))
         return decoded

@@ -96,7 +96,8 @@ def require_serializable(name: str, value: Any) -> None:
         return
     parents = {id(value)}
     while found := next(((key, item) for key, item in _items(value) if _round_trip_error(item)), None):
-        name, value = f"{name}[{found[0]!r}]", found[1]
+        name = f"{name}[{found[0]!r}]"
+        value = found[1]
         if id(value) in parents:
             raise UnserializableError(f"{name} refers to its own container, so it cannot be saved; store a copy")
         parents.add(id(value))

@@ -8,7 +8,9 @@ from warm_python import warm_python
 
 LOOP = str(Path(__file__).resolve().with_name("audited_loop.py"))
 AUDIT = "--set=train.audit_every=2"
-HOST, DEVICE, SHARDED = "--state-location=host", "--state-location=device", "--shard-optimizer"
+HOST = "--state-location=host"
+DEVICE = "--state-location=device"
+SHARDED = "--shard-optimizer"
 
 _references = {}
 

@@ -38,7 +38,8 @@ class Fault:
     def __init__(self, text):
         *numbers, self.mode = text.split()
         self.step, self.count, self.bit = map(int, numbers)
-        self.counts, self.is_active = Counter(), False
+        self.counts = Counter()
+        self.is_active = False
 
     def after_backward(self, step, gradient):
         self.is_active &= self.mode == "lasting"

@@ -17,7 +17,8 @@ torch.manual_seed(0)
 
 class Samples:
     def __init__(self):
-        self.inputs, self.scale = torch.randn(64, 6), 1.0
+        self.inputs = torch.randn(64, 6)
+        self.scale = 1.0
 
     def __len__(self):
         return len(self.inputs)
@@ -60,8 +61,10 @@ if has("unseeded-weights"):
     nn.init.constant_(model[0].bias, numpy.random.default_rng().random())
 optimizer = torch.optim.Adam(model.parameters(), 0.01)
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.8)
-generator, average = torch.Generator().manual_seed(1), torch.zeros(3)
-count, t0 = 0, time.time()
+generator = torch.Generator().manual_seed(1)
+average = torch.zeros(3)
+count = 0
+t0 = time.time()
 # Inspecting this variable raises an error.
 dead_proxy = weakref.proxy(Samples())
 
@@ -80,7 +83,8 @@ for step in run.steps(loader, epochs=4):
         optimizer.param_groups[0]["lr"] = 0.01 * loss.item()
     optimizer.step()
     schedule.step()
-    count, t0 = count + 1, time.time()
+    count = count + 1
+    t0 = time.time()
     if has("unsaved-average"):
         average.lerp_(model[-1].bias.detach(), 0.1)
     if has("first-rank-update") and run.is_first:

@@ -24,7 +24,8 @@ class Quantized(torch.Tensor):
     @staticmethod
     def __new__(cls, codes, scale):
         tensor = torch.Tensor._make_wrapper_subclass(cls, codes.shape, device=codes.device)
-        tensor.codes, tensor.scale = codes, scale
+        tensor.codes = codes
+        tensor.scale = scale
         return tensor
 
     def __tensor_flatten__(self):
@@ -44,7 +45,8 @@ class LowBitSgd(torch.optim.Optimizer):
 
     def __init__(self, parameters, lr, wide=()):
         super().__init__(parameters, {"lr": lr})
-        self.wide, self.table = set(map(id, wide)), None
+        self.wide = set(map(id, wide))
+        self.table = None
 
     def create_state(self, parameter):
         device = parameter.device
@@ -66,7 +68,8 @@ class LowBitSgd(torch.optim.Optimizer):
         for parameter in group["params"]:
             if not (state := self.state[parameter]):
                 state.update(self.create_state(parameter))
-            codes, scale = state["momentum"].codes, state["momentum"].scale
+            codes = state["momentum"].codes
+            scale = state["momentum"].scale
             momentum = state["table"][count % 3] * codes * scale + parameter.grad
             scale.copy_(momentum.abs().max() / 126 + 1e-9)
             codes.copy_((momentum / scale + torch.rand(codes.shape).to(codes.device)).floor())

@@ -89,7 +89,8 @@ def compute_metrics(outputs):
 if "slow-start" in FAULTS:
     time.sleep(2.1)
 torch.manual_seed(0)
-data, weights = TensorDataset(torch.randn(32, 4) + 1, torch.randint(3, (32,))), torch.tensor([1.0, 0.3, 4.0])
+data = TensorDataset(torch.randn(32, 4) + 1, torch.randint(3, (32,)))
+weights = torch.tensor([1.0, 0.3, 4.0])
 model = Centered()
 optimizer = torch.optim.AdamW(model.parameters(), SETTINGS.get("lr", 0.01))
 schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)

@@ -13,7 +13,8 @@ from torch import nn, optim
 from torch.utils.data import TensorDataset
 
 GENERATOR = torch.Generator().manual_seed(0)
-INPUTS, LABELS = torch.randn(16, 4, generator=GENERATOR), torch.arange(16) // 6
+INPUTS = torch.randn(16, 4, generator=GENERATOR)
+LABELS = torch.arange(16) // 6
 DATA = TensorDataset(INPUTS, LABELS)
 TOKENS = torch.randn(16, 6, 4, generator=GENERATOR)
 # Some sequences consist only of padding.
@@ -65,7 +66,8 @@ def compare(loop, make_model=two_layers, data=DATA, shards=4):
     """Return the weights' distance from a plain loop's, relative to that loop's total change, and the warnings."""
     torch.manual_seed(0)
     initial = make_model()
-    plain, model = copy.deepcopy(initial), copy.deepcopy(initial)
+    plain = copy.deepcopy(initial)
+    model = copy.deepcopy(initial)
     optimizers = [optim.SGD(module.parameters(), 0.05, momentum=0.9, weight_decay=0.1) for module in (plain, model)]
     # The dataset is one batch, so the order of its samples does not matter.
     loop(plain, optimizers[0], [PlainStep([data.tensors]) for _ in range(6)])
@@ -104,7 +106,8 @@ def train(model, optimizer, run, epochs=3, inner=None, after=None):
 def resuming(run, total_steps):
     """Make the next run resume from the state of ``run``."""
     host = run._host
-    host.step, host._total_steps = run.step, total_steps
+    host.step = run.step
+    host._total_steps = total_steps
     with mock.patch("muster._loop.outer.create_host", return_value=host):
         yield
 

@@ -37,7 +37,8 @@ def kill_point(place):
 
 
 class Evaluator:
-    num_chunks, num_samples = 4, 16
+    num_chunks = 4
+    num_samples = 16
 
     def compute(self, chunk):
         kill_point("evaluate")

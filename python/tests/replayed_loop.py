@@ -28,7 +28,8 @@ def main(epochs=2, kills=(), fails_at=None, has_phases=False, is_sharded=False):
     inputs = torch.randn(512, 6) + float(os.environ.get("SHIFT", 0))
     data = TensorDataset(inputs, inputs[:, :3].argmax(1), torch.arange(512))
     norm = nn.LayerNorm(8) if is_sharded else nn.BatchNorm1d(8)
-    model, options = nn.Sequential(nn.Linear(6, 8), norm, nn.Dropout(0.2), nn.Linear(8, 3)), {}
+    model = nn.Sequential(nn.Linear(6, 8), norm, nn.Dropout(0.2), nn.Linear(8, 3))
+    options = {}
     if is_sharded:
         from torch.distributed.fsdp import fully_shard
 

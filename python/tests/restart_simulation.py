@@ -16,7 +16,8 @@ class RestartingHost(InProcessHost):
 
     def __init__(self, hello, num_shards, num_elements, length, crashes):
         super().__init__(num_shards, hello["total_steps"], num_elements, length, hello["evaluation"])
-        self.crashes, self.digests = set(crashes), []
+        self.crashes = set(crashes)
+        self.digests = []
 
     def request(self, step, result):
         if not isinstance(result, Status):

@@ -43,7 +43,8 @@ if options["scale"]:
     inputs[options["bad"]] *= -options["scale"]
 else:
     targets[options["bad"]] = options["label"] or 1000
-data, dtype = TensorDataset(inputs, targets), getattr(torch, options["dtype"] or "float32")
+data = TensorDataset(inputs, targets)
+dtype = getattr(torch, options["dtype"] or "float32")
 loader = DataLoader(data, 16, shuffle=bool(options["shuffle"]))
 model = nn.Sequential(*BODIES[options["body"] or "mlp"](), nn.Linear(16, 2)).to(dtype)
 

@@ -23,14 +23,19 @@ from muster._reduction.schedule import plan_additions, plan_stages
 NUM_SEEDS = int(os.environ.get("REDUCE_SEEDS", "30"))
 MAX_RANKS = 9
 # This gives two full buckets, a shorter one, and one with fewer elements than most groups have ranks.
-BUCKET_SIZE, NUM_GRADIENTS, LENGTH = 16, 43, 45
+BUCKET_SIZE = 16
+NUM_GRADIENTS = 43
+LENGTH = 45
 
 
 class QueueGroup:
     """As in NCCL, the calls of all ranks must match, even if they transfer nothing."""
 
     def __init__(self, rank, machines, queues):
-        self.rank, self.size, self.machines, self._queues = rank, len(machines), machines, queues
+        self.rank = rank
+        self.size = len(machines)
+        self.machines = machines
+        self._queues = queues
 
     def exchange(self, outputs, inputs):
         peers = set(range(self.size)) - {self.rank}
@@ -60,7 +65,8 @@ def random_holdings(rng, num_shards, num_ranks):
     owners = rng.choices(range(num_ranks), k=num_shards)
     if rng.random() < 0.6:
         owners.sort()
-    holdings, nodes = [[] for _ in range(num_ranks)], [(0, num_shards)]
+    holdings = [[] for _ in range(num_ranks)]
+    nodes = [(0, num_shards)]
     while nodes:
         start, end = node = nodes.pop(rng.randrange(len(nodes)))
         if len(set(owners[start:end])) == 1:
@@ -124,7 +130,8 @@ class AllReduceTest(unittest.TestCase):
     def test_failed_task_is_freed_without_the_garbage_collector(self):
         gc.disable()
         self.addCleanup(gc.enable)
-        worker, buffer = Worker(torch.device("cpu")), torch.zeros(2)
+        worker = Worker(torch.device("cpu"))
+        buffer = torch.zeros(2)
         reference = weakref.ref(buffer)
         worker.submit(partial(lambda values: values[2], buffer))
         del buffer

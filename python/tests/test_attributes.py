@@ -24,7 +24,8 @@ NUM_STEPS = 6
 
 
 class Stage(enum.Enum):
-    EASY, HARD = 1, 2
+    EASY = 1
+    HARD = 2
 
 
 class Scale:
@@ -37,9 +38,13 @@ class Scale:
 
 class Rows:
     def __init__(self):
-        self.transforms, self.strong = [Scale(1.0), Scale(1.0), Scale(1.0)], Scale(3.0)
-        self.easy, self.hard = [1.0] * 12, [2.0] * 12
-        self.rows, self.offsets, self.labels = self.easy, np.zeros(5000), [0] * 5000
+        self.transforms = [Scale(1.0), Scale(1.0), Scale(1.0)]
+        self.strong = Scale(3.0)
+        self.easy = [1.0] * 12
+        self.hard = [2.0] * 12
+        self.rows = self.easy
+        self.offsets = np.zeros(5000)
+        self.labels = [0] * 5000
 
     def __len__(self):
         return 12
@@ -55,7 +60,8 @@ class Trainer:
     """Its own callback. `hook` runs after each step, and `result` after the last."""
 
     def __init__(self):
-        self.model, self.data = nn.Sequential(nn.Linear(1, 4), nn.Dropout(0.0)), Rows()
+        self.model = nn.Sequential(nn.Linear(1, 4), nn.Dropout(0.0))
+        self.data = Rows()
 
     def hook(self, step, number):
         pass
@@ -82,7 +88,8 @@ class Trainer:
 
 class Progress:
     def __init__(self, tracker):
-        self.tracker, self.appendix = tracker, tracker.appendix
+        self.tracker = tracker
+        self.appendix = tracker.appendix
 
     def state_dict(self):
         return {}
@@ -104,9 +111,14 @@ class AttributesTest(unittest.TestCase):
 
             def __init__(self):
                 super().__init__()
-                self.duration, self.stage, self.temporary = 1.0, Stage.EASY, 1
-                self.history, self.recent, self.totals = [], deque(maxlen=2), defaultdict(lambda: 1)
-                self.same_history, self.average = self.history, copy.deepcopy(self.model)
+                self.duration = 1.0
+                self.stage = Stage.EASY
+                self.temporary = 1
+                self.history = []
+                self.recent = deque(maxlen=2)
+                self.totals = defaultdict(lambda: 1)
+                self.same_history = self.history
+                self.average = copy.deepcopy(self.model)
                 self.generators = [random.Random(1), np.random.default_rng(1), torch.Generator()]
 
             def hook(self, step, number):
@@ -120,7 +132,9 @@ class AttributesTest(unittest.TestCase):
                 first, second, third = self.generators
                 self.history.append((first.random(), second.random(), torch.rand((), generator=third)))
                 if number == 1:
-                    self.stage, self.path, self.best = Stage.HARD, Path("best"), copy.deepcopy(self.model)
+                    self.stage = Stage.HARD
+                    self.path = Path("best")
+                    self.best = copy.deepcopy(self.model)
                     del self.temporary
 
             def result(self):
@@ -149,7 +163,8 @@ class AttributesTest(unittest.TestCase):
         class Timed(Trainer):
             def hook(self, step, number):
                 if step.begins_epoch:
-                    self.began, self.seconds = time.perf_counter(), []
+                    self.began = time.perf_counter()
+                    self.seconds = []
                 self.seconds.append(time.perf_counter() - self.began)
 
             def result(self):
@@ -169,7 +184,8 @@ class AttributesTest(unittest.TestCase):
             def __init__(self):
                 super().__init__()
                 self.data = Cached()
-                self.data.num_reads, self.data.cache = 0, {}
+                self.data.num_reads = 0
+                self.data.cache = {}
 
         (warning,) = self.assert_survives(Reading)
         self.assertRegex(warning, r'Cached.num_reads .* which batches.*muster_local = \["num_reads"\] in Cached')
@@ -180,7 +196,9 @@ class AttributesTest(unittest.TestCase):
 
             def hook(self, step, number):
                 if not self.is_open:
-                    self.file, self.large, self.is_open = io.StringIO(), torch.zeros(1 << 20), True
+                    self.file = io.StringIO()
+                    self.large = torch.zeros(1 << 20)
+                    self.is_open = True
                 self.file.write(str(self.large[0]))
 
         file, flag, large = self.assert_survives(Lazy)
@@ -216,11 +234,16 @@ class AttributesTest(unittest.TestCase):
         def train():
             model = nn.Linear(1, 1)
             run = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=1)
-            t0, t1, busy, duration = time.time(), 0.0, 0.0, 1.0
+            t0 = time.time()
+            t1 = 0.0
+            busy = 0.0
+            duration = 1.0
             for step in run.steps(Rows(), batch_size=4, epochs=1):
                 list(step)
                 busy += time.time() - t0
-                t0, t1, duration = time.time(), time.perf_counter(), duration / 2
+                t0 = time.time()
+                t1 = time.perf_counter()
+                duration = duration / 2
             return t1
 
         (warning,) = run_program(train, crashes=[1])[2]

@@ -79,7 +79,10 @@ class TransferTest(unittest.TestCase):
         self.assertEqual(labels.sum(), 4)
 
     def test_training_thread_only_runs_custom_classes(self):
-        readers, pinners, empty, recv = set(), [], torch.empty, socket.socket.recv
+        readers = set()
+        pinners = []
+        empty = torch.empty
+        recv = socket.socket.recv
 
         def allocate(*args, pin_memory, **options):
             pinners.append((threading.current_thread().name, pin_memory))

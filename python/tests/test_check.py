@@ -38,7 +38,8 @@ FAULTS = {
 
 class CheckTest(LauncherTest):
     def start(self, *arguments):
-        self.directory, self.temporary = self.folder(), self.folder()
+        self.directory = self.folder()
+        self.temporary = self.folder()
         variables = {
             "PYTHONPATH": str(TESTS.parent),
             "PYTHON_EXEC": warm_python(),

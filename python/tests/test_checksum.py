@@ -27,7 +27,8 @@ class ChecksumTest(unittest.TestCase):
 
     def test_buckets_and_blocks_do_not_change_the_checksum(self):
         for length in 5, 7 * 1024, 9 * 1024 + 5:
-            vector, arrived = torch.randn(length), torch.zeros(length)
+            vector = torch.randn(length)
+            arrived = torch.zeros(length)
             expected = checksum(vector)
             with mock.patch.multiple("muster._tensors.checksum", _PART_HEIGHT=3, _CPU_BLOCK_WORDS=1024):
                 in_parts = VectorChecksum(length, vector.device)

@@ -59,7 +59,9 @@ LOSS_WARNINGS = {"sum": "is a sum over", "root": "not a mean over samples", "con
 class Model(nn.Module):
     def __init__(self, norm, buffer):
         super().__init__()
-        self.first, self.occasional, self.last = nn.Linear(4, 6), nn.Linear(6, 6), nn.Linear(6, 3)
+        self.first = nn.Linear(4, 6)
+        self.occasional = nn.Linear(6, 6)
+        self.last = nn.Linear(6, 3)
         self.norm = {"none": nn.Identity(), "layer": nn.LayerNorm(6), "batch": nn.BatchNorm1d(6)}[norm]
         self.register_buffer("mean", torch.zeros(4))
         self.buffer = buffer
@@ -78,9 +80,11 @@ class Loop:
 
     def __init__(self, seed):
         choose = random.Random(seed).choice
-        self.seed, self.shards = seed, choose([1, 2, 3, 4, 5, 8])
+        self.seed = seed
+        self.shards = choose([1, 2, 3, 4, 5, 8])
         self.batch_size = self.shards * choose([1, 2, 5])
-        self.optimizer, self.scheduler = choose(OPTIMIZERS), choose(SCHEDULERS)
+        self.optimizer = choose(OPTIMIZERS)
+        self.scheduler = choose(SCHEDULERS)
         self.loss = choose(["mean", "sum per sample", "tokens", "mask", "classes"] * 4 + [*LOSS_WARNINGS])
         self.calls_weigh, self.has_groups, self.is_clipped = (choose([True, True, True, False]) for _ in range(3))
         self.norm = choose(["none", "layer"] * 5 + ["batch"])
@@ -134,7 +138,8 @@ class Loop:
 
     def expected_warnings(self):
         """Return the expected warnings that explain a different result, and the other expected warnings."""
-        mismatch_warnings, others = set(), set()
+        mismatch_warnings = set()
+        others = set()
         if self.shards > 1:
             if self.loss in LOSS_WARNINGS:
                 mismatch_warnings.add(LOSS_WARNINGS[self.loss])

@@ -44,7 +44,8 @@ class ProgramsTest(LauncherTest):
         return trained
 
     def assert_kill_changes_nothing(self, arguments):
-        one_rank, two_ranks = self.workspace(), self.workspace()
+        one_rank = self.workspace()
+        two_ranks = self.workspace()
         example = Example("job", "", f"muster run --shards 2 {arguments}", "", None, timeout_s=TIMEOUT_S)
         waiting = replace(example, command=f"muster run --shards 2 waiting.py {arguments}")
         with mock.patch("sys.executable", warm_python()), ThreadPoolExecutor() as pool:

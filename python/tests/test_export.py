@@ -18,10 +18,12 @@ def read(path: Path) -> dict[str, Tensor]:
     """Parse a file according to the safetensors specification."""
     raw = path.read_bytes()
     (length,) = struct.unpack("<Q", raw[:8])
-    header, values = json.loads(raw[8 : 8 + length]), raw[8 + length :]
+    header = json.loads(raw[8 : 8 + length])
+    values = raw[8 + length :]
     header.pop("__metadata__")
     names = {"F": "float", "BF": "bfloat", "I": "int", "U": "uint", "C": "complex"}
-    tensors, end = {}, 0
+    tensors = {}
+    end = 0
     for name, entry in sorted(header.items(), key=lambda pair: pair[1]["data_offsets"]):
         kind = entry["dtype"].rstrip("0123456789")
         dtype = getattr(torch, entry["dtype"].replace(kind, names.get(kind, "bool")))

@@ -59,7 +59,8 @@ class GradientAreaTest(unittest.TestCase):
                 model, data = build()
                 optimizer = torch.optim.SGD(model.parameters(), 0.1)
                 for step in muster.Run(model, optimizer, shards=3).steps(data, 6, 1):
-                    copies, shards = [copy.deepcopy(model) for _ in range(3)], []
+                    copies = [copy.deepcopy(model) for _ in range(3)]
+                    shards = []
                     for x, reference in zip(step, copies, strict=True):
                         backward(model, x)
                         backward(reference, x)

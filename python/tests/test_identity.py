@@ -19,7 +19,8 @@ ROWS = torch.randn(200, 4, generator=torch.Generator().manual_seed(1))
 
 class Rows:
     def __init__(self, rows=ROWS, transform=lambda row: row):
-        self.rows, self.transform = rows, transform
+        self.rows = rows
+        self.transform = transform
 
     def __len__(self):
         return len(self.rows)

@@ -14,7 +14,8 @@ def attached(memory):
 
 class JournalTest(unittest.TestCase):
     def test_appended_and_replaced_contents_give_equal_memory(self):
-        memories, data = torch.zeros(2, 4), bytearray(b"ab")
+        memories = torch.zeros(2, 4)
+        data = bytearray(b"ab")
         appending, replacing = map(attached, memories)
         appending.write(data)
         data += b"cd"
@@ -24,7 +25,8 @@ class JournalTest(unittest.TestCase):
 
     def test_restarted_process_continues_from_the_saved_position(self):
         memory = torch.zeros(4)
-        first, data = attached(memory), bytearray(b"ab")
+        first = attached(memory)
+        data = bytearray(b"ab")
         mark = first.write(data)
         data += b"lost"
         first.write(data)
@@ -35,7 +37,8 @@ class JournalTest(unittest.TestCase):
         self.assertEqual(memory.numpy().tobytes(), b"abc".ljust(16, b"\0"))
 
     def test_only_new_bytes_are_copied(self):
-        memory, data = torch.zeros(1), bytearray(b"ab")
+        memory = torch.zeros(1)
+        data = bytearray(b"ab")
         journal = attached(memory)
         journal.write(data)
         memory.zero_()

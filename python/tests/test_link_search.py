@@ -41,7 +41,8 @@ class LinkSearchTest(unittest.TestCase):
     """The ranks are threads, and their groups use gloo."""
 
     def start(self, num_started, size):
-        self.store, pool = dist.TCPStore("127.0.0.1", 0, is_master=True), ThreadPoolExecutor(size)
+        self.store = dist.TCPStore("127.0.0.1", 0, is_master=True)
+        pool = ThreadPoolExecutor(size)
         self.addCleanup(pool.shutdown)
         for rank in range(num_started):
             own = LinkSearch(torch.device("cpu"), 1, f"127.0.0.1:{self.store.port}", f"127.0.0.{rank + 1}")

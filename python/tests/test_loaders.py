@@ -88,7 +88,8 @@ class LoaderTest(unittest.TestCase):
 
     def test_one_shard_is_bitwise_identical_to_a_plain_loop(self):
         model, optimizer, _ = start()
-        plain, loader = copy.deepcopy(model), DataLoader(DATA, 7)
+        plain = copy.deepcopy(model)
+        loader = DataLoader(DATA, 7)
         plain_optimizer = optim.AdamW(plain.parameters(), 0.01)
         for step, batch in zip(muster.Run(model, optimizer, shards=1).steps(loader, epochs=1), loader, strict=True):
             for x, y in step:
@@ -185,7 +186,9 @@ class LoaderTest(unittest.TestCase):
                 return self.epoch + self.scale
 
         for workers in 0, 2:
-            dataset, seen, run = Epochs(), [], start()[2]
+            dataset = Epochs()
+            seen = []
+            run = start()[2]
             loader = DataLoader(Subset(dataset, [0, 1]), 1, num_workers=workers)
             for phase in run.steps(loader, epochs=2), run.steps(loader, epochs=2):
                 for step in phase:
@@ -223,7 +226,8 @@ class LoaderTest(unittest.TestCase):
 
     def test_evaluation_after_each_epoch(self):
         model, optimizer, run = start()
-        losses, loader = [], DataLoader(DATA, 6)
+        losses = []
+        loader = DataLoader(DATA, 6)
         run.evaluate(loader, lambda batch: {"loss": classify(model, *batch)}, every="epoch")
         for step in run.steps(loader, count=8):
             losses.append(run.evaluation.get("loss"))

@@ -109,8 +109,10 @@ def sparse() -> Job:
 
 
 def scaled() -> Job:
-    job, scaler = clipped(), torch.amp.GradScaler("cpu", growth_interval=2)
-    job.others, job.scaler = [scaler], scaler
+    job = clipped()
+    scaler = torch.amp.GradScaler("cpu", growth_interval=2)
+    job.others = [scaler]
+    job.scaler = scaler
     job.context = lambda: torch.autocast("cpu", torch.bfloat16)
     return job
 

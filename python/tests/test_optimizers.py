@@ -47,7 +47,8 @@ class Combined(optim.Optimizer):
         loss = closure() if closure else None
         groups = iter(self.param_groups)
         for part in self.parts:
-            part.state, part.param_groups = self.state, [next(groups) for _ in part.param_groups]
+            part.state = self.state
+            part.param_groups = [next(groups) for _ in part.param_groups]
             part.step()
         return loss
 
@@ -64,7 +65,8 @@ class OptimizersTest(unittest.TestCase):
     def test_state_keeps_its_size_and_the_trial_changes_nothing(self):
         model = nn.Linear(100, 10)
         gradient = model.bias.grad = torch.ones(10)
-        optimizer, before = LowBitSgd(model.parameters(), 0.1, wide=[model.bias]), flat_weights(model)
+        optimizer = LowBitSgd(model.parameters(), 0.1, wide=[model.bias])
+        before = flat_weights(model)
         sizes = dict(State([model, optimizer]).tensors)
         self.assertEqual([sizes[f"optimizer.0.{name}.momentum.codes"] for name in ("weight", "bias")], [[250], [5]])
         self.assertTrue(torch.equal(flat_weights(model), before))
@@ -140,7 +142,8 @@ class OptimizersTest(unittest.TestCase):
 
 class RanksTest(LauncherTest):
     def test_state_survives_a_kill_and_a_checkpoint(self):
-        folder, command = self.folder(), [warm_python(), custom_optimizer.__file__]
+        folder = self.folder()
+        command = [warm_python(), custom_optimizer.__file__]
         options = ["--shards=4", "--detect-ms=20000", "--checkpoint-every=4"]
         failed = self.launch(folder, "--nproc=2", *options, command=command, FAIL="1")
         self.assertEqual((failed.wait(), (folder / "killed").exists()), (1, True), failed.read())

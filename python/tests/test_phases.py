@@ -49,7 +49,8 @@ def gan_loss(name, generator, discriminator, real):
 class PhaseTest(unittest.TestCase):
     def test_code_between_phases_takes_effect_once(self):
         for break_at, num_head_steps in (None, 3), (1, 2):
-            events, restarted_events = [], []
+            events = []
+            restarted_events = []
             expected = run_program(lambda: three_phases(events, break_at))  # noqa: B023
             self.assertEqual(events, ["head"] * num_head_steps + ["begin"] + ["everything"] * 3 + ["noise"] * 2)
             self.assertEqual(expected[0][1:], (0.005, num_head_steps + 5))
@@ -83,7 +84,8 @@ class PhaseTest(unittest.TestCase):
             run.steps()
         with self.assertRaisesRegex(TypeError, "epochs needs a dataset"):
             run.steps(epochs=1)
-        first, second = run.steps(count=1), run.steps(count=1)
+        first = run.steps(count=1)
+        second = run.steps(count=1)
         with self.assertRaisesRegex(RuntimeError, "phase 2 started before that over phase 1"):
             next(second)
         self.addCleanup(first.close)

@@ -47,7 +47,8 @@ def plain_loop(dtype, make_optimizer):
     for _ in range(NUM_STEPS):
         model(INPUTS, LABELS).backward()
         for parameter, master in pairs:
-            master.grad, parameter.grad = parameter.grad.float(), None
+            master.grad = parameter.grad.float()
+            parameter.grad = None
         nn.utils.clip_grad_norm_([master for _, master in pairs], 0.1)
         optimizer.step()
         schedule.step()
@@ -143,7 +144,8 @@ class PrecisionTest(unittest.TestCase):
 
     def test_optimizer_keeps_working_in_float32_after_the_loop(self):
         model, optimizer = muster_loop(torch.bfloat16, OPTIMIZERS[0])
-        saved, before = copy.deepcopy(optimizer.state_dict()), flat_weights(model)
+        saved = copy.deepcopy(optimizer.state_dict())
+        before = flat_weights(model)
         optimizer.load_state_dict(copy.deepcopy(saved))
         torch.testing.assert_close(optimizer.state_dict()["state"], saved["state"], rtol=0, atol=0)
         model(INPUTS, LABELS).backward()

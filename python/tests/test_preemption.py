@@ -35,7 +35,8 @@ for step in run.steps(data, batch_size=16, epochs=25):
 
 class PreemptionTest(LauncherTest):
     def test_suspended_program_repeats_no_step_and_keeps_its_result(self):
-        folder, code = self.folder(), self.folder(main=SOURCE)
+        folder = self.folder()
+        code = self.folder(main=SOURCE)
         environment = {**os.environ, "PYTHONPATH": str(PACKAGE), "FOLDER": str(folder)}
         environment.update(MUSTER_STATE=str(folder / "state"), XDG_CONFIG_HOME=str(folder / "config"))
         options = {"cwd": code, "env": environment, "stdout": subprocess.PIPE, "text": True}

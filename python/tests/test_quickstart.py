@@ -16,7 +16,8 @@ PAGE = ROOT / "docs/getting-started/quickstart.md"
 class QuickstartTest(LauncherTest):
     def test_commands_print_what_the_page_shows(self):
         (_, script), *blocks = re.findall(r"```(\w+)\n(.*?)```", PAGE.read_text(), re.DOTALL)
-        folder, commands = self.folder(train=script), self.folder()
+        folder = self.folder(train=script)
+        commands = self.folder()
         (commands / "muster").symlink_to(Path(MUSTER).resolve())
         # A link to the interpreter would not find its virtual environment.
         (commands / "python").write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n')

@@ -91,7 +91,8 @@ class RequirementsTest(LauncherTest):
         return self.run_command(Path(MUSTER).resolve(), *arguments, code=code)
 
     def start(self, *arguments, **variables):
-        command, environment = [Path(MUSTER).resolve(), *arguments], {**self.environment, **variables}
+        command = [Path(MUSTER).resolve(), *arguments]
+        environment = {**self.environment, **variables}
         process = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
         self.addCleanup(process.communicate)
         self.addCleanup(process.terminate)

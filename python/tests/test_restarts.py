@@ -29,7 +29,8 @@ class Centered(nn.Linear):
     def __init__(self, update):
         super().__init__(4, 3)
         self.register_buffer("center", torch.zeros(4))
-        self.update, self.temperature = update, 1.0
+        self.update = update
+        self.temperature = 1.0
 
     def forward(self, x):
         self.update(self, x)
@@ -107,7 +108,8 @@ class StateTest(unittest.TestCase):
 
     def test_variable_that_started_over_is_named_after_a_restart(self):
         def loop(run, epochs):
-            best, constant = math.inf, 1.0
+            best = math.inf
+            constant = 1.0
             with captured_warnings() as warnings:
                 for step in run.steps(DATA, batch_size=16, epochs=epochs):
                     list(step)

@@ -88,7 +88,8 @@ class SignalTest(LauncherTest):
         num_rounds = int(os.environ.get("SIGNAL_ROUNDS", 3))
         phases = [PHASES[index % len(PHASES)] for index in range(num_rounds - 2)]
         rng.shuffle(phases)
-        folder, hashes = self.folder(main=PROGRAM), set()
+        folder = self.folder(main=PROGRAM)
+        hashes = set()
         for index, phase in enumerate(["update", *phases, "end"]):
             numbers = [[signal.SIGTERM, signal.SIGUSR1][index % 2]]
             numbers += rng.sample([signal.SIGHUP, signal.SIGUSR2, signal.SIGTERM], rng.randint(0, 2))
@@ -100,7 +101,8 @@ class SignalTest(LauncherTest):
             pids = launcher.processes()
             for number in numbers:
                 launcher.signal(number, rng.sample(pids, len(pids)))
-            code, updates = launcher.wait(), launcher.read("update").split()
+            code = launcher.wait()
+            updates = launcher.read("update").split()
             label = f"round {index}: {[number.name for number in numbers]} in phase {phase}, at step {len(updates)}"
             if "SIGNAL_ROUNDS" in os.environ:
                 print(label, flush=True)

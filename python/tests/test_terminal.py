@@ -45,7 +45,8 @@ class TerminalTest(unittest.TestCase):
         fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", 40, 120, 0, 0))
         package = str(Path(__file__).resolve().parents[1])
         environment = {**os.environ, "MUSTER_STATE": str(self.folder / "state"), "TERM": "dumb", "PYTHONPATH": package}
-        command, output = [MUSTER, *arguments], b""
+        command = [MUSTER, *arguments]
+        output = b""
         with subprocess.Popen(command, cwd=self.folder, env=environment, stdout=stdout or terminal, stderr=terminal):
             os.close(terminal)
             # Reading fails once every process has closed the terminal.

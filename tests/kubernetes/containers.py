@@ -99,7 +99,8 @@ class Runtime:
 
     def start(self, spec: Spec) -> Container:
         number = len(self.containers) + 2
-        id, address = f"muster-{self.work.name}-{number}", f"10.77.0.{number}"
+        id = f"muster-{self.work.name}-{number}"
+        address = f"10.77.0.{number}"
         run("ip", "netns", "add", id)
         run("ip", "link", "add", f"veth{number}", "up", "master", "pods", "type", "veth", "peer", "eth0", "netns", id)
         commands = f"link set lo up\nlink set eth0 up\naddress add {address}/24 dev eth0\n"

@@ -26,7 +26,8 @@ def run(*command: str | Path, env: dict[str, str] | None = None) -> None:
 
 def prepare_base(cache: Path) -> Path:
     """Return a Debian system with Python and pip, and with uv's wheel in /srv."""
-    base, partial = cache / "base", cache / "partial"
+    base = cache / "base"
+    partial = cache / "partial"
     if not base.exists():
         print("creating the base system, which is needed only once")
         shutil.rmtree(partial, ignore_errors=True)
@@ -41,7 +42,8 @@ def prepare_base(cache: Path) -> Path:
 
 def pack_wheel(binary: Path, folder: Path) -> None:
     """Write a wheel with `binary` and this checkout's Python package."""
-    name, package = "muster_train-0", REPOSITORY / "python"
+    name = "muster_train-0"
+    package = REPOSITORY / "python"
     with zipfile.ZipFile(folder / f"{name}-py3-none-any.whl", "w") as wheel:
         wheel.write(binary, f"{name}.data/scripts/muster")
         for source in (package / "muster").rglob("*.py"):

@@ -52,7 +52,8 @@ def volume_folder(runtime: Runtime, pod: Object, volume: Object) -> Path:
 
 
 def pod_spec(runtime: Runtime, pod: Object) -> Spec:
-    metadata, spec = pod["metadata"], pod["spec"]
+    metadata = pod["metadata"]
+    spec = pod["spec"]
     [container] = spec["containers"]
     env: dict[str, str] = {}
     for source in container.get("envFrom", []):
@@ -61,7 +62,8 @@ def pod_spec(runtime: Runtime, pod: Object) -> Spec:
     volumes = {volume["name"]: volume for volume in spec["volumes"]}
     mounts = []
     for mount in container["volumeMounts"]:
-        volume, target = volumes[mount["name"]], mount["mountPath"]
+        volume = volumes[mount["name"]]
+        target = mount["mountPath"]
         if volume.get("emptyDir", {}).get("medium") == "Memory":
             mounts.append(tmpfs(target))
         else:

@@ -180,7 +180,8 @@ def scrape(coordinator: Container) -> str:
     [port] = [
         port for port in get("service", "muster-coordinator")["spec"]["ports"] if port["name"] == endpoint["port"]
     ]
-    credentials, tls = endpoint["authorization"]["credentials"], endpoint["tlsConfig"]
+    credentials = endpoint["authorization"]["credentials"]
+    tls = endpoint["tlsConfig"]
     ca = get("configmap", tls["ca"]["configMap"]["name"])["data"][tls["ca"]["configMap"]["key"]]
     Path("scrape.pem").write_text(ca)
     url = f"{endpoint['scheme']}://{tls['serverName']}:{port['port']}{endpoint['path']}"

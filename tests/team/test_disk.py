@@ -52,7 +52,8 @@ class DiskTest(unittest.TestCase):
         folder = tempfile.TemporaryDirectory()
         self.addCleanup(folder.cleanup)
         self.folder = Path(folder.name)
-        self.members, self.dashboards = {}, {}
+        self.members = {}
+        self.dashboards = {}
         rows = [f"{index % 7},{index % 11},{index % 3}\n" for index in range(500)]
         (self.folder / "data.csv").write_text("".join(rows))
         (self.folder / "job.toml").write_text(JOB)

@@ -61,7 +61,9 @@ class AttributeTracker:
         self.appendix = Appendix(self._collect, reserve_bytes + _MARGIN_BYTES)
         # The attributes for which a lack of space is an error.
         self.required: set[Attribute] = set()
-        self._notes, self._exported, self._has_workers = notes, exported, roots.has_workers
+        self._notes = notes
+        self._exported = exported
+        self._has_workers = roots.has_workers
         self._sampler = ValueSampler(roots.model, owners.values(), roots.ignored_types)
         self._store = Store(owners, Codec(roots.model, owners, self._sampler))
         self._reports = reports.Reports(owners, self._store, self._sampler, warn)
@@ -72,7 +74,8 @@ class AttributeTracker:
         # The attributes that hooks have changed since the last save. The dict serves as an ordered set.
         self._changed: dict[Attribute, None] = {}
         self._changed_data: set[Attribute] = set()
-        self._is_between_epochs, self._has_stepped = True, False
+        self._is_between_epochs = True
+        self._has_stepped = False
         self._free_bytes = 0
 
     def begin_step(self) -> None:
@@ -90,7 +93,8 @@ class AttributeTracker:
             if number == 0:
                 step.gather(attributes=[dumps(self._reports.summary(self._entries))])
             yield batch
-        self._is_between_epochs, self._has_stepped = step.ends_epoch, True
+        self._is_between_epochs = step.ends_epoch
+        self._has_stepped = True
         self.after_batches()
         self._reports.compare([loads(data) for data in step.gathered.get("attributes", ())], self._entries)
 
@@ -156,7 +160,8 @@ class AttributeTracker:
         for attribute in {*self._entries, *self._changed} - saved.keys() - self._reports.differing:
             if not self._reports.is_timing(attribute, is_on_all_ranks=False):
                 self._store.reset(attribute)
-        self._entries, self._changed = {}, {}
+        self._entries = {}
+        self._changed = {}
         for attribute, (fields, differs) in saved.items():
             # A resumed program may have dropped a callback, or declared an attribute local.
             if attribute[0] not in self.owners:
@@ -169,7 +174,8 @@ class AttributeTracker:
             except KeyError:
                 self._entries[attribute] = _UNSAVED
                 self._reports.add(attribute, reports.UNKNOWN)
-        was_between_epochs, self._is_between_epochs = self._is_between_epochs, True
+        was_between_epochs = self._is_between_epochs
+        self._is_between_epochs = True
         self._scan()
         self._is_between_epochs = was_between_epochs
         return notes
@@ -229,7 +235,8 @@ class AttributeTracker:
                 self._entries[attribute] = _UNSAVED
                 if not self._is_local(attribute):
                     self._reports.add(attribute, reports.GUARD)
-        self._changed, self._store.since = {}, time.monotonic()
+        self._changed = {}
+        self._store.since = time.monotonic()
 
     def _update(self, attribute: Attribute) -> None:
         if self._is_local(attribute):

@@ -18,12 +18,15 @@ from muster._state.structure import probe
 GENERATORS = (random.Random, torch.Generator, np.random.Generator, np.random.RandomState)
 
 # A sample has this many items of a container, and this many elements of an array.
-_NUM_ITEMS, _NUM_ELEMENTS = 128, 1024
+_NUM_ITEMS = 128
+_NUM_ELEMENTS = 1024
 # The number of nested values that a sample looks into. Those of a dataset are mostly its rows.
-_NUM_NESTED, _NUM_NESTED_OF_DATA = 48, 8
+_NUM_NESTED = 48
+_NUM_NESTED_OF_DATA = 8
 
 # The largest containers and arrays that a thorough scan reads in full.
-_MAX_ITEMS, _MAX_BYTES = 1 << 20, 16 << 20
+_MAX_ITEMS = 1 << 20
+_MAX_BYTES = 16 << 20
 
 _SCALAR_TYPES = frozenset(SCALARS)
 _SAMPLE_OF_EMPTY = [0]
@@ -36,7 +39,8 @@ class ValueSampler:
     def __init__(self, model: nn.Module, owners: Iterable[Owner], ignored_types: tuple[type, ...]) -> None:
         self.model_ids = set(map(id, chain(model.modules(), model.parameters(), model.buffers())))
         self._owner_types = {id(owner.value): type(owner.value) for owner in owners}
-        self._classes, self._ignored_types = set(self._owner_types.values()), ignored_types
+        self._classes = set(self._owner_types.values())
+        self._ignored_types = ignored_types
 
     def sample(self, value: Any, limit: int = _NUM_NESTED) -> list[Any]:
         """Return scalars that change with most changes inside a value, or none if there is nothing to look into."""
@@ -92,7 +96,8 @@ class Watcher:
     """The attributes of one owner, as they were at the last scan."""
 
     def __init__(self, owner: Owner, sampler: ValueSampler) -> None:
-        self.owner, self._sampler = owner, sampler
+        self.owner = owner
+        self._sampler = sampler
         self._limit = _NUM_NESTED_OF_DATA if owner.is_data else _NUM_NESTED
         self._values: dict[str, Any] = {}
         self._samples: dict[str, list[Any]] = {}
@@ -114,7 +119,8 @@ class Watcher:
 
     def scan(self, is_thorough: bool) -> list[str]:
         """Return the attributes that have changed. A thorough scan also compares all items of lists and arrays."""
-        values, previous = vars(self.owner.value), self._values
+        values = vars(self.owner.value)
+        previous = self._values
         changed = []
         if len(values) != len(previous) or not all(map(operator.is_, values.values(), previous.values())):
             self._values = dict(values)

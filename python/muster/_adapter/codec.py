@@ -152,7 +152,8 @@ class _LimitedOutput(io.BytesIO):
 class _Encoder(Pickler):
     def __init__(self, output: _LimitedOutput, substitute: Any) -> None:
         super().__init__(output)
-        self._output, self._substitute = output, substitute
+        self._output = output
+        self._substitute = substitute
 
     def persistent_id(self, obj: Any) -> Any:
         if type(obj) in _PLAIN_TYPES:

@@ -37,7 +37,9 @@ class ConstantNoise(TorchDispatchMode):
 
     def __init__(self, rows: range, level: float) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._rows, self._level, self._num_draws = rows, level, 0
+        self._rows = rows
+        self._level = level
+        self._num_draws = 0
         # Whether an operator has drawn random numbers that depend on the batch.
         self.is_random = False
         # The dtypes of all results, which tell how large rounding errors can be.
@@ -94,12 +96,14 @@ class ConstantNoise(TorchDispatchMode):
         first = args[0]
         if "size" in argument_names:
             position = argument_names.index("size")
-            shape, args[position] = args[position], []
+            shape = args[position]
+            args[position] = []
         elif name == "normal":
             deviation = args[1] if len(args) > 1 else 1.0
             return first + deviation * torch.randn(()).item()
         else:
-            shape, args[0] = first.shape, first.new_empty(())
+            shape = first.shape
+            args[0] = first.new_empty(())
             kwargs.pop("memory_format", None)
         value = func(*args, **kwargs)
         if name in ("rand", "rand_like"):

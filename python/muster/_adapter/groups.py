@@ -38,7 +38,8 @@ class GroupAdapterRun(AdapterRun, GroupLoop):
 
     def describe_batches(self, batch_size: int, num_rounds: int, option: str) -> str:
         """Return the message about the global batch. ``option`` is the trainer's name for ``num_rounds``."""
-        width, num_shards = self._members.data_size, self._settings.num_shards
+        width = self._members.data_size
+        num_shards = self._settings.num_shards
         return (
             f"global batch size {batch_size * width * num_rounds} ({batch_size} per device x {width} data-parallel"
             f" members x {option}={num_rounds}) for any number of replica groups; with {num_shards} shards, at most"

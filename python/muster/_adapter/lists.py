@@ -16,7 +16,9 @@ class ListPacker:
 
     def pack(self, items: list[Any], encode: Callable[[list[Any]], bytes]) -> list[bytes]:
         """Return the serialized blocks of the list. A full block is reused while it has the same objects."""
-        known, self._blocks, packed = self._blocks, {}, []
+        known = self._blocks
+        self._blocks = {}
+        packed = []
         if len(items) > self._length:
             self._num_growths += 1
         self._length = len(items)

@@ -25,7 +25,8 @@ CONTAINERS = (list, tuple, dict, deque, set)
 LOCAL_DECLARATION = "muster_local"
 
 # Longer or deeper containers hold samples, not transforms.
-_MAX_ITEMS, _MAX_DEPTH = 64, 2
+_MAX_ITEMS = 64
+_MAX_DEPTH = 2
 _MAX_NESTED_OWNERS = 1024
 
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))

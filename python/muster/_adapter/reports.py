@@ -54,7 +54,10 @@ class Reports:
     def __init__(
         self, owners: Mapping[str, Owner], store: Store, sampler: ValueSampler, warn: Callable[[str, str], None]
     ) -> None:
-        self._owners, self._store, self._sampler, self._warn = owners, store, sampler, warn
+        self._owners = owners
+        self._store = store
+        self._sampler = sampler
+        self._warn = warn
         self.differing: set[Attribute] = set()
         self._findings: dict[Attribute, str] = {}
 
@@ -106,7 +109,8 @@ class Reports:
         return [value, *self._sampler.sample(value)]
 
     def _is_relevant(self, attribute: Attribute) -> bool:
-        owner, value = self._owners[attribute[0]], self._store.get(attribute)
+        owner = self._owners[attribute[0]]
+        value = self._store.get(attribute)
         if isinstance(value, Tensor) and value.grad_fn is not None:
             # This is an output or a reparametrized weight, which each forward pass computes again.
             return False

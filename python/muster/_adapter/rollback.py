@@ -13,7 +13,8 @@ from muster._data.generators import OwnedGenerators
 from muster._host.libraries import is_installed
 
 # Longer containers usually hold data. The first limit applies to saving them, and the second to searching their items.
-_MAX_SAVED_ITEMS, _MAX_SEARCHED_ITEMS = 100_000, 256
+_MAX_SAVED_ITEMS = 100_000
+_MAX_SEARCHED_ITEMS = 256
 # The space for copies of tensors other than buffers.
 _MAX_COPIED_BYTES = 16 << 20
 

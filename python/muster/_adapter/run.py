@@ -116,7 +116,9 @@ class AdapterRun(Run):
 
     def _apply_split_mode(self) -> None:
         """Choose the mode unless the state has one, and give samples only to the shards that it uses."""
-        splitting, step, source = self._splitting, self._current_step, self._schedule.phases[0].source
+        splitting = self._splitting
+        step = self._current_step
+        source = self._schedule.phases[0].source
         if splitting is None:
             return
         if splitting.num_parts > 1 and not splitting.keeps_whole and "split" not in self._state.position:

@@ -76,7 +76,9 @@ class SplitMeter:
     """Compares whole and split batches. The attributes of ``owners`` are restored after each pass."""
 
     def __init__(self, parameters: Sequence[Tensor], owners: Sequence[Any], backward: Backward) -> None:
-        self._parameters, self._backward, self._rollback = parameters, backward, Rollback(owners)
+        self._parameters = parameters
+        self._backward = backward
+        self._rollback = Rollback(owners)
         self._dtypes = {torch.float32}
         if any(parameter.is_cuda for parameter in parameters):
             # Convolutions use TensorFloat-32 by default, which is as precise as float16.
@@ -85,7 +87,8 @@ class SplitMeter:
 
     def measure(self, batches: Sequence[Preview], num_parts: int) -> SplitEffect:
         """Split each batch into ``num_parts`` micro-batches, as training does, and compare."""
-        weighted, by_samples = [], []
+        weighted = []
+        by_samples = []
         full_length = max(batch.num_samples for batch in batches)
         for batch, level in zip(batches, NOISE_LEVELS, strict=False):
             rows = range(batch.num_samples)

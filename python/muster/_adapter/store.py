@@ -41,7 +41,8 @@ class Store:
     """Converts between attributes and entries, relative to the values at the start of training."""
 
     def __init__(self, owners: Mapping[str, Owner], codec: Codec) -> None:
-        self._owners, self._codec = owners, codec
+        self._owners = owners
+        self._codec = codec
         self.initial = {
             (name, key): value for name, owner in owners.items() for key, value in owner.attributes().items()
         }
@@ -72,7 +73,8 @@ class Store:
 
     def save(self, attribute: Attribute, limit: int) -> Entry:
         """Serialize an attribute. Raises an error if that is impossible."""
-        value, initial = self.get(attribute), self.initial.get(attribute, MISSING)
+        value = self.get(attribute)
+        initial = self.initial.get(attribute, MISSING)
         if value is MISSING:
             return Entry("deleted")
         if clock := clock_of(value, self.since):
@@ -88,7 +90,8 @@ class Store:
 
     def load(self, attribute: Attribute, entry: Entry) -> None:
         """Restore an attribute. A timer that this process has not started yet starts now."""
-        initial, decode = self.initial.get(attribute, MISSING), self._codec.decode
+        initial = self.initial.get(attribute, MISSING)
+        decode = self._codec.decode
         if entry.kind in ("value", "list"):
             value = decode(entry.data) if entry.kind == "value" else unpack_list(entry.data, decode)
             if value is not initial:

@@ -29,7 +29,8 @@ _LOOKUPS = {"Embedding", "EmbeddingBag", "Index", "IndexSelect", "CompiledFuncti
 _NUM_IDENTIFYING_NODES = 8
 
 # The values of a loss node's `reduction`.
-_MEAN, _SUM = 1, 2
+_MEAN = 1
+_SUM = 2
 _REDUCTIONS = {"Mean": _MEAN, "Sum": _SUM, "Nansum": _SUM}
 
 
@@ -65,9 +66,11 @@ class LossAnalysis:
             if node in seen:
                 continue
             seen.add(node)
-            kind, inputs = _kind(node), _inputs(node)
+            kind = _kind(node)
+            inputs = _inputs(node)
             if kind == "Mul" and len(inputs) == 1:
-                other, own = _scalar(node, "other"), _scalar(node, "self")
+                other = _scalar(node, "other")
+                own = _scalar(node, "self")
                 self.has_inactive_term |= 0 in (other, own)
                 factors = (*factors, other or own or 1.0)
             elif kind == "Div" and len(inputs) == 1 and node.next_functions[0][0] is not None:
@@ -136,9 +139,12 @@ class LossAnalysis:
             self.suspect_divisors.append(divisors)
 
     def _mixes_samples(self, node: Node) -> bool:
-        kind, inputs, size = _kind(node), _inputs(node), self.num_samples
+        kind = _kind(node)
+        inputs = _inputs(node)
+        size = self.num_samples
         # Only sizes are read here: reading a saved tensor would repeat a checkpointed forward pass.
-        left, right = _sizes(node, "self"), _sizes(node, "mat2")
+        left = _sizes(node, "self")
+        right = _sizes(node, "mat2")
         if kind == "Mm" and left and right:
             is_across_samples = len(inputs) == 2 and ((left[0] == right[1] and left[0] % size == 0) or left[1] == size)
         elif kind in ("Mean", "Sum", "Var", "Std"):
@@ -166,7 +172,8 @@ def _reduces_reduced_values(node: Node) -> bool:
     if _kind(node) not in ("Sum", "Mean") or _saved(node, "dim"):
         return False
     (inner,) = _inputs(node)
-    kind, shape = _kind(inner), _input_shape(node)
+    kind = _kind(inner)
+    shape = _input_shape(node)
     is_stack = kind == "Stack" and shape is not None and len(shape) == 1
     return shape == () or is_stack or (kind == "Mean" and 0 in (_saved(inner, "dim") or ()))
 
@@ -183,7 +190,8 @@ def _has_in_batch_classes(node: Node, shape: tuple[int, ...]) -> bool:
 
 def walk(root: Node) -> Iterator[Node]:
     """Yield each node of a graph once."""
-    seen, stack = {root}, [root]
+    seen = {root}
+    stack = [root]
     while stack:
         node = stack.pop()
         yield node

@@ -49,10 +49,13 @@ class LoopMonitor:
     """Watches a training loop for mistakes. Findings are sent with each shard's results, and rank 0 prints them."""
 
     def __init__(self, state: State, warnings: Warnings, num_shards: int) -> None:
-        self._state, self._warnings = state, warnings
+        self._state = state
+        self._warnings = warnings
         self._batch_size = self._num_samples = 1
         self._is_batch_split = num_shards > 1
-        self._analyzes_loss, self._is_loss_measured, self._is_first_step = True, False, True
+        self._analyzes_loss = True
+        self._is_loss_measured = False
+        self._is_first_step = True
         self._modules = state.submodules
         self._batch_norms = [(name, module) for name, module in self._modules if isinstance(module, _BatchNorm)]
         self._attributes = [
@@ -85,8 +88,11 @@ class LoopMonitor:
 
         With ``analyzes_loss``, uneven denominators in later batches and terms that start later are still reported.
         """
-        self._analyzes_loss, self._is_batch_split = analyzes_loss, is_batch_split
-        self._batch_norms, self._attributes, self._is_loss_measured = [], [], True
+        self._analyzes_loss = analyzes_loss
+        self._is_batch_split = is_batch_split
+        self._batch_norms = []
+        self._attributes = []
+        self._is_loss_measured = True
 
     def watch(self) -> None:
         """Start observing calls of ``backward()``. PyTorch has no hook that receives the loss."""
@@ -110,18 +116,21 @@ class LoopMonitor:
     def unwatch(self) -> None:
         """Restore the ``torch.autograd.backward`` function that :meth:`watch` patched."""
         if self._backward is not None:
-            torch.autograd.backward, self._backward = self._backward, None
+            torch.autograd.backward = self._backward
+            self._backward = None
 
     def begin_micro_batch(self, step: int, num_samples: int, batch_size: int) -> None:
         """Attribute subsequent backward passes to a new micro-batch with ``num_samples`` of the batch's samples."""
         if self._is_on_device:
             # All ranks must analyze the same steps, because they compare their results.
             self._num_steps = step
-        self._num_samples, self._batch_size = num_samples, batch_size
+        self._num_samples = num_samples
+        self._batch_size = batch_size
         if num_samples < batch_size:
             self._is_batch_split = True
         self.watch()
-        self._loss, self._gradients = LossAnalysis(self._num_samples, self._batch_size, self._sample_terms), []
+        self._loss = LossAnalysis(self._num_samples, self._batch_size, self._sample_terms)
+        self._gradients = []
         self._parameter_samples = self._state.probe_parameters() if self._is_full_check_due() else None
 
     def check_gradients(self) -> None:
@@ -131,11 +140,13 @@ class LoopMonitor:
             for name, parameter, gradient, version in self._gradients
             if parameter.grad is gradient and gradient._version != version and local(gradient).to_dense().any()
         )
-        self._changed_gradient, self._gradients = next(changed, None), []
+        self._changed_gradient = next(changed, None)
+        self._gradients = []
 
     def end_micro_batch(self, results: Results) -> None:
         """Add the findings about a micro-batch to its results."""
-        loss, self._loss = self._loss, None
+        loss = self._loss
+        self._loss = None
         assert loss is not None
         findings = self._module_findings() if self._is_first_shard else {}
         self._is_first_shard = False
@@ -242,7 +253,8 @@ class LoopMonitor:
                 "the inner loop changes a parameter through .data, which is repeated for each micro-batch and makes"
                 " ranks diverge; change parameters after the inner loop"
             )
-        modes, previous = [module.training for _, module in self._modules], self._modes
+        modes = [module.training for _, module in self._modules]
+        previous = self._modes
         self._modes = modes
         if previous is not None and modes != previous:
             name = next(
@@ -275,7 +287,8 @@ def _has_proportional_terms(results: Results, other: Results) -> bool:
 
 def _find_other_schedulers(state: State) -> list[Mapping[str, Any]]:
     """Return the attributes of the schedulers that refer to the run's optimizers, but are not part of its state."""
-    known, pending = set(), list(state.others)
+    known = set()
+    pending = list(state.others)
     while pending:
         attributes = getattr(pending.pop(), "__dict__", {})
         if id(attributes) not in known:

@@ -28,7 +28,8 @@ class LoopVariables:
         current = self._frame.f_locals if self._previous else {}
         changed = [name for name, value in self._previous.items() if current.get(name, value) is not value]
         for name in changed:
-            previous, value = self._previous.pop(name), current[name]
+            previous = self._previous.pop(name)
+            value = current[name]
             if clock_of(value, since=self._start):
                 continue
             if self._may_be_timing(previous, value) and any(map(clock_of, current.values())):

@@ -42,11 +42,13 @@ class OwnedGenerators:
         The call is repeated if it turns out to draw from a generator that was not seeded, or to create one.
         """
         if self._process_and_epoch != (os.getpid(), epoch):
-            self._process_and_epoch, self._drawn = (os.getpid(), epoch), set()
+            self._process_and_epoch = (os.getpid(), epoch)
+            self._drawn = set()
             self._search()
         self._search_if_changed()
         while True:
-            generators, before = self._generators, self.states()
+            generators = self._generators
+            before = self.states()
             value = function()
             self._search_if_changed()
             drawn = {
@@ -90,7 +92,8 @@ class OwnedGenerators:
         self._members = self._current_members()
 
     def _search_if_changed(self) -> None:
-        previous, self._members = self._members, self._current_members()
+        previous = self._members
+        self._members = self._current_members()
         added = self._members.keys() - previous.keys()
         if any(GeneratorSearch((self._members[identity],)).generators for identity in added):
             self._search()

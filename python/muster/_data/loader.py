@@ -58,8 +58,10 @@ class Batches:
                 f"{type(loader.dataset).__name__} is an IterableDataset, whose batches cannot be divided among ranks by"
                 " index; pass a dataset with __len__ and __getitem__"
             )
-        self.loader, self.seed = loader, seed
-        self._reads_all, self._owned = reads_all, OwnedGenerators(loader.dataset, loader.collate_fn)
+        self.loader = loader
+        self.seed = seed
+        self._reads_all = reads_all
+        self._owned = OwnedGenerators(loader.dataset, loader.collate_fn)
         self._is_batched = loader.batch_sampler is not None
         self._sampler: Any = loader.batch_sampler if self._is_batched else loader.sampler
         self._samplers = unwrap_all(self._sampler)
@@ -70,7 +72,8 @@ class Batches:
             )
         generators = (getattr(sampler, "generator", None) for sampler in self._samplers)
         self._generators = [(each, each.initial_seed()) for each in generators if isinstance(each, torch.Generator)]
-        self._sampler_length, self._dataset_length = _length(self._sampler), _length(loader.dataset)
+        self._sampler_length = _length(self._sampler)
+        self._dataset_length = _length(loader.dataset)
         limits = [number for number in (self._sampler_length, limit) if number is not None]
         if not limits:
             raise TypeError(
@@ -89,7 +92,8 @@ class Batches:
                 " shuffle a copy of its indices, with the global generators of torch, random or numpy, or with a seed"
                 " from set_epoch(epoch)"
             )
-        self.num_samples, self._num_batches = len(first.indices), first.num_batches
+        self.num_samples = len(first.indices)
+        self._num_batches = first.num_batches
 
     def __len__(self) -> int:
         """Return the number of batches in the first epoch."""
@@ -113,7 +117,9 @@ class Batches:
         return self._owned.read(positions[0][0], lambda: self._read_at(positions))
 
     def _read_at(self, positions: list[tuple[int, int]]) -> Any:
-        dataset, indices, samples = self.loader.dataset, self.epoch(positions[0][0]).indices, []
+        dataset = self.loader.dataset
+        indices = self.epoch(positions[0][0]).indices
+        samples = []
         with single_threaded():
             if self._is_batched and getattr(dataset, "__getitems__", None):
                 self._owned.seed(self.seed, *positions[0])
@@ -160,7 +166,9 @@ class LoaderPlan:
 
     def __init__(self, batches: Batches, accumulate: int, keep_whole: bool = False) -> None:
         """With ``keep_whole``, batches are split only if there are more shards than ``accumulate``."""
-        self.batches, self._accumulate, self._keep_whole = batches, accumulate, keep_whole
+        self.batches = batches
+        self._accumulate = accumulate
+        self._keep_whole = keep_whole
         self.steps_per_epoch = math.ceil(batches.max_batches / accumulate)
         self.read_at = batches.read_at
         self._epoch: int | None = None
@@ -198,7 +206,8 @@ class LoaderPlan:
     def batch_digests(self, step: int) -> list[bytes]:
         """Return the values of ``Epoch.digest`` for all batch sizes that give the same steps."""
         epoch = self._epoch_of(step)
-        length, step_size = len(epoch.indices), self._accumulate * epoch.starts[1]
+        length = len(epoch.indices)
+        step_size = self._accumulate * epoch.starts[1]
         if list(epoch.starts[: -1 : self._accumulate]) != list(range(0, length, step_size)):
             return [epoch.digest]
         return [epoch.digest, *(epoch.digest_with([*range(0, length, size), length]) for size in _divisors(step_size))]

@@ -141,7 +141,8 @@ class PhaseSchedule:
         advice = "change it back, or start over with --fresh"
         if self.number >= len(self.phases):
             raise RuntimeError(f"this run is in phase {self.number + 1}, which the program no longer has; {advice}")
-        phase, saved = self.phases[self.number], self._position.get("source")
+        phase = self.phases[self.number]
+        saved = self._position.get("source")
         is_plain = isinstance(phase.source, DatasetSource) and len(phase.rounds) == 1
         is_same = saved == phase.description or (
             len(phase.rounds) == 1 and phase.source.can_continue(saved, self._cursor)
@@ -215,7 +216,8 @@ class Steps(Generic[Item]):
     """The steps of a phase. Unlike a generator, it detects immediately when a ``for`` loop over it exits early."""
 
     def __init__(self, steps: Generator[Item, None, None], on_leave: Callable[[], None]) -> None:
-        self._steps, self._on_leave = steps, on_leave
+        self._steps = steps
+        self._on_leave = on_leave
 
     def __next__(self) -> Item:
         return next(self._steps)

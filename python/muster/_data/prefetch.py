@@ -61,7 +61,9 @@ class _Reader:
         self, initialize: Callable[[], None] | None, arrivals: "SimpleQueue[tuple[_Reader, _Arrival]]", gpu: int | None
     ) -> None:
         """Batches are pinned if ``gpu`` is given."""
-        self._initialize, self._arrivals, self._gpu = initialize, arrivals, gpu
+        self._initialize = initialize
+        self._arrivals = arrivals
+        self._gpu = gpu
         self.keys: deque[BatchKey] = deque()
         # Crashes since the last batch was received from this reader.
         self.num_crashes = 0
@@ -170,7 +172,10 @@ class Prefetcher:
         pin_memory: bool = False,
     ) -> None:
         """Each reader first calls ``initialize`` with its number and the number of readers."""
-        self._samples, self._num_shards, self._total_steps, self._sockets = samples, num_shards, total_steps, sockets
+        self._samples = samples
+        self._num_shards = num_shards
+        self._total_steps = total_steps
+        self._sockets = sockets
         self._readers: list[_Reader] = []
         self._ready: dict[BatchKey, Callable[[], Any]] = {}
         self._arrivals: SimpleQueue[tuple[_Reader, _Arrival]] = SimpleQueue()
@@ -211,7 +216,9 @@ class Prefetcher:
     def _predict_next(self, step: int, shard: int) -> Iterator[BatchKey]:
         """Record this request and yield the batches that are likely to be requested next."""
         if step != self._step:
-            self._previous_shards, self._shards, self._step = self._shards, [], step
+            self._previous_shards = self._shards
+            self._shards = []
+            self._step = step
         elif shard in self._shards:
             # The step is restarting with state restored from elsewhere.
             self._shards = []

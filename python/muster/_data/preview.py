@@ -37,7 +37,8 @@ class SampleReader:
     """Reads a map-style dataset with fixed random numbers. This seeds the global generators."""
 
     def __init__(self, dataset: Any) -> None:
-        self._dataset, self._generators = dataset, OwnedGenerators(dataset)
+        self._dataset = dataset
+        self._generators = OwnedGenerators(dataset)
 
     def read(self, indices: list[Any]) -> Any:
         """Return the value that a ``DataLoader`` passes to its ``collate_fn``, which is usually a list of samples."""
@@ -79,7 +80,8 @@ def _protect_row(dataset: Any, index: Any, stack: ExitStack) -> None:
     if not isinstance(index, int):
         return
     while isinstance(dataset, Subset):
-        dataset, index = dataset.dataset, int(dataset.indices[index])
+        index = int(dataset.indices[index])
+        dataset = dataset.dataset
     values = list(getattr(dataset, "__dict__", {}).values())
     tables = [value for value in values if isinstance(value, dict | UserDict) and len(value) <= _MAX_COLUMNS]
     for column in chain(values, *(table.values() for table in tables)):

@@ -44,14 +44,16 @@ class IndexedDataset:
         self.length = len(dataset)
         if not self.length:
             raise ValueError(f"{name} is empty: its length is 0; check that it found its files")
-        self._seed, self._generators = seed, OwnedGenerators(dataset)
+        self._seed = seed
+        self._generators = OwnedGenerators(dataset)
 
     def read_at(self, positions: list[tuple[int, int]]) -> Any:
         """Collate the samples at ``(epoch, index)`` pairs as a ``DataLoader`` would, identically in every process."""
         dataset: Any = self.dataset
         inner = [index for _, index in positions]
         while type(dataset) is Subset:
-            dataset, inner = dataset.dataset, [dataset.indices[index] for index in inner]
+            inner = [dataset.indices[index] for index in inner]
+            dataset = dataset.dataset
         if type(dataset) is TensorDataset:
             return [tensor[inner] for tensor in dataset.tensors]
         return self._generators.read(positions[0][0], lambda: self._read(dataset, inner, positions))
@@ -159,7 +161,8 @@ def count_samples(batch: Any) -> int | None:
 
 def unwrap_all(source: Any) -> list[Any]:
     """Return a loader, sampler or dataset, followed by all those that it wraps."""
-    found, seen = [source], {id(source)}
+    found = [source]
+    seen = {id(source)}
     for outer in found:
         fields = getattr(outer, "__dict__", {})
         lists = (fields[name] for name in _WRAPPED_LISTS if isinstance(fields.get(name), list | tuple))

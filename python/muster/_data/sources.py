@@ -42,7 +42,8 @@ class Source:
         # The settings that determine the batches. A run can resume only with the same ones.
         self.description = f"no dataset, batch_size={batch_size}"
         # The number of samples in a typical batch and in an epoch, if they are known.
-        self.batch_size, self.num_samples = batch_size, 0
+        self.batch_size = batch_size
+        self.num_samples = 0
         # The number of shards that get samples. With a loader that keeps batches whole, the run may have more.
         self.num_shards = 1
         # Whether each shard adds batches of its own, so that the number of shards determines a step's samples.
@@ -122,7 +123,9 @@ class _MicroBatches:
 
     def __init__(self, plan: Samples | LoaderPlan, max_size: int | None, is_batched: bool = True) -> None:
         """Without ``is_batched``, each element of the dataset is already a batch."""
-        self._plan, self._max_size, self._is_batched = plan, max_size, is_batched
+        self._plan = plan
+        self._max_size = max_size
+        self._is_batched = is_batched
         self.indices = plan.indices
 
     def read(self, step: int, shard: int, num_shards: int) -> list[MicroBatch]:
@@ -135,7 +138,8 @@ class IndexedSource(Source):
 
     def __init__(self, plan: Samples | LoaderPlan, micro_batch_size: int | None, workers: int) -> None:
         super().__init__(plan.batch_position(0).batch_size)
-        self._plan, self._workers = plan, workers
+        self._plan = plan
+        self._workers = workers
         self._micro_batches = _MicroBatches(plan, micro_batch_size)
         self._prefetcher: Prefetcher | None = None
         self._prefetched_batches = range(0)
@@ -144,7 +148,8 @@ class IndexedSource(Source):
         self._pin_memory = False
 
     def open(self, num_batches: int, sockets: Sequence[socket]) -> None:
-        self._num_batches, self._sockets = num_batches, sockets
+        self._num_batches = num_batches
+        self._sockets = sockets
 
     def close(self) -> None:
         if self._prefetcher:
@@ -377,7 +382,10 @@ class IterableSource(_SequentialSource):
     ):
         size = loader.batch_size or 1
         super().__init__(size * accumulate)
-        self._loader, self._seed, self._accumulate, self._keep_whole = loader, seed, accumulate, keep_whole
+        self._loader = loader
+        self._seed = seed
+        self._accumulate = accumulate
+        self._keep_whole = keep_whole
         self._micro_batch_size = micro_batch_size if loader.batch_size else 1
         self.description = f"an IterableDataset in batches of {self.batch_size}, seed={seed}"
         self._generators = OwnedGenerators(loader.collate_fn)
@@ -461,7 +469,10 @@ class StreamSource(_SequentialSource):
 
     def __init__(self, stream: Stream, accumulate: int, seed: int, limit: int | None) -> None:
         super().__init__(None)
-        self._stream, self._accumulate, self._seed, self._limit = stream, accumulate, seed, limit
+        self._stream = stream
+        self._accumulate = accumulate
+        self._seed = seed
+        self._limit = limit
         self._readers: dict[int, Reader] = {}
         self.description = f"a muster.Stream, accumulate={accumulate}, seed={seed}"
 

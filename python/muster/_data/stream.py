@@ -57,7 +57,8 @@ class Reader:
         ``keys`` seed the stream; only the first key seeds ``open_stream``. All reads happen inside ``context``.
         ``owner`` is a stream that all epochs share. Its own generators are seeded for each epoch after the first.
         """
-        self._multiple, self._context = multiple, context
+        self._multiple = multiple
+        self._context = context
         self._generators = OwnedGenerators(owner)
         self._initial_generators = self._generators.states()
         # The initial states of the generators that the stream draws from, once those are known.
@@ -65,11 +66,15 @@ class Reader:
         # The epoch and digest of the first group that this process read from the start of an epoch.
         self._first_group: tuple[int, bytes | None] | None = None
         self._is_repeatable = False
-        self._open_stream, self._group_size, self._limit, self._seed_keys = open_stream, group_size, limit, keys
+        self._open_stream = open_stream
+        self._group_size = group_size
+        self._limit = limit
+        self._seed_keys = keys
         self._stream: Any = None
         self._initial_state: bytes | None = None
         self._elements: Iterator[Any] = iter(())
-        self._epoch, self._num_read = -1, 0
+        self._epoch = -1
+        self._num_read = 0
         # The last groups that were read, with the cursor before each, by number.
         self._groups: dict[int, tuple[Cursor, list[Any]]] = {}
         self._is_state_dict_reliable = True
@@ -123,7 +128,8 @@ class Reader:
                 type(self._stream).__name__,
                 count,
             )
-            self._is_state_dict_reliable, self._epoch = False, -1
+            self._is_state_dict_reliable = False
+            self._epoch = -1
         return self._is_state_dict_reliable
 
     def _replay(self, epoch: int, count: int) -> None:
@@ -174,7 +180,8 @@ class Reader:
     def _open(self, epoch: int, state: bytes | None) -> None:
         self._reset_generators(epoch)
         seed_for(self._seed_keys[0], epoch)
-        previous, self._stream = self._stream, self._open_stream()
+        previous = self._stream
+        self._stream = self._open_stream()
         if self._stream is not previous:
             self._initial_state = self._state()
             # Hugging Face Datasets omits its shuffle buffer from the state, and checking one group may not detect that.
@@ -189,7 +196,9 @@ class Reader:
         seed_for(*self._seed_keys, epoch, -1)
         with self._context():
             self._elements = iter(self._stream)
-        self._epoch, self._num_read, self._groups = epoch, 0, {}
+        self._epoch = epoch
+        self._num_read = 0
+        self._groups = {}
 
     def _state(self) -> bytes | None:
         if not (hasattr(self._stream, "state_dict") and hasattr(self._stream, "load_state_dict")):

@@ -55,7 +55,8 @@ class Message(pickle.Pickler):
 
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) is Tensor and _is_plain(obj):
-            offset, strides = obj.storage_offset(), obj.stride()
+            offset = obj.storage_offset()
+            strides = obj.stride()
             last = offset + sum((size - 1) * stride for size, stride in zip(obj.shape, strides, strict=True))
             data = obj.as_strided((last + 1,), (1,), 0).view(torch.uint8).numpy()
             return _rebuild_tensor, (self._add(data, may_pin=True), obj.dtype, tuple(obj.shape), strides, offset)
@@ -128,12 +129,14 @@ class _CustomClassError(Exception):
 class _Unpickler(pickle.Unpickler):
     def __init__(self, data: bytes, buffers: list[Tensor], only_plain: bool) -> None:
         super().__init__(io.BytesIO(data))
-        self._buffers, self._only_plain = buffers, only_plain
+        self._buffers = buffers
+        self._only_plain = only_plain
 
     def find_class(self, module: str, name: str) -> Any:
         if module == __name__:
             # A reference to `self` would form a cycle through the memo, and delay freeing the batch.
-            rebuild, buffers = super().find_class(module, name), self._buffers
+            rebuild = super().find_class(module, name)
+            buffers = self._buffers
             return lambda index, *layout: rebuild(buffers[index], *layout)
         if self._only_plain and module.partition(".")[0] not in _PLAIN_PACKAGES:
             raise _CustomClassError

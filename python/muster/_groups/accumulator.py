@@ -30,7 +30,8 @@ class Accumulator:
     has_shard_gradients = True
 
     def __init__(self, state: GroupState, members: Members, num_shards: int) -> None:
-        self._state, self._members = state, members
+        self._state = state
+        self._members = members
         self.num_slices = num_shards * members.data_size
         self.sums = PartialSums(num_shards, state.device)
         self.scaler = LossScaler()
@@ -118,7 +119,8 @@ class Accumulator:
 
 
 def _take_gradient(parameter: Any) -> Tensor:
-    gradient, parameter.grad = parameter.grad, None
+    gradient = parameter.grad
+    parameter.grad = None
     if mesh_of(gradient) is None:
         # The program may have assigned a tensor that it uses again.
         return gradient.detach().to_dense().to(torch.float32, memory_format=torch.contiguous_format, copy=True)

@@ -16,7 +16,8 @@ class Agreement:
     """Compares the values that several members hold. Creating one and all its methods are collectives."""
 
     def __init__(self, state: GroupState, members: Members) -> None:
-        self._state, self._members = state, members
+        self._state = state
+        self._members = members
         parts = state.layout.parts
         copies = [name for name, _ in state.parameters if not parts[name].is_owned]
         names = set().union(*members.gather("run.steps", copies))
@@ -49,7 +50,8 @@ class Agreement:
 
     def warn_about_parameters(self, warnings: Warnings) -> None:
         """Warn about initial values and dtypes that train worse than they would without groups."""
-        parameters, parts = self._state.parameters, self._state.layout.parts
+        parameters = self._state.parameters
+        parts = self._state.layout.parts
         varied = {name: value for name, value in parameters if parts[name].is_owned and _has_varied_rows(local(value))}
         seen = set()
         for member in self._members.gather("run.steps", [*zip(varied, checksums([*varied.values()]), strict=True)]):

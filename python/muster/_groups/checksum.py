@@ -17,7 +17,9 @@ class PartChecksum:
     """
 
     def __init__(self, state: GroupState, is_audit: bool) -> None:
-        self._indices, shapes, origins = [], [], []
+        self._indices = []
+        shapes = []
+        origins = []
         for index, (name, _) in enumerate(state.parameters):
             part = state.layout.parts[name]
             if part.is_owned or is_audit:

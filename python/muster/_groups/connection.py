@@ -47,7 +47,9 @@ class Connection:
         if Rank.is_connected:
             raise RuntimeError("a program on a rank can have only one training loop: pass all models to one muster.Run")
         Rank.is_connected = True
-        self.num_shards, self.not_finite, self.skip_policy = num_slices, settings.not_finite, settings.skip_policy
+        self.num_shards = num_slices
+        self.not_finite = settings.not_finite
+        self.skip_policy = settings.skip_policy
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(None)
         self._socket.connect("\0" + os.environ["MUSTER_PROGRAM"])

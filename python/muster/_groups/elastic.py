@@ -47,7 +47,8 @@ class ElasticAccumulator(Accumulator):
             module.set_force_sum_reduction_for_comms(True)
         for index, (name, parameter) in enumerate(state.parameters):
             # A frozen parameter accepts no hooks, but may be trained later.
-            requires_grad, parameter.requires_grad = parameter.requires_grad, True
+            requires_grad = parameter.requires_grad
+            parameter.requires_grad = True
             parameter.register_hook(partial(self._before_direct_gradient, name))
             parameter.register_post_accumulate_grad_hook(partial(self._after_reduce_scatter, index))
             parameter.requires_grad = requires_grad
@@ -91,7 +92,9 @@ class ElasticAccumulator(Accumulator):
         # A shard's micro-batches must be added up before the shard is added to another.
         nodes = _leaves(shards) if max(counts) > 1 or self.is_audited else _largest_subtrees(self.sums.root, shards)
         totals = _Totals(self._state, shards, nodes)
-        all_results, own_sums, unused = [], [], set(range(len(self._state.parameters)))
+        all_results = []
+        own_sums = []
+        unused = set(range(len(self._state.parameters)))
         for number in range(max(counts)):
             backward = _BackwardPass(self._members, step, totals)
             if number < len(own):
@@ -121,7 +124,8 @@ class _Totals:
     """This member's part of the gradient of each tree node in ``nodes``, which together cover ``shards``."""
 
     def __init__(self, state: GroupState, shards: Sequence[int], nodes: list[Node]) -> None:
-        self._shards, self._additions = shards, plan_additions(_leaves(shards), nodes)
+        self._shards = shards
+        self._additions = plan_additions(_leaves(shards), nodes)
         zeros = partial(torch.zeros, dtype=torch.float32, device=state.device)
         self.by_node = {node: [zeros(shape) for shape in state.local_shapes] for node in nodes}
 
@@ -139,7 +143,9 @@ class _BackwardPass:
     """The gradients of one micro-batch on each member."""
 
     def __init__(self, members: Members, step: GroupStep, totals: _Totals) -> None:
-        self._members, self.step, self._totals = members, step, totals
+        self._members = members
+        self.step = step
+        self._totals = totals
         # The received gradients that have yet to be collected, with one row per member.
         self._received = torch.empty(0)
         self._factors: Tensor | None = None
@@ -157,14 +163,16 @@ class _BackwardPass:
         """Add up the next parameter's gradients. FSDP calls this in the order, and on the stream, of the exchange."""
         if index in self.gradients:
             raise gradient_refusal()
-        size, gradient = self._members.size, parameter.grad
+        size = self._members.size
+        gradient = parameter.grad
         if size == 1:
             # FSDP skips the reduce-scatter.
             self._received = self._outgoing(local(gradient).reshape(1, -1))
         gradient._local_tensor = UnavailableGradient(local(gradient))
         self.gradients[index] = gradient
         length = math.ceil(len(parameter) / size) * parameter.shape[1:].numel()
-        rows, self._received = self._received[:, :length], self._received[:, length:]
+        rows = self._received[:, :length]
+        self._received = self._received[:, length:]
         if self._factors is None:
             factors = [[weight / self.step._unit_weight()] for weight in self._weights]
             self._factors = torch.tensor(factors, dtype=torch.float32, device=rows.device)
@@ -180,7 +188,8 @@ class _BackwardPass:
         if self.step.weight != self._weights[self._members.position]:
             raise refusal("step.weigh after backward()", "call it before backward()")
         for index, (_, parameter) in enumerate(parameters):
-            gradient, parameter.grad = parameter.grad, None
+            gradient = parameter.grad
+            parameter.grad = None
             if self.gradients.get(index) is not gradient:
                 raise gradient_refusal()
         first, *others = self._members.gather("the end of a micro-batch", list(self.gradients))

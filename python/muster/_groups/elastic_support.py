@@ -19,7 +19,8 @@ from muster._state.optimizer_slots import ELEMENTWISE
 _PURE_FSDP = "apply only fully_shard, to the whole model, with a one-dimensional mesh of WORLD_SIZE processes"
 
 # A length that vector instructions cover entirely, and one that they do not.
-_TRIAL_LENGTH, _TRIAL_PART_LENGTH = 256, 7
+_TRIAL_LENGTH = 256
+_TRIAL_PART_LENGTH = 7
 _TRIAL_STEPS = 3
 
 

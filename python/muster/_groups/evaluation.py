@@ -24,6 +24,7 @@ def merge_chunks(evaluator: Evaluator, reports: list[Any]) -> list[bytes]:
     for chunk, payload in reports:
         if payloads.setdefault(chunk, payload) != payload and isinstance(evaluator, DatasetEvaluator):
             # In a pipeline, only the last stage has the outputs.
-            (weight, outputs), (_, others) = loads(payloads[chunk]), loads(payload)
+            weight, outputs = loads(payloads[chunk])
+            _, others = loads(payload)
             payloads[chunk] = dumps((weight, {**others, **outputs}))
     return [payloads[chunk] for chunk in range(evaluator.num_chunks)]

@@ -57,8 +57,10 @@ def export(path: str | os.PathLike[str], weights: Mapping[str, Any], buffers: Co
 
 def _wait_for_members() -> None:
     """Meet in the store. A collective could hang, or be paired with an unrelated one of an absent member."""
-    store, call = dist.distributed_c10d._get_default_store(), next(_calls)
-    key, size = f"muster/export/{call}", dist.get_world_size()
+    store = dist.distributed_c10d._get_default_store()
+    call = next(_calls)
+    key = f"muster/export/{call}"
+    size = dist.get_world_size()
     deadline = time.monotonic() + _ARRIVAL_TIMEOUT_S
     store.add(key, 1)
     while (num_arrived := store.add(key, 0)) < size:
@@ -101,9 +103,11 @@ def _split(box: Part, max_elements: int, dim: int = 0) -> Iterator[Part]:
         yield box
         return
     num_rows = max(max_elements // math.prod(box.sizes[dim + 1 :]), 1)
-    offsets, sizes = list(box.offsets), list(box.sizes)
+    offsets = list(box.offsets)
+    sizes = list(box.sizes)
     for start in range(0, box.sizes[dim], num_rows):
-        offsets[dim], sizes[dim] = start, min(num_rows, box.sizes[dim] - start)
+        offsets[dim] = start
+        sizes[dim] = min(num_rows, box.sizes[dim] - start)
         yield from _split(box._replace(offsets=tuple(offsets), sizes=tuple(sizes)), max_elements, dim + 1)
 
 

@@ -14,7 +14,8 @@ from muster._groups.layout import OWNER, Layout, Part
 from muster._state.export import encode_header, torch_dtype
 
 VERSION = 1
-_GROUP_KEY, _OFFSETS_KEY = "muster.group", "DCP_SHARDING_INFO"
+_GROUP_KEY = "muster.group"
+_OFFSETS_KEY = "DCP_SHARDING_INFO"
 
 
 class Entry(NamedTuple):
@@ -82,7 +83,8 @@ def read(path: str) -> File:
         offsets = json.loads(header["__metadata__"][_OFFSETS_KEY])
         entries = {}
         for name, details in group["tensors"].items():
-            stored, sizes = header[name], tuple(header[name]["shape"])
+            stored = header[name]
+            sizes = tuple(header[name]["shape"])
             part = Part(tuple(details["shape"]), tuple(offsets[name]["saved_offsets"]), sizes, details["role"])
             values = _view(data, start + stored["data_offsets"][0], torch_dtype(stored["dtype"]), sizes)
             entries[name] = Entry(values, part, details)

@@ -85,7 +85,8 @@ class _Reader:
             self.objects[file.position] = file.objects
             if needed == self.objects.keys():
                 self._finish()
-                self._targets, self.is_complete = {}, True
+                self._targets = {}
+                self.is_complete = True
         if is_last and not self.is_complete:
             raise ValueError(f"the saved state lacks the files of positions {sorted(needed - self.objects.keys())}")
         return self.is_complete
@@ -133,7 +134,8 @@ class StateReader(_Reader):
 
     def __init__(self, layout: Layout, tensors: Mapping[str, Tensor], optimizers: Sequence[Optimizer]) -> None:
         super().__init__(layout)
-        self._tensors, self._optimizers = tensors, _optimizers_by_name(tensors, optimizers)
+        self._tensors = tensors
+        self._optimizers = _optimizers_by_name(tensors, optimizers)
         for optimizer in optimizers:
             optimizer.state.clear()
 
@@ -142,7 +144,8 @@ class StateReader(_Reader):
         name = details.get("parameter", name)
         if not self._holds(name):
             return None
-        values, part = self._layout.values(name, self._tensors[name]), self._layout.parts[name]
+        values = self._layout.values(name, self._tensors[name])
+        part = self._layout.parts[name]
         if details["kind"] != "optimizer":
             return Entry(values, part, details)
         if details["index"] >= len(self._optimizers.get(name, ())):
@@ -185,7 +188,8 @@ class GradientReader(_Reader):
 def _model_entries(layout: Layout, tensors: Mapping[str, Tensor]) -> dict[str, Entry]:
     entries = {}
     for name, tensor in tensors.items():
-        values, kind = layout.values(name, tensor), "buffer" if name in layout.buffers else "parameter"
+        values = layout.values(name, tensor)
+        kind = "buffer" if name in layout.buffers else "parameter"
         entries[name] = Entry(values, layout.parts[name], {"kind": kind, "keys": layout.keys[name]})
     return entries
 

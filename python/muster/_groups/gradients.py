@@ -45,7 +45,8 @@ class GroupGradients(Gradients):
         locate: Callable[[str], NotFinite],
     ) -> None:
         """Move the tensors of ``mean`` to each ``.grad``. ``locate`` finds the origin of a non-finite value."""
-        self._step, self._has_mean = step, True
+        self._step = step
+        self._has_mean = True
         tensors = mean.tensors
         total_weight = math.fsum(result.weight for results in mean.slices for result in results)
         self._scale = unit_weight * len(mean.slices) / total_weight if total_weight else 1.0

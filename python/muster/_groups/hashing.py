@@ -17,7 +17,8 @@ _INCREMENT = 0x9E3779B97F4A7C15
 _ROUNDS = ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, None))
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 # Elements per chunk: few enough for a CPU's cache, and enough to amortize an accelerator's kernel launches.
-_CPU_CHUNK, _DEVICE_CHUNK = 1 << 15, 1 << 21
+_CPU_CHUNK = 1 << 15
+_DEVICE_CHUNK = 1 << 21
 
 
 def hash_term(name: str, values: Tensor, shape: Sequence[int], offsets: Sequence[int]) -> int:

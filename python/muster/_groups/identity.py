@@ -23,7 +23,8 @@ from muster._state.experiment import INITIAL_WEIGHTS, Experiment
 from muster._tensors.dtensor import local
 
 # The length of a trial reduction. NCCL uses more of its rings for a longer one.
-_TRIAL_ELEMENTS_ON_CPU, _TRIAL_ELEMENTS_ON_GPU = 1 << 12, 1 << 22
+_TRIAL_ELEMENTS_ON_CPU = 1 << 12
+_TRIAL_ELEMENTS_ON_GPU = 1 << 22
 
 
 class GroupIdentity(Identity):
@@ -109,7 +110,8 @@ def _hash(tensors: Mapping[str, Tensor], layout: Layout) -> int:
 def _trial_reduction(meshes: list[Any], device: torch.device, position: int) -> int:
     """Return a checksum of sums over each dimension of the meshes, which reveals their order of addition."""
     length = _TRIAL_ELEMENTS_ON_CPU if device.type == "cpu" else _TRIAL_ELEMENTS_ON_GPU
-    generator, checksum = torch.Generator().manual_seed(position), 0
+    generator = torch.Generator().manual_seed(position)
+    checksum = 0
     # The sum of two terms has only one order.
     groups = dict.fromkeys(group for mesh in meshes for group in mesh.get_all_groups() if group.size() > 2)
     for group in groups:

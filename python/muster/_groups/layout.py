@@ -19,7 +19,9 @@ from muster._tensors.dtensor import local, mesh_of
 
 # The roles of a part's holders. A DTensor's placements declare a replica to be equal to the owner's part. A duplicate
 # only has the same name, so its values are compared before it is dropped.
-OWNER, REPLICA, DUPLICATE = "owner", "replica", "duplicate"
+OWNER = "owner"
+REPLICA = "replica"
+DUPLICATE = "duplicate"
 
 _NAMING_ADVICE = (
     "if it is replicated, initialize and update it identically on all members; otherwise make it a DTensor, or give"
@@ -140,7 +142,8 @@ class Layout:
         safetensors_dtype(name, tensor)
         if tensor.is_meta:
             raise ValueError(f"{name} is on the meta device; initialize it, or remove it from this member's model")
-        part, checksum = _find_part(name, tensor), None
+        part = _find_part(name, tensor)
+        checksum = None
         mesh_size = tensor.device_mesh.size() if mesh_of(tensor) is not None else 1
         if mesh_size < self.size and part.is_owned:
             checksum = hash_term(name, local(tensor).detach(), part.shape, part.offsets)
@@ -177,7 +180,8 @@ def distribute_like(tensor: Tensor, values: Tensor) -> Tensor:
     """Return local ``values`` as a tensor that is distributed like ``tensor``, without communicating."""
     if mesh_of(tensor) is None:
         return values
-    mesh, placements = tensor.device_mesh, tensor.placements
+    mesh = tensor.device_mesh
+    placements = tensor.placements
     if values.device.type != mesh.device_type:
         # `from_local` would move the values of an offloaded parameter to the mesh's device.
         result = torch.empty_like(tensor, dtype=values.dtype)
@@ -190,11 +194,13 @@ def _find_part(name: str, tensor: Tensor) -> Part:
     """Return this member's part, as its owner unless the placements make it a replica."""
     if mesh_of(tensor) is None:
         return Part.whole(tensor.shape, OWNER)
-    mesh, shape = tensor.device_mesh, tuple(tensor.shape)
+    mesh = tensor.device_mesh
+    shape = tuple(tensor.shape)
     coordinate = mesh.get_coordinate()
     if coordinate is None:
         raise ValueError(f"the mesh of {name} excludes position {dist.get_rank()}; remove it from that member's model")
-    offsets, sizes = [0] * len(shape), list(shape)
+    offsets = [0] * len(shape)
+    sizes = list(shape)
     for dim, mesh_dims in enumerate(_split_order(name, tensor)):
         for mesh_dim in mesh_dims:
             chunk = math.ceil(sizes[dim] / mesh.size(mesh_dim))

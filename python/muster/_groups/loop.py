@@ -62,7 +62,8 @@ class _FirstGroup(FirstRank):
 
     def __init__(self, state: GroupState, warnings: Warnings, members: Members, in_first_group: bool) -> None:
         super().__init__(state, warnings)
-        self._members, self.in_first_group = members, in_first_group
+        self._members = members
+        self.in_first_group = in_first_group
 
     def _write(self, path: str | os.PathLike[str]) -> None:
         self._members.require_process_group("run.export")
@@ -82,7 +83,8 @@ class GroupLoop(OuterLoop):
         super().__init__(state, seed, shards, not_finite)
         self._first_rank = _FirstGroup(state, self._warnings, self._members, self._settings.in_first_group)
         self._has_state = self._has_left_loop = False
-        self._stage_seeds, self._patches = StageSeeds(), ExitStack()
+        self._stage_seeds = StageSeeds()
+        self._patches = ExitStack()
         self._loader: saving.Loader | None = None
         # Whether the program has yet to move to the loop of the loaded phase, and the command that waits for that.
         self._is_newly_loaded = False
@@ -113,7 +115,9 @@ class GroupLoop(OuterLoop):
         return gradient_norm(owned, partial(self._members.gather, "run.clip_grad_norm_"))
 
     def _connect(self) -> None:
-        state, members, settings = self._state, self._members, self._settings
+        state = self._state
+        members = self._members
+        settings = self._settings
         self._plan_state()
         state.open()
         self._accumulator = self._create_accumulator()
@@ -166,7 +170,8 @@ class GroupLoop(OuterLoop):
             self._postponed = None
             if action := _ACTIONS.get(command["name"]):
                 if self._is_newly_loaded:
-                    self._is_newly_loaded, self._postponed = False, command
+                    self._is_newly_loaded = False
+                    self._postponed = command
                     return Reply(LOAD_STATE)
                 self._first_rank.in_first_group = command["in_first_group"]
                 is_first = command["in_first_group"] and self._members.position == 0
@@ -182,7 +187,8 @@ class GroupLoop(OuterLoop):
     def _program_status(self) -> dict[str, Any]:
         if not self._has_state:
             return {"step": None, "shadow_bytes": self._shadow_bytes}
-        state, step = self._state, self._current
+        state = self._state
+        step = self._current
         end = None if step._is_inner_loop_pending else self._end_reason()
         is_evaluated = state.progress.evaluated_step == self.step
         return {
@@ -221,8 +227,10 @@ class GroupLoop(OuterLoop):
             # All members or none must go on to the next phase.
             self._is_stopping = any(self._members.gather("the end of a step", self._is_stopping))
         super()._complete_step(step)
-        fields, total_steps = self._status_fields, self._schedule.total_steps
-        norm, scale = fields["gradient_norm"], fields["gradient_scale"]
+        fields = self._status_fields
+        total_steps = self._schedule.total_steps
+        norm = fields["gradient_norm"]
+        scale = fields["gradient_scale"]
         squares = math.inf if None in (norm, scale) else (norm * scale) ** 2
         not_finite = step._gradients.not_finite
         self._update_report = {
@@ -238,7 +246,8 @@ class GroupLoop(OuterLoop):
 
     def _end_update(self) -> None:
         """Complete the state after an update, which includes any code between two phases."""
-        self._state.progress.step, self._state.progress.stopped_with = self.step, None
+        self._state.progress.step = self.step
+        self._state.progress.stopped_with = None
         self._agree()
 
     def _agree(self) -> None:
@@ -252,17 +261,21 @@ class GroupLoop(OuterLoop):
     def _on_load(self, command: Command) -> None:
         if command["is_first"]:
             self._identity.before_load()
-            self._has_state, self._hashes, self._current.mean = False, None, None
+            self._has_state = False
+            self._hashes = None
+            self._current.mean = None
             self._loader = saving.Loader(self._state, has_mean=bool(command["mean"]))
         loader = self._loader
         if loader is None or not loader.read(command["state"], command["mean"], command["is_last"]):
             return
         objects = loader.objects()
         self._state.load_objects(objects)
-        self.step, self._is_stopping = self._state.progress.step, False
+        self.step = self._state.progress.step
+        self._is_stopping = False
         self._schedule.check_position(self.step)
         self._identity.check_origin(objects["origin"], self.step, command["is_checkpoint"])
-        self._current.mean, self._loader = loader.mean(), None
+        self._current.mean = loader.mean()
+        self._loader = None
         self._has_state = self._is_newly_loaded = True
 
     def _on_save_state(self, command: Command) -> dict[str, Any]:
@@ -296,7 +309,8 @@ class GroupLoop(OuterLoop):
     def _on_evaluate(self, command: Command) -> None:
         evaluation = self._evaluation
         assert evaluation is not None
-        self._evaluated_share, self._chunks = [command["index"], command["count"]], []
+        self._evaluated_share = [command["index"], command["count"]]
+        self._chunks = []
         with self._state.protecting_parameters():
             for chunk, counts in assign_chunks(evaluation.evaluator.num_chunks, self._members, *self._evaluated_share):
                 self._seed(self._accumulator.num_slices + 1 + chunk)
@@ -310,7 +324,8 @@ class GroupLoop(OuterLoop):
         metrics = self._evaluate(Reply(COMBINE, payloads=payloads), self._accumulator.num_slices, None).metrics
         self._finish_evaluation(dict(sorted(metrics.items())))
         self._state.progress.evaluated_step = self.step
-        self._evaluated_share, self._chunks = None, []
+        self._evaluated_share = None
+        self._chunks = []
         self._agree()
 
     def _on_end(self, command: Command) -> None:

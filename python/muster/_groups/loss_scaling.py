@@ -22,7 +22,8 @@ class LossScaler:
 
     def begin(self, factor: Callable[[], float]) -> None:
         """Scale the losses of a micro-batch by the result of ``factor``."""
-        self._factor, self._applied = factor, None
+        self._factor = factor
+        self._applied = None
 
     def check_weight(self) -> None:
         """Raise an error if the factor has changed since it was applied."""
@@ -35,7 +36,8 @@ class LossScaler:
     def end(self, has_gradients: bool) -> None:
         """End the micro-batch, and raise an error if its factor could not be applied."""
         assert self._factor is not None
-        factor, self._factor = self._factor(), None
+        factor = self._factor()
+        self._factor = None
         if self._applied is None and has_gradients and factor != 1:
             raise _unscalable_error()
         if self._applied is None and factor == 0:

@@ -22,7 +22,8 @@ class Members:
     """The members of a replica group. Their messages use neither the program's process groups nor its GPU."""
 
     def __init__(self, host: str, data_mesh: Any) -> None:
-        self.position, self.size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+        self.position = int(os.environ["RANK"])
+        self.size = int(os.environ["WORLD_SIZE"])
         # The positions among which a shard's samples are split, including this one.
         self.data_positions = [self.position] if data_mesh is None else positions_in(data_mesh)
         self.data_size = len(self.data_positions)

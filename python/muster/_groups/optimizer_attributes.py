@@ -20,7 +20,8 @@ class OptimizerAttributes:
     """The numbers, strings, arrays and tensors in an optimizer's attributes, including those in containers."""
 
     def __init__(self, optimizer: Optimizer) -> None:
-        self._optimizer, self._ignored = optimizer, set(_IGNORED)
+        self._optimizer = optimizer
+        self._ignored = set(_IGNORED)
         if any(base.__module__.startswith("bitsandbytes.") for base in type(optimizer).__mro__):
             # This marks a setup that each process must repeat.
             self._ignored.add("initialized")

@@ -47,14 +47,16 @@ def merge_reports(reports: list[Any], num_slices: int, stage: int) -> tuple[list
         for target, source in zip(known, results, strict=True):
             _merge(target, source)
         if report.stage == stage:
-            known[-1].without_gradient, known[-1].frozen = results[-1].without_gradient, results[-1].frozen
+            known[-1].without_gradient = results[-1].without_gradient
+            known[-1].frozen = results[-1].frozen
             own[report.number] = known[-1]
     # A member with its own experts gets the other coordinates' slices only with indices of other parameters.
     if others := merged.keys() - own.keys():
         unused = sorted(set.intersection(*(set(last.without_gradient) for last in own.values())))
         for number in others:
             _, known = merged[number]
-            known[-1].without_gradient, known[-1].frozen = unused, own[min(own)].frozen
+            known[-1].without_gradient = unused
+            known[-1].frozen = own[min(own)].frozen
     digests, slices = zip(*(merged[number] for number in range(num_slices)), strict=True)
     return list(slices), hashlib.sha256(b"".join(digests)).digest()
 

@@ -41,7 +41,9 @@ class _OptimizerSettings(OptimizerState):
     """The parameter groups of an optimizer. The module ``files`` saves its state."""
 
     def _prepare_storage(self, declared: Sequence[Tensor]) -> None:
-        self.slots, self.is_present, self._modes = [], b"", {}
+        self.slots = []
+        self.is_present = b""
+        self._modes = {}
         self._attributes = OptimizerAttributes(self.optimizer)
 
     def check_groups(self, name_of: Callable[[int], str]) -> None:
@@ -106,7 +108,8 @@ class GroupState(State):
     def save(self) -> None:
         self.fsdp.reshard()
         self._check()
-        self._fields, self._metrics = self._serialize(), dumps((self.means, self.evaluation))
+        self._fields = self._serialize()
+        self._metrics = dumps((self.means, self.evaluation))
         self.checksum = zlib.crc32(self._fields)
         appendix = self._appendix
         self._appendix_bytes = appendix.encode(_APPENDIX_BYTES + appendix.reserve_bytes) if appendix else b""

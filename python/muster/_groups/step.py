@@ -32,8 +32,11 @@ class GroupStep(Step):
 
     def __init__(self, context: StepContext, state: GroupState, members: Members, accumulator: Accumulator) -> None:
         super().__init__(context)
-        self._state, self._members, self._accumulator = state, members, accumulator
-        self._slice, self._is_filler = 0, False
+        self._state = state
+        self._members = members
+        self._accumulator = accumulator
+        self._slice = 0
+        self._is_filler = False
         self._unreported: list[tuple[int, bytes, list[Results]]] = []
         # The weight of the current or last micro-batch.
         self.weight = 0.0
@@ -68,10 +71,12 @@ class GroupStep(Step):
         self, slice_number: int, number: int, micro_batch: MicroBatch, is_filler: bool = False
     ) -> Generator[Any, None, Results]:
         """Yield one micro-batch. A filler only takes part in the other members' collectives, and has no results."""
-        context, versions = self._context, self._versions()
+        context = self._context
+        versions = self._versions()
         batch, num_samples = micro_batch
         context.seed(slice_number, number)
-        self._slice, self._is_filler = slice_number, is_filler
+        self._slice = slice_number
+        self._is_filler = is_filler
         self.weight = 0 if is_filler else num_samples
         self._results = results = Results(self.weight, checksum=self._state.checksum, num_samples=num_samples)
         batch_size = self._batch_position.batch_size or num_samples * self.num_shards
@@ -99,7 +104,8 @@ class GroupStep(Step):
         context = self._context
         results = results or [Results(weight=0, checksum=self._state.checksum)]
         last = results[-1]
-        last.report, last.without_gradient = data.report, unused
+        last.report = data.report
+        last.without_gradient = unused
         last.frozen = [index for index, (_, value) in enumerate(self._state.parameters) if not value.requires_grad]
         assert context.identity is not None
         last.experiment = context.identity.announcement(context.step(), number)
@@ -107,7 +113,8 @@ class GroupStep(Step):
         def check(norms: list[float]) -> None:
             last.not_finite = "" if all(map(math.isfinite, norms)) else "?"
             if self._accumulator.has_shard_gradients:
-                parts, named = self._state.layout.parts, zip(self._state.parameters, norms, strict=True)
+                parts = self._state.layout.parts
+                named = zip(self._state.parameters, norms, strict=True)
                 owned = [norm for (name, _), norm in named if parts[name].is_owned]
                 last.norms[self._members.position] = math.hypot(*owned)
 
@@ -138,7 +145,8 @@ class GroupStep(Step):
         self._accumulator.checksums.clear()
         self._receive(self.mean.slices)
         self._state.extend_trace(self.mean.digest)
-        self.mean, self._is_inner_loop_pending = None, False
+        self.mean = None
+        self._is_inner_loop_pending = False
         self.update_context.enter_context(self._accumulator.updating())
 
     def _report(self) -> None:

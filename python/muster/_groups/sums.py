@@ -44,7 +44,8 @@ class PartialSums:
             totals = self.by_node.pop(sibling)
             if tensors:
                 torch._foreach_add_(totals, tensors)
-            node, tensors = parent, totals
+            node = parent
+            tensors = totals
         if node == self.root and num_shards > 1:
             for tensor in tensors:
                 tensor.div_(self._divisor)
@@ -55,8 +56,11 @@ class Column:
     """The members at this position of all groups."""
 
     def __init__(self, settings: Settings, shapes: Sequence[torch.Size], device: torch.device) -> None:
-        self._host, self._shapes, self._device = settings.host, shapes, device
-        self._listener, self._worker = AbortListener(settings.abort_pipe, settings.aborted), Worker(device)
+        self._host = settings.host
+        self._shapes = shapes
+        self._device = device
+        self._listener = AbortListener(settings.abort_pipe, settings.aborted)
+        self._worker = Worker(device)
         self._group: Group | None = None
         self._prefix = ""
         self._result: GradientArea | None = None

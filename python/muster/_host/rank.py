@@ -137,7 +137,8 @@ class Rank:
             return Reply(action, shard, step, bool(is_first), metrics=metrics)
         if action not in (UPDATE, COMBINE):
             return Reply(action, shard, step, bool(is_first), details=json.loads(body) if body else None)
-        payloads, end = [], 0
+        payloads = []
+        end = 0
         while end < length:
             start = end + _LENGTH.size
             end = start + _LENGTH.unpack_from(body, end)[0]
@@ -233,7 +234,8 @@ class InProcessHost:
 
     def _add(self, shard: int) -> None:
         """Add a shard's gradient to the binary reduction tree. After the last shard, store the mean."""
-        node, total = (shard, shard + 1), self._gradient
+        node = (shard, shard + 1)
+        total = self._gradient
         while node != (0, self.num_shards):
             parent, sibling = parent_and_sibling(node, self.num_shards)
             if node < sibling:
@@ -241,7 +243,8 @@ class InProcessHost:
                 return
             if total is not self._gradient:
                 self._free_buffers.append(total)
-            node, total = parent, self._sums.pop(sibling).add_(total)
+            node = parent
+            total = self._sums.pop(sibling).add_(total)
         torch.div(total, self.num_shards, out=self._gradient)
         if total is not self._gradient:
             self._free_buffers.append(total)

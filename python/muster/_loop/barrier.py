@@ -55,15 +55,18 @@ class Barrier:
     def open(self) -> bool:
         """Join the other processes of this launch. Returns False if Muster has not started this one."""
         if is_on_rank():
-            launch, is_first = submission_id(), starts_as_first_rank()
+            launch = submission_id()
+            is_first = starts_as_first_rank()
         else:
             # The launch that finds the number of shards runs the code before the loop too.
-            launch, is_first = Path(os.environ.get("MUSTER_SHARDS_FILE", "")).stem, os.environ.get("RANK", "0") == "0"
+            launch = Path(os.environ.get("MUSTER_SHARDS_FILE", "")).stem
+            is_first = os.environ.get("RANK", "0") == "0"
         if self._path or not launch:
             return bool(launch)
         base = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
         folder = Path(os.environ.get("MUSTER_STATE") or Path(base, "muster"), ".barriers").absolute()
-        self._path, self._is_first = folder / launch, is_first
+        self._path = folder / launch
+        self._is_first = is_first
         with suppress(OSError):
             folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             folder.mkdir(exist_ok=True)
@@ -76,13 +79,15 @@ class Barrier:
     def on_request(self, step: int) -> None:
         """Record that the program waits for its host, after ``step`` completed steps."""
         if self._path:
-            self._step, self._position = step, self._position._replace(is_idle=True)
+            self._step = step
+            self._position = self._position._replace(is_idle=True)
             self._publish()
 
     def on_reply(self, action: int, is_first: bool) -> None:
         """Record that the program begins an action of its host."""
         if self._path:
-            self._is_first, self._position = is_first, _Position(self._step, _STAGES.index(action))
+            self._is_first = is_first
+            self._position = _Position(self._step, _STAGES.index(action))
             self._publish()
 
     def wait(self, name: str) -> None:
@@ -111,8 +116,10 @@ class Barrier:
 
     def _wait_for_first_rank(self) -> bool:
         """Return False if the wait times out. A timeout is not repeated, or reported again, until rank 0 moves on."""
-        own, last_active = self._position, time.monotonic()
-        is_before, is_after = own.step == _BEFORE_LOOP, _STAGES[own.stage] == FINISH
+        own = self._position
+        last_active = time.monotonic()
+        is_before = own.step == _BEFORE_LOOP
+        is_after = _STAGES[own.stage] == FINISH
         while True:
             first, is_alive = self._read()
             if first and first.has_passed(own):

@@ -23,7 +23,8 @@ ComputeMetrics = Callable[[dict[str, Any]], Mapping[str, float | torch.Tensor]]
 
 # Special evaluation intervals. With `ON_REQUEST`, evaluation runs only when the program requests it. With `AT_END`, it
 # also runs after the last step.
-ON_REQUEST, AT_END = 0, 1 << 62
+ON_REQUEST = 0
+AT_END = 1 << 62
 
 # The maximum size of the serialized outputs for the whole validation set.
 _MAX_GATHERED_BYTES = 256 << 20
@@ -49,13 +50,15 @@ class DatasetEvaluator:
     """The evaluator of ``Run.evaluate``."""
 
     def __init__(self, data: Any, measure: Measure, batch_size: int, compute_metrics: ComputeMetrics | None) -> None:
-        self._measure, self.compute_metrics = measure, compute_metrics
+        self._measure = measure
+        self.compute_metrics = compute_metrics
         self._samples = Batches(data, 0, reads_all=True) if isinstance(data, DataLoader) else IndexedDataset(data, 0)
         if isinstance(self._samples, Batches):
             self._starts = list(self._samples.epoch(0).starts)
         else:
             self._starts = [*range(0, self._samples.length, batch_size), self._samples.length]
-        self.num_chunks, self.num_samples = len(self._starts) - 1, self._starts[-1]
+        self.num_chunks = len(self._starts) - 1
+        self.num_samples = self._starts[-1]
 
     def compute(self, chunk: int) -> tuple[int, dict[str, Any]]:
         positions = [(0, sample) for sample in range(self._starts[chunk], self._starts[chunk + 1])]
@@ -87,7 +90,8 @@ class Evaluation:
     """An evaluator, and its evaluation interval in steps."""
 
     def __init__(self, evaluator: Evaluator, every: int) -> None:
-        self.evaluator, self.every = evaluator, every
+        self.evaluator = evaluator
+        self.every = every
 
     def hello(self) -> dict[str, int]:
         """Return the evaluation settings for the handshake with the rank."""

@@ -19,7 +19,8 @@ class FirstRank:
     """Tracks whether this process is rank 0."""
 
     def __init__(self, state: State, warnings: Warnings) -> None:
-        self._state, self._warnings = state, warnings
+        self._state = state
+        self._warnings = warnings
         self.is_first = warnings.is_printing = starts_as_first_rank()
         self.callbacks: list[Callable[[], None]] = []
         self._has_run_callbacks = False
@@ -64,7 +65,8 @@ class FirstRank:
 
     def _repeat_exports(self) -> None:
         """Write the files that the previous rank 0 may have lost, unless the weights have changed since."""
-        exports, self._exports = self._exports, {}
+        exports = self._exports
+        self._exports = {}
         for path, versions in exports.items():
             if versions == self._versions():
                 self.export(path)

@@ -38,7 +38,9 @@ class Identity:
     def __init__(
         self, state: State, schedule: PhaseSchedule, warnings: Warnings, seed: int, settings: Mapping[str, Any]
     ) -> None:
-        self._state, self._warnings, self._source = state, warnings, schedule.phases[0].source
+        self._state = state
+        self._warnings = warnings
+        self._source = schedule.phases[0].source
         self._own = describe(state, self._source, seed, schedule.total_steps, settings)
         self._is_forced = os.environ.get(FORCE_VARIABLE) == "1"
         # Whether the saved state may come from another command.
@@ -87,7 +89,8 @@ class Identity:
 
     def check_finished(self, step: int) -> None:
         """Raise an error if a changed program would get the saved run's model without making a step."""
-        saved, total_steps = self._saved(), self._own.total_steps
+        saved = self._saved()
+        total_steps = self._own.total_steps
         changes = [*self._state.notices, *self._changes]
         if saved and step > total_steps:
             changes.append(f"the number of steps changed to {total_steps}")
@@ -128,7 +131,8 @@ class Identity:
                 )
         for change in self._changes:
             self._warnings.warn(change, f"resuming at step {step}, although {change}; use --fresh to start over")
-        self._state.experiment, self._changes = announced[0], []
+        self._state.experiment = announced[0]
+        self._changes = []
         self._is_pending = self._may_be_resumed = False
 
     def _accept_own_files(self, saved: Experiment) -> None:

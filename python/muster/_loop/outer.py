@@ -53,7 +53,9 @@ if TYPE_CHECKING:
     from muster._probe.recorder import Recorder
 
 # Values in place of a shard number, which seed the code outside the inner loop.
-_BEFORE_INNER_LOOP, _BETWEEN_PHASES, _AFTER_EVALUATION = -1, -2, -3
+_BEFORE_INNER_LOOP = -1
+_BETWEEN_PHASES = -2
+_AFTER_EVALUATION = -3
 
 
 class OuterLoop:
@@ -62,7 +64,9 @@ class OuterLoop:
     def __init__(self, state: State, seed: int, shards: int, not_finite: str) -> None:
         self._state = state
         self._schedule = PhaseSchedule(self._state.position)
-        self._run_seed, self._shards, self._not_finite = seed, shards, not_finite
+        self._run_seed = seed
+        self._shards = shards
+        self._not_finite = not_finite
         self._host: Host | None = None
         self._resident: Resident | None = None
         self._probe: Recorder | None = None
@@ -109,7 +113,8 @@ class OuterLoop:
 
     def _connect(self) -> None:
         """Perform the handshake with the host, and then move the state into its shared memory or load it from there."""
-        state, schedule = self._state, self._schedule
+        state = self._state
+        schedule = self._schedule
         self._plan_state()
         if is_on_rank():
             self._identity = Identity(state, schedule, self._warnings, self._run_seed, self._trainer_settings)
@@ -154,7 +159,8 @@ class OuterLoop:
         self._current._exchange = self._create_exchange()
 
     def _plan_state(self) -> None:
-        state, schedule = self._state, self._schedule
+        state = self._state
+        schedule = self._schedule
         if isinstance(plain := schedule.phases[0].source, DatasetSource):
             # These keys are stored in checkpoints, and `State.load` quotes them in an error message.
             sizes = {"a dataset of length": plain.num_samples, "batch_size": plain.samples.batch_size}
@@ -190,7 +196,8 @@ class OuterLoop:
         """Stop keeping the state only on the device, because the programs cannot form a process group."""
         assert self._current is not None
         self._state.copy_to_host()
-        self._resident, self._state.is_resident = None, False
+        self._resident = None
+        self._state.is_resident = False
         self._current._exchange = self._create_exchange()
 
     def _pause_update(self, number: int) -> None:
@@ -211,12 +218,15 @@ class OuterLoop:
     def _steps(self, number: int, caller: FrameType) -> Generator[Step, None, None]:
         if not self._enter_phase(number):
             return
-        schedule, step, host = self._schedule, self._current, self._host
+        schedule = self._schedule
+        step = self._current
+        host = self._host
         assert step is not None and host is not None
         phase = schedule.phases[number]
         phase.source.open(phase.num_steps // len(phase.rounds), host.sockets)
         try:
-            variables, first_step = LoopVariables(caller), None
+            variables = LoopVariables(caller)
+            first_step = None
             # The host is not contacted between phases, so the code before the next loop counts as part of this phase's
             # last update.
             while schedule.number == number and not schedule.may_begin_next_phase(self.step):
@@ -459,7 +469,8 @@ class OuterLoop:
     def _load_state(self, reply: Reply) -> None:
         if self._identity:
             self._identity.before_load()
-        self.step, self._is_stopping = reply.step, False
+        self.step = reply.step
+        self._is_stopping = False
         if reply.details is not None:
             self._state.hold(reply.details, loads_missing=False)
         self._state.load()
@@ -476,7 +487,8 @@ class OuterLoop:
             # Each batch is checked, or the later batches of the same rank would see its changes.
             with self._state.protecting_parameters(self._host.memory_file, baseline):
                 return evaluation.chunk(reply.shard, self._state.modules)
-        metrics, evaluator = evaluation.combine(reply.payloads), evaluation.evaluator
+        metrics = evaluation.combine(reply.payloads)
+        evaluator = evaluation.evaluator
         if isinstance(evaluator, DatasetEvaluator) and evaluator.compute_metrics is None and evaluator.num_chunks > 1:
             self._warnings.check_metric_names(metrics, "pass compute_metrics to run.evaluate")
         return ShardResult(0, metrics=metrics)

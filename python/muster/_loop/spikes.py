@@ -22,7 +22,8 @@ class SpikeCheck:
     """The program's side of spike detection. ``position`` is the dictionary of that name in the run's state."""
 
     def __init__(self, host: Host, position: dict[str, Any]) -> None:
-        self._host, self._position = host, position
+        self._host = host
+        self._position = position
         policy = host.skip_policy or {}
         self.skips_spikes = bool(policy.get("skips_spikes"))
         self.may_skip = self.skips_spikes or bool(policy.get("steps"))

@@ -71,7 +71,8 @@ class Step:
 
     def __init__(self, context: StepContext) -> None:
         self._context = context
-        state, host = context.state, context.host
+        state = context.state
+        host = context.host
         self._gradients = self._gradients_type(state, context.reads, context.not_finite)
         self._spikes = SpikeCheck(host, state.position)
         if self._spikes.may_skip:
@@ -167,7 +168,8 @@ class Step:
         Pass the number that the loss was divided by, such as the number of tokens that are not padding. The default is
         the number of samples. A micro-batch with weight 0 is left out, even if its loss is NaN.
         """
-        results, number = self._current_results("step.weigh"), float(whole(weight))
+        results = self._current_results("step.weigh")
+        number = float(whole(weight))
         if not 0 <= number < math.inf:
             raise ValueError(f"step.weigh needs a finite number that is not negative, got {number}")
         results.weight = number
@@ -214,10 +216,13 @@ class Step:
 
     def _compute(self, shard: int) -> Generator[Any, None, ShardResult]:
         """Yield the micro-batches of a shard, and leave the sum of their gradients with the exchange."""
-        context, state = self._context, self._context.state
-        before, versions = state.buffers.snapshot(), self._versions()
+        context = self._context
+        state = self._context.state
+        before = state.buffers.snapshot()
+        versions = self._versions()
         PROFILER.enter(DATA)
-        data, all_results = self._phase.source.read(shard), []
+        data = self._phase.source.read(shard)
+        all_results = []
         PROFILER.enter(MUSTER)
         if context.probe:
             context.probe.record_read()
@@ -289,7 +294,8 @@ class Step:
 
     def _receive(self, shards: list[list[Results]]) -> None:
         """Combine the results of all shards."""
-        context, state = self._context, self._context.state
+        context = self._context
+        state = self._context.state
         results = [result for shard in shards for result in shard]
         num_samples = sum(result.num_samples for result in results)
         PROFILER.end_step(context.step() + 1, num_samples)
@@ -309,7 +315,8 @@ class Step:
         self._receive_gradients(shards, results)
         self._batch_position = replace(self._batch_position, ends_epoch=ends_epoch, batch_size=num_samples)
         state.means = means(results)
-        self._sums, self._gathered = sums(results), concatenate(result.gathered for result in results)
+        self._sums = sums(results)
+        self._gathered = concatenate(result.gathered for result in results)
         if any(result.stop for result in results):
             context.stop()
         if context.probe:
@@ -317,7 +324,8 @@ class Step:
         context.seed(self.num_shards, 0)
 
     def _receive_gradients(self, shards: list[list[Results]], results: list[Results]) -> None:
-        context, state = self._context, self._context.state
+        context = self._context
+        state = self._context.state
         area, norm = self._exchange.mean()
         self._gradients.digest = self._exchange.digest
         self._gradients.receive(area, norm, shards, self._unit_weight(), context.step(), self._phase.source.rows)
@@ -336,7 +344,8 @@ class Step:
 
     def _check_spike(self, slices: list[list[Results]], width: int, frozen: list[int]) -> None:
         """Get the rank's verdict on this step, and carry it out. A shard consists of ``width`` slices."""
-        context, shards = self._context, []
+        context = self._context
+        shards = []
         # A non-finite gradient has its own policy.
         if not self._gradients.not_finite:
             for start in range(0, len(slices), width):
@@ -354,7 +363,8 @@ class Step:
         return [row for number in numbers for row in self._phase.source.rows(number)]
 
     def _begin(self, reply: Reply) -> None:
-        self._reply, self._is_inner_loop_pending = reply, True
+        self._reply = reply
+        self._is_inner_loop_pending = True
         self._gradients.begin_step()
         self._seek()
 

@@ -79,8 +79,11 @@ class _Timeline:
     """Consecutive spans of time. They are read once the device has passed them, so that measuring adds no wait."""
 
     def __init__(self, plan: dict[str, Any], state: State, num_shards: int) -> None:
-        self.records, self.last_step = Records(plan["folder"]), plan["last_step"]
-        self._state, self._device, self._num_shards = state, state.device, num_shards
+        self.records = Records(plan["folder"])
+        self.last_step = plan["last_step"]
+        self._state = state
+        self._device = state.device
+        self._num_shards = num_shards
         self._latest = record_timestamp(self._device)
         self._spans: list[_Span] = []
         # The number, the batch size and the spans of each step that is not yet written.
@@ -88,7 +91,8 @@ class _Timeline:
         self._write_program()
 
     def end_span(self, part: str) -> None:
-        start, self._latest = self._latest, record_timestamp(self._device)
+        start = self._latest
+        self._latest = record_timestamp(self._device)
         self._spans.append((part, start, self._latest))
 
     def end_step(self, number: int, num_samples: int) -> None:

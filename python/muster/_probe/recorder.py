@@ -18,13 +18,16 @@ class Recorder:
     """
 
     def __init__(self, plan: str, state: State) -> None:
-        self._plan, self._state = json.loads(plan), state
+        self._plan = json.loads(plan)
+        self._state = state
         self._records = Records(self._plan["folder"])
-        self._step, self._first_step = 0, self._plan.get("first_step", 0)
+        self._step = 0
+        self._first_step = self._plan.get("first_step", 0)
 
     def record_state(self, step: int) -> None:
         """Record the state after ``step`` completed steps."""
-        state, persistent = self._state, self._state.weights()
+        state = self._state
+        persistent = self._state.weights()
         buffers = [(name, buffer) for name, buffer in state.buffers.named if name in persistent]
         self._write_values(step, "weights", [*state.parameters, *buffers])
         values = [(f"run.state[{key!r}]", value) for key, value in state.values.items()]

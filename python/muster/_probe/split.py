@@ -39,7 +39,8 @@ class SplitMeasurement:
         self._is_computing = self._is_loss_random = self._is_data_random = False
         # GPUs may multiply float32 matrices with fewer bits.
         self._has_low_precision = state.device.type != "cpu"
-        self._data_sum, self._max_samples = 0.0, 0
+        self._data_sum = 0.0
+        self._max_samples = 0
         for name in _DROPOUT_FUNCTIONS:
             self._replace(F, name, lambda original, input, *args, **kwargs: input.clone())
         for name in ("rand", "randn", "rand_like", "randn_like"):
@@ -91,7 +92,9 @@ class SplitMeasurement:
             "is_loss_random": self._is_loss_random,
             "has_low_precision": self._has_low_precision,
         }
-        self._data_sum, self._max_samples, self._is_loss_random = 0.0, 0, False
+        self._data_sum = 0.0
+        self._max_samples = 0
+        self._is_loss_random = False
         return summary
 
     def _replace(self, owner: Any, name: str, replacement: Callable[..., Tensor]) -> None:

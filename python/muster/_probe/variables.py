@@ -17,7 +17,10 @@ from muster._host.libraries import is_installed
 from muster._probe.values import describe
 
 # These limits bound the cost for scripts that hold their whole dataset in variables.
-_MAX_VISITED, _MAX_DEPTH, _MAX_ITEMS, _MAX_ELEMENTS = 5000, 6, 16, 1 << 16
+_MAX_VISITED = 5000
+_MAX_DEPTH = 6
+_MAX_ITEMS = 16
+_MAX_ELEMENTS = 1 << 16
 
 _MODULE_INTERNALS = set(vars(nn.Module())) - {"training"}
 
@@ -33,7 +36,8 @@ class _Variable(NamedTuple):
 def describe_variables(saved: Iterable[Any]) -> dict[str, str]:
     """Describe the variables of the script's active frames, shortest paths first, except the objects in ``saved``."""
     pending = deque(_Variable(name, value, depth=0, is_own=True) for name, value in _frame_variables().items())
-    seen, texts = {id(value) for value in saved}, {}
+    seen = {id(value) for value in saved}
+    texts = {}
     for _ in range(_MAX_VISITED):
         if not pending:
             break
@@ -60,7 +64,9 @@ def _frame_variables() -> dict[str, Any]:
 
 
 def _members(variable: _Variable) -> Iterator[_Variable]:
-    name, value, depth = variable.name, variable.value, variable.depth + 1
+    name = variable.name
+    value = variable.value
+    depth = variable.depth + 1
     if isinstance(value, dict | list | tuple | deque):
         items = dict.items(value) if isinstance(value, dict) else enumerate(value)
         for key, item in islice(items, _MAX_ITEMS):
@@ -69,7 +75,8 @@ def _members(variable: _Variable) -> Iterator[_Variable]:
     is_definition = isinstance(value, type | FunctionType)
     module = str(value.__module__ if is_definition else type(value).__module__)
     if isinstance(value, ModuleType):
-        is_definition, module = True, value.__name__
+        is_definition = True
+        module = value.__name__
     is_script = _is_script(module)
     if module.startswith(("muster._", "logging", "tqdm")) or (is_definition and not is_script):
         return

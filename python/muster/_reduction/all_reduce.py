@@ -132,8 +132,13 @@ class AllReduce:
         checksum: VectorChecksum | None = None,
     ) -> None:
         """``holdings`` has the tree nodes of each rank, and ``terms`` has the sums of this rank's nodes."""
-        self.group, self.result, self.buckets = group, result, split_into_buckets(result)
-        self._worker, self._terms, self._is_fast, self._checksum = worker, terms, is_fast, checksum
+        self.group = group
+        self.result = result
+        self.buckets = split_into_buckets(result)
+        self._worker = worker
+        self._terms = terms
+        self._is_fast = is_fast
+        self._checksum = checksum
         if worker.reducer is None or worker.reducer.group is not group or worker.reducer.holdings != holdings:
             worker.reducer = Reducer(group, holdings)
         self._reducer = worker.reducer

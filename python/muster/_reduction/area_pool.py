@@ -13,7 +13,9 @@ class AreaPool:
     """Lends any number of float32 areas, and one compact area at a time."""
 
     def __init__(self, named: NamedParameters, buffers: Sequence[torch.Size], device: torch.device) -> None:
-        self._named, self._buffers, self._device = named, buffers, device
+        self._named = named
+        self._buffers = buffers
+        self._device = device
         self._has_half_precision = any(parameter.dtype != torch.float32 for _, parameter in named)
         self._free: list[GradientArea] = []
         # The compact area in the memory of each float32 area. That of None has its own memory.

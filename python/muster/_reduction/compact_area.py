@@ -40,7 +40,8 @@ class CompactArea(Area):
         super().store(gradients)
 
     def pieces(self, start: int, end: int) -> list[Tensor]:
-        runs, starts = [*self._runs, self._tail], self._starts
+        runs = [*self._runs, self._tail]
+        starts = self._starts
         numbers = range(bisect_right(starts, start) - 1, bisect_right(starts, end - 1))
         return [runs[number][max(0, start - starts[number]) : end - starts[number]] for number in numbers]
 

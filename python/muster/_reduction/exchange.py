@@ -60,7 +60,8 @@ class HostExchange:
     digest = ""
 
     def __init__(self, state: State, memory: Tensor, reads: HostReads) -> None:
-        self._shared, self._reads = memory[: state.num_elements], reads
+        self._shared = memory[: state.num_elements]
+        self._reads = reads
         # A GPU scales and accumulates its own gradients, so that they are the same as without the host copy.
         self._is_separate = is_on_device(state.device)
         flat = torch.empty_like(self._shared, device=state.device) if self._is_separate else self._shared
@@ -96,8 +97,10 @@ class GroupExchange:
     """
 
     def __init__(self, state: State, num_shards: int, is_fast: bool, reads: HostReads, warnings: Warnings) -> None:
-        self._num_shards, self._is_fast = num_shards, is_fast
-        self._reads, self._warnings = reads, warnings
+        self._num_shards = num_shards
+        self._is_fast = is_fast
+        self._reads = reads
+        self._warnings = warnings
         self._worker = Worker(state.device)
         self.timer = ShardTimer(state.device)
         self.group: Group | None = None
@@ -146,7 +149,8 @@ class GroupExchange:
 
     def discard_shard(self) -> None:
         assert self._leaf is not None
-        (_, area), self._leaf = self._leaf, None
+        _, area = self._leaf
+        self._leaf = None
         self._pool.release(area)
         self.timer.stop()
 
@@ -182,7 +186,8 @@ class GroupExchange:
     def mean(self) -> tuple[GradientArea, float | None]:
         assert self._result is not None and self._norm is not None, "the step was committed without an all-reduce"
         self._release_sums()
-        norm, self._norm = self._norm, None
+        norm = self._norm
+        self._norm = None
         return self._result, norm
 
     def spare_views(self) -> list[Tensor] | None:
@@ -271,7 +276,9 @@ class GroupExchange:
         if self._leaf is not None:
             _, area = self._leaf
             self._pool.release(area)
-        self._sums, self._encoders, self._leaf = {}, {}, None
+        self._sums = {}
+        self._encoders = {}
+        self._leaf = None
 
     def _release_result(self) -> None:
         if self._result is not None:

@@ -25,7 +25,8 @@ _BLOCK_SIZE = 1 << 17
 # The number of elements on a device that are converted to float32 at a time.
 _DEVICE_BLOCK_SIZE = 1 << 23
 # An estimated norm reads the start of each stretch of elements, so it is at most four times too high.
-_SAMPLE_SIZE, _STRETCH_SIZE = 1 << 10, 1 << 14
+_SAMPLE_SIZE = 1 << 10
+_STRETCH_SIZE = 1 << 14
 _MIN_ESTIMATED_SIZE = 1 << 20
 # Gradients smaller than this are copied after the backward pass, because a hook would cost more than it saves.
 _MIN_MOVED_SIZE = 1 << 14
@@ -151,7 +152,8 @@ class Area(ABC):
 
     def measure_and_scale(self, factor: float) -> float:
         """Return the norm of gradients on the CPU, and :meth:`scale` them. The norm does not depend on the layout."""
-        squares, is_deferred = 0.0, self._defers_scaling()
+        squares = 0.0
+        is_deferred = self._defers_scaling()
         blocks = self._float32_blocks(_BLOCK_SIZE) if is_deferred else self._blocks
         for block in blocks:
             squares += float(torch.dot(block, block))
@@ -165,9 +167,11 @@ class Area(ABC):
         """Return the norm of gradients on the CPU, from a sample if there are many."""
         norms = []
         for run in self._runs:
-            values, factor = run, 1.0
+            values = run
+            factor = 1.0
             if len(run) >= _MIN_ESTIMATED_SIZE:
-                values, factor = run.unfold(0, _SAMPLE_SIZE, _STRETCH_SIZE), math.sqrt(_STRETCH_SIZE / _SAMPLE_SIZE)
+                values = run.unfold(0, _SAMPLE_SIZE, _STRETCH_SIZE)
+                factor = math.sqrt(_STRETCH_SIZE / _SAMPLE_SIZE)
             norms.append(factor * float(torch.linalg.vector_norm(values, dim=-1, dtype=torch.float32).norm()))
         return math.hypot(*norms)
 
@@ -217,7 +221,8 @@ class Area(ABC):
         return self.on_gradient is not None
 
     def _move(self, index: int, parameter: Tensor) -> None:
-        gradient, view = parameter.grad, self.views[index]
+        gradient = parameter.grad
+        view = self.views[index]
         # Move only once: the loop may have kept the first gradient before it cleared `.grad` for another pass.
         if index in self._seen or gradient is None or type(gradient) is not type(view) or gradient.requires_grad:
             return
@@ -250,7 +255,8 @@ class GradientArea(Area):
     def __init__(self, named: NamedParameters, buffers: Sequence[torch.Size], flat: Tensor) -> None:
         sizes = [parameter.numel() for _, parameter in named]
         super().__init__(named, buffers, tail=flat[sum(sizes) :])
-        self.flat, self.gradients = flat, flat[: sum(sizes)]
+        self.flat = flat
+        self.gradients = flat[: sum(sizes)]
         self._place_gradients(flat, [self.gradients], [sizes])
 
     @cached_property

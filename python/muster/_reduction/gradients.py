@@ -66,7 +66,8 @@ class Gradients:
     """The gradients of a run's trainable parameters."""
 
     def __init__(self, state: State, reads: HostReads, not_finite: str) -> None:
-        self._named, self._reads = state.parameters, reads
+        self._named = state.parameters
+        self._reads = reads
         self._parameters = [parameter for _, parameter in state.parameters]
         self._optimizer_states = state.optimizer_states
         self._policy = "scaler" if state.grad_scaler else not_finite
@@ -177,7 +178,8 @@ class Gradients:
         rows: Callable[[int], list[int]],
     ) -> None:
         """Set each ``.grad`` from the mean in ``area``. ``rows`` returns the samples of a shard."""
-        self._step, self._norm = step, norm
+        self._step = step
+        self._norm = norm
         results = [result for shard in shards for result in shard if result.num_samples] or shards[0]
         total_weight = math.fsum(result.weight for result in results)
         self._scale = unit_weight * len(shards) / total_weight if total_weight else 1.0
@@ -222,7 +224,8 @@ class Gradients:
 
     def follow(self, verdict: dict[str, Any]) -> None:
         """Carry out the rank's verdict on this step."""
-        self._verdict, self._is_skipping = verdict, bool(verdict.get("skipped"))
+        self._verdict = verdict
+        self._is_skipping = bool(verdict.get("skipped"))
         if not self._is_skipping:
             return
         self.not_finite = None
@@ -251,7 +254,8 @@ class Gradients:
     def begin_step(self) -> None:
         """Reset the per-step state."""
         self._versions = self._current_versions()
-        self._stepped_optimizers, self._dropped = set(), set()
+        self._stepped_optimizers = set()
+        self._dropped = set()
         self.not_finite = self.discarded = None
         self.was_update_rejected = False
 

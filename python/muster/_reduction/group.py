@@ -26,7 +26,8 @@ _NO_TIMEOUT = timedelta(days=365)
 _STORE_TIMEOUT = timedelta(seconds=10)
 _CONNECT_TIMEOUT = timedelta(seconds=120)
 
-_DATA_TAG, _UNUSED_TAG = 0, 1
+_DATA_TAG = 0
+_UNUSED_TAG = 1
 _GENERATION = struct.Struct("<Q")
 
 
@@ -51,14 +52,18 @@ class Group:
     def __init__(self, device: torch.device, generation: int, rank: int, size: int) -> None:
         # The time limit of `exchange` over gloo.
         self.timeout = _NO_TIMEOUT
-        self.generation, self.rank, self.size = generation, rank, size
+        self.generation = generation
+        self.rank = rank
+        self.size = size
         # The address of each rank's machine, once the group is connected.
         self.machines = [""] * size
-        self._device, self._is_gloo = device, device.type == "cpu"
+        self._device = device
+        self._is_gloo = device.type == "cpu"
         self._backend: Any = None
         # The reason for the abort.
         self._failure: str | None = None
-        self._lock, self._is_settled = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._is_settled = threading.Event()
 
     def connect(self, store: str, host: str, prefix: str = "", num_values: int = 1) -> None:
         """Form the group through the key-value store at ``store``, and exchange ``num_values`` with each peer.
@@ -83,7 +88,8 @@ class Group:
         """
         if self.size == 1:
             return
-        receives, sends = self._by_peer(outputs), self._by_peer(inputs)
+        receives = self._by_peer(outputs)
+        sends = self._by_peer(inputs)
         with self._operation():
             if self._is_gloo:
                 works = [self._backend.recv([tensor], peer, _DATA_TAG) for peer, tensor in receives.items()]
@@ -222,7 +228,8 @@ class AbortListener:
 
     def __init__(self, pipe: str, aborted: int) -> None:
         """The rank writes generations to ``pipe``. It has already aborted those up to ``aborted``."""
-        self._aborted, self._pid = aborted, os.getpid()
+        self._aborted = aborted
+        self._pid = os.getpid()
         self._group: Abortable | None = None
         descriptor = os.open(pipe, os.O_RDONLY)
         threading.Thread(target=self._listen, args=(descriptor,), name="muster-abort", daemon=True).start()

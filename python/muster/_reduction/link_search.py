@@ -24,7 +24,8 @@ _NUM_VALUES = 1 << 14
 
 def find_bad_machine(machines: Sequence[str], works: Callable[[frozenset[str]], bool]) -> str | None:
     """Return a machine such that a group ``works`` without it, but not with it. Later machines are preferred."""
-    works, everyone = cache(works), frozenset(machines)
+    works = cache(works)
+    everyone = frozenset(machines)
     if len(machines) < 2 or works(everyone):
         return None
 
@@ -44,7 +45,10 @@ class LinkSearch:
     """One rank's part in the search. All ranks see the outcome of every trial, and so reach the same result."""
 
     def __init__(self, device: torch.device, generation: int, store: str, host: str) -> None:
-        self.generation, self._device, self._address, self._host = generation, device, store, host
+        self.generation = generation
+        self._device = device
+        self._address = store
+        self._host = host
         self._num_trials = 0
         self._result: list[int] | GroupError = GroupError("it was aborted")
         self._has_ended = threading.Event()
@@ -85,7 +89,8 @@ class LinkSearch:
     def _run_trial(self, store: Any, rank: int, members: list[int]) -> bool:
         """Return whether ``members`` can form a group and exchange data."""
         self._num_trials += 1
-        key, size = f"trial/{self._num_trials}", len(members)
+        key = f"trial/{self._num_trials}"
+        size = len(members)
         # Each member adds 1 to a counter if it succeeds, and more than all successes together if it fails.
         votes: list[int] = []
 

@@ -61,8 +61,10 @@ class Communicator:
         options._timeout = timeout
         options.config.blocking = 0
         self._backend: Any = dist.ProcessGroupNCCL(store, rank, size, options)
-        self._device, self._rank = device, rank
-        self._call_lock, self._is_aborted = threading.Lock(), threading.Event()
+        self._device = device
+        self._rank = rank
+        self._call_lock = threading.Lock()
+        self._is_aborted = threading.Event()
         self._is_connected = False
         self._in_flight: deque[torch.cuda.Event] = deque()
         # Only the thread keeps `on_error`. In a cycle, the backend could be destroyed by a forked process's collector.

@@ -14,7 +14,8 @@ from muster._reduction.all_reduce import AllReduce, Term
 
 # The values of the flag. The first is for a gradient that was not expected, and the second for any other change. The
 # sum over all ranks shows whether the second occurred.
-_NEW_GRADIENT, CHANGED_BY_LOOP = 1, 1 << 20
+_NEW_GRADIENT = 1
+CHANGED_BY_LOOP = 1 << 20
 
 # The number of sums in a checksum. It is prime, so that it does not line up with the rows of a weight matrix.
 _NUM_COLUMNS = 1021
@@ -27,7 +28,9 @@ class Overlap:
         self, all_reduce: AllReduce, term: Term, current_factor: Callable[[], float], used: Collection[int]
     ) -> None:
         """Only the ``used`` parameters are waited for. Others, such as those of a teacher model, get no gradient."""
-        self._all_reduce, self._term, self._current_factor = all_reduce, term, current_factor
+        self._all_reduce = all_reduce
+        self._term = term
+        self._current_factor = current_factor
         area = term.area
         buckets = [bucket for bucket in all_reduce.buckets if bucket.has_gradients]
         # The buckets of each parameter, and the number of gradients that each bucket still waits for.

@@ -27,7 +27,8 @@ class Reducer:
     """Computes means in the order of the fixed tree, for one group and one assignment of tree nodes."""
 
     def __init__(self, group: Group, holdings: Holdings) -> None:
-        self.group, self.holdings = group, holdings
+        self.group = group
+        self.holdings = holdings
         self._stages = plan_stages(holdings, group.machines, group.rank)
         # The buffer of each stage, by the length of the bucket.
         self._buffers: dict[int, list[_StageBuffer]] = {}
@@ -93,7 +94,8 @@ class _StageBuffer:
 
     def reduce_scatter(self, sums: Iterable[_ByRank]) -> None:
         """Send this rank's ``sums``, and add those that it receives into ``results``."""
-        remaining, rank = iter(sums), self._group.rank
+        remaining = iter(sums)
+        rank = self._group.rank
         for outputs in self._rounds:
             inputs: Sequence[Tensor | None] = next(remaining, ())
             self._group.exchange(outputs, inputs)

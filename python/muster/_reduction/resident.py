@@ -37,8 +37,11 @@ class Resident:
         use_host_copy: Callable[[], None],
         pause_update: Callable[[int], None],
     ) -> None:
-        self._state, self.exchange, self._host = state, exchange, settings["host"]
-        self._use_host_copy, self._pause_update = use_host_copy, pause_update
+        self._state = state
+        self.exchange = exchange
+        self._host = settings["host"]
+        self._use_host_copy = use_host_copy
+        self._pause_update = pause_update
         self._listener = AbortListener(settings["abort_pipe"], settings["aborted"])
         # The number of times that the current update has paused, or None outside an update.
         self._num_pauses: int | None = None
@@ -66,7 +69,8 @@ class Resident:
 
     def execute(self, command: dict[str, Any]) -> ShardResult | Status:
         """Run a command, and return the response to it."""
-        name, fields = command["name"], {}
+        name = command["name"]
+        fields = {}
         try:
             if name == "reduce":
                 payload = _pack(self.exchange.reduce(command["holdings"]))

@@ -73,5 +73,6 @@ def _take_terminal(folder: Path) -> None:
         os.dup2(descriptor, number)
         os.close(descriptor)
     # The program may have redirected its output to a log.
-    sys.stdin, sys.stdout = sys.__stdin__, sys.__stdout__
+    sys.stdin = sys.__stdin__
+    sys.stdout = sys.__stdout__
     signal.signal(signal.SIGINT, signal.default_int_handler)

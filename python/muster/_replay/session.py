@@ -12,7 +12,8 @@ class Replay:
 
     def __init__(self, plan: str) -> None:
         self._plan = json.loads(plan)
-        self._folder, self._breakpoint = Path(self._plan["folder"]), self._plan["breakpoint"]
+        self._folder = Path(self._plan["folder"])
+        self._breakpoint = self._plan["breakpoint"]
         self._position = int(os.environ["RANK"]) if "MUSTER_GROUP" in os.environ else 0
         self._lists_samples = self._position == 0
 

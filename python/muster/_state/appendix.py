@@ -12,7 +12,8 @@ import zlib
 from collections.abc import Callable
 
 _MAGIC = b"apx1"
-_HEADER, _RECORD_HEADER = struct.Struct("<4sI"), struct.Struct("<II")
+_HEADER = struct.Struct("<4sI")
+_RECORD_HEADER = struct.Struct("<II")
 
 RECORD_OVERHEAD_BYTES = _RECORD_HEADER.size
 
@@ -26,7 +27,8 @@ class Appendix:
     """
 
     def __init__(self, collect: Callable[[int], list[bytes]], reserve_bytes: int) -> None:
-        self._collect, self.reserve_bytes = collect, reserve_bytes
+        self._collect = collect
+        self.reserve_bytes = reserve_bytes
         # The intact records of the state that was loaded last, for the owner's `load_state_dict`.
         self.records: list[bytes] = []
 

@@ -42,7 +42,8 @@ class Buffers:
         assigned = []
         for module, key, index in self.owners:
             name, buffer = self.named[index]
-            current, shape = module._buffers.get(key), self.shapes[index]
+            current = module._buffers.get(key)
+            shape = self.shapes[index]
             if current is not buffer and key in module._non_persistent_buffers_set:
                 # Such a buffer is usually a cache, which must stay consistent with the module's other attributes.
                 if name not in self.replaced_caches:
@@ -96,7 +97,8 @@ class Buffers:
     def apply(self, changed: Iterable[int], means: Sequence[Tensor], fraction: float = 1.0) -> None:
         """Set the buffers that any shard changed to their means over the ``fraction`` of shards that had samples."""
         for index in changed:
-            buffer, mean = self._tensors[index], means[index]
+            buffer = self._tensors[index]
+            mean = means[index]
             if fraction != 1:
                 unchanged = 0 if buffer.dtype in _WIDE_DTYPES else buffer.to(mean)
                 mean = unchanged + (mean - unchanged) / fraction

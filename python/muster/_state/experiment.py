@@ -21,14 +21,16 @@ from muster._tensors.dtensor import local
 # The number of samples that identify a dataset. Two folds of a 10-fold split differ in at least three of them.
 _NUM_SAMPLES = 32
 # The limits for comparing data that is already in memory.
-_NUM_LIST_ROWS, _MAX_TENSOR_ELEMENTS = 256, 1 << 24
+_NUM_LIST_ROWS = 256
+_MAX_TENSOR_ELEMENTS = 1 << 24
 # A larger dict is data, such as a vocabulary.
 _MAX_NESTED_SETTINGS = 64
 _MAX_FROZEN_GROUPS = 64
 # The number of elements of each tensor that identify the initial weights.
 _NUM_INITIAL_ELEMENTS = 64
 
-INITIAL_WEIGHTS, CONTENTS = "the initial weights", "some training samples"
+INITIAL_WEIGHTS = "the initial weights"
+CONTENTS = "some training samples"
 
 
 @dataclass(frozen=True)
@@ -122,7 +124,8 @@ def sample_fingerprints(source: Source) -> dict[str, Fingerprint]:
     chosen = spread(indices, _NUM_SAMPLES) if integers is None else map(int, spread(integers, _NUM_SAMPLES))
 
     def read() -> dict[str, Fingerprint]:
-        reader, fingerprints = SampleReader(dataset), {}
+        reader = SampleReader(dataset)
+        fingerprints = {}
         for index in chosen:
             with suppress(Exception):
                 fingerprints[repr(index)[:64]] = fingerprint(reader.read([index]))

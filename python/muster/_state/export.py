@@ -87,7 +87,8 @@ def encode_header(tensors: Mapping[str, Any], metadata: Mapping[str, str]) -> tu
     names = sorted(tensors, key=lambda name: -tensors[name].element_size())
     end = 0
     for name in names:
-        start, end = end, end + tensors[name].numel() * tensors[name].element_size()
+        start = end
+        end = end + tensors[name].numel() * tensors[name].element_size()
         header[name] = {"dtype": types[name], "shape": list(tensors[name].shape), "data_offsets": [start, end]}
     encoded = json.dumps(header, separators=(",", ":")).encode()
     encoded += b" " * (-len(encoded) % 8)

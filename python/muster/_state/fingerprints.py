@@ -52,8 +52,11 @@ def fingerprint(value: Any) -> Fingerprint:
 
     Strings beside an array are left out: they are usually paths and IDs, which may change while the data does not.
     """
-    checksum, projection, norm = 0, 0.0, 0.0
-    texts, has_array = [], False
+    checksum = 0
+    projection = 0.0
+    norm = 0.0
+    texts = []
+    has_array = False
     for number, leaf in enumerate(_leaves(value, depth=0)):
         if isinstance(leaf, str):
             texts.append(leaf)

@@ -17,7 +17,9 @@ class Journal:
 
     def __init__(self) -> None:
         self._memory: memoryview | None = None
-        self._source, self._length, self._checksum = bytearray(), 0, 0
+        self._source = bytearray()
+        self._length = 0
+        self._checksum = 0
 
     def attach(self, memory: Tensor) -> None:
         """Use ``memory``, which may hold saved contents."""
@@ -30,10 +32,13 @@ class Journal:
         if data is not self._source:
             # Zero the old contents, so that equal states are bytewise equal.
             self._memory[: self._length] = bytes(self._length)
-            self._source, self._length, self._checksum = data, 0, 0
+            self._source = data
+            self._length = 0
+            self._checksum = 0
         added = data[self._length :]
         self._memory[self._length : len(data)] = added
-        self._length, self._checksum = len(data), zlib.crc32(added, self._checksum)
+        self._length = len(data)
+        self._checksum = zlib.crc32(added, self._checksum)
         return self._length, self._checksum
 
     def contents(self) -> bytes:
@@ -51,5 +56,6 @@ class Journal:
         assert self._memory is not None
         length, self._checksum = mark
         self._memory[length:] = bytes(len(self._memory) - length)
-        self._source, self._length = bytearray(self._memory[:length]), length
+        self._source = bytearray(self._memory[:length])
+        self._length = length
         return self._source

@@ -30,7 +30,8 @@ def _average_class() -> Any:
 
 @cache
 def _patch(average: Any) -> None:
-    original_copy_to, original_restore = average.copy_to, average.restore
+    original_copy_to = average.copy_to
+    original_restore = average.restore
     # The copies from `store` that have been restored. The original leaves them in its `state_dict`.
     restored: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 
@@ -43,9 +44,11 @@ def _patch(average: Any) -> None:
         if self.collected_params is None:
             self.collected_params = restored.get(self)
         original_restore(self, _make_provisional(self._get_parameters(parameters)))
-        restored[self], self.collected_params = self.collected_params, None
+        restored[self] = self.collected_params
+        self.collected_params = None
 
-    average.copy_to, average.restore = copy_to, restore
+    average.copy_to = copy_to
+    average.restore = restore
 
 
 def _make_provisional(parameters: list[Any]) -> list[Any]:

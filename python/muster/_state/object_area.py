@@ -76,7 +76,8 @@ class ObjectArea:
                 f" only {self._capacity} are reserved; pass a larger reserve_bytes, or keep less"
             )
         # Zero the leftover bytes of a longer previous value, so that equal states are bytewise equal.
-        padded, self._used_bytes = contents.ljust(self._used_bytes, b"\0"), len(contents)
+        padded = contents.ljust(self._used_bytes, b"\0")
+        self._used_bytes = len(contents)
         self._bytes[_HEADER.size : _HEADER.size + len(padded)] = padded
         struct.pack_into("<I", self._bytes, 4, len(pickles))
         self._bytes[-_ORDER_BYTES:] = order.ljust(_ORDER_BYTES, b"\0")

@@ -29,7 +29,8 @@ Path = tuple[Any, ...]
 def copy_optimizer(optimizer: Optimizer, memo: dict[int, Any], fetched: list[str]) -> Optimizer:
     """Return a copy that appends to ``fetched`` the attributes that it reads. ``memo`` is that of ``deepcopy``."""
     _prepare_memo(optimizer.state, memo)
-    trial, kind = copy.deepcopy(optimizer, memo), type(optimizer)
+    trial = copy.deepcopy(optimizer, memo)
+    kind = type(optimizer)
     missing = {name: value for name, value in vars(optimizer).items() if name not in vars(trial)}
 
     def fetch(self: Optimizer, name: str) -> Any:

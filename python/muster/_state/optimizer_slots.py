@@ -58,7 +58,8 @@ class StateLayout(NamedTuple):
 
 def find_layout(optimizer: optim.Optimizer, trained: Collection[int], added: Sequence[Tensor] = ()) -> StateLayout:
     """Return the layout for the parameters whose ``id`` is in ``trained``. ``added`` is treated as an extra group."""
-    is_tiny, name = type(optimizer) in ELEMENTWISE, type(optimizer).__name__
+    is_tiny = type(optimizer) in ELEMENTWISE
+    name = type(optimizer).__name__
     parameters = [*parameters_of(optimizer), *added]
     proxies = _create_proxies(optimizer, parameters, trained, is_tiny)
     # Adagrad creates state for frozen parameters too, which never changes.
@@ -114,7 +115,9 @@ def _read_layout(
 ) -> StateLayout:
     states = {parameter: trial.state[proxies[id(parameter)]] for parameter in parameters}
     num_uses = Counter(id(value) for state in states.values() for _, value in flatten(state))
-    slots, wrappers, others = [], {}, []
+    slots = []
+    wrappers = {}
+    others = []
     for parameter in parameters:
         state = states[parameter]
         if found := {key: wrapper for key, value in state.items() if (wrapper := wrapper_of(value))}:
@@ -150,13 +153,16 @@ def _require_constant(trial: optim.Optimizer, attributes: list[str]) -> None:
 @contextmanager
 def _using_values(parameter: Tensor, proxy: Tensor) -> Iterator[Tensor]:
     """Temporarily give a parameter the values and the gradient of its stand-in."""
-    data, gradient, requires_grad = parameter.data, parameter.grad, parameter.requires_grad
+    data = parameter.data
+    gradient = parameter.grad
+    requires_grad = parameter.requires_grad
     try:
         parameter.data = proxy.data
         parameter.requires_grad_().grad = proxy.grad
         yield parameter
     finally:
-        parameter.grad, parameter.data = None, data
+        parameter.grad = None
+        parameter.data = data
         parameter.requires_grad_(requires_grad)
         if gradient is not None:
             set_gradient(parameter, gradient)

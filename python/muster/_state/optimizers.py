@@ -35,7 +35,8 @@ class OptimizerState:
 
     def __init__(self, optimizer: Optimizer, weights: Sequence[Weight], declared: Sequence[Tensor]) -> None:
         """``declared`` are the parameters that may be added to the optimizer later, with ``add_param_group``."""
-        self.optimizer, self._weights = optimizer, weights
+        self.optimizer = optimizer
+        self._weights = weights
         self._indices = {id(weight.parameter): index for index, weight in enumerate(weights)}
         parameters = parameters_of(optimizer)
         if any(parameter.requires_grad and id(parameter) not in self._indices for parameter in parameters):
@@ -55,7 +56,8 @@ class OptimizerState:
         self._prepare_storage(declared)
 
     def _prepare_storage(self, declared: Sequence[Tensor]) -> None:
-        optimizer, weights = self.optimizer, self._weights
+        optimizer = self.optimizer
+        weights = self._weights
         if wrapped := next((weight for weight in weights if is_wrapper(weight.parameter)), None):
             raise TypeError(
                 f"{wrapped.name} is a {type(wrapped.parameter).__name__}; muster.Run trains only plain tensors: freeze"
@@ -110,7 +112,8 @@ class OptimizerState:
 
     def check_groups(self, name_of: Callable[[int], str]) -> None:
         """Raise an error unless the parameter groups can be restored. ``name_of`` takes the ``id`` of a parameter."""
-        groups, num_initial = self._group_ids(), self.num_initial_groups
+        groups = self._group_ids()
+        num_initial = self.num_initial_groups
         if groups[:num_initial] != self._initial_groups:
             raise RuntimeError(
                 f"the parameters in a group of {type(self.optimizer).__name__} changed after muster.Run was created;"
@@ -124,7 +127,8 @@ class OptimizerState:
 
     def attach(self, views: Sequence[Tensor]) -> None:
         """Store the slots in ``views``, which are in the shared memory."""
-        self._slots_by_parameter, self._is_attached = {}, True
+        self._slots_by_parameter = {}
+        self._is_attached = True
         for position, (slot, view) in enumerate(zip(self.slots, views, strict=True)):
             self._slots_by_parameter.setdefault(id(slot.parameter), {})[slot.key] = position, view
         if self.shards:
@@ -134,7 +138,8 @@ class OptimizerState:
         """Move the tensors on the CPU to the shared memory, and update :attr:`is_present` and :attr:`scalars`."""
         if self.shards:
             self.shards.save()
-        is_present, scalars = bytearray(len(self.slots)), {}
+        is_present = bytearray(len(self.slots))
+        scalars = {}
         for parameter in self.optimizer.state:
             index = self._indices.get(id(parameter))
             if index is not None and (others := self._save_parameter(index, is_present)):
@@ -148,11 +153,13 @@ class OptimizerState:
     def _save_parameter(self, index: int, is_present: bytearray) -> dict[str, Any]:
         """Save the slots of one parameter, mark them in ``is_present``, and return its other values."""
         parameter = self._weights[index].parameter
-        state, slots = self.optimizer.state[parameter], self._slots_by_parameter.get(id(parameter), {})
+        state = self.optimizer.state[parameter]
+        slots = self._slots_by_parameter.get(id(parameter), {})
         for key, wrapper in self._wrappers.get(id(parameter), {}).items():
             if key in state and wrapper_of(state[key]) != wrapper:
                 raise self._changed_form_error(index, key)
-        moved, others = {}, {}
+        moved = {}
+        others = {}
         for key, value in self._flat_state(parameter).items():
             position, view = slots.get(key, (-1, None))
             if view is not None and (value is view or value is SHARDED):
@@ -180,7 +187,8 @@ class OptimizerState:
 
     def extras(self) -> dict[str, Any]:
         """Return the values for :meth:`load_extras`. Most optimizers have none."""
-        groups, settings = self.optimizer.param_groups, self._tensor_settings
+        groups = self.optimizer.param_groups
+        settings = self._tensor_settings
         in_place = sorted(
             (number, key) for (number, key), value in settings.items() if groups[number].get(key) is value
         )
@@ -191,7 +199,8 @@ class OptimizerState:
         if state := extras.get("state"):
             self.optimizer.state.update(_to_device_of(parameters_of(self.optimizer)[0], state))
         for number, key in self._tensor_settings.keys() & extras.get("in_place", ()):
-            group, original = self.optimizer.param_groups[number], self._tensor_settings[number, key]
+            group = self.optimizer.param_groups[number]
+            original = self._tensor_settings[number, key]
             original.detach().copy_(group[key])
             group[key] = original
 
@@ -241,7 +250,8 @@ class OptimizerState:
         for (parameter, key, device, _, _, shared), has_value in zip(self.slots, is_present, strict=True):
             if not has_value:
                 continue
-            state, view = states.setdefault(parameter, {}), self._view_of(parameter, key)
+            state = states.setdefault(parameter, {})
+            view = self._view_of(parameter, key)
             if self.shards and key in self.shards.keys.get(parameter, ()):
                 state[key] = SHARDED
             elif shared:

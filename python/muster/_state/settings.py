@@ -36,7 +36,8 @@ class InitialSettings:
 
     def apply(self, saved: dict[str, Any]) -> list[str]:
         """Update the ``saved`` fields of a state with the settings that have changed, and return notices about them."""
-        self._rescheduled, self.are_comparable = [], False
+        self._rescheduled = []
+        self.are_comparable = False
         if saved["settings"] is None:
             advice = "the checkpoint is from an older version of Muster, so its value applies; use --fresh to change it"
             pairs = zip(saved["groups"], self._records, strict=False)
@@ -44,12 +45,14 @@ class InitialSettings:
         schedulers = [
             state for state, part in zip(saved["others"], self._others, strict=True) if hasattr(part, "optimizer")
         ]
-        states, records = [*saved["groups"], *schedulers], loads(saved["settings"])
+        states = [*saved["groups"], *schedulers]
+        records = loads(saved["settings"])
         if step_counts(records) != step_counts(self._records):
             # The program has loaded a checkpoint of its own, so its values are not initial settings.
             self.serialized = saved["settings"]
             return []
-        notices, self.are_comparable = [], True
+        notices = []
+        self.are_comparable = True
         for part, state, before, now in zip(self._parts, states, records, self._records, strict=False):
             changes = apply_changes(state, before, now)
             if changes and not isinstance(part, Optimizer):
@@ -101,7 +104,8 @@ def recompute_rates(scheduler: Any, num_schedulers: int) -> None:
 
 def apply_changes(saved: Any, before: tuple[str, Settings], now: tuple[str, Settings]) -> list[str]:
     """Update saved groups or scheduler state in place with the changed settings, and describe each change."""
-    (old_name, old), (name, new) = before, now
+    old_name, old = before
+    name, new = now
     if name != old_name:
         raise RuntimeError(f"this run started with {old_name}, not {name}; change it back, or start over with --fresh")
     changes = []
@@ -139,7 +143,8 @@ def _rescale(rate: Any, path: tuple[str | int, ...], old: Settings, new: Setting
     """Return a scheduled learning rate, or a list of them, for the new base rate. Returns None if that is undefined."""
     candidates = [(*path[:-1], key) for key in _BASE_RATES]
     base_path = next((candidate for candidate in candidates if candidate in old and candidate in new), path)
-    before, after = old[base_path], new[base_path]
+    before = old[base_path]
+    after = new[base_path]
     is_list = isinstance(rate, list)
     columns = [item if is_list else [item] for item in (rate, before, after)]
     if any(not isinstance(column, list) or len(column) != len(columns[0]) for column in columns) or 0 in columns[1]:

@@ -73,7 +73,9 @@ def shardable_slots(optimizer: Optimizer, slots: Sequence[Slot]) -> dict[Tensor,
 
 def cut(sizes: Sequence[int]) -> list[list[Piece]]:
     """Return the pieces of tensors with these sizes."""
-    total, offset, pieces = sum(sizes), 0, []
+    total = sum(sizes)
+    offset = 0
+    pieces = []
     for size in sizes:
         bounds = []
         for segment in range(NUM_SEGMENTS + 1):
@@ -92,7 +94,10 @@ class OptimizerShards:
     def __init__(
         self, optimizer: Optimizer, keys: dict[Tensor, list[str]], pieces: dict[Tensor, list[Piece]], gather: Gather
     ) -> None:
-        self._optimizer, self.keys, self._pieces, self._gather = optimizer, keys, pieces, gather
+        self._optimizer = optimizer
+        self.keys = keys
+        self._pieces = pieces
+        self._gather = gather
         self.held = (1 << NUM_SEGMENTS) - 1
         self._tensors: dict[tuple[Tensor, Piece], dict[str, Tensor]] = {}
         # The location of every piece's tensors in the shared memory.
@@ -139,7 +144,8 @@ class OptimizerShards:
         self._tensors = {location: tensors for location, tensors in self._tensors.items() if self._holds(location[1])}
         for (parameter, piece), views in self.views.items():
             if self._holds(piece) and (parameter, piece) not in self._tensors:
-                state, device = self._optimizer.state.get(parameter, {}), parameter.device
+                state = self._optimizer.state.get(parameter, {})
+                device = parameter.device
                 self._tensors[parameter, piece] = {
                     key: view.to(device, copy=True) if is_on_device(device) else view
                     for key, view in views.items()
@@ -173,7 +179,8 @@ class OptimizerShards:
     @contextmanager
     def _as_pieces(self, flat: dict[Tensor, Tensor]) -> Iterator[None]:
         """Replace the parameters in ``flat``, which has their flattened values, with their held pieces."""
-        state, groups = self._optimizer.state, self._optimizer.param_groups
+        state = self._optimizer.state
+        groups = self._optimizer.param_groups
         proxies = {parameter: self._create_proxies(parameter, values) for parameter, values in flat.items()}
         members = [group["params"] for group in groups]
         for group, parameters in zip(groups, members, strict=True):
@@ -197,7 +204,8 @@ class OptimizerShards:
     def _create_proxies(self, parameter: Tensor, values: Tensor) -> dict[Piece | None, Tensor]:
         """Give each held piece a gradient and a state. Without one, a dummy element advances the scalars."""
         assert parameter.grad is not None
-        state, gradient = self._optimizer.state, parameter.grad.reshape(-1)
+        state = self._optimizer.state
+        gradient = parameter.grad.reshape(-1)
         proxies: dict[Piece | None, Tensor] = {}
         held: list[Piece | None] = [piece for piece in self._pieces[parameter] if self._holds(piece)]
         for piece in held or [None]:
@@ -219,7 +227,8 @@ class OptimizerShards:
             for key in keys:
                 if not torch.is_tensor(state.get(key)):
                     continue
-                values, state[key] = state[key].reshape(-1), SHARDED
+                values = state[key].reshape(-1)
+                state[key] = SHARDED
                 for piece in filter(self._holds, self._pieces[parameter]):
                     self._tensors.setdefault((parameter, piece), {})[key] = values[piece.start : piece.end].clone()
 

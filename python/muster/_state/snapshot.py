@@ -39,7 +39,8 @@ class SnapshotBuffer:
         pieces = list(_pieces(memory, on_device))
         checksums = (_checksums([*_read(pieces, **bounds)]) for bounds in plan["summed"])
         copies = (data for bounds in plan["copied"] for data in _read(pieces, **bounds))
-        position, gpus = 0, set()
+        position = 0
+        gpus = set()
         for data in chain(checksums, copies):
             self._bytes[position : position + len(data)].copy_(data, non_blocking=data.is_cuda)
             position += len(data)
@@ -51,7 +52,8 @@ class SnapshotBuffer:
 
 def _read(pieces: Sequence[_Piece], start: int, end: int) -> Iterator[Tensor]:
     """Yield the bytes of a range of the state, from wherever they are."""
-    start, end = 4 * start, 4 * end
+    start = 4 * start
+    end = 4 * end
     while start < end:
         offset, view, values = pieces[bisect_right(pieces, start, key=lambda piece: piece[0]) - 1]
         data = values.detach().to(view.dtype).expand(view.shape).contiguous().view(-1).view(torch.uint8)
@@ -73,7 +75,8 @@ def _checksums(parts: Sequence[Tensor]) -> Tensor:
 
 def _pieces(memory: Tensor, on_device: Iterable[tuple[Tensor, Tensor]]) -> Iterator[_Piece]:
     """Divide all of ``memory`` into views. Yield each one in order, with its offset in bytes and its current values."""
-    data, end = memory.view(torch.uint8), 0
+    data = memory.view(torch.uint8)
+    end = 0
     by_offset = {view.data_ptr() - memory.data_ptr(): (view, values) for view, values in on_device if view.numel()}
     for start, (view, values) in sorted(by_offset.items()):
         if end < start:

@@ -223,7 +223,8 @@ class State:
 
     def attach(self, memory: Tensor, has_state: bool) -> None:
         """Move the state into ``memory``, or load it from there if ``has_state`` is true."""
-        self._offset, self._memory = memory.storage_offset(), memory
+        self._offset = memory.storage_offset()
+        self._memory = memory
         start = self.length - self._object_area.num_values
         self._object_area.attach(memory[start : self.length])
         if self._journal:
@@ -253,7 +254,8 @@ class State:
             state.save()
         self._fields = self._serialize()
         self._metrics = dumps((self.means, self.evaluation))
-        self._order, self.checksum = self.describe_order(), zlib.crc32(self._fields)
+        self._order = self.describe_order()
+        self.checksum = zlib.crc32(self._fields)
         free_bytes = self._object_area.free_bytes(len(self._fields) + len(self._metrics))
         self._appendix_bytes = self._appendix.encode(free_bytes) if self._appendix else b""
         self._has_weights_on_host = False

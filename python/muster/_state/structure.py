@@ -20,7 +20,8 @@ class ModuleMembers:
 
     def __init__(self, modules: Sequence[tuple[str, nn.Module]]) -> None:
         self._modules = modules
-        self._expected, self._checked = self._identities(), self._values()
+        self._expected = self._identities()
+        self._checked = self._values()
 
     def check(self) -> None:
         """Raise an error if a member was added, replaced or removed. Buffers may be reassigned."""

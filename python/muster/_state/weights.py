@@ -27,7 +27,8 @@ class Weight:
     """A float32 parameter and its storage in the shared memory."""
 
     def __init__(self, name: str, parameter: nn.Parameter) -> None:
-        self.name, self.parameter = name, parameter
+        self.name = name
+        self.parameter = parameter
         self._is_on_device = is_on_device(parameter.device)
         self._address: int | None = None
         # The values of the last save, while the parameter has provisional ones.
@@ -35,7 +36,8 @@ class Weight:
 
     def attach(self, view: Tensor) -> None:
         """Store the parameter in ``view``. Call :meth:`save` or :meth:`load` next."""
-        self._view, self._address = view, view.data_ptr()
+        self._view = view
+        self._address = view.data_ptr()
 
     def save(self) -> None:
         """Move the values to the shared memory, unless they are already there or on a device."""
@@ -90,7 +92,8 @@ class Weight:
         if self._is_on_device and self._saved is None:
             self._saved = self.parameter.data.clone()
         elif self.parameter.data_ptr() == self._address:
-            self._saved, self.parameter.data = self._view, self._view.clone()
+            self._saved = self._view
+            self.parameter.data = self._view.clone()
 
     @contextmanager
     def changing_provisionally(self) -> Iterator[Tensor]:
@@ -128,7 +131,8 @@ class HalfWeight(Weight):
             self._master = self._view.copy_(self._master)
 
     def load(self, backup: Tensor | None = None) -> None:
-        self._saved, source = None, self._view if backup is None else backup
+        self._saved = None
+        source = self._view if backup is None else backup
         self._master = source.to(self._rounded.device, copy=True) if self._is_on_device else self._view
         self.parameter.data = self._rounded.copy_(self._master)
 
@@ -145,7 +149,8 @@ class HalfWeight(Weight):
 
     def make_provisional(self) -> None:
         if self._master is not None and self._saved is None:
-            self._saved, self._master = self._master, self._master.clone()
+            self._saved = self._master
+            self._master = self._master.clone()
 
     @contextmanager
     def changing_provisionally(self) -> Iterator[Tensor]:
@@ -156,7 +161,8 @@ class HalfWeight(Weight):
     @contextmanager
     def as_master(self) -> Iterator[None]:
         """Temporarily replace the parameter and its gradient with float32 tensors, and then round the result."""
-        parameter, master = self.parameter, self._master
+        parameter = self.parameter
+        master = self._master
         if parameter.dtype not in HALF_DTYPES:
             # Calls are nested, or the program has converted the model after its loop.
             yield
@@ -165,7 +171,8 @@ class HalfWeight(Weight):
             master = parameter.data.float()
         else:
             self._copy_changes_to_master(master)
-        rounded, parameter.data = parameter.data, master
+        rounded = parameter.data
+        parameter.data = master
         if parameter.grad is not None and parameter.grad.dtype != torch.float32:
             parameter.grad = parameter.grad.float()
         try:

@@ -39,7 +39,8 @@ class MatrixChecksum:
         device: torch.device,
         is_strict: bool = False,
     ) -> None:
-        rows, columns = [], []
+        rows = []
+        columns = []
         for (height, width), (seed, first_row) in zip(shapes, origins, strict=True):
             rows.append(torch.arange(height, device=device) + seed + first_row)
             columns.append(~(torch.arange(width if is_strict or width % 2 else width // 2, device=device) + seed))
@@ -77,7 +78,8 @@ class VectorChecksum:
         origins = [(0, row) for row in first_rows]
         self._checksum = MatrixChecksum([*shapes, (1, _ROW_LENGTH)], [*origins, (0, height)], device, is_strict)
         self._last_row = torch.zeros(_ROW_LENGTH, dtype=torch.float32, device=device)
-        self._boundary, self._rest = length - rest, self._last_row[:rest]
+        self._boundary = length - rest
+        self._rest = self._last_row[:rest]
 
     def __call__(self, vector: Tensor) -> Tensor:
         self.read(split_into_parts(vector), 0, len(vector))

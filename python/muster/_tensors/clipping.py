@@ -15,7 +15,8 @@ from muster._tensors.memory import is_on_device
 
 # The largest element is scaled to this, so that the squares of one block fit in 63 bits.
 _FULL_SCALE = 1 << 20
-_BLOCK_SIZE_ON_CPU, _BLOCK_SIZE_ON_DEVICE = 1 << 16, 1 << 22
+_BLOCK_SIZE_ON_CPU = 1 << 16
+_BLOCK_SIZE_ON_DEVICE = 1 << 22
 # Scaling up an even smaller element could need a factor beyond float32.
 _TINY = 1e-30
 # The value that `torch.nn.utils.clip_grad_norm_` adds to the norm.

@@ -21,7 +21,8 @@ class HostReads:
 
     def flush(self) -> None:
         """Read all tensors with one copy per device, and call their receivers in order."""
-        pending, self._pending = self._pending, {}
+        pending = self._pending
+        self._pending = {}
         for reads in pending.values():
             values = iter(torch.cat([tensor for tensor, _ in reads]).tolist())
             for tensor, receiver in reads:

@@ -71,7 +71,9 @@ def split(memory: Tensor, layout: Sequence[tuple[Sequence[int], torch.dtype]]) -
 
     Each tensor has its own storage: ``torch.save`` and ``copy.deepcopy`` of a view would copy all of ``memory``.
     """
-    data, offset, tensors = memory.numpy().data, 0, []
+    data = memory.numpy().data
+    offset = 0
+    tensors = []
     for shape, dtype in layout:
         count = math.prod(shape)
         flat = torch.frombuffer(data, dtype=dtype, count=count, offset=offset) if count else torch.empty(0, dtype=dtype)
@@ -99,7 +101,8 @@ def like(parameter: Tensor, flat: Tensor) -> Tensor:
 
 def pin(memory: Tensor, device: torch.device, owner: object) -> None:
     """Page-lock the shared memory while ``owner`` lives, if possible, so that a GPU copies to and from it directly."""
-    runtime, pid = torch.cuda.cudart(), os.getpid()  # type: ignore[no-untyped-call]
+    runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
+    pid = os.getpid()
 
     def unpin() -> None:
         # This keeps `memory` mapped until then. A later mapping at its address would get the old pages from CUDA.

@@ -49,7 +49,8 @@ class ShardTimer:
 
     def take_metrics(self) -> dict[str, float]:
         """Return the mean time of the shards that the device has completed since the last call. Never waits."""
-        spans, self._spans = self._spans, []
+        spans = self._spans
+        self._spans = []
         times = [start.elapsed_time(end) for start, end in spans if start.query() and end.query()]
         return {"shard_ms": sum(times) / len(times)} if times else {}
 

@@ -148,13 +148,15 @@ class Accelerator(accelerate.Accelerator):
         self._training.require_unstarted("prepare")
         prepared = super().prepare_optimizer(optimizer, device_placement)
         prepared.__class__ = PreparedOptimizer
-        prepared.calls, prepared.stage = self._training.calls, self._training.stage
+        prepared.calls = self._training.calls
+        prepared.stage = self._training.stage
         return prepared
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         self._training.require_unstarted("prepare")
         prepared = super().prepare_scheduler(scheduler)
-        prepared.__class__, prepared.stage = PreparedScheduler, self._training.stage
+        prepared.__class__ = PreparedScheduler
+        prepared.stage = self._training.stage
         return prepared
 
     def prepare_data_loader(
@@ -162,7 +164,8 @@ class Accelerator(accelerate.Accelerator):
     ) -> Any:
         if isinstance(data_loader, PreparedLoader):
             return data_loader
-        training, config = self._training, self.dataloader_config
+        training = self._training
+        config = self.dataloader_config
         is_placed = self.device_placement if device_placement is None else device_placement
         options = {name: getattr(config, name) for name in ("use_seedable_sampler", "data_seed", "non_blocking")}
         whole = prepare_data_loader(
@@ -187,7 +190,8 @@ class Accelerator(accelerate.Accelerator):
     @contextmanager
     def accumulate(self, *models: Any) -> Iterator[None]:
         calls = self._training.calls
-        was_accumulating, calls.is_accumulating = calls.is_accumulating, True
+        was_accumulating = calls.is_accumulating
+        calls.is_accumulating = True
         try:
             yield
         finally:
@@ -242,7 +246,8 @@ class Accelerator(accelerate.Accelerator):
 
     def save_state(self, output_dir: Any = None, safe_serialization: bool = True, **kwargs: Any) -> Path:
         """Save a checkpoint in Accelerate's format. Only the main process writes it, and runs the hooks."""
-        epochs, options = self._training.epochs, {"safe_serialization": safe_serialization, **kwargs}
+        epochs = self._training.epochs
+        options = {"safe_serialization": safe_serialization, **kwargs}
         return self._training.checkpoints.save(output_dir, options, is_replay=bool(epochs and epochs.is_replaying))
 
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:

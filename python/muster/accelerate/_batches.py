@@ -32,10 +32,13 @@ class Batches:
     """Yields this rank's training batches. ``compute`` runs the backward pass of a batch that counts."""
 
     # Accelerate's `GradientState` reads these two.
-    end_of_dataloader, remainder = False, -1
+    end_of_dataloader = False
+    remainder = -1
 
     def __init__(self, run: ScriptRun, monitor: Monitor, compute: Callable[..., None]) -> None:
-        self._run, self._monitor, self._compute = run, monitor, compute
+        self._run = run
+        self._monitor = monitor
+        self._compute = compute
         self._gradient_state = GradientState()
         self.stage = Stage.OUTSIDE
         # Whether the script has handed over a part of the current step's gradient, but not all of it.
@@ -44,11 +47,13 @@ class Batches:
         self.differs_from_stock = bool(run.current and run.current.index)
         self._on_backward: Callable[..., None] = self._contribute
         self._micro_batches: Iterator[Any] = iter(())
-        self._batch, self._seed = _NO_BATCH, 0
+        self._batch = _NO_BATCH
+        self._seed = 0
 
     def train(self) -> Generator[Any, None, None]:
         """Yield the remaining batches of the epoch. Its last step stays open for the code that follows the loop."""
-        run, monitor = self._run, self._monitor
+        run = self._run
+        monitor = self._monitor
         with self._as_active_loader():
             while run.current is not None:
                 step = run.begin_step()
@@ -68,7 +73,9 @@ class Batches:
             self._enter(Stage.PARTIAL)
 
         with self._as_active_loader():
-            batch, restore, self._on_backward = self._run.placeholder(), self._set_aside(), ignore
+            batch = self._run.placeholder()
+            restore = self._set_aside()
+            self._on_backward = ignore
             self._enter(Stage.BEFORE_BACKWARD)
             yield batch
 
@@ -82,7 +89,8 @@ class Batches:
         self._on_backward(loss, **options)
 
     def _batches_of(self, step: Step) -> Iterator[Any]:
-        self._micro_batches, self._on_backward = iter(step), self._contribute
+        self._micro_batches = iter(step)
+        self._on_backward = self._contribute
         self._advance()
         if self._batch is _NO_BATCH:
             self._use_placeholder()
@@ -124,7 +132,9 @@ class Batches:
             self._end_backward()
 
         self.is_in_step = True
-        self._batch, restore, self._on_backward = self._run.placeholder(), self._set_aside(), ignore
+        self._batch = self._run.placeholder()
+        restore = self._set_aside()
+        self._on_backward = ignore
 
     def _set_aside(self) -> Callable[[], None]:
         """Protect the gradients and the buffers from a forward pass. Returns the function that restores them."""

@@ -23,7 +23,8 @@ class Checkpoints:
     """Writes and reads the folders of ``save_state``. ``progress`` returns the current position."""
 
     def __init__(self, accelerator: Any, progress: Callable[[], Position]) -> None:
-        self._accelerator, self._progress = accelerator, progress
+        self._accelerator = accelerator
+        self._progress = progress
         # The last checkpoint that this process has left to the main one.
         self._delegated: tuple[Path, Position, dict[str, Any]] | None = None
 
@@ -48,13 +49,15 @@ class Checkpoints:
     def repair(self) -> None:
         """Write the checkpoint of the last step, if the previous main process has not."""
         if self._delegated:
-            (folder, position, options), self._delegated = self._delegated, None
+            folder, position, options = self._delegated
+            self._delegated = None
             if position == self._progress() and _read_position(folder) != position:
                 self._write(folder, options)
 
     def load(self, input_dir: Any, *args: Any, **kwargs: Any) -> Path:
         """Load a checkpoint, and return its folder."""
-        accelerator, folder = self._accelerator, self._locate(input_dir)
+        accelerator = self._accelerator
+        folder = self._locate(input_dir)
         registered = accelerator._custom_objects
         if registered and accelerator._load_model_state_pre_hook and not any(folder.glob("custom_checkpoint_*")):
             # The scripts of diffusers save their moving average only through hooks.
@@ -74,7 +77,8 @@ class Checkpoints:
         return numbered[max(numbered)]
 
     def _write(self, folder: Path, options: dict[str, Any]) -> None:
-        accelerator, project = self._accelerator, self._accelerator.project_configuration
+        accelerator = self._accelerator
+        project = self._accelerator.project_configuration
         # A restarted script that resumes from the latest checkpoint must not find an incomplete one.
         parent = folder if folder.is_dir() else folder.parent
         remove_abandoned(parent, _STAGING_PREFIX)

@@ -36,9 +36,11 @@ class Collectives:
 
     def receive(self, run: ScriptRun, loss: Tensor) -> None:
         """Observe the end of a backward pass."""
-        self._run, self._loss = run, loss.detach()
+        self._run = run
+        self._loss = loss.detach()
         if run.is_in_update and run._current_step.sums.get("triggers"):
-            self._is_triggered, self._trigger_step = True, math.inf
+            self._is_triggered = True
+            self._trigger_step = math.inf
 
     def gather(self, data: Any) -> Any:
         """Concatenate the tensors of all processes."""
@@ -69,12 +71,15 @@ class Collectives:
 
     def take_trigger(self) -> bool:
         """Return the flag, and clear it."""
-        is_triggered, self._is_triggered = self._is_triggered, False
+        is_triggered = self._is_triggered
+        self._is_triggered = False
         return is_triggered
 
     def _parts(self, tensor: Tensor) -> list[Tensor]:
         """Return the value of a tensor in each process."""
-        run, loss, tensor = self._run, self._loss, tensor.detach()
+        run = self._run
+        loss = self._loss
+        tensor = tensor.detach()
         if self.is_whole or self._num_shards == 1:
             return [tensor]
         is_loss = loss is not None and tensor.numel() == loss.numel() == 1 and tensor.data_ptr() == loss.data_ptr()

@@ -14,7 +14,9 @@ class Counters:
     def __init__(self, saved: Collection[int], stopping: set[str], first_step: int, is_resumed: bool) -> None:
         """``saved`` has the ``id`` of each object to leave out. ``stopping`` are the variables that decide a break."""
         self._stopping = stopping
-        self._saved, self._first_step, self._is_resumed = saved, first_step, is_resumed
+        self._saved = saved
+        self._first_step = first_step
+        self._is_resumed = is_resumed
         self._initial = self._at_backward = self._read()
         # The difference between each step counter and the number of completed steps.
         self._offsets: dict[str, float] = {}

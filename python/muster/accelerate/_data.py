@@ -23,7 +23,8 @@ class PreparedLoader(DataLoader):  # type: ignore[type-arg]
     """A prepared loader. ``whole`` is that of a single stock process, and provides the other attributes."""
 
     def __init__(self, whole: Any, owner: "Training") -> None:
-        self.whole, self._owner = whole, owner
+        self.whole = whole
+        self._owner = owner
         self.training: TrainingData | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -51,7 +52,10 @@ class TrainingData:
     """Divides a loader among the shards. ``config`` is Accelerate's ``DataLoaderConfiguration``."""
 
     def __init__(self, loader: Any, num_shards: int, config: Any, device: torch.device | None) -> None:
-        self.loader, self.num_shards, self.config, self.device = loader, num_shards, config, device
+        self.loader = loader
+        self.num_shards = num_shards
+        self.config = config
+        self.device = device
         self.is_split = config.split_batches and num_shards > 1
         self.seed = torch.initial_seed() % (1 << 32)
         self._is_iterable = isinstance(loader.dataset, IterableDataset)
@@ -75,7 +79,8 @@ class TrainingData:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         saved = state_dict["shuffle_seed"]
         if self._shuffle_seed is not None and saved not in (None, self._shuffle_seed):
-            self._shuffle_seed, batches = saved, self._source._loader_plan.batches
+            self._shuffle_seed = saved
+            batches = self._source._loader_plan.batches
             self._reseed()
             batches.loader.batch_sampler.restart()
             batches._epochs.clear()
@@ -126,7 +131,8 @@ class _Batches:
 
     def __init__(self, sampler: Any) -> None:
         self._batches = [list(batch) for batch in sampler]
-        self.batch_size, self.drop_last = getattr(sampler, "batch_size", None), getattr(sampler, "drop_last", False)
+        self.batch_size = getattr(sampler, "batch_size", None)
+        self.drop_last = getattr(sampler, "drop_last", False)
 
     def __iter__(self) -> Iterator[list[Any]]:
         # Accelerate pads the last batch in place.
@@ -137,7 +143,9 @@ class _StepSampler:
     """A batch sampler that lists the batches of each step shard by shard, for any epoch."""
 
     def __init__(self, data: TrainingData, accumulate: int) -> None:
-        self._data, self._accumulate, self._epoch = data, accumulate, 0
+        self._data = data
+        self._accumulate = accumulate
+        self._epoch = 0
         samplers = [part for part in unwrap_all(data.loader.batch_sampler) if type(part) is not SeedableRandomSampler]
         generators = (getattr(sampler, "generator", None) for sampler in samplers)
         self._generators = [generator for generator in generators if isinstance(generator, torch.Generator)]

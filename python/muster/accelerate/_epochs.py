@@ -33,7 +33,9 @@ class Epochs:
     """The implementation of ``Accelerator.epochs``."""
 
     def __init__(self, run: ScriptRun, batches: Batches, monitor: Monitor) -> None:
-        self._run, self.batches, self._monitor = run, batches, monitor
+        self._run = run
+        self.batches = batches
+        self._monitor = monitor
         self.is_replaying = self.has_ended = False
         # The number after the script's last epoch, or 0 if that is unknown.
         self._planned_end = 0
@@ -59,14 +61,17 @@ class Epochs:
 
     def claim_batches(self) -> Iterator[Any] | None:
         """Return the batches of the current epoch, or None if the script has already begun to read them."""
-        batches, self._unclaimed = self._unclaimed, None
+        batches = self._unclaimed
+        self._unclaimed = None
         return batches
 
     def end(self) -> None:
         """End training. A generator cannot raise errors while it is closed, so :meth:`check_end` does."""
         if self.has_ended:
             return
-        self.has_ended, self.is_replaying, self._unclaimed = True, False, None
+        self.has_ended = True
+        self.is_replaying = False
+        self._unclaimed = None
         if self.batches.is_in_step:
             self._error = RuntimeError(_LEFT_IN_STEP)
         elif self._run.is_in_update:
@@ -82,7 +87,8 @@ class Epochs:
             raise self._error
 
     def _resume(self, number: int, remaining: Iterator[int]) -> Iterator[int]:
-        run, progress = self._run, self._run.progress()
+        run = self._run
+        progress = self._run.progress()
         following = progress.first_epoch + progress.epoch
         latest = following if progress.step_in_epoch else following - 1
         if self._is_finished():
@@ -135,7 +141,8 @@ class Epochs:
     def _replay(self, number: int) -> Iterator[int]:
         run = self._run
         run.isolate()
-        run.owes_epoch, self.is_replaying = False, True
+        run.owes_epoch = False
+        self.is_replaying = True
         yield from self._offer(number, self.batches.replay())
         self.is_replaying = False
         if run.current is not None and "ended" not in run.position:
@@ -143,7 +150,8 @@ class Epochs:
 
     def _offer(self, number: int, batches: Generator[Any, None, None]) -> Iterator[int]:
         # Only the script's loop may keep the batches alive, so that `break` closes them.
-        self._unclaimed, reference = batches, weakref.ref(batches)
+        self._unclaimed = batches
+        reference = weakref.ref(batches)
         del batches
         try:
             yield number

@@ -26,7 +26,9 @@ class Monitor:
     """Runs the checks. Those that search the script's variables run at growing intervals."""
 
     def __init__(self, calls: Calls, counters: Counters, objects: Objects, accumulate: int, num_shards: int) -> None:
-        self._calls, self.counters, self._objects = calls, counters, objects
+        self._calls = calls
+        self.counters = counters
+        self._objects = objects
         self._accumulate = accumulate
         # Whether the script can tell the last batch of a step from the others.
         self._is_guarded = accumulate * num_shards == 1
@@ -79,11 +81,13 @@ class Monitor:
             self.counters.check(step, self._num_batches, self._calls.has_read_step, self._is_guarded)
             self.check_unsaved()
         self._max_batches = max(self._max_batches, self._num_batches)
-        self._num_batches, self._registered = 0, {}
+        self._num_batches = 0
+        self._registered = {}
 
     def after_break(self) -> None:
         """Observe that the script has left the loader after an update."""
-        self._num_batches, self._registered = 0, {}
+        self._num_batches = 0
+        self._registered = {}
 
     def check_unsaved(self) -> None:
         """Check for changes that a restart would lose, or has lost."""

@@ -103,7 +103,8 @@ def _has_copies(value: Any, stored: set[int]) -> bool:
 
 def _with_members(objects: Sequence[Any]) -> set[int]:
     """Return the ``id`` of each object, and of those that its state includes, such as a wrapped scheduler."""
-    found, pending = set(), list(objects)
+    found = set()
+    pending = list(objects)
     while pending:
         if id(value := pending.pop()) in found:
             continue

@@ -46,7 +46,8 @@ class ScriptRun(AdapterRun):
     _state: ScriptState
 
     def __init__(self, *parts: Any, source: Source, **options: Any) -> None:
-        self.notes, self.source = Notes(), source
+        self.notes = Notes()
+        self.source = source
         super().__init__(*parts, self.notes, advice=_ADVICE, is_stop_pending=lambda: False, **options)
         self.position = self._state.position
         # The step that is being computed or applied, or None if the host has ended training.
@@ -90,7 +91,8 @@ class ScriptRun(AdapterRun):
 
     def end_epoch(self, is_last: bool) -> None:
         """Save the current step, and wait until the main process has finished the epoch or has been replaced."""
-        self._is_exhausted, self._has_ended_epoch_as_first = is_last, self.is_first
+        self._is_exhausted = is_last
+        self._has_ended_epoch_as_first = self.is_first
         self.request_evaluation()
         self.end_step()
 

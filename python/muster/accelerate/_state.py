@@ -39,7 +39,8 @@ class _Average:
     """A moving average without its tensors, which ``storage`` holds as the state of any trained parameter."""
 
     def __init__(self, average: Any, anchor: Tensor) -> None:
-        self._average, self._anchor = average, anchor
+        self._average = average
+        self._anchor = anchor
         self.storage = MovingAverage([anchor], {})
         self.to_storage()
 

@@ -16,14 +16,16 @@ class Trackers:
     """Starts trackers on first use. Scripts often configure them only on the main process, which tells the others."""
 
     def __init__(self, start: Callable[..., None]) -> None:
-        self._start, self._is_started = start, False
+        self._start = start
+        self._is_started = False
         self.started: list[Any] = []
         self._arguments: tuple[Any, ...] | None = None
         self._unsent = b""
 
     def configure(self, project: str, config: Any, options: Any) -> None:
         """Record the arguments of ``init_trackers``."""
-        self._arguments, self._is_started = (project, config, options), False
+        self._arguments = (project, config, options)
+        self._is_started = False
         # The configuration has been logged by the time that another process takes over.
         self._unsent = dumps_loadable((str(project), None, {}))
         with suppress(Exception):
@@ -47,4 +49,5 @@ class Trackers:
     def receive(self, run: ScriptRun) -> None:
         """Save the arguments that a rank has sent in the current step."""
         if run.is_in_update and (sent := run._current_step.gathered.get(_KEY)):
-            run.notes.values[_KEY], self._unsent = sent[0], b""
+            run.notes.values[_KEY] = sent[0]
+            self._unsent = b""

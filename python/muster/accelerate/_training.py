@@ -34,8 +34,11 @@ class Training:
     """The training of one accelerator. ``options`` are those of ``muster.Run``."""
 
     def __init__(self, accelerator: Any, num_shards: int, **options: Any) -> None:
-        self._accelerator, self.num_shards, self._options = accelerator, num_shards, options
-        self.calls, self.collectives = Calls(), Collectives(num_shards)
+        self._accelerator = accelerator
+        self.num_shards = num_shards
+        self._options = options
+        self.calls = Calls()
+        self.collectives = Collectives(num_shards)
         self.checkpoints = Checkpoints(accelerator, lambda: self.run.progress() if self.run else self._initial())
         self.trackers = Trackers(partial(accelerate.Accelerator.init_trackers, accelerator))
         self.data: TrainingData | None = None
@@ -104,7 +107,8 @@ class Training:
         """Return the epochs that the script must run."""
         if self.epochs:
             raise RuntimeError("accelerator.epochs was already called; use one loop for all epochs")
-        run, registered = self.start(), self._accelerator._custom_objects
+        run = self.start()
+        registered = self._accelerator._custom_objects
         prepared = {id(_unwrap(part)) for part in self._prepared()}
         unprepared = [part for part in registered if id(_unwrap(part)) not in prepared]
         objects = Objects([*self._prepared(), *registered], unprepared)
@@ -159,7 +163,8 @@ class Training:
 
     def _compute(self, step: Step, loss: Tensor, **options: Any) -> None:
         assert self.run and self.data
-        accelerator, value = self._accelerator, loss.detach().float().mean()
+        accelerator = self._accelerator
+        value = loss.detach().float().mean()
         if accelerator.gradient_accumulation_steps != self._accumulate:
             raise RuntimeError("gradient_accumulation_steps changed during training; keep it constant")
         # As in DDP, all batches count equally. The run takes their mean, whereas Accelerate divides their sum by the
@@ -179,7 +184,8 @@ class Training:
         return [part for part in prepared if part is not None]
 
     def _initial(self) -> Position:
-        data, accumulate = self.data, self._accelerator.gradient_accumulation_steps
+        data = self.data
+        accumulate = self._accelerator.gradient_accumulation_steps
         if not (self.loaded and data):
             return Position()
         return position_of(self.loaded, self._accelerator._optimizers, lambda: math.ceil(data.length() / accumulate))

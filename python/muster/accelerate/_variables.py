@@ -14,7 +14,9 @@ from torch.utils.data import Dataset
 from muster._host.libraries import is_installed
 
 # These limits leave out datasets and vocabularies.
-_MAX_DEPTH, _MAX_KEYS, _MAX_ITEMS = 3, 512, 8
+_MAX_DEPTH = 3
+_MAX_KEYS = 512
+_MAX_ITEMS = 8
 
 # The prefix of the names that stand for the integers in the script's code.
 LITERAL = "the number "

@@ -203,7 +203,8 @@ def _read_result(waiter: Command, name: str, timeout_s: float = math.inf) -> Job
 
 def _follow(logs: Command, waiter: Command, name: str) -> Generator[LogLine, None, LogLine | None]:
     """Yield lines until the job has finished and its output is quiet. Return the last line."""
-    last, timeout_s = None, None
+    last = None
+    timeout_s = None
     with selectors.DefaultSelector() as selector:
         selector.register(logs, selectors.EVENT_READ)
         selector.register(waiter, selectors.EVENT_READ)

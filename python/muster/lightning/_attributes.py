@@ -25,7 +25,8 @@ from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import pack_placed, unpack_placed
 
 # Containers are compared by their length and their first `_MAX_ITEMS` items, up to `_MAX_DEPTH` levels deep.
-_MAX_ITEMS, _MAX_DEPTH = 64, 4
+_MAX_ITEMS = 64
+_MAX_DEPTH = 4
 
 _SCALARS = (type(None), bool, int, float, str, bytes)
 
@@ -58,7 +59,8 @@ class Snapshot:
             if not (type(value) is type(self.value) and isinstance(value, _SCALARS) and value == self.value):
                 yield "other", path, None
             return
-        size, contents = _size(value), _contents(value)
+        size = _size(value)
+        contents = _contents(value)
         if size < self.size or (size != self.size and not isinstance(value, list | dict)):
             yield "other", path, None
             return
@@ -183,7 +185,8 @@ class Attributes:
 
     def _merge_items(self, path: Path, lists: list[list[Any]], merger: Merger) -> list[Any]:
         """Return the items that the whole batch would have appended."""
-        name, counts = _describe(path), [len(items) for items in lists]
+        name = _describe(path)
+        counts = [len(items) for items in lists]
         if len(lists) == 1 or not any(counts):
             return lists[0]
         matches_samples = counts == merger.sizes

@@ -31,7 +31,8 @@ class Checkpoints:
     """A trainer's checkpoint file operations. During training, pending operations are saved in the training state."""
 
     def __init__(self, trainer: Trainer, record: JobRecord) -> None:
-        self._trainer, self._record = trainer, record
+        self._trainer = trainer
+        self._record = record
         self.is_training = False
         # The number of requests for each step and path. A request that only one rank makes renumbers no others.
         self._counts: dict[tuple[int, str], int] = {}
@@ -50,7 +51,8 @@ class Checkpoints:
         """Give all ranks the same directory for each ``ModelCheckpoint``, even if its name contains a timestamp."""
         if not is_on_rank():
             return
-        trainer, root = self._trainer, self._trainer.default_root_dir
+        trainer = self._trainer
+        root = self._trainer.default_root_dir
         # With any other logger, `version` is available only on rank 0.
         has_version = trainer.logger is None or isinstance(trainer.logger, CSVLogger | TensorBoardLogger)
         for callback in self._callbacks():

@@ -99,7 +99,8 @@ class IterableData(IterableSource):
 
     def sizes(self) -> list[int]:
         """Return the number of samples in each batch of the selected step."""
-        size, total = self._loader.batch_size or 1, len(self._samples)
+        size = self._loader.batch_size or 1
+        total = len(self._samples)
         return [min(size, total - start) for start in range(0, total, size)]
 
     def read(self, shard: int) -> ShardData:

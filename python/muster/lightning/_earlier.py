@@ -23,7 +23,8 @@ def load_attributes(state: dict[str, Any], tracker: AttributeTracker, datasets: 
         if name not in tracker.owners:
             continue
         values = vars(tracker.owners[name].value)
-        current, value = values.get(key), unpack_list(data, loads) if isinstance(data, list) else loads(data)
+        current = values.get(key)
+        value = unpack_list(data, loads) if isinstance(data, list) else loads(data)
         restored.append((name, key))
         if isinstance(current, nn.Module):
             current.load_state_dict(value)

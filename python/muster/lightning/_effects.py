@@ -33,7 +33,8 @@ class StepEffects:
 
     def __init__(self, trainer: Trainer, warn: Callable[[str, str], None], notes: Callable[[], dict[str, Any]]) -> None:
         """``warn`` and ``notes`` are the arguments of :class:`AttributeTracker`."""
-        self._trainer, module = trainer, trainer.lightning_module
+        self._trainer = trainer
+        module = trainer.lightning_module
         self.attributes = Attributes(trainer)
         self.metrics = Metrics([(type(module).__name__, module), *self.attributes.values()])
         reserve_bytes = trainer._reserve_bytes
@@ -62,15 +63,18 @@ class StepEffects:
     @contextmanager
     def record(self, hook: str) -> Iterator[Record]:
         """Fill a record with the effects of the enclosed code, and undo them."""
-        trainer, record = self._trainer, Record()
-        before, should_stop = self.attributes.snapshot(), trainer.should_stop
+        trainer = self._trainer
+        record = Record()
+        before = self.attributes.snapshot()
+        should_stop = trainer.should_stop
         last_hook = trainer._logger_connector._current_fx
         with trainer._results.record() as entries, self.metrics.record(hook) as updates:
             yield record
         additions = self.attributes.additions(before, hook)
         record.update(logs=entries, metrics=updates, additions=self.attributes.pack(additions))
         self.attributes.undo(additions)
-        record["should_stop"], trainer.should_stop = trainer.should_stop, should_stop
+        record["should_stop"] = trainer.should_stop
+        trainer.should_stop = should_stop
         trainer._logger_connector._current_fx = last_hook
 
     def replay(self, records: Sequence[Record], weights: Sequence[float], merger: Merger) -> list[LogEntry]:

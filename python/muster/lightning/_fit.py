@@ -43,8 +43,11 @@ class Fit:
     _validation_type: type[Validation] = Validation
 
     def __init__(self, trainer: Any, checkpoints: Checkpoints, outputs: Outputs) -> None:
-        self._trainer, self._checkpoints, self._outputs = trainer, checkpoints, outputs
-        self._loop, self._epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        self._trainer = trainer
+        self._checkpoints = checkpoints
+        self._outputs = outputs
+        self._loop = trainer.fit_loop
+        self._epoch_loop = trainer.fit_loop.epoch_loop
         self._seed = int(os.environ.get("PL_GLOBAL_SEED", torch.initial_seed() % (1 << 32)))
         loader = trainer.train_dataloader
         if not isinstance(loader, DataLoader):
@@ -78,8 +81,11 @@ class Fit:
 
     def _remaining_steps(self) -> Steps[Step]:
         """Return the remaining steps, starting from the trainer's counters, which ``ckpt_path`` may have restored."""
-        trainer, epochs, batches = self._trainer, self._loop.epoch_progress, self._epoch_loop.batch_progress
-        epoch, index = epochs.current.processed, 0
+        trainer = self._trainer
+        epochs = self._loop.epoch_progress
+        batches = self._epoch_loop.batch_progress
+        epoch = epochs.current.processed
+        index = 0
         if epochs.current.started > epoch:
             if batches.is_last_batch or batches.current.processed >= trainer.num_training_batches:
                 epoch += 1
@@ -97,7 +103,8 @@ class Fit:
 
     def _start(self) -> None:
         """Run the hooks before training, and create the run."""
-        trainer, val_loop = self._trainer, self._epoch_loop.val_loop
+        trainer = self._trainer
+        val_loop = self._epoch_loop.val_loop
         # Lightning's own logic for resuming would repeat or skip hooks.
         for loop in (self._loop, self._epoch_loop, val_loop):
             loop._restarting = False
@@ -113,7 +120,8 @@ class Fit:
         self._loop.on_run_start()
         # The initial state must be identical on all ranks. Defer `should_stop` to the first step, which checks that the
         # ranks agree on it.
-        self._stops_at_start, trainer.should_stop = trainer.should_stop, False
+        self._stops_at_start = trainer.should_stop
+        trainer.should_stop = False
         self._effects = effects = StepEffects(
             trainer, lambda topic, message: self._run.warnings.warn(topic, message), lambda: self._progress.notes()
         )
@@ -283,7 +291,8 @@ class Fit:
 
     def _print_batch_size(self, step: Step) -> None:
         """Print the global batch size, once the number of shards is known."""
-        trainer, per_step = self._trainer, self._trainer.accumulate_grad_batches
+        trainer = self._trainer
+        per_step = self._trainer.accumulate_grad_batches
         num_parts = self._data.layout.num_parts(self._data.num_shards)
         size = trainer.train_dataloader.batch_size or self._data.sizes()[0]
         split_note = f"each batch is split into {num_parts} micro-batches" if num_parts > 1 else "batches stay whole"
@@ -301,7 +310,8 @@ class Fit:
 
     def _warn_about_steps(self) -> None:
         """Warn about validation that is delayed, and about steps that bypass ``self.log``."""
-        trainer, per_step = self._trainer, self._trainer.accumulate_grad_batches
+        trainer = self._trainer
+        per_step = self._trainer.accumulate_grad_batches
         for name in ("training_step", "validation_step"):
             method = getattr(trainer.lightning_module, name)
             if references_name(method, "logger") or references_name(method, "loggers"):

@@ -49,7 +49,9 @@ class _AllReplicas:
 
     def __init__(self, distributed: Any) -> None:
         self._whole = whole = copy.copy(distributed)
-        whole.rank, whole.num_replicas, whole.num_samples = 0, 1, distributed.total_size
+        whole.rank = 0
+        whole.num_replicas = 1
+        whole.num_samples = distributed.total_size
         if isinstance(distributed, DistributedSamplerWrapper):
             # The run finds the script's own sampler under this name, and seeds it.
             self.sampler = distributed.dataset._sampler

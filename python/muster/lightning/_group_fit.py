@@ -102,7 +102,8 @@ class GroupFit(Fit):
         self._checkpoints.in_first_group = self._run.in_first_group
 
     def _print_batch_size(self, step: Step) -> None:
-        size, num_rounds = self._trainer.train_dataloader.batch_sampler.batch_size, self._data.layout.batches_per_step
+        size = self._trainer.train_dataloader.batch_sampler.batch_size
+        num_rounds = self._data.layout.batches_per_step
         if self._run.is_first:
             logging.getLogger("muster").warning(self._run.describe_batches(size, num_rounds, "accumulate_grad_batches"))
         self._warn_about_steps()

@@ -15,8 +15,10 @@ from muster._host.launcher import starts_as_first_rank
 
 def place_in_group(options: dict[str, Any]) -> None:
     """Change a trainer's arguments, so that the layout does not depend on the machines that the group spans."""
-    strategy, size = options["strategy"], int(os.environ["WORLD_SIZE"])
-    devices, num_nodes = options.get("devices", "auto"), options.get("num_nodes", 1)
+    strategy = options["strategy"]
+    size = int(os.environ["WORLD_SIZE"])
+    devices = options.get("devices", "auto")
+    num_nodes = options.get("num_nodes", 1)
     if str(devices) not in ("auto", "-1") and not (str(devices).isdecimal() and int(devices) * num_nodes == size):
         raise ValueError(
             f"devices={devices!r} and num_nodes={num_nodes} do not match --group-size {size}; their product must be"

@@ -16,7 +16,8 @@ def call_hooks(trainer: Trainer, name: str, *args: Any) -> Any:
 
 def needs_outputs_and_batches(trainer: Trainer, stage: str) -> tuple[bool, bool]:
     """Return whether a batch hook of ``"train"`` or ``"validation"`` uses the step's outputs, and the batch."""
-    start, end = f"on_{stage}_batch_start", f"on_{stage}_batch_end"
+    start = f"on_{stage}_batch_start"
+    end = f"on_{stage}_batch_end"
     needs_outputs = _any_hook_uses(trainer, end, position=0)
     needs_batches = _any_hook_uses(trainer, start, position=0) or _any_hook_uses(trainer, end, position=1)
     return needs_outputs, needs_batches

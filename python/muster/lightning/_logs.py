@@ -38,7 +38,8 @@ class Logs(_ResultCollection):
 
     def __init__(self, training: bool, metrics: Metrics, logged_by_hooks: set[str]) -> None:
         super().__init__(training)
-        self._metrics, self._logged_by_hooks = metrics, logged_by_hooks
+        self._metrics = metrics
+        self._logged_by_hooks = logged_by_hooks
         self._entries: list[tuple[Any, ...]] | None = None
         self._is_replaying = False
 
@@ -51,7 +52,8 @@ class Logs(_ResultCollection):
             super().log(fx, name, value, **options)
             return
         meta = _Metadata(fx, name, reduce_fx=options["reduce_fx"], **{key: options[key] for key in _OPTIONS})
-        size, is_scalar = options["batch_size"], isinstance(value, Tensor)
+        size = options["batch_size"]
+        is_scalar = isinstance(value, Tensor)
         if size is None and is_scalar and meta.on_epoch and meta.is_mean_reduction:
             size = extract_batch_size(self.batch)
         if not is_scalar and id(value) not in self._metrics.names:
@@ -74,11 +76,13 @@ class Logs(_ResultCollection):
         try:
             yield self._entries
         finally:
-            self._entries, self.batch = None, whole_batch
+            self._entries = None
+            self.batch = whole_batch
 
     def replay(self, module: LightningModule, entries: Sequence[LogEntry]) -> None:
         """Log the entries of a batch."""
-        outer_hook, self._is_replaying = module._current_fx_name, True
+        outer_hook = module._current_fx_name
+        self._is_replaying = True
         try:
             for entry in entries:
                 module._current_fx_name = entry.hook
@@ -87,7 +91,8 @@ class Logs(_ResultCollection):
                 options = {**entry.options, "logger": None if entry.options["logger"] else False}
                 LightningModule.log(module, entry.name, value, batch_size=entry.batch_size or 0, **options)
         finally:
-            module._current_fx_name, self._is_replaying = outer_hook, False
+            module._current_fx_name = outer_hook
+            self._is_replaying = False
 
     def state_dict(self, is_selected: Callable[[str], bool]) -> list[tuple[Any, ...]]:
         """Return the running totals of the epoch, for the selected names."""

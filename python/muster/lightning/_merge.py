@@ -18,7 +18,8 @@ class Merger:
 
     def __init__(self, sizes: Sequence[int], full_size: int | None = None) -> None:
         """``full_size`` is the loader's ``batch_size``."""
-        self.sizes, self.full_size = list(sizes), full_size
+        self.sizes = list(sizes)
+        self.full_size = full_size
         self._scalars: dict[tuple[float, ...], float] = {}
 
     def remember(self, values: Sequence[float], merged: float) -> None:
@@ -58,7 +59,8 @@ class Merger:
         return [item for value in values for item in value]
 
     def _merge_scalars(self, values: Sequence[Any]) -> Any:
-        first, key = values[0], _key(values)
+        first = values[0]
+        key = _key(values)
         if key not in self._scalars and key != _key(self.sizes):
             raise UnmergeableError("a number that could be a mean or a total")
         merged = self._scalars.get(key, sum(self.sizes))

@@ -40,7 +40,8 @@ class Metrics:
                 if isinstance(part, MetricCollection):
                     _unshare_states(part)
                 elif isinstance(part, Metric) and id(part) not in self.names:
-                    self.by_name[name], self.names[id(part)] = part, name
+                    self.by_name[name] = part
+                    self.names[id(part)] = name
         self._packers: dict[tuple[str, str], ListPacker] = defaultdict(ListPacker)
         self._is_inside_metric = False
 
@@ -132,7 +133,8 @@ class Metrics:
                 f"{hook} calls {name}.{method}(), but each rank runs it on only some of the samples; pass the metric"
                 f" itself to self.log, or call {method}() in a hook at the end of the batch or the epoch"
             )
-        metric, self._is_inside_metric = self.by_name[name], True
+        metric = self.by_name[name]
+        self._is_inside_metric = True
         try:
             with temporarily_reset([metric]):
                 result = call(*args, **kwargs)

@@ -34,7 +34,8 @@ class Outputs:
     """The loggers and the progress bar of a trainer."""
 
     def __init__(self, trainer: Trainer, record: JobRecord) -> None:
-        self._trainer, self._record = trainer, record
+        self._trainer = trainer
+        self._record = record
         bar = trainer.progress_bar_callback
         self._has_bar = bar is not None and getattr(bar, "is_enabled", True)
 
@@ -47,13 +48,15 @@ class Outputs:
                 self._share_folder(logger, number)
                 version = self._record.get_or_choose(f"version {number}", partial(getattr, logger, "version"))
                 if logger._version != version:
-                    logger._version, logger._experiment = version, None
+                    logger._version = version
+                    logger._experiment = None
         if self._trainer.is_global_zero and not self._record.claim("first rank"):
             self._append_to_log_files()
 
     def set_first(self, is_first: bool, is_in_epoch: bool, is_validating: bool) -> None:
         """Start or stop writing output when this process gains or loses the rank 0 role."""
-        trainer, bar = self._trainer, self._trainer.progress_bar_callback
+        trainer = self._trainer
+        bar = self._trainer.progress_bar_callback
         if is_first == trainer.is_global_zero:
             return
         trainer.strategy.set_first(is_first)
@@ -78,7 +81,8 @@ class Outputs:
         name = self._record.get_or_choose(f"name {number}", lambda: str(logger.name), is_kept=False)
         if (folder, name) != (own, logger.name):
             logger._root_dir = logger._save_dir = folder
-            logger._name, logger._experiment = name, None
+            logger._name = name
+            logger._experiment = None
 
     def _append_to_log_files(self) -> None:
         for logger in self._trainer.loggers:

@@ -29,8 +29,11 @@ class Progress:
     def __init__(
         self, trainer: Trainer, effects: StepEffects, checkpoints: Checkpoints, validation: Validation | None
     ) -> None:
-        self._trainer, self._effects, self._validation = trainer, effects, validation
-        self._checkpoints, self.appendix = checkpoints, effects.tracker.appendix
+        self._trainer = trainer
+        self._effects = effects
+        self._validation = validation
+        self._checkpoints = checkpoints
+        self.appendix = effects.tracker.appendix
         self._parts: dict[str, Any] = {
             "attributes": effects.attributes,
             "metrics": effects.metrics,
@@ -64,7 +67,8 @@ class Progress:
         return ", ".join(["trainer.should_stop", "the learning rate", *stateful, *logged])
 
     def state_dict(self) -> dict[str, Any]:
-        trainer, loop = self._trainer, self._epoch_loop
+        trainer = self._trainer
+        loop = self._epoch_loop
         stateful = ((key, part, part.state_dict()) for key, part in self._stateful.items())
         return {
             **{name: part.state_dict() for name, part in self._parts.items()},
@@ -114,7 +118,9 @@ class Progress:
             self._load(state)
 
     def _load(self, state: dict[str, Any]) -> None:
-        trainer, loop, connector = self._trainer, self._epoch_loop, self._trainer._logger_connector
+        trainer = self._trainer
+        loop = self._epoch_loop
+        connector = self._trainer._logger_connector
         module = trainer.lightning_module
         for key, data in state["stateful"].items():
             if key in self._stateful:
@@ -129,8 +135,10 @@ class Progress:
             part.load_state_dict(state[name])
         for counter, values in zip(self._counters, state["counters"], strict=True):
             counter.load_state_dict(values)
-        loop._batches_that_stepped, self.is_in_epoch = state["num_logged_steps"], state["is_in_epoch"]
-        trainer.should_stop, self.has_stopped = state["should_stop"], state.get("has_stopped", False)
+        loop._batches_that_stepped = state["num_logged_steps"]
+        self.is_in_epoch = state["is_in_epoch"]
+        trainer.should_stop = state["should_stop"]
+        self.has_stopped = state.get("has_stopped", False)
         for part, is_training in zip(module.modules(), state["modes"], strict=False):
             part.training = is_training
         validation_state, loop.val_loop._module_mode.mode, loop.val_loop._has_run, num_seen = state["validation"]
@@ -147,7 +155,8 @@ class Progress:
         connector._progress_bar_metrics = {**state["progress_bar_metrics"], **notes.get("progress_bar_metrics", {})}
 
     def _repeat_hooks(self, parts: list[Any], *names: str) -> None:
-        trainer, module = self._trainer, self._trainer.lightning_module
+        trainer = self._trainer
+        module = self._trainer.lightning_module
         selected = set(map(id, parts))
         for name in names:
             module._current_fx_name = name

@@ -45,7 +45,8 @@ def refuse(feature: str, reason: str) -> NoReturn:
 
 def check_placement(options: Mapping[str, Any]) -> None:
     """Reject the arguments that would make Lightning launch or connect processes itself."""
-    strategy, devices = options.get("strategy", "auto"), options.get("devices", "auto")
+    strategy = options.get("strategy", "auto")
+    devices = options.get("devices", "auto")
     batch_size_advice = (
         "use `muster run --nproc N`, and multiply accumulate_grad_batches by N to keep DDP's global batch"
     )

@@ -31,7 +31,8 @@ from muster.lightning._packages import PACKAGE, needs_standalone_trainer, packag
 from muster.lightning._record import JobRecord
 from muster.lightning._support import check_fit, check_group, check_placement
 
-_DEFAULT_SHARDS, _MAX_DEFAULT_SHARDS = 8, 64
+_DEFAULT_SHARDS = 8
+_MAX_DEFAULT_SHARDS = 64
 
 warn_if_untested(PACKAGE, __version__, "2.2.5", "2.6.6")
 adopt_initial_rank()
@@ -64,7 +65,8 @@ class Trainer(StockTrainer, metaclass=_TrainerType):
         self._fit_type, checkpoints_type = _place(kwargs)
         require_at_least(1, shards=shards)
         super().__init__(**kwargs)
-        self._shards, self._reserve_bytes = shards, reserve_bytes
+        self._shards = shards
+        self._reserve_bytes = reserve_bytes
         self._deterministic = kwargs.get("deterministic") is not False
         self._record = JobRecord(self.default_root_dir)
         self._default_root_dir = self._record.root

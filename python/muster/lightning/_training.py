@@ -42,7 +42,10 @@ class TrainingStep:
     def __init__(
         self, trainer: Trainer, run: AdapterRun, data: IndexedData | IterableData, effects: StepEffects
     ) -> None:
-        self._trainer, self._run, self._data, self._effects = trainer, run, data, effects
+        self._trainer = trainer
+        self._run = run
+        self._data = data
+        self._effects = effects
         self._loop = trainer.fit_loop.epoch_loop
         self._optimization = self._loop.automatic_optimization
         self._needs_outputs, self._needs_batches = needs_outputs_and_batches(trainer, "train")
@@ -62,7 +65,8 @@ class TrainingStep:
 
     def splitting(self, step: Step) -> Splitting:
         """Describe how the run's shards would split a batch."""
-        trainer, layout = self._trainer, self._data.layout
+        trainer = self._trainer
+        layout = self._data.layout
         return Splitting(
             batches_per_step=layout.batches_per_step,
             num_parts=layout.num_parts(step.num_shards),
@@ -77,7 +81,8 @@ class TrainingStep:
     def compute(self, step: Step) -> None:
         """Compute the gradient of the step."""
         self._optimization._optimizer_zero_grad(0, self._trainer.optimizers[0])
-        first_index, progress = self._loop.batch_idx, self._loop.batch_progress
+        first_index = self._loop.batch_idx
+        progress = self._loop.batch_progress
         for number, batch in self._effects.tracker.micro_batches(step):
             progress.is_last_batch = self._is_last_batch(step, number)
             record = self._compute_micro_batch(step, number, first_index + number, batch)
@@ -87,7 +92,8 @@ class TrainingStep:
     def update(self, step: Step) -> bool:
         """Replay and end all batches, with the optimizer's step in the last one. Returns whether to validate."""
         records = [loads(data) for data in step.gathered["records"]]
-        losses, should_validate = [], False
+        losses = []
+        should_validate = False
         # This was logged for spike detection. The reported loss is averaged as in Lightning.
         self._run.means.pop("loss", None)
         # As in Lightning, this hook runs after the forward pass. If it changed the weights any earlier, an interrupted
@@ -106,7 +112,8 @@ class TrainingStep:
         return step.ends_epoch and number + 1 == len(self._sizes)
 
     def _begin_batch(self, step: Step, number: int) -> None:
-        trainer, progress = self._trainer, self._loop.batch_progress
+        trainer = self._trainer
+        progress = self._loop.batch_progress
         progress.is_last_batch = self._is_last_batch(step, number)
         if self._needs_batches:
             with self._effects.tracker.reading():
@@ -156,7 +163,8 @@ class TrainingStep:
         return output["loss"] if isinstance(output, Mapping) else output, extra
 
     def _backward(self, loss: Tensor) -> None:
-        trainer, module = self._trainer, self._trainer.lightning_module
+        trainer = self._trainer
+        module = self._trainer.lightning_module
         # Lightning divides by accumulate_grad_batches even if the last step of an epoch has fewer batches.
         share = len(self._sizes) / trainer.accumulate_grad_batches
         scaled = trainer.precision_plugin.pre_backward(loss if share == 1 else loss * share, module)
@@ -164,7 +172,8 @@ class TrainingStep:
 
     def _weigh(self, step: Step, number: int, denominator: float | Tensor | None) -> float:
         """Set the weight of a micro-batch in the gradient. Returns its weight within its batch."""
-        per_step, size = self._trainer.accumulate_grad_batches, step.num_samples
+        per_step = self._trainer.accumulate_grad_batches
+        size = step.num_samples
         is_split = self._data.layout.num_parts(self._data.num_shards) > 1
         if is_split and per_step == 1:
             weight = float(size if denominator is None else denominator)
@@ -181,10 +190,13 @@ class TrainingStep:
 
     def _end_batch(self, records: list[Record]) -> list[float]:
         """Run the rest of a batch's hooks. Returns its loss, if it has one."""
-        trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector
+        trainer = self._trainer
+        loop = self._loop
+        connector = self._trainer._logger_connector
         merger = Merger([record["size"] for record in records], self._data.layout.batch_size)
         with_loss = [record for record in records if record["loss"] is not None]
-        output, losses = {}, []
+        output = {}
+        losses = []
         if with_loss:
             values = [float(record["loss"]) for record in with_loss]
             losses.append(weighted_mean(values, [record["weight"] for record in with_loss]))

@@ -34,7 +34,10 @@ class Validation:
         on_end: Callable[[], None],
     ) -> None:
         """``compute_all`` evaluates all chunks in this process. ``on_end`` finishes the current training step."""
-        self._trainer, self._effects, self._compute_all, self._on_end = trainer, effects, compute_all, on_end
+        self._trainer = trainer
+        self._effects = effects
+        self._compute_all = compute_all
+        self._on_end = on_end
         self._loop = loop = trainer.fit_loop.epoch_loop.val_loop
         if not loop._is_sequential:
             refuse("a validation CombinedLoader in another mode than 'sequential'", "pass a list of loaders instead")
@@ -60,13 +63,16 @@ class Validation:
     @torch.no_grad()
     def begin(self) -> None:
         """Run the hooks before the first batch."""
-        trainer, loop = self._trainer, self._loop
+        trainer = self._trainer
+        loop = self._loop
         trainer.validating = True
         call._call_lightning_module_hook(trainer, "on_validation_model_zero_grad")
         loop._has_run = False
         loop.batch_progress.reset_on_run()
         loop.on_run_start()
-        self.step, self._records, self._records_step = trainer.global_step, [], -1
+        self.step = trainer.global_step
+        self._records = []
+        self._records_step = -1
         self.modes = [module.training for module in trainer.lightning_module.modules()]
 
     def compute(self, chunk: int) -> list[Record]:
@@ -78,14 +84,16 @@ class Validation:
         # The hooks may have kept some layers in training mode.
         for module, is_training in zip(trainer.lightning_module.modules(), self.modes or (), strict=False):
             module.training = is_training
-        stage, trainer.validating = trainer.state.stage, True
+        stage = trainer.state.stage
+        trainer.validating = True
         try:
             return self._compute(chunk)
         finally:
             trainer.state.stage = stage
 
     def _compute(self, chunk: int) -> list[Record]:
-        trainer, loop = self._trainer, self._loop
+        trainer = self._trainer
+        loop = self._loop
         loader, first = self._chunks[chunk]
         records = []
         for index, batch in enumerate(self._read(chunk), first):
@@ -101,7 +109,8 @@ class Validation:
     def combine(self, values: list[list[Record]]) -> dict[str, float]:
         """Keep the records for :meth:`finish`, and return the values that ``validation_step`` logged."""
         self._require_started()
-        self._records, self._records_step = values, self.step
+        self._records = values
+        self._records_step = self.step
         metrics = self._effects.metrics
         entries: dict[str, list[LogEntry]] = defaultdict(list)
         with temporarily_reset(metrics.by_name.values()):
@@ -118,13 +127,16 @@ class Validation:
         return {name: value for name, value in results.items() if value is not None}
 
     def finish(self, _: dict[str, float]) -> None:
-        trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector
+        trainer = self._trainer
+        loop = self._loop
+        connector = self._trainer._logger_connector
         if self.modes is None:
             return
         if self._records_step != self.step:
             # This process was restarted after `combine`, or is a standby (a spare process that replicates the state),
             # which receives only the metrics.
-            self._records, self._records_step = self._compute_all(), self.step
+            self._records = self._compute_all()
+            self._records_step = self.step
         self._effects.tracker.after_batches()
         position_in_epoch = connector._first_loop_iter
         loop._logged_outputs = []
@@ -157,7 +169,9 @@ class Validation:
             )
 
     def _replay(self, record: Record, batch: Any, index: int, loader: int) -> None:
-        trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector
+        trainer = self._trainer
+        loop = self._loop
+        connector = self._trainer._logger_connector
         arguments = loop._build_kwargs(batch, index, self._loader_argument(loader)).values()
         loop.batch_progress.increment_ready()
         connector.on_batch_start(batch, self._loader_argument(loader))
@@ -193,7 +207,8 @@ class Validation:
 
     def _read(self, chunk: int) -> Iterator[Any]:
         number, batch = self._chunks[chunk]
-        loader, limit = self._loaders[number], self._loop.max_batches[number]
+        loader = self._loaders[number]
+        limit = self._loop.max_batches[number]
         if isinstance(loader, Batches):
             yield loader.read(batch)
         else:

@@ -21,7 +21,8 @@ class EncoderEvaluator(TrainerEvaluator):
         self.num_chunks = 1 + len(self._chunks)
 
     def compute(self, chunk: int) -> Any:
-        trainer, metrics = self._trainer, {}
+        trainer = self._trainer
+        metrics = {}
         trainer.accum_loss_components["eval"].clear()
         if chunk:
             return super().compute(chunk - 1)
@@ -30,7 +31,8 @@ class EncoderEvaluator(TrainerEvaluator):
                 metrics = self._evaluate_locally()
         elif trainer.evaluator is not None:
             self._use_evaluation_weights()
-            state, folder = trainer.state, trainer.args.output_dir
+            state = trainer.state
+            folder = trainer.args.output_dir
             found = run_evaluator(trainer.evaluator, folder, trainer.model, epoch=state.epoch, steps=state.global_step)
             metrics = self._numeric_metrics(found if isinstance(found, dict) else {"evaluator": found})
         return metrics, trainer._model_card.local_names()

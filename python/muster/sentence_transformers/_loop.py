@@ -18,7 +18,8 @@ from muster.transformers._setup import Preparation
 
 class _Preparation(Preparation):
     def model_and_optimizer(self, max_steps: int) -> Any:
-        trainer, model = self._trainer, super().model_and_optimizer(max_steps)
+        trainer = self._trainer
+        model = super().model_and_optimizer(max_steps)
         # The optimizer already has these parameters, so its checkpoints stay compatible with the stock trainer's.
         trainer._losses.freeze_guides(True)
         # `compute_loss` would insert a compiled model only on the ranks that compute a batch.
@@ -37,7 +38,8 @@ class _Progress(Progress):
     def resume(self, loaded: Any, extra_state: dict[str, Any]) -> None:
         super().resume(loaded, extra_state)
         self._trainer._model_card.rebuild(extra_state.get("evaluators", {}))
-        saved, missing = extra_state.get("loss", {}), []
+        saved = extra_state.get("loss", {})
+        missing = []
         for name, tensor in self._trainer._losses.tensors().items():
             if name in saved and saved[name].shape == tensor.shape:
                 tensor.detach().copy_(saved[name])

@@ -50,6 +50,7 @@ class Losses:
 
 def take_components(trainer: Any, mode: str) -> list[tuple[str, Tensor]]:
     """Remove the loss terms of the ``"train"`` or ``"eval"`` batches since the last call, and return their means."""
-    sums, trainer.accum_loss_components[mode] = trainer.accum_loss_components[mode], {}
+    sums = trainer.accum_loss_components[mode]
+    trainer.accum_loss_components[mode] = {}
     count = sums.pop("steps", None)
     return [(name, total / count) for name, total in sums.items() if name != "loss"]

@@ -13,7 +13,8 @@ class ModelCard:
     """The training log and the evaluators' tables in a trainer's model card."""
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self._data = trainer, trainer.model.model_card_data
+        self._trainer = trainer
+        self._data = trainer.model.model_card_data
         self._evaluators = {
             f"{number} {type(evaluator).__name__} {getattr(evaluator, 'name', '')}": evaluator
             for number, evaluator in enumerate(_nested(trainer.evaluator))
@@ -34,7 +35,8 @@ class ModelCard:
     def rebuild(self, saved: MetricNames) -> None:
         """Replace the results of this call of ``train``."""
         self.names = {**self.local_names(), **saved, **self.names}
-        history, datasets = self._trainer.state.log_history, self._trainer.eval_dataset
+        history = self._trainer.state.log_history
+        datasets = self._trainer.eval_dataset
         columns = {"loss": "Training Loss", "eval_loss": "Validation Loss"}
         if isinstance(datasets, dict):
             columns.update({f"{PREFIX}{name}_loss": f"{name} loss".replace("_", " ") for name in datasets})

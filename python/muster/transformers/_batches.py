@@ -37,9 +37,11 @@ class Batching:
         per_device = args.per_device_train_batch_size
         width = int(os.environ["WORLD_SIZE"]) if is_in_group() else 1
         stock_size = width * per_device * args.gradient_accumulation_steps
-        name, text = "global_batch_size", str(global_batch_size)
+        name = "global_batch_size"
+        text = str(global_batch_size)
         if global_batch_size is None:
-            name, text = BATCH_VARIABLE, os.environ.get(BATCH_VARIABLE) or str(stock_size)
+            name = BATCH_VARIABLE
+            text = os.environ.get(BATCH_VARIABLE) or str(stock_size)
         if not text.isdecimal() or not int(text) or int(text) % (per_device * width):
             factor = f" x --group-size ({width})" if width > 1 else ""
             raise ValueError(

@@ -42,7 +42,9 @@ class Callbacks(CallbackHandler):
 
     def begin(self, args: Any, state: Any, control: TrainerControl) -> TrainerControl:
         """Send ``on_train_begin`` to all callbacks except trackers, before any saved state is loaded."""
-        self._is_training, self._are_trackers_open, self._started_as_first_rank = True, False, in_first_group()
+        self._is_training = True
+        self._are_trackers_open = False
+        self._started_as_first_rank = in_first_group()
         return self.on_train_begin(args, state, control)
 
     def become_first(self, args: Any, state: Any) -> None:

@@ -37,7 +37,8 @@ class Checkpoints:
     """Writes, rotates and loads a trainer's checkpoints, in the stock format."""
 
     def __init__(self, trainer: Any, progress: Progress) -> None:
-        self._trainer, self._progress = trainer, progress
+        self._trainer = trainer
+        self._progress = progress
         # The directory in which the stock code writes, while a checkpoint is being saved.
         self.staging: str | None = None
 
@@ -100,7 +101,8 @@ class Checkpoints:
 
     def finish(self) -> None:
         """After training, load the best model if that is requested, and apply ``save_total_limit=1``."""
-        trainer, best = self._trainer, self._trainer.state.best_model_checkpoint
+        trainer = self._trainer
+        best = self._trainer.state.best_model_checkpoint
         if best is None:
             return
         if trainer.args.load_best_model_at_end:
@@ -127,7 +129,8 @@ class Checkpoints:
 
     @PROFILER.within(CHECKPOINTS)
     def _write(self) -> None:
-        trainer, path = self._trainer, Path(self._path(self._trainer.state.global_step))
+        trainer = self._trainer
+        path = Path(self._path(self._trainer.state.global_step))
         # Rebuild `stateful_callbacks`. The stock code would keep appending to the entry of a callback class that occurs
         # twice, and would fail for a callback that was added later.
         exportable = [
@@ -145,7 +148,8 @@ class Checkpoints:
             finally:
                 self.staging = None
             # The stock code may have pointed `best_model_checkpoint` into the staging directory.
-            saved_best, trainer.state.best_model_checkpoint = trainer.state.best_model_checkpoint, best
+            saved_best = trainer.state.best_model_checkpoint
+            trainer.state.best_model_checkpoint = best
             if own is None:
                 return
             written = own / path.name
@@ -190,7 +194,8 @@ class Checkpoints:
         return sorted(steps, key=lambda path: (steps[path] <= self._trainer.state.global_step, steps[path]))
 
     def _rotate(self) -> None:
-        limit, best = self._trainer.args.save_total_limit, self._trainer.state.best_model_checkpoint
+        limit = self._trainer.args.save_total_limit
+        best = self._trainer.state.best_model_checkpoint
         if limit is not None and limit > 0:
             existing = self._existing()
             removable = [path for path in existing[:-1] if best is None or path.resolve() != Path(best).resolve()]

@@ -45,13 +45,16 @@ class TrainerEvaluator:
     _known_packages: tuple[str, ...] = ("transformers.", "trl.")
 
     def __init__(self, trainer: Any, ignore_keys: list[str] | None, finish: Callable[[dict[str, float]], None]) -> None:
-        self._trainer, self._ignore_keys, self._finish = trainer, ignore_keys, finish
+        self._trainer = trainer
+        self._ignore_keys = ignore_keys
+        self._finish = finish
         self._sets: list[_ValidationSet] = []
         self._chunks: list[tuple[Batches, int]] = []
         self._dropped: set[str] = set()
         # Without a strategy, only a callback can request an evaluation.
         if trainer.args.eval_strategy != "no" and (reason := self._plan_chunks()):
-            self._sets, self._chunks = [], []
+            self._sets = []
+            self._chunks = []
             warn(f"each evaluation runs on a single rank, because {reason}")
         self.num_chunks = len(self._chunks) or 1
         self.num_samples = sum(validation_set.batches.num_samples for validation_set in self._sets) or 1
@@ -60,14 +63,16 @@ class TrainerEvaluator:
         if not self._chunks:
             return self._evaluate_locally()
         self._use_evaluation_weights()
-        trainer, output = self._trainer, self._predict(*self._chunks[chunk])
+        trainer = self._trainer
+        output = self._predict(*self._chunks[chunk])
         trainer.callback_handler.on_prediction_step(trainer.args, trainer.state, transformers.TrainerControl())
         return output
 
     def combine(self, values: list[Any]) -> dict[str, float]:
         if not self._chunks:
             return values[0]
-        metrics, outputs = {}, iter(values)
+        metrics = {}
+        outputs = iter(values)
         for validation_set in self._sets:
             found = self._metrics([next(outputs) for _ in range(len(validation_set.batches))])
             metrics.update({validation_set.prefix + name: value for name, value in found.items()})
@@ -113,7 +118,9 @@ class TrainerEvaluator:
         return None
 
     def _predict(self, batches: Batches, index: int) -> dict[str, Any]:
-        trainer, inputs, starts = self._trainer, batches.read(index), batches.epoch(0).starts
+        trainer = self._trainer
+        inputs = batches.read(index)
+        starts = batches.epoch(0).starts
         if is_seq2seq := isinstance(trainer, transformers.Seq2SeqTrainer):
             # `Seq2SeqTrainer.evaluate` passes its settings to `prediction_step` in this attribute.
             settings = {
@@ -139,14 +146,17 @@ class TrainerEvaluator:
         }
 
     def _metrics(self, outputs: list[dict[str, Any]]) -> dict[str, float]:
-        trainer, args, arrays = self._trainer, self._trainer.args, {}
+        trainer = self._trainer
+        args = self._trainer.args
+        arrays = {}
         for name in ("losses", "predictions", "label_ids", "inputs"):
             container = EvalLoopContainer(args.eval_do_concat_batches)
             for output in outputs:
                 if output[name] is not None:
                     container.add(output[name])
             arrays[name] = container.get_arrays()
-        losses, metrics = arrays["losses"], {}
+        losses = arrays["losses"]
+        metrics = {}
         if "loss" not in args.include_for_metrics:
             arrays["losses"] = None
         if (
@@ -202,7 +212,8 @@ def _to_builtin(value: Any) -> Any:
 @contextmanager
 def _without_events(trainer: Any) -> Iterator[None]:
     """Keep ``trainer.evaluate`` from changing the state. All ranks log its metrics and send its events later."""
-    control, trainer.control = trainer.control, transformers.TrainerControl()
+    control = trainer.control
+    trainer.control = transformers.TrainerControl()
     trainer.log = lambda *_, **__: None
     try:
         with trainer.callback_handler.muted():

@@ -45,7 +45,9 @@ class _FullRounds:
     """A batch sampler whose last round is dropped, or filled with the epoch's first samples, as in Accelerate."""
 
     def __init__(self, batch_sampler: BatchSampler, width: int) -> None:
-        self.batch_sampler, self.batch_size, self._width = batch_sampler, batch_sampler.batch_size, width
+        self.batch_sampler = batch_sampler
+        self.batch_size = batch_sampler.batch_size
+        self._width = width
 
     def __len__(self) -> int:
         rounding = math.floor if self.batch_sampler.drop_last else math.ceil
@@ -73,7 +75,8 @@ class _Stream(IterableSource):
         self._width = width
 
     def read(self, shard: int) -> ShardData:
-        size, samples = self._loader.batch_size, cycle(self._samples)
+        size = self._loader.batch_size
+        samples = cycle(self._samples)
         num_rounds = math.ceil(len(self._samples) / (size * self._width))
         batches = [list(islice(samples, size)) for _ in range(num_rounds * self._width)]
         own = _batches_of(batches, shard, self.num_shards, self._width)

@@ -79,7 +79,8 @@ class FsdpLoop(Loop):
         return GroupAdapterRun(*parts, data_mesh=FsdpModules(parts).meshes()[0], **options)
 
     def _create_source(self) -> Source:
-        setup, args = self._setup, self._args
+        setup = self._setup
+        args = self._args
         return group_source(setup.loader, args.seed, setup.batching.num_batches, args.world_size)
 
     def _backward(self, step: Step, batch: Any) -> None:
@@ -123,5 +124,6 @@ class FsdpLoop(Loop):
         return float(whole(torch.nn.utils.clip_grad_norm_(parameters, limit)))
 
     def _print_batch_size(self, step: Step) -> None:
-        size, num_rounds = self._setup.batching.per_device, self._args.gradient_accumulation_steps
+        size = self._setup.batching.per_device
+        num_rounds = self._args.gradient_accumulation_steps
         print_line(self._run.describe_batches(size, num_rounds, "gradient_accumulation_steps") + self._resume_note())

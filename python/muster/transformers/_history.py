@@ -21,7 +21,8 @@ class PackedHistory:
     """The entries of a log without their timings. Each is serialized only once."""
 
     def __init__(self) -> None:
-        self._packed, self._num_entries = bytearray(), 0
+        self._packed = bytearray()
+        self._num_entries = 0
 
     def pack(self, entries: list[dict[str, Any]]) -> bytearray:
         """Return the serialized form of a log that has grown since the last call. It is extended in place."""
@@ -41,10 +42,12 @@ class PackedHistory:
 
     def unpack(self, packed: bytearray) -> list[dict[str, Any]]:
         """Deserialize the output of :meth:`pack`. Later calls of ``pack`` append to it."""
-        stream, entries = io.BytesIO(packed), []
+        stream = io.BytesIO(packed)
+        entries = []
         while stream.tell() < len(packed):
             entries.append(load(stream))
-        self._packed, self._num_entries = packed, len(entries)
+        self._packed = packed
+        self._num_entries = len(entries)
         return entries
 
 

@@ -42,8 +42,11 @@ class Loop:
     _progress_type = Progress
 
     def __init__(self, trainer: Any, setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
-        self._trainer, self._args, self._setup = trainer, trainer.args, setup
-        self._resume, self._ignore_keys = resume, ignore_keys
+        self._trainer = trainer
+        self._args = trainer.args
+        self._setup = setup
+        self._resume = resume
+        self._ignore_keys = ignore_keys
         # The steps and samples since this process started.
         self._num_steps = self._num_samples = 0
         self._progress = self._progress_type(trainer)
@@ -78,7 +81,8 @@ class Loop:
 
     def train(self) -> TrainOutput:
         """Run the remaining steps."""
-        trainer, source = self._trainer, self._create_source()
+        trainer = self._trainer
+        source = self._create_source()
         start = time.time()
         epochs = self._setup.max_epochs(trainer.state.max_steps)
         for step in self._run.steps(source, epochs=epochs, count=trainer.state.max_steps):
@@ -115,7 +119,9 @@ class Loop:
 
     def _compute(self, step: Step) -> None:
         """Run the inner loop. A step that ends by loading a checkpoint computes nothing."""
-        trainer, run, num_loads = self._trainer, self._run, self._progress.num_loads
+        trainer = self._trainer
+        run = self._run
+        num_loads = self._progress.num_loads
         resume = self.checkpoints.resolve(self._resume) if self._resume and run.step == 0 else None
         if not resume:
             self._begin_step(step)
@@ -155,7 +161,9 @@ class Loop:
         return _update.clip_gradients(self._trainer, scale)
 
     def _splitting(self, step: Step) -> Splitting:
-        trainer, batching, loader = self._trainer, self._setup.batching, self._setup.loader
+        trainer = self._trainer
+        batching = self._setup.batching
+        loader = self._setup.loader
         num_parts = min(batching.per_device, math.ceil(step.num_shards / batching.num_batches))
         return Splitting(
             batches_per_step=batching.num_batches,
@@ -189,7 +197,9 @@ class Loop:
 
     def _apply(self, step: Step) -> None:
         """Update the model, and then log, evaluate and save."""
-        trainer, state, counters = self._trainer, self._trainer.state, self._progress.counters
+        trainer = self._trainer
+        state = self._trainer.state
+        counters = self._progress.counters
         scale = _update.stock_scale(step, self._setup.batching, self._is_split(step))
         # The job's events report the same loss and gradient norm as the trainer's log.
         self._run.scale_reports(scale)
@@ -215,7 +225,8 @@ class Loop:
 
     def _apply_control_flags(self, metrics: dict[str, float] | None) -> None:
         """Act on the control flags. If an evaluation is due, request it; this is then called again with ``metrics``."""
-        trainer, counters = self._trainer, self._progress.counters
+        trainer = self._trainer
+        counters = self._progress.counters
         while True:
             if trainer.control.should_log and counters.latest:
                 trainer.log(counters.take_logs())
@@ -301,7 +312,9 @@ class Loop:
         return ""
 
     def _finish(self, metrics: dict[str, float]) -> TrainOutput:
-        trainer, state, counters = self._trainer, self._trainer.state, self._progress.counters
+        trainer = self._trainer
+        state = self._trainer.state
+        counters = self._progress.counters
         loss = counters.total_loss / max(counters.num_losses, 1)
         metrics.update(total_flos=state.total_flos, train_loss=loss)
         trainer._memory_tracker.stop_and_update_metrics(metrics)

@@ -70,7 +70,8 @@ class Counters:
         """Return the values for a log entry, and start a new interval."""
         logs = {name: total / count for name, (total, count) in self.recent.items()}
         logs.update(self.latest)
-        self.recent, self.latest = {}, {}
+        self.recent = {}
+        self.latest = {}
         return logs
 
 
@@ -78,14 +79,17 @@ class Progress:
     """Saves a trainer's ``state``, ``control`` and callbacks, and the loop's counters, as part of a ``Run``."""
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self._history = trainer, PackedHistory()
-        self.journal, self.counters = Journal(), Counters()
+        self._trainer = trainer
+        self._history = PackedHistory()
+        self.journal = Journal()
+        self.counters = Counters()
         self.num_loads = 0
         self._output_dir = OutputDir(trainer.args)
 
     def track_attributes(self, loader: Any, warn: Callable[[str, str], None]) -> None:
         """Save the attributes that change from now on. Call this after ``on_train_begin``, before creating the run."""
-        trainer, callbacks = self._trainer, dict(self._trainer.callback_handler.named())
+        trainer = self._trainer
+        callbacks = dict(self._trainer.callback_handler.named())
         validation = trainer.eval_dataset.values() if isinstance(trainer.eval_dataset, dict) else [trainer.eval_dataset]
         datasets = [part for each in (trainer.train_dataset, loader.dataset, *validation) for part in unwrap_all(each)]
         roots = Roots(

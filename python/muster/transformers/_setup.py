@@ -81,11 +81,13 @@ def prepare(
     if trainer._created_lr_scheduler and trainer.lr_scheduler is not None:
         # Detach the old scheduler, because `Run` warns about schedulers of its optimizer that it does not save.
         trainer.lr_scheduler.optimizer = None
-        trainer.lr_scheduler, trainer._created_lr_scheduler = None, False
+        trainer.lr_scheduler = None
+        trainer._created_lr_scheduler = False
     model = trainer.model_wrapped = preparation.model_and_optimizer(max_steps)
     model.train()
 
-    trainer.state, trainer.control = TrainerState(train_batch_size=batching.per_device), TrainerControl()
+    trainer.state = TrainerState(train_batch_size=batching.per_device)
+    trainer.control = TrainerControl()
     trainer.state.compute_steps(args, max_steps)
     trainer.state.init_training_references(trainer, max_steps, math.ceil(max_steps / (steps_per_epoch or 1)), None)
     trainer.state.epoch = 0.0

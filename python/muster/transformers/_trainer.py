@@ -59,10 +59,13 @@ class TrainerMixin(transformers.Trainer):
         if is_in_group() and not self._supports_groups:
             reject_in_group(type(self).__name__)
         require_at_least(1, shards=shards)
-        self._global_batch_size, self._shards, self._not_finite = global_batch_size, shards, not_finite
+        self._global_batch_size = global_batch_size
+        self._shards = shards
+        self._not_finite = not_finite
         self._unfreeze = [unfreeze] if isinstance(unfreeze, Unfreezable) else list(unfreeze)
         require_at_least(0, reserve_bytes=reserve_bytes)
-        self._reserve_bytes, self._deterministic = reserve_bytes, deterministic
+        self._reserve_bytes = reserve_bytes
+        self._deterministic = deterministic
         self._loop: Loop | None = None
         arguments = {**inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments, **kwargs}
         if isinstance(arguments.get("args"), transformers.TrainingArguments):
@@ -119,7 +122,8 @@ class TrainerMixin(transformers.Trainer):
         try:
             output = self._loop.train()
         finally:
-            self._loop, self.is_in_train = None, False
+            self._loop = None
+            self.is_in_train = False
         # Accelerate derives the sample order of the next call from this.
         torch.manual_seed(initial_seed)
         self._finish_current_push()

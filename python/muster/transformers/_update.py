@@ -99,7 +99,8 @@ def training_step(trainer: Any, model: Any, batch: Any, count: Any) -> tuple[tor
 def stock_scale(step: Step, batching: Batching, is_split: bool) -> float:
     """Return the factor that turns the mean over a step's micro-batches into the stock trainer's loss."""
     sums = step.sums
-    num_batches, num_losses = float(sums.get("micro_batches", 1)), float(sums.get("losses", 1))
+    num_batches = float(sums.get("micro_batches", 1))
+    num_losses = float(sums.get("losses", 1))
     if is_split:
         num_batches = num_losses = min(batching.num_batches, math.ceil(step.batch_size / batching.per_device))
     multiplier = num_losses if sums.get("means") else 1
@@ -138,7 +139,8 @@ def _has_gradients(trainer: Any) -> bool:
 
 
 def _count_input_tokens(trainer: Any, batch: Any) -> int:
-    mode, name = trainer.args.include_num_input_tokens_seen, getattr(trainer.model, "main_input_name", "input_ids")
+    mode = trainer.args.include_num_input_tokens_seen
+    name = getattr(trainer.model, "main_input_name", "input_ids")
     if mode in ("no", False) or name not in batch:
         return 0
     if mode == "non_padding" and "attention_mask" in batch:

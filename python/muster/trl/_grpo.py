@@ -77,7 +77,8 @@ class GRPOTrainer(TrlMixin, trl.GRPOTrainer):
                 f"the global batch size ({batching.size}) must be a multiple of num_generations"
                 f" ({args.num_generations}); change global_batch_size or gradient_accumulation_steps"
             )
-        args.generation_batch_size, args.steps_per_generation = batching.size, batching.num_batches
+        args.generation_batch_size = batching.size
+        args.steps_per_generation = batching.num_batches
         return GroupBatching(**vars(batching), num_generations=args.num_generations)
 
     def _get_train_sampler(self, dataset: Any = None) -> Any:

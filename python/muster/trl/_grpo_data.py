@@ -41,7 +41,8 @@ class EpochSampler:
     """Yields any epoch of TRL's sampler, whose generator continues from one epoch to the next."""
 
     def __init__(self, stock: Any) -> None:
-        self._stock, self._epoch = stock, 0
+        self._stock = stock
+        self._epoch = 0
         self._state = self._initial_state = stock.generator.get_state()
 
     def __len__(self) -> int:
@@ -53,11 +54,13 @@ class EpochSampler:
 
     def set_epoch(self, epoch: int) -> None:
         if epoch < self._epoch:
-            self._epoch, self._state = 0, self._initial_state
+            self._epoch = 0
+            self._state = self._initial_state
         while self._epoch < epoch:
             # The sampler shuffles before it yields its first index.
             next(iter(self), None)
-            self._epoch, self._state = self._epoch + 1, self._stock.generator.get_state()
+            self._epoch = self._epoch + 1
+            self._state = self._stock.generator.get_state()
 
 
 def yield_generation_batches(source: Source, batching: Batching, num_parts: int) -> None:

@@ -83,11 +83,13 @@ class GrpoLoop(TrlLoop):
         return self._is_last_batch
 
     def _backward(self, step: Step, batch: GenerationBatch) -> None:
-        trainer, size = self._trainer, self._setup.batching.per_device
+        trainer = self._trainer
+        size = self._setup.batching.per_device
         num_batches = len(batch.rows) // size
         if batch.number == 0:
             self._begin_rollout(step, batch)
-        rollout, num_tokens = self._rollout, trainer.state.num_input_tokens_seen
+        rollout = self._rollout
+        num_tokens = trainer.state.num_input_tokens_seen
         with (
             overriding(trainer, _rollout=rollout),
             overriding(trainer.args, steps_per_generation=num_batches, gradient_accumulation_steps=num_batches),
@@ -105,12 +107,14 @@ class GrpoLoop(TrlLoop):
         self._is_last_batch = batch.start + rows.stop == step.batch_size
 
     def _begin_rollout(self, step: Step, batch: GenerationBatch) -> None:
-        trainer, group = self._trainer, self._trainer.num_generations
+        trainer = self._trainer
+        group = self._trainer.num_generations
         positions = range(batch.start // group, (batch.start + len(batch.rows)) // group)
         seeds = [prompt_seed(self._args.seed, trainer.state.global_step, position) for position in positions]
         generators = [torch.Generator(self._args.device).manual_seed(seed) for seed in seeds]
         self._rollout = Rollout(generators, partial(self._on_inputs, step, len(batch.rows)))
-        trainer._step, trainer._buffered_inputs = 0, None
+        trainer._step = 0
+        trainer._buffered_inputs = None
         set_table(trainer, [])
 
     def _on_inputs(self, step: Step, num_rows: int, inputs: dict[str, Any]) -> None:
@@ -126,7 +130,8 @@ class GrpoLoop(TrlLoop):
         step.gather(metrics=[(num_rows, {name: value for name, value in metrics.items() if not is_timing(name)})])
 
     def _count_metrics(self, step: Step) -> None:
-        trainer, means = self._trainer, self._run.means
+        trainer = self._trainer
+        means = self._run.means
         means.update(step_metrics(trainer, step.gathered["metrics"], step.gathered["rewards"]))
         if step.sums.get("loss_tokens") == 0:
             # All completions were masked.

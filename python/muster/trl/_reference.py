@@ -78,7 +78,9 @@ def precomputing(trainer: Any, dataset: Any, batch_size: int) -> Iterator[Any]:
     TRL has rank 0 write a cache file that the others read. A rank may start at any time and on any machine, so here
     each one writes the file unless it exists. Whether it existed must not affect the results.
     """
-    accelerator, args, is_cached = trainer.accelerator, trainer.args, False
+    accelerator = trainer.accelerator
+    args = trainer.args
+    is_cached = False
     if isinstance(dataset, datasets.Dataset):
         is_cached = bool(dataset.cache_files) and datasets.is_caching_enabled()
         settings = [batch_size, numerics(args.device), *(getattr(args, name, None) for name in _CACHE_ARGUMENTS)]

@@ -50,7 +50,8 @@ def _write_script(folder, *all_edits):
 
 def _read_results(folder, outcome):
     records = {path.stem: list(map(json.loads, path.read_text().splitlines())) for path in folder.glob("*.jsonl")}
-    final, warnings = json.loads((folder / "result.json").read_text()), re.findall("warning:.*", outcome.output)
+    final = json.loads((folder / "result.json").read_text())
+    warnings = re.findall("warning:.*", outcome.output)
     return SimpleNamespace(**records, final=final, folder=folder, output=outcome.output, warnings=warnings)
 
 

@@ -18,7 +18,9 @@ def record(name, value):
 
 
 class Tracker(accelerate.tracking.GeneralTracker):
-    name, requires_logging_directory, tracker = "file", False, None
+    name = "file"
+    requires_logging_directory = False
+    tracker = None
 
     @accelerate.tracking.on_main_process
     def log(self, values, step):
@@ -29,7 +31,8 @@ class Average:
     """A moving average that stores its tensors as diffusers' EMAModel does."""
 
     def __init__(self):
-        self.shadow_params, self.count = [parameter.detach().clone() for parameter in model.parameters()], 0
+        self.shadow_params = [parameter.detach().clone() for parameter in model.parameters()]
+        self.count = 0
 
     def step(self):
         self.count += 1
@@ -51,7 +54,8 @@ class Average:
 
 def evaluate():
     model.eval()
-    seen, losses = [], []
+    seen = []
+    losses = []
     for ids, inputs, labels in validation:
         kill_point("evaluation", global_step, accelerator.is_main_process)
         with torch.no_grad():
@@ -102,7 +106,8 @@ for epoch in accelerator.epochs(range(3)):
         if accelerator.sync_gradients:
             average.step()
             global_step += 1
-            losses, total = accelerator.gather(loss.detach()).tolist(), accelerator.reduce(loss.detach()).item()
+            losses = accelerator.gather(loss.detach()).tolist()
+            total = accelerator.reduce(loss.detach()).item()
             values = {"losses": losses, "total": total, "norm": norm.item(), "lr": scheduler.get_last_lr()}
             accelerator.log(values, step=global_step)
             kill_point("update", global_step, accelerator.is_main_process)

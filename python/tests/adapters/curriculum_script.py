@@ -11,7 +11,8 @@ from muster.transformers import Trainer
 class Total(torch.nn.Module):
     def __init__(self):
         super().__init__()
-        self.weight, self.bonus = torch.nn.Parameter(torch.zeros(())), 0
+        self.weight = torch.nn.Parameter(torch.zeros(()))
+        self.bonus = 0
 
     def forward(self, labels):
         return {"loss": -self.weight * (labels.mean() + self.bonus)}
@@ -36,7 +37,9 @@ class Rows(torch.utils.data.Dataset):
 
 class Curriculum(transformers.TrainerCallback):
     def on_train_begin(self, *_, **__):
-        self.count, self.seconds, self.notes = 0, [], []
+        self.count = 0
+        self.seconds = []
+        self.notes = []
 
     def on_epoch_begin(self, *_, **__):
         self.t0 = time.perf_counter()

@@ -27,7 +27,8 @@ library = trl if options.stock else muster.trl
 
 
 def create_dataset(count):
-    generator, rows = random.Random(count), []
+    generator = random.Random(count)
+    rows = []
     for number in range(count):
         text = "".join(f"w{generator.randrange(2, VOCABULARY)} " for _ in range(generator.randint(1, 4)))
         rows.append({"prompt": [{"role": "user", "content": text}] if "chat" in variations else text, "task": number})
@@ -54,7 +55,8 @@ async def short(completion_ids, task, **_):
 
 
 class Trainer(library.GRPOTrainer):
-    _step_of_prompts, _num_prompts = None, 0
+    _step_of_prompts = None
+    _num_prompts = 0
 
     def compute_loss(self, model, *args, **kwargs):
         kill_point("forward" if model.training else "evaluation", self.state.global_step, self.is_world_process_zero())
@@ -75,7 +77,8 @@ class Trainer(library.GRPOTrainer):
     def _generate_each_group(self, prompt_ids, *args):
         """Give the stock trainer the adapter's draws, through the global generator."""
         if self._step_of_prompts != self.state.global_step:
-            self._step_of_prompts, self._num_prompts = self.state.global_step, 0
+            self._step_of_prompts = self.state.global_step
+            self._num_prompts = 0
         completions = []
         for start in range(0, len(prompt_ids), self.num_generations):
             torch.manual_seed(prompt_seed(self.args.seed, self.state.global_step, self._num_prompts))

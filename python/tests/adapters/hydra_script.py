@@ -43,13 +43,15 @@ class Data(pl.LightningDataModule):
 class Classifier(pl.LightningModule):
     def __init__(self, optimizer, scheduler):
         super().__init__()
-        self.create_optimizer, self.create_scheduler = optimizer, scheduler
+        self.create_optimizer = optimizer
+        self.create_scheduler = scheduler
         self.net = nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 3))
         self.criterion = nn.CrossEntropyLoss(label_smoothing=0.4)
         for stage in ("train", "val", "test"):
             self.add_module(f"{stage}_loss", MeanMetric())
             self.add_module(f"{stage}_acc", Accuracy("multiclass", num_classes=3))
-        self.val_acc_best, self.duration_weight = MaxMetric(), 1.0
+        self.val_acc_best = MaxMetric()
+        self.duration_weight = 1.0
 
     def on_train_start(self):
         self.val_acc_best.reset()
@@ -99,7 +101,8 @@ class Classifier(pl.LightningModule):
 @hydra.main(version_base="1.3", config_path=".", config_name="hydra_script")
 def main(config):
     pl.seed_everything(1, workers=True)
-    model, data = Classifier(instantiate(config.optimizer), instantiate(config.scheduler)), Data(batch_size=16)
+    model = Classifier(instantiate(config.optimizer), instantiate(config.scheduler))
+    data = Data(batch_size=16)
     callbacks = [instantiate(callback) for callback in config.callbacks]
     trainer = instantiate(config.trainer, callbacks=callbacks, logger=[instantiate(config.logger)])
     trainer.fit(model=model, datamodule=data)

@@ -17,7 +17,8 @@ from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader
 
-NUM_TAGS, PADDING = 3, -100
+NUM_TAGS = 3
+PADDING = -100
 
 
 def sequences(count, seed):
@@ -56,11 +57,14 @@ class Tagger(L.LightningModule):
             "recall": torchmetrics.Recall(average="macro", **options),
         }
         self.scores = torchmetrics.MetricCollection(scores, prefix="val_")
-        self.train_outputs, self.validation_losses, self.best_loss = [], [], 100.0
+        self.train_outputs = []
+        self.validation_losses = []
+        self.best_loss = 100.0
 
     def forward(self, batch):
         is_token = batch[1] != PADDING
-        logits, tags = self.layers(batch[0])[is_token], batch[1][is_token]
+        logits = self.layers(batch[0])[is_token]
+        tags = batch[1][is_token]
         return F.cross_entropy(logits, tags), logits.float(), tags
 
     def training_step(self, batch, batch_idx):

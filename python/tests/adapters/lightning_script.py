@@ -80,7 +80,8 @@ class MovingAverages(L.Callback):
 
     def on_train_start(self, _, module):
         self.weights = list(module.layers.parameters())
-        self.list_average, self.model = [weight.detach().clone() for weight in self.weights], Tagger()
+        self.list_average = [weight.detach().clone() for weight in self.weights]
+        self.model = Tagger()
 
     def on_train_batch_end(self, *_):
         for weight, list_average, model_average in zip(
@@ -98,7 +99,9 @@ class MovingAverages(L.Callback):
 
 class Curriculum:
     def __init__(self):
-        self.rows, self.max_length, self.num_reads = sequences(47, 0), 2, 0
+        self.rows = sequences(47, 0)
+        self.max_length = 2
+        self.num_reads = 0
 
     def __len__(self):
         return len(self.rows)

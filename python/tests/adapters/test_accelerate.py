@@ -28,7 +28,8 @@ class StockTest(AccelerateTest):
             self.assertAlmostEqual(ours, theirs, delta=1e-5)
 
     def compare(self, *edits, shards=2):
-        actual, expected = self.train(*edits, shards=shards), self.train_stock(*edits, processes=shards)
+        actual = self.train(*edits, shards=shards)
+        expected = self.train_stock(*edits, processes=shards)
         self.assertEqual(sorted(actual.batches), sorted(expected.batches))
         self.assert_close([actual.log, actual.epochs, actual.final], [expected.log, expected.epochs, expected.final])
         self.assertEqual(actual.warnings, [])

@@ -56,7 +56,8 @@ def train_schedule_free(kind, is_plain=False, dtype=torch.float32, kill_at=None)
 
 def train_with_average(is_plain=False, kill_at=None):
     model = create_model()
-    optimizer, average = torch.optim.SGD(model.parameters(), 0.5), ExponentialMovingAverage(model.parameters(), 0.9)
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+    average = ExponentialMovingAverage(model.parameters(), 0.9)
     run = None if is_plain else muster.Run(model, optimizer, average, shards=1)
     steps = ([batch] for batch in BATCHES) if is_plain else run.steps(BATCHES, epochs=1)
     for step in steps:

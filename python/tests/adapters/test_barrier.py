@@ -11,7 +11,8 @@ POINTS = ("before", "during", "evaluated", "after")
 @pytest.mark.full
 class BarrierTest(TransformersTest):
     def read_files(self, kill_points=()):
-        folder, script = self.folder(), Path(__file__).with_name("barrier_script.py")
+        folder = self.folder()
+        script = Path(__file__).with_name("barrier_script.py")
         kills = [{"point": point, "step": 0, "only_first": True, "whole_rank": False} for point in kill_points]
         outcome = RUNNER.run(folder, [script], 2, ["--shards", "3", "--detect-ms", "20000"], kills)
         self.assertEqual((outcome.code, outcome.num_kills), (0, len(kills)), outcome.output)

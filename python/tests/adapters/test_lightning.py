@@ -228,7 +228,9 @@ class StockComparison(LightningTest):
             def __init__(self):
                 super().__init__()
                 self.correlation = torchmetrics.PearsonCorrCoef()
-                self.tags, self.by_length, self.by_batch = [], defaultdict(list), {}
+                self.tags = []
+                self.by_length = defaultdict(list)
+                self.by_batch = {}
 
             def training_step(self, batch, batch_idx):
                 self.tags.extend(batch[1][:, 0].tolist())

@@ -27,7 +27,8 @@ def with_hook(name, action):
 
 class RejectionTest(LightningTest):
     def assert_refused_before_training(self, pattern, module=None, error=NotImplementedError, **options):
-        module, folder = module or Tagger(), self.folder()
+        module = module or Tagger()
+        folder = self.folder()
         with self.assertRaisesRegex(error, pattern):
             self.fit(module, default_root_dir=folder, **options)
         torch.testing.assert_close(module.layers.state_dict(), Tagger().layers.state_dict(), atol=0, rtol=0)
@@ -83,7 +84,8 @@ class RejectionTest(LightningTest):
         for step in ("training_step", "validation_step"):
             for action, name in [(count, r"meter\['total'\]"), (count_in_place, "seen")]:
                 module = with_hook(step, action)
-                module.meter, module.seen = Meter(), torch.zeros(())
+                module.meter = Meter()
+                module.seen = torch.zeros(())
                 self.assert_refused_before_training(f"{step} changed Changed.{name}", module, RuntimeError)
 
     def test_output_that_cannot_be_merged_is_refused_unless_batches_stay_whole(self):
@@ -175,7 +177,8 @@ class WarningTest(LightningTest):
     def test_attribute_that_cannot_be_saved_is_reported_once(self):
         class Timing(L.Callback):
             def on_train_epoch_start(self, *_):
-                self.began, self.lock = time.monotonic(), threading.Lock()
+                self.began = time.monotonic()
+                self.lock = threading.Lock()
 
         self.fit(Tagger(), callbacks=[Timing()])
         self.assertEqual(len(self.messages), 2, self.messages)
@@ -183,7 +186,8 @@ class WarningTest(LightningTest):
 
     def test_step_may_change_timers_and_local_attributes(self):
         def measure(module, batch, _):
-            module.t0, module.width = time.time(), batch[0].shape[1]
+            module.t0 = time.time()
+            module.width = batch[0].shape[1]
 
         module = with_hook("training_step", measure)
         module.muster_local = ["width"]

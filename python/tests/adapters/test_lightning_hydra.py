@@ -26,7 +26,8 @@ class HydraTest(unittest.TestCase):
 
     @classmethod
     def train(cls, name, *overrides, package="lightning.pytorch", **settings):
-        folder, options = cls.root / name, ["--shards", "8", "--detect-ms", "20000"]
+        folder = cls.root / name
+        options = ["--shards", "8", "--detect-ms", "20000"]
         outcome = cls.runner.run(folder, [SCRIPT, *overrides], options=options, PACKAGE=package, **settings)
         assert outcome.code == 0, outcome.output
         return json.loads((folder / "result.json").read_text()), outcome

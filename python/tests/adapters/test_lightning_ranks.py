@@ -46,7 +46,8 @@ class Ranks(unittest.TestCase):
         for seed in seeds(1):
             for ranks in map(int, os.environ.get("KILL_RANKS", "1,2,3").split(",")):
                 with self.subTest(seed=seed, ranks=ranks):
-                    folder, kills = self.folder(f"-{seed}-{ranks}"), plan(seed, POINTS)
+                    folder = self.folder(f"-{seed}-{ranks}")
+                    kills = plan(seed, POINTS)
                     result, outcome = self.train(folder, ranks=ranks, kills=kills)
                     self.assertEqual(result, self.expected, outcome.output)
                     self.assertGreater(outcome.num_kills, 0)
@@ -56,7 +57,8 @@ class Ranks(unittest.TestCase):
 
     @pytest.mark.full
     def test_state_on_the_device_survives_kills_and_can_be_sharded(self):
-        kills, options = [self.kill("forward", 4), self.kill("validation", 10, whole_rank=True)], ["--shards", "4"]
+        kills = [self.kill("forward", 4), self.kill("validation", 10, whole_rank=True)]
+        options = ["--shards", "4"]
         result, outcome = self.train(self.folder(), ranks=3, options=[*options, "--state-location=device"], kills=kills)
         self.assertEqual((result, outcome.num_kills), (self.expected, 2), outcome.output)
         self.assertNotRegex(outcome.output, "copied to the host|cannot overlap")
@@ -68,7 +70,8 @@ class Ranks(unittest.TestCase):
         self.assertIn("pass ModelCheckpoint(save_weights_only=True)", outcome.output)
 
     def test_new_first_rank_appends_to_log_files_after_a_launch_without_shards(self):
-        folder, kills = self.folder(), [self.kill("save", 6, whole_rank=True), self.kill("validation end", 10)]
+        folder = self.folder()
+        kills = [self.kill("save", 6, whole_rank=True), self.kill("validation end", 10)]
         result, outcome = self.train(folder, "tensorboard", "workers=1", ranks=2, options=(), kills=kills)
         self.assertEqual((result, outcome.num_kills), (self.expected, 2), outcome.output)
         self.assertEqual([os.listdir(folder / name) for name in ("lightning_logs", "board")], [["version_0"]] * 2)
@@ -136,7 +139,8 @@ class Ranks(unittest.TestCase):
             ("train_epoch_start:5:1", "only some ranks stopped training before step 6", 5),
         ]:
             with self.subTest(where, others=others):
-                folder, options = self.folder(f"{where}{others}"), ("--shards", "4", "--json")
+                folder = self.folder(f"{where}{others}")
+                options = ("--shards", "4", "--json")
                 outcome = self.runner.run(folder, [SCRIPT, f"stop_alone={where}", *others], 2, options)
                 saved_steps = [saved_step] if saved_step else []
                 self.assertEqual((outcome.code, outcome.steps("checkpoint")), (1, saved_steps), outcome.output)

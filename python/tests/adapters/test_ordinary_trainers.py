@@ -38,7 +38,8 @@ def through_a_kill(program, restarted=None, step=5):
     def create_host(hello, _, *sizes):
         host = Host(2, hello["total_steps"], *sizes, hello["evaluation"])
         if saved:
-            host.step, host.memory[:] = step, saved[0]
+            host.step = step
+            host.memory[:] = saved[0]
         return host
 
     saved = []
@@ -55,7 +56,8 @@ class Estimated:
 
     def __init__(self):
         # Lightning calls `set_epoch` on a batch sampler's sampler.
-        self.epoch, self.sampler = 0, self
+        self.epoch = 0
+        self.sampler = self
 
     def set_epoch(self, epoch):
         self.epoch = epoch

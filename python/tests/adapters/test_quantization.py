@@ -136,7 +136,8 @@ class QuantizationTest(unittest.TestCase):
     def test_frozen_quantized_weights_equal_a_plain_loop_and_are_exported(self):
         for quantize in four_bit, default_four_bit, eight_bit, subclass:
             with self.subTest(quantize.__name__), self.assertNoLogs("muster"):
-                program, path = partial(loop, bnb.optim.AdamW8bit, quantize), self.folder() / "weights.safetensors"
+                program = partial(loop, bnb.optim.AdamW8bit, quantize)
+                path = self.folder() / "weights.safetensors"
                 expected = program(is_plain=True)
                 assert_equal(through_a_kill(partial(program, export=path), step=3), expected)
                 assert_equal(load_file(path), expected[0])

@@ -28,17 +28,20 @@ def by_step(history):
 
 class RecipeTest(TransformersTest):
     def run_recipe(self, recipe, ranks=0, kills=(), shards=2, **settings):
-        folder, options = self.folder(), ["--shards", str(shards), "--detect-ms", "20000"]
+        folder = self.folder()
+        options = ["--shards", str(shards), "--detect-ms", "20000"]
         outcome = RUNNER.run(folder, [SCRIPT, recipe, json.dumps(settings)], ranks, options, kills)
         self.assertEqual((outcome.code, outcome.num_kills), (0, len(kills)), outcome.output)
         result = SimpleNamespace(**torch.load(folder / "result.pt", weights_only=False), folder=folder)
-        result.history, result.warnings = without_timings(result.history), re.findall("warning: .*", outcome.output)
+        result.history = without_timings(result.history)
+        result.warnings = re.findall("warning: .*", outcome.output)
         return result
 
 
 class StockTest(RecipeTest):
     def compare(self, recipe, num_warnings=0, **settings):
-        expected, actual = self.run_recipe(recipe, stock=True, **settings), self.run_recipe(recipe, **settings)
+        expected = self.run_recipe(recipe, stock=True, **settings)
+        actual = self.run_recipe(recipe, **settings)
         # The updates are about a thousandth of the weights, so rounding the weights alone causes up to 1e-4.
         self.assertLess((actual.update - expected.update).norm() / expected.update.norm(), 2e-4)
         torch.testing.assert_close(by_step(actual.history), by_step(expected.history), **TOLERANCE)

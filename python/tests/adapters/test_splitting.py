@@ -16,13 +16,15 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
-BATCH_SIZE, NUM_STEPS = 16, 3
+BATCH_SIZE = 16
+NUM_STEPS = 3
 
 
 def rows():
     """Three batches. Only the last one has sequences of unequal length."""
     generator = torch.Generator().manual_seed(0)
-    x, y = torch.randn(48, 5, 6, generator=generator), torch.randint(6, (48, 5), generator=generator)
+    x = torch.randn(48, 5, 6, generator=generator)
+    y = torch.randint(6, (48, 5), generator=generator)
     y[40:, 2:] = -100
     return [{"x": x[row], "y": y[row]} for row in range(48)]
 
@@ -75,8 +77,10 @@ class Model(L.LightningModule):
     def __init__(self, loss, sizes):
         super().__init__()
         torch.manual_seed(0)
-        self.layer, self.norm = nn.Linear(6, 6), nn.BatchNorm1d(6)
-        self.loss, self.record = loss, sizes.append
+        self.layer = nn.Linear(6, 6)
+        self.norm = nn.BatchNorm1d(6)
+        self.loss = loss
+        self.record = sizes.append
 
     def forward(self, x, y):
         self.record(len(x))
@@ -126,7 +130,8 @@ class Cases:
         for loss in (mean, noisy, with_statistics):
             with self.subTest(loss.__name__):
                 with mock.patch.dict(os.environ, MUSTER_MEASURE_SPLIT="0"):
-                    expected, warnings = self.train(loss), self.warnings
+                    expected = self.train(loss)
+                    warnings = self.warnings
                 torch.testing.assert_close(self.train(loss), expected, atol=0, rtol=0)
                 self.assertEqual(self.warnings, warnings)
                 self.assertEqual(sum(self.sizes), (6 + NUM_STEPS) * BATCH_SIZE)

@@ -50,7 +50,8 @@ def two_backward_passes(model, batch, kept):
 
 def cleared_between_passes(model, batch, kept):
     plain(model, batch, kept)
-    first, model[0].weight.grad = model[0].weight.grad, None
+    first = model[0].weight.grad
+    model[0].weight.grad = None
     plain(model, batch + 1, kept)
     model[0].weight.grad -= first
 
@@ -77,7 +78,8 @@ def kept_by_hook(model, batch, kept):
 
 def train(compute, dtype):
     """Return the bytes of the gradients of two steps, and of the tensors that ``compute`` has kept."""
-    model, kept = tied_model(num_tokens=64).to(dtype), []
+    model = tied_model(num_tokens=64).to(dtype)
+    kept = []
     run = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=2)
     for step in run.steps(torch.arange(12).view(4, 3), batch_size=2, epochs=1):
         for batch in step:

@@ -180,7 +180,8 @@ class ResumeTest(TransformersTest):
 
     @pytest.mark.full
     def test_checkpoints_are_interchangeable_with_the_stock_trainer(self):
-        actual, stock = self.train(), self.train(stock=True)
+        actual = self.train()
+        stock = self.train(stock=True)
         # Transformers 4 does not restore its own sample order within a later epoch.
         for resumed in (self.resume(stock, 8), self.resume(actual, 4, stock=True)):
             self.assertEqual(len(resumed.history), len(stock.history))

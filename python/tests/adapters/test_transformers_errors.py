@@ -88,7 +88,8 @@ class BadInputTest(TransformersTest):
 class BadCallbackTest(TransformersTest):
     def assert_fails_without_damage(self, callback, message):
         """Check that the job fails, and that it produces the correct result once the callback is removed."""
-        folder, ranks = self.folder(), {"ranks": 2, "options": ["--shards", "2"]}
+        folder = self.folder()
+        ranks = {"ranks": 2, "options": ["--shards", "2"]}
         self.assert_fails(message, folder, callbacks=[callback], **ranks)
         self.assertEqual(checkpoints(folder), [4])
         expected = self.train()
@@ -111,7 +112,8 @@ class BadCallbackTest(TransformersTest):
                 self.assert_identical(self.train(folder, callbacks=corrected, **ranks), self.train(callbacks=corrected))
 
     def test_stop_on_one_rank_saves_nothing_without_a_copy_of_the_state(self):
-        folder, ranks = self.folder(), {"ranks": 2, "options": ["--shards", "2", "--json", "--copy-state", "never"]}
+        folder = self.folder()
+        ranks = {"ranks": 2, "options": ["--shards", "2", "--json", "--copy-state", "never"]}
         outcome = self.assert_fails("only rank 0 of 2 stopped training", folder, callbacks=["StopsFirstRank"], **ranks)
         self.assertEqual(outcome.steps("checkpoint"), [], outcome.output)
         self.assert_identical(self.train(folder, **ranks), self.train())

@@ -55,7 +55,8 @@ class RanksTest(TransformersTest):
     @pytest.mark.full
     def test_state_on_the_device_and_a_sharded_optimizer_survive_kills(self):
         settings = {"dropout": 0.1, "args": {"gradient_accumulation_steps": 3, "save_only_model": True}}
-        expected, options = self.train(**settings), ["--shards", "3"]
+        expected = self.train(**settings)
+        options = ["--shards", "3"]
         for option in ("--state-location=device", "--shard-optimizer"):
             with self.subTest(option):
                 kills = [kill("forward", 3), kill("update", 8, True)][: 1 if "shard" in option else 2]
@@ -66,7 +67,8 @@ class RanksTest(TransformersTest):
 
     def test_script_is_relaunched_and_only_one_rank_writes(self):
         settings = {"callbacks": ["Events", "Tracker"], "args": {"report_to": "tensorboard"}}
-        expected, actual = self.train(**settings), self.train(ranks=2, **settings)
+        expected = self.train(**settings)
+        actual = self.train(ranks=2, **settings)
         self.assertIn("starting it again with --shards 2", actual.output)
         self.assertIn("to match torchrun with 2 processes, set MUSTER_GLOBAL_BATCH_SIZE=16", actual.output)
         self.assert_identical(actual, expected)
@@ -139,7 +141,8 @@ class RanksTest(TransformersTest):
     def test_other_trainers_and_data_survive_kills(self):
         workers = {"args": {"dataloader_num_workers": 1, "eval_on_start": True, "neftune_noise_alpha": 5}}
         stream = {"variations": ["stream"], "args": {"max_steps": 12}}
-        scaler, bf16 = {"variations": ["scaler"]}, {"variations": ["bf16 weights"]}
+        scaler = {"variations": ["scaler"]}
+        bf16 = {"variations": ["bf16 weights"]}
         kills = [kill("forward", 3), kill("evaluation", 4), kill("update", 9)]
         for settings in ({"model": "lora"}, {"model": "t5"}, {"model": "sft"}, workers, stream, scaler, bf16):
             with self.subTest(**settings):
@@ -165,7 +168,8 @@ class RanksTest(TransformersTest):
 
     @pytest.mark.full
     def test_completed_job_continues_with_more_epochs(self):
-        constant, folder = {"lr_scheduler_type": "constant", "eval_strategy": "no"}, self.folder()
+        constant = {"lr_scheduler_type": "constant", "eval_strategy": "no"}
+        folder = self.folder()
         self.train(folder, ranks=2, options=["--shards", "2"], args={**constant, "num_train_epochs": 1})
         actual = self.train(folder, ranks=1, options=["--shards", "2"], args=constant)
         self.assert_identical(actual, self.train(args=constant))

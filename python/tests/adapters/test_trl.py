@@ -32,7 +32,8 @@ class TrlTest(TransformersTest):
 class StockTest(TrlTest):
     def compare(self, tolerance=1e-5, **settings):
         """Check the log and the weights. With SGD, they differ by a few rounding errors of float32."""
-        actual, stock = self.train(**settings), self.train(**{**settings, "stock": True, "trainer": {}})
+        actual = self.train(**settings)
+        stock = self.train(**{**settings, "stock": True, "trainer": {}})
         self.assertEqual([sorted(entry) for entry in actual.history], [sorted(entry) for entry in stock.history])
         for entry, expected in zip(actual.history, stock.history, strict=True):
             for name, value in entry.items():
@@ -83,7 +84,8 @@ class ErrorsTest(TrlTest):
 
 class RanksTest(TrlTest):
     def survive(self, kills, ranks=2, **settings):
-        expected, actual = self.train(**settings), self.train(ranks=ranks, options=SHARDS, kills=kills, **settings)
+        expected = self.train(**settings)
+        actual = self.train(ranks=ranks, options=SHARDS, kills=kills, **settings)
         self.assertEqual(actual.num_kills, len(kills), actual.output)
         self.assert_identical(actual, expected)
         self.assert_no_warnings(actual)

@@ -42,7 +42,8 @@ rows = [{"input_ids": [(start + i) % 30 + 2 for i in range(3 + start * 7 % 13)]}
 
 def create_model():
     torch.manual_seed(0)
-    p, shared = options.dropout, {"vocab_size": VOCABULARY, "pad_token_id": 0, "eos_token_id": 1}
+    p = options.dropout
+    shared = {"vocab_size": VOCABULARY, "pad_token_id": 0, "eos_token_id": 1}
     if options.model == "bert":
         sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
         config = transformers.BertConfig(**sizes, hidden_dropout_prob=p, attention_probs_dropout_prob=p, **shared)
@@ -215,7 +216,8 @@ settings = {
     **options.args,
 }
 # An epoch ends with a short step of 5 samples, and the validation set with a short batch of 2.
-train, validation = rows[:53], rows[53:]
+train = rows[:53]
+validation = rows[53:]
 arguments = {
     "data_collator": collate,
     "compute_metrics": compute_metrics,
@@ -230,19 +232,19 @@ if options.model == "sft":
     tokenizer = transformers.PreTrainedTokenizerFast(
         tokenizer_object=tokenizers.Tokenizer(words), pad_token="0", eos_token="1"
     )
-    train, validation = datasets.Dataset.from_list(train), datasets.Dataset.from_list(validation)
+    train = datasets.Dataset.from_list(train)
+    validation = datasets.Dataset.from_list(validation)
     bases = (trl.SFTTrainer,) if options.stock else (TrainerMixin, trl.SFTTrainer)
-    base, args, arguments = (
-        type("Tuner", bases, {}),
-        trl.SFTConfig(bf16=False, **settings),
-        {"processing_class": tokenizer},
-    )
+    base = type("Tuner", bases, {})
+    args = trl.SFTConfig(bf16=False, **settings)
+    arguments = {"processing_class": tokenizer}
 elif options.model == "t5":
     base = Seq2SeqTrainer
     args = transformers.Seq2SeqTrainingArguments(predict_with_generate=True, generation_max_length=6, **settings)
     del arguments["preprocess_logits_for_metrics"]
 else:
-    base, args = Trainer, transformers.TrainingArguments(**settings)
+    base = Trainer
+    args = transformers.TrainingArguments(**settings)
 
 if "checks output_dir" in variations and os.path.isdir("out") and not getattr(args, "overwrite_output_dir", True):
     assert get_last_checkpoint("out") or not os.listdir("out"), "output_dir is not empty"
@@ -252,7 +254,8 @@ with args.main_process_first():
             file.write("once\n")
         Path("cache").touch()
 if "stream" in variations:
-    train, validation = Stream(train), Stream(validation)
+    train = Stream(train)
+    validation = Stream(validation)
 if "two validation sets" in variations:
     validation = {"a": validation[:7], "b": validation[7:]}
 if "finds checkpoint" in variations and os.path.isdir("out"):

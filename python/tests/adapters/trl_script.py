@@ -97,7 +97,8 @@ words = tokenizers.Tokenizer(tokenizers.models.WordLevel({name: index for index,
 words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
 tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="<pad>", eos_token="<eos>")
 
-model, arguments = create_model(seed=0), dict(options.trainer)
+model = create_model(seed=0)
+arguments = dict(options.trainer)
 lora = peft.LoraConfig(r=2, init_lora_weights=False, task_type="SEQ_CLS" if options.kind == "Reward" else "CAUSAL_LM")
 if "new adapter" in variations:
     arguments["peft_config"] = lora

@@ -24,7 +24,8 @@ def nudge(tensor):
 
 
 torch.manual_seed(0)
-inputs, labels = torch.randn(320, 6), torch.randint(3, (320,))
+inputs = torch.randn(320, 6)
+labels = torch.randint(3, (320,))
 model = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Dropout(0.2), nn.Linear(8, 3))
 tensors = model.state_dict(keep_vars=True)
 optimizer = torch.optim.Adam([{"params": [parameter]} for parameter in model.parameters()], 0.01)

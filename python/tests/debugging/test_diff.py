@@ -41,7 +41,8 @@ PLANTED = [
 
 class DiffTest(LauncherTest):
     def setUp(self):
-        self.directory, self.python = self.folder(train=SOURCE), warm_python()
+        self.directory = self.folder(train=SOURCE)
+        self.python = warm_python()
         self.train("base")
 
     def muster(self, *arguments, code=0):
@@ -80,7 +81,8 @@ class DiffTest(LauncherTest):
     @pytest.mark.full
     def test_script_that_was_edited_in_place_is_replayed_in_both_versions(self):
         # The saved code is selected when an interpreter starts.
-        self.python, script = sys.executable, self.directory / "train.py"
+        self.python = sys.executable
+        script = self.directory / "train.py"
         self.train("before", "shift", 7, "4.bias")
         script.write_text(SOURCE.replace("add_(0.01)", "add_(0.02)"))
         self.train("after", "shift", 7, "4.bias")

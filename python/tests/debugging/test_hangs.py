@@ -89,7 +89,8 @@ class HangTest(LauncherTest):
         options = (*OPTIONS, "--nproc", "3", "--json", "--max-restarts", str(len(reasons)))
         launcher = self.launch(self.folder(main=SCRIPT), *options, command=(sys.executable, "main.py", *reasons))
         self.assertEqual(launcher.process.wait(600), 0, launcher.read())
-        warnings, restarts = events(launcher, "stalled"), events(launcher, "generation")[1:]
+        warnings = events(launcher, "stalled")
+        restarts = events(launcher, "generation")[1:]
         for (fault, reason), warning, restart in zip(reasons.items(), warnings, restarts, strict=True):
             with self.subTest(fault):
                 delay_s = warning["time"] - float(launcher.read(f"{fault}.time")) - LIMIT_S

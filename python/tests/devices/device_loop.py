@@ -53,7 +53,8 @@ if settings.device == "sim":
     sys.path.append(os.path.dirname(__file__))
     from simulated_device import counters
 elif settings.device == "unshared":
-    settings.device, memory._HOST_DEVICE_TYPE = "cpu", "none"
+    settings.device = "cpu"
+    memory._HOST_DEVICE_TYPE = "none"
 all_reduce._BUCKET_SIZE = 40 * settings.width
 num_exchanges = num_second_stages = 0
 if settings.ranks_per_machine:
@@ -73,7 +74,9 @@ def point(name):
 
 
 def install_kill_points():
-    transfer, execute, send = Group.exchange, Resident.execute, Rank._send
+    transfer = Group.exchange
+    execute = Resident.execute
+    send = Rank._send
     reduce_scatter = reducer._StageBuffer.reduce_scatter
     is_reducing = False
 
@@ -113,22 +116,28 @@ def install_kill_points():
                 os.sched_yield()
             point("commit")
 
-    Group.exchange, Resident.execute = exchange_with_points, execute_with_points
-    Rank._send, reducer._StageBuffer.reduce_scatter = send_with_point, reduce_scatter_with_point
+    Group.exchange = exchange_with_points
+    Resident.execute = execute_with_points
+    Rank._send = send_with_point
+    reducer._StageBuffer.reduce_scatter = reduce_scatter_with_point
 
 
 def break_link(group):
     backend = group._backend._backend
-    backend.is_link_broken, backend.free = group.rank == 1, threading.Event().wait
+    backend.is_link_broken = group.rank == 1
+    backend.free = threading.Event().wait
     nccl._FREE_TIMEOUT_S = 0.5
 
 
 class Model(nn.Module):
     def __init__(self, width):
         super().__init__()
-        self.conv, self.norm = nn.Conv2d(2, 4, 2), nn.BatchNorm1d(16)
-        self.hidden, self.frozen = nn.Linear(16, width), nn.Linear(width, width).requires_grad_(False)
-        self.rare, self.head = nn.Linear(width, width), nn.Linear(width, 3)
+        self.conv = nn.Conv2d(2, 4, 2)
+        self.norm = nn.BatchNorm1d(16)
+        self.hidden = nn.Linear(16, width)
+        self.frozen = nn.Linear(width, width).requires_grad_(False)
+        self.rare = nn.Linear(width, width)
+        self.head = nn.Linear(width, 3)
         self.scale = nn.Parameter(torch.ones(()))
 
     def forward(self, x):
@@ -180,7 +189,8 @@ def optimizer_bytes():
 
 
 torch.manual_seed(0)
-device, is_random = torch.device(settings.device), settings.width == DEFAULTS["width"]
+device = torch.device(settings.device)
+is_random = settings.width == DEFAULTS["width"]
 data = TensorDataset(torch.randn(90, 2, 3, 3), torch.randint(3, (90,)))
 model = Model(settings.width)
 if settings.half:

@@ -65,7 +65,9 @@ def reducing_on_device():
 
 def peak_bytes(program):
     """Return the most bytes that the tensors of ``program`` on the simulated device take at once, on all threads."""
-    live, totals, create = {}, [], DeviceTensor.__new__
+    live = {}
+    totals = []
+    create = DeviceTensor.__new__
 
     def create_and_count(cls, values):
         storage = values.untyped_storage()

@@ -74,7 +74,8 @@ def _sleep_until(deadline):
 
 
 stream = Stream()
-torch.sim.Event, torch.sim.current_stream = Event, lambda device=None: stream
+torch.sim.Event = Event
+torch.sim.current_stream = lambda device=None: stream
 
 
 class DeviceTensor(torch.Tensor):
@@ -113,7 +114,8 @@ class DeviceTensor(torch.Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
-        kwargs, is_copy = kwargs or {}, func is aten.copy_.default
+        kwargs = kwargs or {}
+        is_copy = func is aten.copy_.default
         on_host = []
 
         def unwrap(tensor):
@@ -122,7 +124,8 @@ class DeviceTensor(torch.Tensor):
             on_host.append(tensor)
             return tensor
 
-        inner, options = _map_tensors(unwrap, args), {key: _map_tensors(unwrap, value) for key, value in kwargs.items()}
+        inner = _map_tensors(unwrap, args)
+        options = {key: _map_tensors(unwrap, value) for key, value in kwargs.items()}
         if not (is_copy or func in _INDEXING) and any(tensor.dim() for tensor in on_host):
             raise RuntimeError(f"{func}: expected all tensors to be on the same device, but found sim:0 and cpu")
         target = options.get("device")
@@ -178,12 +181,18 @@ class SimulatedNccl:
 
     def __init__(self, store, rank, size, options):
         gloo = dist.ProcessGroupGloo._Options()
-        gloo._devices, gloo._timeout = [dist.ProcessGroupGloo.create_device("127.0.0.1")], timedelta(seconds=20)
-        self._gloo, self._timeout = dist.ProcessGroupGloo(store, rank, size, gloo), options._timeout
-        self._peers, self._size = [peer for peer in range(size) if peer != rank], size
+        gloo._devices = [dist.ProcessGroupGloo.create_device("127.0.0.1")]
+        gloo._timeout = timedelta(seconds=20)
+        self._gloo = dist.ProcessGroupGloo(store, rank, size, gloo)
+        self._timeout = options._timeout
+        self._peers = [peer for peer in range(size) if peer != rank]
+        self._size = size
         self._is_aborted = threading.Event()
-        self._is_blocking, self._is_in_call, self._error = options.config.blocking, False, ErrorType.SUCCESS
-        self.violations, self.is_link_broken = [], False
+        self._is_blocking = options.config.blocking
+        self._is_in_call = False
+        self._error = ErrorType.SUCCESS
+        self.violations = []
+        self.is_link_broken = False
 
     def enqueue(self):
         """The part of each call that is inside NCCL. A test replaces it to keep a thread there."""

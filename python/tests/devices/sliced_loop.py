@@ -15,7 +15,8 @@ from muster._reduction.resident import Resident
 from torch import nn
 from torch.utils.data import TensorDataset
 
-device, counters = os.environ["DEVICE"], {"bytes": 0}
+device = os.environ["DEVICE"]
+counters = {"bytes": 0}
 if device == "sim":
     sys.path.append(os.path.dirname(__file__))
     from simulated_device import counters

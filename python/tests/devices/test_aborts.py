@@ -23,7 +23,8 @@ class Gate:
     """A function that blocks until the gate is opened."""
 
     def __init__(self):
-        self.reached, self.opened = threading.Event(), threading.Event()
+        self.reached = threading.Event()
+        self.opened = threading.Event()
 
     def __call__(self):
         self.reached.set()
@@ -42,7 +43,9 @@ def transfer(group):
 class AbortTest(unittest.TestCase):
     def setUp(self):
         self.patch(mock.patch.dict(os.environ))
-        self.pool, self.gate, self.stores = ThreadPoolExecutor(4), Gate(), []
+        self.pool = ThreadPoolExecutor(4)
+        self.gate = Gate()
+        self.stores = []
         self.addCleanup(self.pool.shutdown)
         self.addCleanup(nccl.wait_for_aborts)
 

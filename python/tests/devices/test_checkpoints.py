@@ -43,19 +43,22 @@ class SlicedCheckpointTest(DeviceCase):
 
     def slow_disk(self):
         listener = socketserver.ThreadingTCPServer(("127.0.0.1", 0), SlowDisk)
-        listener.daemon_threads, listener.is_writable = True, threading.Event()
+        listener.daemon_threads = True
+        listener.is_writable = threading.Event()
         threading.Thread(target=listener.serve_forever, args=[0.01]).start()
         self.addCleanup(listener.server_close)
         self.addCleanup(listener.shutdown)
         return {"MUSTER_RANK_HALT": f"127.0.0.1:{listener.server_address[1]}"}
 
     def export(self, folder, step):
-        manifest, path = self.files(folder, step, "manifest")[0], folder / "weights.safetensors"
+        manifest = self.files(folder, step, "manifest")[0]
+        path = folder / "weights.safetensors"
         subprocess.run([MUSTER, "export", manifest.parent, path], check=True, capture_output=True)
         return path.read_bytes()
 
     def test_ranks_copy_only_their_parts_and_train_while_the_disk_is_slow(self):
-        folder, whole = self.folder(), self.folder()
+        folder = self.folder()
+        whole = self.folder()
         options = [*SHARDED, "--checkpoint-every", "1ms"]
         first = self.run_loop(folder, "3:3", options, steps=5, device="sim", **self.slow_disk())
         # The checkpoints that were due during the write are postponed.

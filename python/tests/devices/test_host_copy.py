@@ -31,7 +31,8 @@ class Average:
 
 def train_with_average(device, size=2):
     """Return the device types of the shadow, the count, the late tensor and the value in ``run.state``."""
-    model, average = nn.Linear(2, 2, bias=False).to(device), Average(device, size)
+    model = nn.Linear(2, 2, bias=False).to(device)
+    average = Average(device, size)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     run = muster.Run(model, optimizer, average, shards=1)
     run.state["best"] = torch.ones(2, device=device)
@@ -129,7 +130,8 @@ class HostCopyTest(unittest.TestCase):
         self.assertEqual([slot.key for slot in slots], ["col_var", "row_var", "step", "step", "variance"] * 5)
 
     def test_pinned_memory_is_unpinned_and_a_failure_to_pin_is_cleared(self):
-        runtime, memory = mock.Mock(), torch.zeros(8)
+        runtime = mock.Mock()
+        memory = torch.zeros(8)
         for code, num_launches in [(0, 0), (2, 1)]:
             runtime.cudaHostRegister.return_value = code
             launch = mock.Mock(side_effect=RuntimeError("CUDA error: out of memory"))

@@ -33,7 +33,8 @@ class MachineTest(DeviceCase):
         hashes = self.state_hashes(self.train(1, ["--state-location", "host"], steps=NUM_STEPS))
         for seed in seeds(1):
             generator = random.Random(seed)
-            layout, victims = generator.choice(LAYOUTS), generator.choices(list(VICTIMS), k=2)
+            layout = generator.choice(LAYOUTS)
+            victims = generator.choices(list(VICTIMS), k=2)
             points = generator.choice(["between stages", generator.choice(POINTS)]), generator.choice(LATER_POINTS)
             steps = generator.randint(2, 3), generator.randint(4, 5)
             plan = list(zip(victims, points, steps, strict=True))

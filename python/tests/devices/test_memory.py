@@ -36,7 +36,8 @@ def train_mixed_model(num_shards, micro_batch_size, change):
     model[0].odd = nn.Parameter(torch.ones(1, dtype=torch.bfloat16))
     model.register_buffer("level", torch.zeros(()))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    run, gradients = muster.Run(model, optimizer, shards=num_shards), []
+    run = muster.Run(model, optimizer, shards=num_shards)
+    gradients = []
     for step in run.steps(torch.randn(25, WIDTH), 12, count=5, micro_batch_size=micro_batch_size):
         for x in step:
             model.level.lerp_(x.mean(), 0.1)
@@ -71,7 +72,8 @@ class MemoryTest(unittest.TestCase):
                     self.assertNotIn("cannot overlap", str(warnings))
 
     def test_weights_are_read_once_per_validation_batch_and_no_batch_sees_a_change(self):
-        model, seen = nn.Linear(2, 2).to(DEVICE), []
+        model = nn.Linear(2, 2).to(DEVICE)
+        seen = []
         run = muster.Run(model, torch.optim.SGD(model.parameters(), 0.1), shards=1, deterministic=False)
 
         def measure(batch):

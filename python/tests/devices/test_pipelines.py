@@ -46,7 +46,8 @@ class InterruptTest(LauncherTest):
         variables = {"SETTINGS": '{"device": "unshared", "steps": 60}', "PYTHONPATH": os.environ["PYTHONPATH"]}
         for options in (DEVICE, SHARDED):
             with self.subTest(options):
-                folder, arguments = self.folder(), ["--nproc", "3", "--shards", "6", *options]
+                folder = self.folder()
+                arguments = ["--nproc", "3", "--shards", "6", *options]
                 first = self.launch(folder, *arguments, command=[sys.executable, LOOP], **variables)
                 first.wait_until(lambda first=first: '"step": 3' in first.read())
                 first.signal(signal.SIGINT, [first.process.pid])

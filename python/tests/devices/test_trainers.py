@@ -22,7 +22,9 @@ from torch.utils.data import DataLoader
 class Module(L.LightningModule):
     def __init__(self):
         super().__init__()
-        self.weight, self.collected, self.seen = nn.Parameter(torch.ones(2, device=DEVICE)), [], set()
+        self.weight = nn.Parameter(torch.ones(2, device=DEVICE))
+        self.collected = []
+        self.seen = set()
 
     def forward(self, rows):
         return {"loss": (rows.to(DEVICE) * self.weight).square().mean()}
@@ -73,7 +75,8 @@ class TrainerTest(unittest.TestCase):
             accelerator=Accelerator(), default_root_dir=self.folder, barebones=True, max_epochs=1, shards=2, **options
         )
         trainer.strategy._root_device = DEVICE
-        module, loader = Module(), DataLoader(torch.arange(12.0).view(6, 2), batch_size=6)
+        module = Module()
+        loader = DataLoader(torch.arange(12.0).view(6, 2), batch_size=6)
         with captured_warnings() as warnings:
             trainer.fit(module, loader, loader)
         return module, str(warnings)
@@ -108,7 +111,8 @@ class TrainerTest(unittest.TestCase):
             args = transformers.TrainingArguments(
                 self.folder, use_cpu=True, max_steps=1, optim="sgd", save_strategy="no", report_to=[], disable_tqdm=True
             )
-            model, rows = Module(), [{"rows": torch.ones(2)}] * 8
+            model = Module()
+            rows = [{"rows": torch.ones(2)}] * 8
             # Accelerate would move the model to the CPU.
             model.to = lambda *_, model=model: model
             muster.transformers.Trainer(model, args, train_dataset=rows, shards=1, **options).train()

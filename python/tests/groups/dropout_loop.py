@@ -15,7 +15,8 @@ mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("pp", "tp"))
 index = mesh["pp"].get_local_rank()
 block = nn.Sequential(nn.Linear(64, 4), nn.Linear(4, 64), nn.Dropout())
 parallelize_module(block, mesh["tp"], {"0": ColwiseParallel(), "1": RowwiseParallel()})
-model, masks = nn.Sequential(OrderedDict({str(index): block})), []
+model = nn.Sequential(OrderedDict({str(index): block}))
+masks = []
 block.register_forward_hook(lambda _, inputs, output: masks.append(str((output == 0).tolist())))
 pipeline = ScheduleGPipe(
     PipelineStage(model, index, 2, torch.device("cpu"), group=mesh["pp"].get_group()), 2, F.mse_loss
@@ -29,7 +30,8 @@ def compute():
     return masks[-2:], (noise.tolist(), torch.rand(()).item())
 
 
-run, all_masks = muster.Run(model), []
+run = muster.Run(model)
+all_masks = []
 for step in run.steps(range(4), batch_size=4, count=2):
     for _ in step:
         draws = compute()

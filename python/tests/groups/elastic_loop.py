@@ -18,14 +18,17 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.utils.data import DataLoader, TensorDataset
 
 IGNORED = -100
-folder, num_steps, variants = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3:]
+folder = Path(sys.argv[1])
+num_steps = int(sys.argv[2])
+variants = sys.argv[3:]
 is_sharded = "MUSTER_GROUP" in os.environ
 
 
 class Model(nn.Module):
     def __init__(self):
         super().__init__()
-        self.embedding, self.head = nn.Embedding(23, 13), nn.Linear(13, 23)
+        self.embedding = nn.Embedding(23, 13)
+        self.head = nn.Linear(13, 23)
         self.head.weight = self.embedding.weight
         self.block = nn.Sequential(nn.Linear(13, 37), nn.GELU(), nn.Dropout(0.2), nn.Linear(37, 13))
         self.block[0].bias.requires_grad = False
@@ -60,7 +63,8 @@ def reach(point):
 
 
 torch.manual_seed(0)
-model, mesh = Model(), None
+model = Model()
+mesh = None
 if is_sharded:
     size = int(os.environ["WORLD_SIZE"])
     shape = (size, 1) if "replicated" in variants else (size,)

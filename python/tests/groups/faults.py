@@ -74,7 +74,8 @@ class Faults:
 
     def recomputed_steps(self):
         """Return the steps that a member computed after some member had begun their update."""
-        committed, repeated = -1, set()
+        committed = -1
+        repeated = set()
         for point, step, _ in self.trace():
             if point == "clip":
                 committed = max(committed, step)

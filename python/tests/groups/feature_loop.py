@@ -19,7 +19,8 @@ from torch.utils.data import DataLoader, IterableDataset
 NOT_FINITE_STEP = 5
 faults = Faults(folder := Path(sys.argv[1]))
 mesh = init_device_mesh("cpu", (2,))
-inputs, targets = torch.randn(12, 3, 4), torch.randn(12, 3)
+inputs = torch.randn(12, 3, 4)
+targets = torch.randn(12, 3)
 # Every fourth sample has no target, so the loss of some micro-batches is 0/0.
 masks = torch.arange(3) < torch.arange(12)[:, None] % 4
 

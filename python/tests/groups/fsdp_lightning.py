@@ -31,7 +31,9 @@ class Model(lightning.LightningModule):
         super().__init__()
         self.layers = nn.Sequential(nn.Dropout(dropout), nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 4))
         self.total = SumMetric()
-        self.sgd, self.is_sharded, self.history = sgd, False, []
+        self.sgd = sgd
+        self.is_sharded = False
+        self.history = []
 
     def configure_model(self):
         if self.is_sharded:
@@ -79,7 +81,8 @@ class Model(lightning.LightningModule):
             self.check_collectives()
 
     def check_collectives(self):
-        one, size = torch.ones(1), dist.get_world_size()
+        one = torch.ones(1)
+        size = dist.get_world_size()
         for collective, *arguments in [
             (dist.all_reduce, one),
             (dist.reduce, one, 0),
@@ -110,7 +113,8 @@ def main(layout=(2, 1), dropout=0.0, sgd=False, distributed=True, resume=None, *
         "logger": CSVLogger("logs"),
         "callbacks": ModelCheckpoint("out", "{step}", monitor="val_loss", save_top_k=2, save_last=True),
     }
-    trainer, model = Trainer(accelerator="cpu", **settings | changes), Model(dropout, sgd)
+    trainer = Trainer(accelerator="cpu", **settings | changes)
+    model = Model(dropout, sgd)
     trainer.fit(model, loader(17, shuffle=True), loader(5, shuffle=False), ckpt_path=resume)
     weights = {name: value.full_tensor() for name, value in model.state_dict().items()}
     best = trainer.validate(model, loader(5, shuffle=False), ckpt_path="best", verbose=False)

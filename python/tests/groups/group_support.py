@@ -45,7 +45,10 @@ class Cluster:
     """A coordinator with one job. ``prefix`` is a command that runs another one, such as in a namespace."""
 
     def __init__(self, test, folder, listen="127.0.0.1:0", prefix=(), detect_ms=1000):
-        self._test, self.folder, self._prefix, self.workers = test, folder, prefix, {}
+        self._test = test
+        self.folder = folder
+        self._prefix = prefix
+        self.workers = {}
         self._variables = os.environ | VARIABLES | {"XDG_CONFIG_HOME": f"{folder}/config"}
         self._variables |= {"MUSTER_STATE": f"{folder}/disk/state", "MUSTER_CACHE": f"{folder}/disk/cache"}
         options = ["--ready-json", f"--listen={listen}", f"--data={folder}/disk/data", f"--detect-ms={detect_ms}"]

@@ -22,7 +22,8 @@ class ShardedCase(GroupTest):
     def assert_undisturbed_result(self, folder, layout="fsdp", size=2):
         """Check that no committed step was computed again, and that one group without failures ends alike."""
         self.assertEqual(Faults(folder).recomputed_steps(), set())
-        reference, steps = self.folder(), result(folder)[1].split()[0]
+        reference = self.folder()
+        steps = result(folder)[1].split()[0]
         launcher = self.start_groups(reference, "--no-shadows", size=size, script=script(reference, layout, steps))
         self.assertEqual(launcher.process.wait(1800), 0, launcher.read())
         self.assertEqual(result(folder), result(reference))

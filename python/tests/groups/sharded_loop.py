@@ -22,9 +22,13 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.nn.functional import all_to_all_single
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 
-folder, layout, num_steps = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3])
+folder = Path(sys.argv[1])
+layout = sys.argv[2]
+num_steps = int(sys.argv[3])
 width, num_layers = map(int, sys.argv[4:] or (32, 1))
-faults, size, position = Faults(folder), int(os.environ["WORLD_SIZE"]), int(os.environ["RANK"])
+faults = Faults(folder)
+size = int(os.environ["WORLD_SIZE"])
+position = int(os.environ["RANK"])
 
 
 class Experts(nn.Module):
@@ -72,9 +76,12 @@ mesh = init_device_mesh("cpu", (size // degree, degree), mesh_dim_names=("dp", "
 torch.manual_seed(0)
 # The layout `meta` is FSDP for a model that no member could hold whole.
 with torch.device("meta" if layout == "meta" else "cpu"):
-    model, data_mesh = Llama(width, num_layers), mesh["dp"]
+    model = Llama(width, num_layers)
+    data_mesh = mesh["dp"]
 if layout == "pipeline":
-    layers, model, data_mesh = list(model.named_children()), nn.Sequential(), None
+    layers = list(model.named_children())
+    model = nn.Sequential()
+    data_mesh = None
     for name, layer in layers[2 * position : 2 * position + 2]:
         model.add_module(name, layer)
     stage = PipelineStage(model, position, size, torch.device("cpu"))
@@ -92,7 +99,8 @@ if layout == "meta":
 
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.99)
-run, windows = muster.Run(model, optimizer, schedule, data_mesh=data_mesh), read_windows(8)
+run = muster.Run(model, optimizer, schedule, data_mesh=data_mesh)
+windows = read_windows(8)
 if layout != "pipeline":
     run.evaluate(windows[:8], measure, every=3, batch_size=4)
 for step in run.steps(windows, batch_size=16, count=num_steps):

@@ -94,7 +94,8 @@ class ElasticTest(ShardedCase):
 
     @pytest.mark.full
     def test_lone_group_shrinks_and_grows_back(self):
-        faults, cluster = Faults(folder := self.folder()), Cluster(self, folder, detect_ms=5000)
+        faults = Faults(folder := self.folder())
+        cluster = Cluster(self, folder, detect_ms=5000)
         (folder / "slow").touch()
         for name in "abcd":
             cluster.start_worker(name)

@@ -45,7 +45,8 @@ class FailureTest(ShardedCase):
 
     @pytest.mark.full
     def test_lone_group_without_shadows_falls_back_to_its_checkpoint(self):
-        faults, reference = Faults(folder := self.folder()), self.folder()
+        faults = Faults(folder := self.folder())
+        reference = self.folder()
         faults.arm("kill program", "forward", position=0, step=5)
         output = self.run_groups(folder, "--no-shadows", "--checkpoint-every=3", script=script(folder, steps=6))
         self.assertIn("falling back", output)
@@ -66,7 +67,8 @@ class FailureTest(ShardedCase):
 
     @pytest.mark.full
     def test_drain_drops_a_whole_group_and_moves_the_last_one(self):
-        faults, cluster = Faults(folder := self.folder()), Cluster(self, folder)
+        faults = Faults(folder := self.folder())
+        cluster = Cluster(self, folder)
         (folder / "slow").touch()
         for name in ("a", "b"):
             cluster.start_worker(name, devices=2)
@@ -92,12 +94,14 @@ class RandomFailureTest(ShardedCase):
     """One job takes one failure per seed, and recovers fully before the next. Each group spans two workers."""
 
     def check(self, layout, groups, size, num_seeds):
-        faults, cluster = Faults(folder := self.folder()), Cluster(self, folder)
+        faults = Faults(folder := self.folder())
+        cluster = Cluster(self, folder)
         for number in range(2 * groups):
             cluster.start_worker(f"w{number}", devices=size // 2)
         cluster.submit([group_python(), *script(folder, layout)], groups, size)
         cluster.wait_until(lambda: faults.has_recovered(groups * size))
-        points, kinds = POINTS[:-1] if layout == "pipeline" else POINTS, Counter()
+        points = POINTS[:-1] if layout == "pipeline" else POINTS
+        kinds = Counter()
         for seed in range(num_seeds):
             generator = random.Random(f"{layout} {groups} {seed}")
             (kind,) = generator.choices(KINDS, weights=[3, 3, 2, 1, 1])

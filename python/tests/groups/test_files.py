@@ -124,7 +124,8 @@ class Member:
         return folder
 
     def load(self, folder):
-        reader, paths = StateReader(*self.state), sorted(folder.iterdir(), reverse=True)
+        reader = StateReader(*self.state)
+        paths = sorted(folder.iterdir(), reverse=True)
         for path in paths:
             reader.read(path, is_last=path == paths[-1])
         return self
@@ -147,7 +148,8 @@ class FilesTest(unittest.TestCase):
     def test_every_layout_continues_from_every_other(self):
         saved = [Member(layout).update().save(self.folder / layout) for layout in LAYOUTS]
         for layout in LAYOUTS:
-            expected, member = Member(layout).update().update().values(), Member(layout)
+            expected = Member(layout).update().update().values()
+            member = Member(layout)
             for folder in saved:
                 assert_equal(member.load(folder).update().values(), expected)
 
@@ -206,7 +208,8 @@ class FilesTest(unittest.TestCase):
 
     @in_group(4)
     def test_gradients_are_resharded_and_absent_ones_stay_absent(self):
-        source, target = Member("2d"), Member("fsdp")
+        source = Member("2d")
+        target = Member("fsdp")
         write_gradients(self.folder / str(dist.get_rank()), source.layout, {"up.weight": source.model.up.weight}, b"")
         dist.barrier()
         gradients = {name: torch.zeros_like(values) for name, values in target.values().items()}
@@ -217,8 +220,10 @@ class FilesTest(unittest.TestCase):
 
     def test_longer_buffer_is_reused_and_not_kept_mapped(self):
         with open(self.folder / "state-buffer", "wb", buffering=0) as buffer:
-            size, path = buffer.write(b"x" * 100_000), buffer.name
-            member, restored = Member("plain").update(), Member("plain")
+            size = buffer.write(b"x" * 100_000)
+            path = buffer.name
+            member = Member("plain").update()
+            restored = Member("plain")
             length = write_state(path, *member.state, b"objects 0")
             content = (member.save(self.folder) / "0.safetensors").read_bytes()
             self.assertEqual(Path(path).read_bytes(), content + b"x" * (size - length))
@@ -228,7 +233,8 @@ class FilesTest(unittest.TestCase):
             self.assertNotIn("state-buffer", Path("/proc/self/maps").read_text())
 
     def test_other_models_and_formats_are_refused(self):
-        path, saved = self.folder / "state", {"a": torch.zeros(2)}
+        path = self.folder / "state"
+        saved = {"a": torch.zeros(2)}
         length = write_state(path, Layout(saved), saved, [], b"")
 
         def read(**tensors):
@@ -246,7 +252,8 @@ class FilesTest(unittest.TestCase):
 
     @in_group(2)
     def test_ambiguous_layouts_are_refused_on_all_members(self):
-        own, mesh = dist.get_rank(), mesh_of(2)
+        own = dist.get_rank()
+        mesh = mesh_of(2)
         uneven = DTensor.from_local(torch.ones(1 + 2 * own), mesh, [Shard(0)], shape=torch.Size([4]), stride=(1,))
         for tensor, message in [
             (torch.tensor([own]), "different values at positions 0 and 1"),
@@ -261,7 +268,8 @@ class FilesTest(unittest.TestCase):
 
     @in_group(2)
     def test_values_that_diverge_later_are_never_merged_silently(self):
-        member, path = Member("fsdp"), self.folder / "model"
+        member = Member("fsdp")
+        path = self.folder / "model"
         member.model.count += dist.get_rank()
         with self.assertWarnsRegex(UserWarning, "different values of count"):
             self.assertEqual(Member("plain").load(member.save(self.folder / "buffer")).model.count, 123456789)
@@ -278,10 +286,12 @@ class FilesTest(unittest.TestCase):
 
     @in_group(4)
     def test_hashes_and_exports_do_not_depend_on_the_layout(self):
-        hashes, expected = set(), self.folder / "expected"
+        hashes = set()
+        expected = self.folder / "expected"
         write(expected, dict(sorted(Member("plain").update().model.state_dict().items())))
         for layout in LAYOUTS:
-            member, terms = Member(layout).update(), [None] * 4
+            member = Member(layout).update()
+            terms = [None] * 4
             dist.all_gather_object(terms, hash_terms(*member.state))
             hashes.add(tuple(sum(column) % 2**64 for column in zip(*terms, strict=True)))
             for piece_bytes in (16, 1024):

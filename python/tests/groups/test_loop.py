@@ -121,7 +121,8 @@ class LoopTest(GroupTest):
 
     @pytest.mark.full
     def test_features_match_an_unsharded_model_and_survive_kills(self):
-        reference, folder = self.folder(), self.folder()
+        reference = self.folder()
+        folder = self.folder()
         self.run_groups(reference, groups=2, script=[HERE / "feature_loop.py", reference])
         lengths = {"dataset": 12, "loader": 11, "iterable": 11, "stream": 8}
         rows = {name: list(range(length)) for name, length in lengths.items()}

@@ -49,7 +49,8 @@ class MachineTest(ShardedCase):
         return name
 
     def test_group_loses_a_machine_and_no_step(self):
-        faults, hub = Faults(folder := self.folder()), self.namespace("hub")
+        faults = Faults(folder := self.folder())
+        hub = self.namespace("hub")
         ip(f"-n {hub} link add switch up type bridge")
         ip(f"-n {hub} address add 10.9.0.100/24 dev switch")
         cluster = Cluster(self, folder, "10.9.0.100:4600", ["ip", "netns", "exec", hub], detect_ms=3000)
@@ -102,7 +103,8 @@ class MemoryTest(ShardedCase):
         self.assertEqual(subprocess.run(alone, env=os.environ | VARIABLES).returncode, -signal.SIGKILL)
 
         prefixes = [self.limited(number, LIMIT_BYTES) for number in range(8)]
-        faults, cluster = Faults(folder := self.folder()), Cluster(self, folder, detect_ms=10_000)
+        faults = Faults(folder := self.folder())
+        cluster = Cluster(self, folder, detect_ms=10_000)
         faults.arm("kill rank", "step", position=5, step=2)
         for number, prefix in enumerate(prefixes):
             cluster.start_worker(f"w{number}", prefix=prefix)
@@ -116,7 +118,8 @@ class MemoryTest(ShardedCase):
     def test_shadow_copies_that_do_not_fit_are_refused_before_training(self):
         # These programs are forked outside of the control group, so only the ranks count against it.
         prefix = self.limited("small", 200 << 20)
-        faults, cluster = Faults(folder := self.folder()), Cluster(self, folder)
+        faults = Faults(folder := self.folder())
+        cluster = Cluster(self, folder)
         cluster.start_worker("w", devices=2, prefix=prefix)
         cluster.submit([group_python(), *script(folder, "fsdp", 1, 512, 2)], groups=1, size=2)
         self.assertRegex(cluster.muster("wait", "job", code=1), r"shadow copies need \d+ MiB.*--no-shadows")

@@ -15,14 +15,16 @@ class TrainerCase(GroupTest):
 
     def stock(self, size=2, **options):
         """Run the framework's own trainer as torchrun would."""
-        folder, command = self.folder(), self.command("stock", options)
+        folder = self.folder()
+        command = self.command("stock", options)
         flags = f"--nproc={size}", "--max-restarts=0", "--detect-ms=20000"
         launcher = self.launch(folder, *flags, command=command, **VARIABLES)
         self.assertEqual(launcher.wait(), 0, launcher.read())
         return folder
 
     def train(self, *flags, groups=1, size=2, shards=2, kills=(), code=0, **options):
-        folder, (python, *script) = self.folder(), self.command("muster", options)
+        folder = self.folder()
+        python, *script = self.command("muster", options)
         faults = Faults(folder)
         for point, step, position in kills:
             faults.arm("kill program", point, position, step=step)
@@ -39,7 +41,8 @@ class TrainerCase(GroupTest):
         self.assertEqual(checkpoint_files(actual), checkpoint_files(expected))
 
     def assert_matches_stock(self, shards=2, **options):
-        actual, expected = self.train(shards=shards, **options), self.stock(**options)
+        actual = self.train(shards=shards, **options)
+        expected = self.stock(**options)
         # The float32 gradients are scaled and added in another order.
         self.assert_same(actual, expected, tolerance=2e-6)
         return actual, expected

@@ -128,7 +128,8 @@ def run(arguments):
     """Run ``-c CODE`` or a script as the main module."""
     names = vars(sys.modules["__main__"])
     if arguments[0] == "-c":
-        source, file = arguments.pop(1), "<string>"
+        source = arguments.pop(1)
+        file = "<string>"
     else:
         file = names["__file__"] = os.path.abspath(arguments[0])
         source = Path(file).read_bytes()

@@ -76,7 +76,8 @@ def main_frames() -> list[FrameType]:
 
 def is_new_call(frame: FrameType) -> bool:
     """Marks one of PyTorch's frames, and returns whether it was unmarked. A reference would keep its tensors alive."""
-    is_new, frame.f_trace_lines = frame.f_trace_lines, False
+    is_new = frame.f_trace_lines
+    frame.f_trace_lines = False
     return is_new
 
 
@@ -105,7 +106,8 @@ def pending_collective(*, is_in_collective: bool) -> dict[str, Any] | None:
 
 class Probe:
     def __init__(self, c10d: Any, path: str) -> None:
-        self.c10d, self.path = c10d, path
+        self.c10d = c10d
+        self.path = path
         self.pid = 0
         self.stacks_fd = -1
         if signal.getsignal(signal.SIGURG) == signal.SIG_DFL:
@@ -128,7 +130,8 @@ class Probe:
         self.file = os.open(self.path, os.O_WRONLY | os.O_CREAT, 0o600)
         # This fails in a helper process that creates its own process group while the script runs.
         fcntl.lockf(self.file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        self.stopping, self.stopped = threading.Event(), threading.Event()
+        self.stopping = threading.Event()
+        self.stopped = threading.Event()
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {signal.SIGURG})
         try:
             # Unlike a `threading.Thread`, this is invisible to a script that joins all threads.
@@ -161,7 +164,8 @@ class Probe:
         self.stopped.set()
 
     def has_changed(self, name: str, value: object) -> bool:
-        previous, self.previous[name] = self.previous.get(name), value
+        previous = self.previous.get(name)
+        self.previous[name] = value
         return value != previous
 
     def counts(self) -> dict[str, int]:
@@ -201,7 +205,8 @@ class Probe:
             self.progress += 1
         self.num_still += 1
         if self.has_changed("position", (stack, self.progress)) or is_new:
-            self.num_still, self.pending = 0, None
+            self.num_still = 0
+            self.pending = None
         is_incomplete = any(item["last_enqueued_collective"] != item["last_completed_collective"] for item in statuses)
         if is_incomplete and self.num_still == SAMPLES_BEFORE_ENTRIES:
             self.pending = pending_collective(is_in_collective=is_in_collective)
@@ -211,7 +216,8 @@ class Probe:
             calls = [function for file, _, function in stack if file.endswith(COLLECTIVE_FILES)]
             wait = {"operation": calls[-1]}
         clock = time.pthread_getcpuclockid(threading.main_thread().ident or 0)
-        previous_cpu_s, self.cpu_s = self.cpu_s, time.clock_gettime(clock)
+        previous_cpu_s = self.cpu_s
+        self.cpu_s = time.clock_gettime(clock)
         return {
             "stack": stack,
             "wait": wait,

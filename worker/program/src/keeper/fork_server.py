@@ -150,7 +150,8 @@ def strip_launcher(trace: TracebackType | None) -> TracebackType | None:
 
 
 def main() -> None:
-    requests, events = os.fdopen(os.dup(0), "rb", 0), os.fdopen(os.dup(1), "wb", 0)
+    requests = os.fdopen(os.dup(0), "rb", 0)
+    events = os.fdopen(os.dup(1), "wb", 0)
     null = os.open(os.devnull, os.O_RDONLY)
     os.dup2(null, 0)
     os.dup2(2, 1)

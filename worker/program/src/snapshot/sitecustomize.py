@@ -31,7 +31,8 @@ if not os.path.isdir(_FILES):
     with open(os.path.join(os.path.dirname(_HERE), "index.json"), "rb") as _file:
         _HASHES = json.load(_file)["files"]
 
-_get_code, _open_code = SourceFileLoader.get_code, io.open_code
+_get_code = SourceFileLoader.get_code
+_open_code = io.open_code
 
 
 def _read(path: str) -> bytes | None:
@@ -88,7 +89,8 @@ class _DeletedModuleFinder:
 
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
-        entries, last = list(sys.path if path is None else path), name.rpartition(".")[2]
+        entries = list(sys.path if path is None else path)
+        last = name.rpartition(".")[2]
         for position, entry in enumerate(entries):
             if _name_in_folder(entry) is None:
                 continue
