@@ -184,10 +184,8 @@ fn outcome(events: &[Value], num_kills: u32) -> Result<Outcome, String> {
         .next_back()
         .ok_or("the job has no `finished` event")?;
     let text = |name: &str| finished[name].as_str().unwrap_or_default().to_owned();
-    let (first, last) = (
-        times.first().copied().unwrap_or(f64::NAN),
-        times.last().copied().unwrap_or(f64::NAN),
-    );
+    let first = times.first().copied().unwrap_or(f64::NAN);
+    let last = times.last().copied().unwrap_or(f64::NAN);
     Ok(Outcome {
         wall_s: last - first,
         step_s: median(times.windows(2).map(|pair| pair[1] - pair[0])),

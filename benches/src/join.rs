@@ -216,10 +216,8 @@ pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
     )?;
     let num_before = old_world.partition_point(|time| *time < join_time);
     // The step in which the worker starts counts as part of the join.
-    let (before, during_join) = (
-        &old_world[..num_before],
-        &old_world[num_before.saturating_sub(1)..],
-    );
+    let before = &old_world[..num_before];
+    let during_join = &old_world[num_before.saturating_sub(1)..];
     let (Some(last), Some(first)) = (old_world.last(), new_world.first()) else {
         return Err("no steps were recorded before or after the join".to_owned());
     };

@@ -38,7 +38,8 @@ pub(crate) fn time_tcp_copy(megabytes: u64) -> io::Result<f64> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut sender = TcpStream::connect(listener.local_addr()?)?;
     let (mut receiver, _) = listener.accept()?;
-    let (start, mut copy) = (Instant::now(), vec![0; bytes.len()]);
+    let start = Instant::now();
+    let mut copy = vec![0; bytes.len()];
     std::thread::scope(|scope| {
         // If sending fails, the connection closes and the read reports it.
         scope.spawn(move || sender.write_all(&bytes));
@@ -49,7 +50,8 @@ pub(crate) fn time_tcp_copy(megabytes: u64) -> io::Result<f64> {
 
 /// Returns the time in seconds to write and fsync `megabytes` in the temporary directory.
 pub(crate) fn time_write(megabytes: u64) -> io::Result<f64> {
-    let (bytes, folder) = (payload(megabytes), tempfile::tempdir()?);
+    let bytes = payload(megabytes);
+    let folder = tempfile::tempdir()?;
     let start = Instant::now();
     let mut file = File::create(folder.path().join("state"))?;
     file.write_all(&bytes)?;

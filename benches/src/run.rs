@@ -144,15 +144,14 @@ impl Run {
 impl Run {
     /// Sends SIGINT, and returns the time that the run takes to save a checkpoint and exit.
     pub(crate) fn interrupt(mut self) -> Result<Duration, String> {
-        let (pid, start) = (
-            rustix::process::Pid::from_child(&self.child),
-            Instant::now(),
-        );
+        let pid = rustix::process::Pid::from_child(&self.child);
+        let start = Instant::now();
         rustix::process::kill_process(pid, rustix::process::Signal::INT)
             .map_err(|error| error.to_string())?;
         while let WaitOutcome::Event(_) = self.wait(None)? {}
         self.child.wait().map_err(|error| error.to_string())?;
-        let (elapsed, events) = (start.elapsed(), std::mem::take(&mut self.events));
+        let elapsed = start.elapsed();
+        let events = std::mem::take(&mut self.events);
         self.abort();
         match events.iter().any(|event| event["state"] == "interrupted") {
             true => Ok(elapsed),

@@ -77,7 +77,8 @@ fn measure(muster: &Path, num_ranks: usize, rng: &mut Rng) -> Result<[f64; 4], S
 
 /// Measures every world size in each round.
 pub(crate) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
-    let (mut rounds, mut rng) = (WORLD_SIZES.map(|_| Vec::new()), Rng(1));
+    let mut rounds = WORLD_SIZES.map(|_| Vec::new());
+    let mut rng = Rng(1);
     for _ in 0..num_rounds {
         for (num_ranks, rounds) in WORLD_SIZES.iter().zip(&mut rounds) {
             rounds.push(measure(muster, *num_ranks, &mut rng)?);
@@ -103,7 +104,8 @@ pub(crate) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
 pub(crate) fn kills(muster: &Path, num_kills: usize, num_ranks: usize) -> Result<String, String> {
     let num_steps = 20 * num_kills as u64 + 100;
     let num_shards = num_ranks.max(64);
-    let (mut run, mut rng) = (start(muster, num_ranks, num_shards, num_steps)?, Rng(1));
+    let mut run = start(muster, num_ranks, num_shards, num_steps)?;
+    let mut rng = Rng(1);
     next(&mut run, "step")?;
     let pauses = (0..num_kills).map(|_| kill_and_recover(&mut run, &mut rng));
     let pauses = pauses.collect::<Result<Vec<_>, _>>()?;

@@ -35,7 +35,8 @@ fn measure(muster: &Path, megabytes: u64, rng: &mut Rng) -> Result<[f64; 2], Str
 
 /// Alternates between stopping a job that has `megabytes` of state, and writing that many bytes.
 pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
-    let (mut rng, mut rounds) = (Rng(1), Vec::new());
+    let mut rng = Rng(1);
+    let mut rounds = Vec::new();
     for _ in 0..NUM_ROUNDS {
         let write_s = large_state::time_write(megabytes).map_err(|error| error.to_string())?;
         let [step_s, stop_s] = measure(muster, megabytes, &mut rng)?;
@@ -43,10 +44,8 @@ pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
     }
     let cells = [0, 1, 2, 3].map(|column| {
         let values = || rounds.iter().map(|round| round[column]);
-        let (min, max) = (
-            values().fold(f64::MAX, f64::min),
-            values().fold(f64::MIN, f64::max),
-        );
+        let min = values().fold(f64::MAX, f64::min);
+        let max = values().fold(f64::MIN, f64::max);
         format!("{:.2} ({min:.2} to {max:.2})", median(values()))
     });
     Ok(format!(

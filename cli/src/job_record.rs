@@ -55,7 +55,8 @@ pub(crate) enum Place {
 impl Place {
     /// Finds a job. A cluster's job takes precedence over a local run with the same name.
     pub(crate) async fn find(name: &str, locator: &RunLocator) -> Result<Self, Failure> {
-        let (cluster, local) = (&locator.cluster, local_folder(name, locator));
+        let cluster = &locator.cluster;
+        let local = local_folder(name, locator);
         if cluster.has_no_cluster() {
             return (local.map(Self::Local)).ok_or_else(|| past_runs::unknown_job_error(name));
         }
@@ -224,7 +225,8 @@ impl JobRecord {
 }
 
 async fn fetch(name: &str, client: &Client) -> Result<StoredJob, Failure> {
-    let (view, ledger) = (client.job(name).await?, client.ledger(name).await?);
+    let view = client.job(name).await?;
+    let ledger = client.ledger(name).await?;
     let unknown =
         |error| Failure::bad_input(format!("job {name}: {error}; use the coordinator's build"));
     let spec = convert::job_from_proto(ledger.job_spec.clone().unwrap_or_default());
@@ -254,7 +256,8 @@ fn members(folder: &Path) -> Vec<PathBuf> {
 
 fn read_local(name: &str, folder: &Path) -> Result<StoredJob, Failure> {
     let unreadable = |error: &dyn std::error::Error| {
-        let (folder, error) = (folder.display(), error_chain(error));
+        let folder = folder.display();
+        let error = error_chain(error);
         Failure::bad_input(format!("cannot read the run in {folder}: {error}"))
     };
     let scratch = code::private_folder()?;

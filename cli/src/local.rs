@@ -288,10 +288,8 @@ pub(crate) fn worker_spec(
     // The key of an earlier run may belong to another CA.
     let _ = std::fs::remove_file(state.join("identity.pem"));
     let token_file = state.join("token");
-    let (state, token_path) = (
-        state.display().to_string(),
-        token_file.display().to_string(),
-    );
+    let state = state.display().to_string();
+    let token_path = token_file.display().to_string();
     let join = join.join(",");
     let mut arguments = vec![
         "worker", "--tree", "--join", &join, "--name", name, "--state", &state,

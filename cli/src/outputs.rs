@@ -121,7 +121,8 @@ pub(crate) async fn collect(
         }
         return Ok(collected);
     }
-    let (nodes, view) = (client.nodes().await?.nodes, client.job(job).await?);
+    let nodes = client.nodes().await?.nodes;
+    let view = client.job(job).await?;
     let failed = |error| Failure::failed(format!("{}: {error}", destination.display()));
     let staging = create_staging_folder(destination).map_err(failed)?;
     let last_ranks = ledger
@@ -256,7 +257,8 @@ impl Source<'_> {
         into: &Path,
         problems: &mut Vec<String>,
     ) -> io::Result<Fetched> {
-        let (view, worker) = (self.view, self.worker);
+        let view = self.view;
+        let worker = self.worker;
         let entries = view.outputs.iter().rev().filter(|it| it.worker == worker);
         let entries: Vec<&v1::StoredOutputs> = entries.collect();
         let is_current = view.outcome.is_some() && !view.is_storing_outputs;
@@ -325,7 +327,9 @@ impl Source<'_> {
         into: &Path,
         problems: &mut Vec<String>,
     ) -> io::Result<Fetched> {
-        let (client, job, worker) = (self.client, self.job, self.worker);
+        let client = self.client;
+        let job = self.job;
+        let worker = self.worker;
         let mut file = tempfile::tempfile_in(into.parent().unwrap_or(into))?;
         let archive = stored.and_then(|it| Some((&it.folder, it.file.as_ref()?)));
         let Some((folder, archive)) = archive else {

@@ -70,7 +70,8 @@ pub(crate) async fn attempt(
             0 => "its initial state".to_owned(),
             step => format!("the checkpoint of step {step}"),
         };
-        let (name, step) = (&job.name, request.step);
+        let name = &job.name;
+        let step = request.step;
         eprint_line(&format!("replaying {name} from {start} to step {step}"));
     }
     for span in spans(job, &records, replayed.first_step, request) {

@@ -73,7 +73,8 @@ impl Connection {
                 Err(status) if is_retryable(&status) => return Err(status),
                 Err(refusal) => {
                     if let Some(connector) = Connector::stored_login_for(&refusal) {
-                        (self.connector, self.open) = (connector, None);
+                        self.connector = connector;
+                        self.open = None;
                     }
                 }
                 Ok(_) => {}

@@ -222,7 +222,8 @@ fn manifest_error(
     ledger: &v1::LedgerReply,
     hashes: &BTreeMap<(u64, u64), &str>,
 ) -> Option<String> {
-    let (history, step) = (manifest.history, manifest.step);
+    let history = manifest.history;
+    let step = manifest.step;
     let actual_hash = Manifest::from(manifest.clone()).hash();
     let Some(committed) = hashes.get(&(history, step)) else {
         return Some(format!(

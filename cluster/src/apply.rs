@@ -357,7 +357,8 @@ impl ClusterState {
 
     fn scale(&mut self, name: JobName, max: u32) -> CommandResult {
         let job = self.job_mut(&name)?;
-        let (min, shards) = (job.spec.workers.min, job.spec.num_shards);
+        let min = job.spec.workers.min;
+        let shards = job.spec.num_shards;
         let limit = job.spec.max_ranks();
         if max < min || max > limit || job.spec.usable_ranks(max) != max {
             if let Some(groups) = job.spec.groups() {

@@ -331,7 +331,8 @@ mod tests {
         let texts = stems.map(|stem| ["a", "m", "m-", "z"].map(|end| format!("{stem}{end}")));
         let texts = texts.as_flattened();
         for (a, b) in texts.iter().flat_map(|a| texts.iter().map(move |b| (a, b))) {
-            let (first, second) = (JobName::new(a).unwrap(), JobName::new(b).unwrap());
+            let first = JobName::new(a).unwrap();
+            let second = JobName::new(b).unwrap();
             assert_eq!((first.cmp(&second), first == second), (a.cmp(b), a == b));
         }
     }

@@ -337,7 +337,8 @@ impl Arrangement {
 impl fmt::Display for Arrangement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let depths = || self.pipelines.iter().map(Vec::len);
-        let (min, max) = (depths().min().unwrap_or(1), depths().max().unwrap_or(1));
+        let min = depths().min().unwrap_or(1);
+        let max = depths().max().unwrap_or(1);
         match (self.strategy, self.pipelines.len()) {
             (FetchStrategy::PerSection, _) => f.write_str("segments"),
             _ if max == 1 => f.write_str("1 stage"),

@@ -67,7 +67,8 @@ pub fn split(range: IndexRange) -> Option<(IndexRange, IndexRange)> {
 /// of a power of two, cut off at the last shard.
 #[must_use]
 pub fn is_node(num_shards: u32, range: IndexRange) -> bool {
-    let (start, end) = (u64::from(range.start), u64::from(range.end));
+    let start = u64::from(range.start);
+    let end = u64::from(range.end);
     let block = end.saturating_sub(start).next_power_of_two();
     start < end && start & (block - 1) == 0 && end == (start + block).min(num_shards.into())
 }
@@ -128,7 +129,8 @@ pub fn union(shards: &[IndexRange]) -> Vec<IndexRange> {
 pub fn intersection(first: &[IndexRange], second: &[IndexRange]) -> Vec<IndexRange> {
     let common = first.iter().flat_map(|a| {
         second.iter().filter_map(move |b| {
-            let (start, end) = (a.start.max(b.start), a.end.min(b.end));
+            let start = a.start.max(b.start);
+            let end = a.end.min(b.end);
             (start < end).then_some(IndexRange { start, end })
         })
     });
@@ -179,7 +181,8 @@ pub fn split_evenly(num_shards: u32, num_ranks: u32) -> Option<Vec<IndexRange>> 
     if num_ranks == 0 || num_ranks > num_shards {
         return None;
     }
-    let (base, num_longer) = (num_shards / num_ranks, num_shards % num_ranks);
+    let base = num_shards / num_ranks;
+    let num_longer = num_shards % num_ranks;
     let mut start = 0;
     let ranges = (0..num_ranks).map(|rank| {
         let end = start + base + u32::from(rank < num_longer);

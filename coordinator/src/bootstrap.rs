@@ -281,7 +281,8 @@ pub(crate) fn initial_identity(
         .iter()
         .find(|(_, address)| is_wildcard_address(address))
     {
-        let (id, address) = (id.0, address.clone());
+        let id = id.0;
+        let address = address.clone();
         return Err(BootstrapError::WildcardAddress { id, address });
     }
     if !matches!(initial_members.len(), 1 | 3 | 5) {

@@ -101,7 +101,8 @@ mod tests {
     #[tokio::test]
     async fn only_files_of_removed_jobs_are_deleted_and_only_once_no_backup_reads_them() {
         let data = tempfile::tempdir().unwrap();
-        let (events, log_folder) = (data.path().join("events"), data.path().join("logs"));
+        let events = data.path().join("events");
+        let log_folder = data.path().join("logs");
         let on_failure = |error| panic!("{error}");
         let event_files =
             EventFiles::open(&events, 1, [].into(), Default::default(), on_failure).unwrap();

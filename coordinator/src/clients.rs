@@ -84,7 +84,8 @@ impl ClientsService {
         consistency: Consistency,
         job: &str,
     ) -> Result<(v1::JobView, JobKey), Status> {
-        let (text, reader) = (job.to_owned(), caller.clone());
+        let text = job.to_owned();
+        let reader = caller.clone();
         let found = self.driver.read(consistency, move |coordinator, _| {
             reader.resolve_job_in(coordinator, &text).map(|name| {
                 let key = coordinator.job_key(&convert::job_name(&name).ok()?)?;

@@ -87,7 +87,8 @@ impl Disk {
         let Some(reserve) = &self.0 else {
             return Pressure::None;
         };
-        let (held, target) = (reserve.held(), reserve.target_bytes);
+        let held = reserve.held();
+        let target = reserve.target_bytes;
         if held <= target / 8 {
             Pressure::Critical
         } else if held <= target - target / 4 {
@@ -137,7 +138,8 @@ impl Disk {
         let Some(reserve) = &self.0 else {
             return write();
         };
-        let (mut num_bytes, mut is_reported) = (MIN_RELEASE_BYTES, false);
+        let mut num_bytes = MIN_RELEASE_BYTES;
+        let mut is_reported = false;
         loop {
             let error = match write() {
                 Err(error) if is_full(&error) => error,

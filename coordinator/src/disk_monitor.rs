@@ -11,7 +11,8 @@ const TRANSFER_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Runs until the future is dropped.
 pub(crate) async fn run(driver: Handle) {
-    let (mut reported, mut next_transfer) = (None, Instant::now());
+    let mut reported = None;
+    let mut next_transfer = Instant::now();
     loop {
         let shortage = driver.disk.check().await.err();
         let shortage = shortage.map(|status| status.message().to_owned());

@@ -189,8 +189,11 @@ impl Driver {
         // After a stall, the state machine must see the gap rather than a burst of ticks that hides
         // it.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut shutdown_at, mut exit_deadline) = (None::<Instant>, None::<Instant>);
-        let (mut reports, mut peers, mut calls) = (Vec::new(), Vec::new(), Vec::new());
+        let mut shutdown_at = None::<Instant>;
+        let mut exit_deadline = None::<Instant>;
+        let mut reports = Vec::new();
+        let mut peers = Vec::new();
+        let mut calls = Vec::new();
         loop {
             if exit_deadline.is_none()
                 && shutdown_at.is_some_and(|start| !self.must_keep_serving(start.elapsed()))
@@ -225,7 +228,8 @@ impl Driver {
                     }
                 }
             }
-            let (coordinator, disk) = (&self.components.coordinator, &self.components.disk);
+            let coordinator = &self.components.coordinator;
+            let disk = &self.components.disk;
             let released = self.held_records.release(coordinator, disk.pressure());
             self.inputs.extend(released);
             self.step()?;

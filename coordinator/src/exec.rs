@@ -56,7 +56,8 @@ impl ExecService {
     }
 
     async fn serve(&self, kind: Kind, call: Request<Inputs>) -> Reply<ReplyStream<v1::ExecOutput>> {
-        let (caller, mut inputs) = (Principal::of(&call)?, call.into_inner());
+        let caller = Principal::of(&call)?;
+        let mut inputs = call.into_inner();
         let leadership = self.driver.leadership().borrow().clone();
         leadership.require_leader()?;
         let Some(Input::Open(mut request)) = first_message(&mut inputs).await?.input else {
@@ -164,7 +165,8 @@ impl ExecService {
     /// Cancels a job on behalf of the caller once the sender of `is_kept` is dropped unused.
     fn cancel_unless_kept(&self, caller: &Principal, job: &str, is_kept: oneshot::Receiver<()>) {
         let Ok(job) = JobName::new(job) else { return };
-        let (driver, actor) = (self.driver.clone(), caller.actor());
+        let driver = self.driver.clone();
+        let actor = caller.actor();
         task::spawn(async move {
             if is_kept.await.is_err() {
                 let reason = StopReason::Cancelled;
@@ -182,7 +184,8 @@ impl ExecService {
         request: &v1::ExecRequest,
     ) -> Result<ExecTarget, Status> {
         check_role(caller)?;
-        let (name, rank) = (request.job.clone(), request.rank);
+        let name = request.job.clone();
+        let rank = request.rank;
         let found = self.driver.read_linearizable(move |coordinator, _| {
             let job = coordinator.job(&JobName::new(&name).ok()?)?;
             Some((job.spec.owner.clone(), coordinator.exec_target(&name, rank)))
@@ -267,7 +270,8 @@ impl Exec for ExecService {
     }
 
     async fn read_input(&self, request: Request<v1::ExecTicket>) -> Reply<Self::ReadInputStream> {
-        let (caller, ticket) = (Principal::of(&request)?, request.into_inner().ticket);
+        let caller = Principal::of(&request)?;
+        let ticket = request.into_inner().ticket;
         let inputs = self
             .tickets
             .redeem(&caller, &ticket, |it| it.inputs.take())?;
@@ -278,7 +282,8 @@ impl Exec for ExecService {
         &self,
         request: Request<Streaming<v1::ExecOutput>>,
     ) -> Reply<v1::EndOfData> {
-        let (caller, mut outputs) = (Principal::of(&request)?, request.into_inner());
+        let caller = Principal::of(&request)?;
+        let mut outputs = request.into_inner();
         let mut next = first_message(&mut outputs).await?.output;
         let Some(Output::Ticket(ticket)) = &next else {
             return Err(Status::invalid_argument(

@@ -59,7 +59,8 @@ impl DeliveredUntil {
     /// Loads the time from the data directory. Events that occurred while no hooks were configured
     /// are never delivered.
     pub(crate) fn open(data: &Path, has_hooks: bool) -> Self {
-        let (file, now) = (data.join("hooks"), wall_ms());
+        let file = data.join("hooks");
+        let now = wall_ms();
         let until = fs::read_to_string(&file).ok().filter(|_| has_hooks);
         let until = until.and_then(|text| text.trim().parse::<u64>().ok());
         let delivered = Self {
@@ -77,7 +78,8 @@ impl DeliveredUntil {
     /// Advances the time to `until`, capped at the local time because the value may come from a
     /// leader whose clock is ahead. The time goes back only after this machine's clock has.
     pub(crate) fn advance(&self, until: u64) {
-        let (now, previous) = (wall_ms(), self.get());
+        let now = wall_ms();
+        let previous = self.get();
         let until = until.min(now);
         if until > previous || previous > now {
             self.until.store(until, Ordering::Relaxed);
@@ -125,7 +127,8 @@ pub(crate) async fn watch(
             queues = hooks.iter().cloned().map(Queue::start).collect();
             // Wait until the files contain the events of all applied entries.
             event_files.wait_written().await;
-            let (folder, until) = (event_files.folder().to_owned(), delivered.get());
+            let folder = event_files.folder().to_owned();
+            let until = delivered.get();
             let undelivered =
                 crate::task::spawn_blocking(move || undelivered_messages(&folder, until)).await;
             let undelivered = undelivered.unwrap_or_default().into_iter();

@@ -288,7 +288,8 @@ mod tests {
             clients.push(TcpStream::connect(address).await.unwrap());
             connections.next().await.unwrap()
         };
-        let (first, second) = (next().await, next().await);
+        let first = next().await;
+        let second = next().await;
         let mut third = next().await.unwrap();
         // The guard closes a refused connection automatically.
         assert_eq!(third.read(&mut [0; 8]).await.unwrap(), 0);

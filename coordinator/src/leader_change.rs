@@ -21,7 +21,8 @@ impl LeaderChange {
         if leader == self.leader {
             return false;
         }
-        let (id, last_term) = (new_leader.0, self.term);
+        let id = new_leader.0;
+        let last_term = self.term;
         let reason = match self.leader {
             None => format!("member {id} is the first leader seen by this member, in term {term}"),
             Some(previous) => format!(

@@ -346,7 +346,8 @@ mod tests {
             ..Default::default()
         };
         for seq in [1, 1, 3] {
-            let (job, record) = ("digits".to_owned(), Some(record(seq)));
+            let job = "digits".to_owned();
+            let record = Some(record(seq));
             logs.append_numbered(v1::PeerLine { job, record }).await;
         }
         assert_eq!(stored_lines(&logs).await, [(1, "1".to_owned())]);

@@ -126,7 +126,8 @@ async fn backfill(
     worker: &str,
     now: u64,
 ) -> Result<(), Status> {
-    let (store, name) = (Arc::clone(metrics_store), worker.to_owned());
+    let store = Arc::clone(metrics_store);
+    let name = worker.to_owned();
     let last = run_blocking(move || store.last_sample_time(&name)).await?;
     if now.saturating_sub(last) <= BACKFILL_THRESHOLD_S {
         return Ok(());
@@ -137,7 +138,8 @@ async fn backfill(
         ..v1::CurvesRequest::default()
     };
     let curves = member.curves(stale_request(request)).await?.into_inner();
-    let (store, name) = (Arc::clone(metrics_store), worker.to_owned());
+    let store = Arc::clone(metrics_store);
+    let name = worker.to_owned();
     run_blocking(move || store.backfill(&name, &curves)).await
 }
 

@@ -48,7 +48,8 @@ pub fn read_stored_job(
     for (number, data) in members.iter().enumerate() {
         if let Some(identity) = Identity::read(data).map_err(BootstrapError::from)? {
             // Opening a store locks and repairs it.
-            let (path, copy) = (data.join("log"), scratch.join(number.to_string()));
+            let path = data.join("log");
+            let copy = scratch.join(number.to_string());
             copy_folder(&path, &copy).map_err(|source| Error::Io { path, source })?;
             logs.push((data, identity, Store::open(&copy)?.1));
         }
@@ -103,7 +104,8 @@ fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if from.is_dir() {
             copy_folder(&from, &to)?;
         } else {

@@ -76,7 +76,8 @@ impl Operators for OperatorsService {
         &self,
         request: Request<v1::TransferRequest>,
     ) -> Result<Response<v1::TransferReply>, Status> {
-        let (caller, to) = (Principal::of(&request)?, request.get_ref().to);
+        let caller = Principal::of(&request)?;
+        let to = request.get_ref().to;
         let target = if to == 0 {
             String::new()
         } else {
@@ -128,7 +129,8 @@ impl Operators for OperatorsService {
 async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupReply, Status> {
     let state = driver.read_local(|coordinator, _| {
         let options = coordinator.options();
-        let (status, members) = (coordinator.status(), coordinator.members().clone());
+        let status = coordinator.status();
+        let members = coordinator.members().clone();
         let stranded = coordinator.stranded_workers();
         let ids = (coordinator.cluster_id(), options.cluster_id);
         (ids, options.id, status, members, stranded)
@@ -272,7 +274,8 @@ async fn change_group(
     let Reply::Changed(membership) = reply? else {
         return Err(Status::internal("unexpected reply to a membership change"));
     };
-    let (voters, learners) = (membership.voters.len(), membership.learners.len());
+    let voters = membership.voters.len();
+    let learners = membership.learners.len();
     let new_id = membership.learners.iter().max().map_or(0, |id| id.0);
     let message = match change {
         Change::Remove(id) => format!(

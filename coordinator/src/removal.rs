@@ -19,10 +19,8 @@ const MAX_ENTRY_BYTES: usize = 256 << 10;
 pub(crate) async fn catalog(driver: &Handle) -> Result<Catalog, Status> {
     let read = driver.read_linearizable(|coordinator, _| {
         let options = coordinator.options();
-        let (parent, resolve_job) = (
-            options.checkpoints.clone(),
-            Arc::clone(&options.resolve_job),
-        );
+        let parent = options.checkpoints.clone();
+        let resolve_job = Arc::clone(&options.resolve_job);
         let snapshot = coordinator.snapshot();
         move || Catalog::new(&snapshot, &parent, &resolve_job)
     });
@@ -39,7 +37,8 @@ pub(crate) async fn commit(
 ) -> Result<(), Status> {
     let mut remaining = plan.into_iter();
     while !remaining.as_slice().is_empty() {
-        let (mut jobs, mut num_bytes) = (Vec::new(), 0);
+        let mut jobs = Vec::new();
+        let mut num_bytes = 0;
         while num_bytes < MAX_ENTRY_BYTES
             && let Some(files) = remaining.next()
         {

@@ -76,7 +76,8 @@ pub(crate) fn event_summary(event: &EventKind) -> Option<String> {
 
 /// Returns the reply to changing a job's maximum number of ranks.
 pub(crate) fn scale_reply(job: &v1::JobView, max: u32) -> String {
-    let (name, current_size) = (&job.job, format_ranks(job.world_size));
+    let name = &job.job;
+    let current_size = format_ranks(job.world_size);
     match JobState::parse(&job.state) {
         Some(JobState::Running | JobState::Stopping) if job.is_storing_outputs => {
             format!("job {name} ends once its outputs are stored; nothing changes")

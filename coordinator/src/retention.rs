@@ -187,7 +187,8 @@ impl Enforcer {
             };
             for (Removal { job, reason }, folder) in self.driver.read_local(removed).await? {
                 let note = folder.map(|folder| format!("; its checkpoints remain in {folder:?}"));
-                let (name, note) = (job.key.name, note.unwrap_or_default());
+                let name = job.key.name;
+                let note = note.unwrap_or_default();
                 tracing::info!("job {name}: removed, because {reason}{note}");
             }
         }

@@ -123,7 +123,8 @@ pub async fn serve_with_disk(
     } = resources::open(&options, address, keyring.clone(), &connector, open_disk).await?;
     // Dropping this set aborts its tasks.
     let mut tasks = JoinSet::new();
-    let (event_files, logs) = (components.event_files.clone(), components.logs.clone());
+    let event_files = components.event_files.clone();
+    let logs = components.logs.clone();
     let cleanup = &components.cleanup;
     tasks.spawn(task::boxed(cleanup.task(
         event_files.clone(),

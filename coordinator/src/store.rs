@@ -344,7 +344,8 @@ fn read_head(folder: &Path, engine: &Engine) -> Result<Option<Head>, StoreError>
 }
 
 fn read_log(folder: &Path, engine: &Engine, head: &Head) -> Result<Vec<Entry>, StoreError> {
-    let (start, last) = (head.start.index, head.last);
+    let start = head.start.index;
+    let last = head.last;
     let first = catch_panic(folder, || Ok(engine.first_index(RAFT_GROUP_ID)))?;
     // Entries past the last index are left over from before a snapshot was restored.
     let first = first.filter(|first| *first <= last).unwrap_or(last + 1);

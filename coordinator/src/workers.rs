@@ -166,7 +166,8 @@ impl Workers for WorkersService {
             self.warn_once(&warning);
         }
         let refuse = {
-            let (refusals, directives) = (self.refusals.clone(), directives.clone());
+            let refusals = self.refusals.clone();
+            let directives = directives.clone();
             move |reason: String| {
                 refusals.count(from, &reason);
                 let refused = v1::Refused {
@@ -231,7 +232,8 @@ impl Workers for WorkersService {
         };
         let jobs = AllowedJobs::of(&Principal::of(&request)?);
         let items = request.into_inner();
-        let (driver, logs) = (self.driver.clone(), self.logs.clone());
+        let driver = self.driver.clone();
+        let logs = self.logs.clone();
         let mut acks = self.driver.acks.subscribe();
         let handle = self.driver.clone();
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_ACKS);

@@ -98,7 +98,9 @@ impl LogEntry {
 
 fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
     use v1::stamped_command::Command as Wire;
-    let (mut job_spec, mut secrets, mut new_job_id) = (None, None, Vec::new());
+    let mut job_spec = None;
+    let mut secrets = None;
+    let mut new_job_id = Vec::new();
     let mut auto_drain = None;
     let command = match &stamped.command {
         Command::Submit { submission, spec } => {

@@ -165,7 +165,8 @@ impl LeaderResolver {
         if self.configured[index] == self.current() {
             index = next(index);
         }
-        (self.index, self.redirect) = (index, None);
+        self.index = index;
+        self.redirect = None;
         self.rejected_by.clear();
         Retry::AfterDelay
     }

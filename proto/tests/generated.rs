@@ -21,7 +21,8 @@ fn generated_code_matches_proto_files() {
     }
     let text = fs::read_to_string(crate_folder.join("src/generated/muster.v1.rs")).unwrap();
     let (head, code) = text.split_once('\n').unwrap();
-    let (messages, code) = (messages.finalize(), blake3::hash(code.as_bytes()));
+    let messages = messages.finalize();
+    let code = blake3::hash(code.as_bytes());
     assert_eq!(
         head,
         format!("// Made by proto/generate: messages {messages}, code {code}"),

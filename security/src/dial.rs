@@ -59,7 +59,8 @@ pub async fn trusted_root(address: &str, token: &JoinToken) -> Result<Digest, St
         let stream = connect(TcpStream::connect(address).await?, PinnedRoot(None), None).await?;
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let chain = Chain::new(certificates.iter().map(|der| der.to_vec()))?;
-        let (root, proof) = (chain.root(), token.proof(&chain.root()));
+        let root = chain.root();
+        let proof = token.proof(&chain.root());
         let has_proof = EndEntityCert::try_from(&chain.certificates()[0])
             .is_ok_and(|leaf| leaf.valid_dns_names().any(|name| name == proof));
         match has_proof {

@@ -23,7 +23,8 @@ pub fn create_private_folder(folder: &Path) -> Result<(), Error> {
 /// Returns an error if the path does not exist, or if its mode cannot be changed.
 pub fn restrict(path: &Path, allowed: u32) -> std::io::Result<()> {
     let metadata = fs::symlink_metadata(path)?;
-    let (mode, excess) = (metadata.permissions().mode() & 0o7777, 0o777 & !allowed);
+    let mode = metadata.permissions().mode() & 0o7777;
+    let excess = 0o777 & !allowed;
     if metadata.is_symlink() || mode & excess == 0 {
         return Ok(());
     }

@@ -52,7 +52,8 @@ pub async fn join_with_key(
         public_key: key.public().to_vec(),
         machine: machine.map(Into::into),
     };
-    let (start, mut last_warning) = (Instant::now(), Instant::now());
+    let start = Instant::now();
+    let mut last_warning = Instant::now();
     let mut mismatched = BTreeSet::new();
     loop {
         let address = resolver.current().to_owned();

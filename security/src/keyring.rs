@@ -331,7 +331,8 @@ impl Keyring {
         }
         let has_new_authority = !reply.authorities.is_empty();
         for v1::AuthorityChain { number, chain } in reply.authorities {
-            let (key, chain) = (key.clone(), Chain::new(chain)?);
+            let key = key.clone();
+            let chain = Chain::new(chain)?;
             self.store_authority(Authority { number, key, chain })?;
         }
         Ok(has_new_authority)
@@ -350,7 +351,8 @@ impl Keyring {
             Some(authority) => authority,
             None => inner.active()?,
         };
-        let (root, now) = (authority.root(), SystemTime::now());
+        let root = authority.root();
+        let now = SystemTime::now();
         if let Some((issued, certified)) = inner.certificates.get(&root)
             && now
                 .duration_since(*issued)

@@ -68,7 +68,8 @@ impl Login {
         KeyFile::read(path, |file| {
             let coordinators: String = file.field("coordinators")?;
             let coordinators = coordinators.split(',').map(str::to_owned).collect();
-            let (token_id, created_ms) = (file.field("token")?, file.field("created")?);
+            let token_id = file.field("token")?;
+            let created_ms = file.field("created")?;
             Ok(Self {
                 created_ms,
                 path: Some(path.to_owned()),

@@ -30,7 +30,8 @@ impl SharedSecret {
     /// Derives a secret from text that a person may have chosen. This is slow on purpose.
     #[must_use]
     pub fn stretch(text: &[u8]) -> Self {
-        let (algorithm, mut key) = (pbkdf2::PBKDF2_HMAC_SHA256, [0; 32]);
+        let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
+        let mut key = [0; 32];
         pbkdf2::derive(algorithm, PBKDF2_ITERATIONS, PROTOCOL, text, &mut key);
         Self(key)
     }
@@ -131,7 +132,8 @@ impl Session {
 
     /// Decrypts the peer's next message. Returns `None` for anything else.
     pub fn open(&mut self, sealed: &[u8]) -> Option<Vec<u8>> {
-        let (number, sealed) = (self.num_received.to_string(), hex::decode(sealed).ok()?);
+        let number = self.num_received.to_string();
+        let sealed = hex::decode(sealed).ok()?;
         let message = self.receive_key.open(&number, &sealed)?;
         self.num_received += 1;
         Some(message)
@@ -152,7 +154,8 @@ mod tests {
             own.finish(peer, secret.as_ref(), context).unwrap()
         };
         let [a, b] = [(); 2].map(|()| KeyExchange::new().unwrap());
-        let (a_key, b_key) = (a.public().to_vec(), b.public().to_vec());
+        let a_key = a.public().to_vec();
+        let b_key = b.public().to_vec();
         (finish(a, &b_key, near), finish(b, &a_key, far))
     }
 

@@ -73,7 +73,8 @@ async fn login_from_one_member_is_verified_by_another_but_not_by_another_cluster
 async fn login_from_before_a_rotation_still_verifies_a_member_that_joined_after_it() {
     let (_first_data, first) = founder();
     let login = login(&first);
-    let (old_root, new_root) = (login.root(), first.add_root().unwrap());
+    let old_root = login.root();
+    let new_root = first.add_root().unwrap();
     let (request, _) = founder().1.request().unwrap();
     let before_the_entry = first.grant(&request, &[old_root]).unwrap();
     assert_eq!(before_the_entry.authorities.len(), 1);
@@ -103,7 +104,8 @@ async fn longest_chain_of_members_works_and_a_longer_one_is_refused() {
 
 #[test]
 fn wrong_clock_is_named_and_a_worker_cannot_pose_as_a_coordinator() {
-    let (authority, key) = (Authority::new_root(1).unwrap(), Key::generate().unwrap());
+    let authority = Authority::new_root(1).unwrap();
+    let key = Key::generate().unwrap();
     let now = SystemTime::now();
     let verify = |actor: Actor, time| {
         let chain = authority.issue(key.public(), &actor, &[], (now, DAY));
@@ -125,8 +127,10 @@ fn wrong_clock_is_named_and_a_worker_cannot_pose_as_a_coordinator() {
 
 #[test]
 fn certificate_that_expired_a_month_ago_still_identifies_its_key() {
-    let (authority, key) = (Authority::new_root(1).unwrap(), Key::generate().unwrap());
-    let (actor, now) = (Actor::new(Role::Worker, "a"), SystemTime::now());
+    let authority = Authority::new_root(1).unwrap();
+    let key = Key::generate().unwrap();
+    let actor = Actor::new(Role::Worker, "a");
+    let now = SystemTime::now();
     let chain = authority.issue(key.public(), &actor, &[], (now - 31 * DAY, DAY));
     let peer = PeerCertificate::verify(&chain.unwrap(), at(now)).unwrap();
     assert_eq!((peer.key, peer.is_expired), (key.id(), true));
@@ -134,7 +138,8 @@ fn certificate_that_expired_a_month_ago_still_identifies_its_key() {
 
 #[test]
 fn holder_of_a_certificate_cannot_issue_others() {
-    let (root, key) = (Authority::new_root(1).unwrap(), Key::generate().unwrap());
+    let root = Authority::new_root(1).unwrap();
+    let key = Key::generate().unwrap();
     let expiry = (SystemTime::now(), DAY);
     let chain = root.issue(key.public(), &Actor::new(Role::Worker, "a"), &[], expiry);
     let forger = Authority {

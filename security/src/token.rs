@@ -106,7 +106,8 @@ impl JoinToken {
         if let Some(text) = &self.preshared {
             return text.clone();
         }
-        let (secret, root) = (hex::encode(self.secret), hex::encode(self.root));
+        let secret = hex::encode(self.secret);
+        let root = hex::encode(self.root);
         format!("{PREFIX}{}.{secret}.{root}", self.id())
     }
 }

@@ -49,7 +49,8 @@ pub struct Packed {
 /// # Errors
 /// Returns an error if a name leaves `root`, or reading or writing fails in the middle of a file.
 pub fn pack_readable(root: &Path, files: &[PathBuf], out: impl Write) -> io::Result<Packed> {
-    let (mut builder, mut failures) = (tar::Builder::new(out), Vec::new());
+    let mut builder = tar::Builder::new(out);
+    let mut failures = Vec::new();
     let mut hashes = BTreeMap::new();
     for name in files {
         check_name(name)?;
@@ -77,7 +78,8 @@ pub fn pack_readable(root: &Path, files: &[PathBuf], out: impl Write) -> io::Res
 pub fn digest(root: &Path, files: &[PathBuf]) -> io::Result<String> {
     let mut hashes = BTreeMap::new();
     for name in files {
-        let (path, mut hasher) = (root.join(name), blake3::Hasher::new());
+        let path = root.join(name);
+        let mut hasher = blake3::Hasher::new();
         let hash = File::open(&path).and_then(|file| Ok(hasher.update_reader(file)?.finalize()));
         hashes.insert(name, hash.map_err(|error| with_path(&path, &error))?);
     }
@@ -136,7 +138,8 @@ pub fn create_dirs(root: &Path, name: &Path) -> io::Result<()> {
 /// # Errors
 /// Returns an error that names a directory that cannot be read.
 pub fn list(root: &Path, skip: impl Fn(&Path) -> bool) -> io::Result<Vec<(PathBuf, Metadata)>> {
-    let (mut found, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+    let mut found = Vec::new();
+    let mut pending = vec![PathBuf::new()];
     while let Some(folder) = pending.pop() {
         let path = root.join(&folder);
         let entries = match fs::read_dir(&path) {
@@ -200,7 +203,8 @@ fn append_file(
     file: File,
 ) -> io::Result<Option<blake3::Hash>> {
     let metadata = file.metadata()?;
-    let (is_executable, size) = (metadata.permissions().mode() & 0o100 != 0, metadata.len());
+    let is_executable = metadata.permissions().mode() & 0o100 != 0;
+    let size = metadata.len();
     let mut header = header(EntryType::Regular, is_executable, size);
     let mut contents = Hashing(file.take(size), blake3::Hasher::new());
     let padded = (&mut contents).chain(io::repeat(0)).take(size);
@@ -283,7 +287,8 @@ mod tests {
     #[test]
     fn equal_contents_give_equal_archives() {
         let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let (first, second) = (first.path(), second.path());
+        let first = first.path();
+        let second = second.path();
         let long = "n".repeat(200);
         fs::create_dir(first.join("empty")).unwrap();
         fs::write(first.join(&long), "text").unwrap();
@@ -298,7 +303,8 @@ mod tests {
     #[test]
     fn nothing_is_written_outside_the_destination() {
         let root = tempfile::tempdir().unwrap();
-        let (into, outside) = (root.path().join("into"), root.path().join("outside"));
+        let into = root.path().join("into");
+        let outside = root.path().join("outside");
         fs::create_dir(&into).unwrap();
         fs::create_dir(&outside).unwrap();
         symlink(&outside, into.join("folder")).unwrap();
@@ -328,7 +334,8 @@ mod tests {
         let root = root.path();
         fs::write(root.join("a"), "text").unwrap();
         symlink("cycle", root.join("cycle")).unwrap();
-        let (names, mut archive) = (["gone", "cycle", "a"].map(PathBuf::from), Vec::new());
+        let names = ["gone", "cycle", "a"].map(PathBuf::from);
+        let mut archive = Vec::new();
         let result = pack_readable(root, &names, &mut archive).unwrap();
         let failed: Vec<PathBuf> = result.failures.into_iter().map(|(name, _)| name).collect();
         assert_eq!(failed, [PathBuf::from("cycle")]);

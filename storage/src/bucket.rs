@@ -160,7 +160,8 @@ impl Store for Bucket {
     fn list(&self) -> Result<Vec<Object>, Error> {
         let client = &self.client;
         self.run("list", None, async |path| {
-            let (mut entries, mut all) = (client.backend.list(Some(&path)), Children::default());
+            let mut entries = client.backend.list(Some(&path));
+            let mut all = Children::default();
             while let Some(meta) = within(client.timeout, entries.try_next()).await? {
                 all.objects.extend(self.object(&meta));
             }
@@ -173,7 +174,8 @@ impl Store for Bucket {
         self.run("list", None, async |path| {
             let request = client.backend.list_with_delimiter(Some(&path));
             let listing = within(client.timeout, request).await?;
-            let (objects, folders) = (listing.objects.iter(), listing.common_prefixes.iter());
+            let objects = listing.objects.iter();
+            let folders = listing.common_prefixes.iter();
             let children = Children {
                 objects: objects.filter_map(|meta| self.object(meta)).collect(),
                 folders: folders

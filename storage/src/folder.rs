@@ -35,7 +35,8 @@ impl Folder {
     /// # Errors
     /// Returns an error if a file system operation fails.
     pub fn put_new(&self, name: &str, parts: &[&[u8]]) -> Result<bool, Error> {
-        let (folder, path) = (&self.0, self.path(name)?);
+        let folder = &self.0;
+        let path = self.path(name)?;
         create_durably(folder)?;
         let (temporary, file) = create_temporary(folder, name)?;
         let link_result = write_durably(file, parts)
@@ -184,7 +185,8 @@ impl Store for Folder {
 }
 
 fn object(name: String, metadata: &Metadata) -> Object {
-    let (seconds, nanoseconds) = (metadata.mtime(), metadata.mtime_nsec());
+    let seconds = metadata.mtime();
+    let nanoseconds = metadata.mtime_nsec();
     let bytes = metadata.len();
     Object {
         name,

@@ -130,7 +130,8 @@ impl Location {
             Self::Bucket(url) => {
                 let split = url.prefix.rsplit_once('/');
                 let (prefix, name) = split.unwrap_or(("", url.prefix.as_str()));
-                let (prefix, name) = (prefix.to_owned(), name.to_owned());
+                let prefix = prefix.to_owned();
+                let name = name.to_owned();
                 (!name.is_empty()).then_some((Self::Bucket(BucketUrl { prefix, ..url }), name))
             }
         }

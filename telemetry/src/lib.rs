@@ -141,7 +141,9 @@ impl Drop for ExportGuard {
             return;
         };
         let (sender, done) = channel();
-        let (spans, logs, metrics) = (&pipelines.spans, &pipelines.logs, &pipelines.metrics);
+        let spans = &pipelines.spans;
+        let logs = &pipelines.logs;
+        let metrics = &pipelines.metrics;
         let flushes: [Option<Box<dyn FnOnce() + Send>>; 3] = [
             spans
                 .as_ref()

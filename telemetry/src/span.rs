@@ -164,7 +164,8 @@ mod tests {
             attributes: Vec::new(),
             error: None,
         };
-        let (coordinator, rank) = (Trace([7; 16]), Trace::from_id(&[7; 16]).unwrap());
+        let coordinator = Trace([7; 16]);
+        let rank = Trace::from_id(&[7; 16]).unwrap();
         let world = coordinator.span_data(span(SpanKey::World(3), SpanKey::Job));
         let step = rank.span_data(span(SpanKey::Step(1, 9), SpanKey::World(3)));
         assert_eq!(step.parent_span_id, world.span_context.span_id());

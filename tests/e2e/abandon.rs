@@ -48,7 +48,8 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
         "{stderr}"
     );
 
-    let (first, last) = (rank_pid(&job, "a"), rank_pid(&job, "b"));
+    let first = rank_pid(&job, "a");
+    let last = rank_pid(&job, "b");
     // Pause the daemon before its rank, so that the daemon cannot forward a report from the rank.
     cluster.sandbox.kill(daemon, Signal::STOP);
     cluster.sandbox.kill(first, Signal::KILL);

@@ -125,7 +125,8 @@ fn faulty_rank_among_three_is_identified_and_excluded() {
 
 #[test]
 fn restarted_coordinator_still_excludes_faulty_worker() {
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let pause = failpoints.pause_when(|point| point.generation == 2 && point.name == "reduce");
     let train = faulty_job(&sandbox, 3, "lasting")
         .use_failpoints(&failpoints)
@@ -164,7 +165,8 @@ fn job_fails_if_faulty_rank_cannot_be_identified() {
             ["once", "lasting"][num_workers as usize - 1]
         );
         let outcome = train.env("MUSTER_TEST_FLAW", &fault).start().finish();
-        let (events, stderr) = (&outcome.events, &outcome.stderr);
+        let events = &outcome.events;
+        let stderr = &outcome.stderr;
         assert_eq!(outcome.status.code(), Some(1), "{events:#?}\n{stderr}");
         assert_eq!(outcome.state(), "failed");
         assert_eq!(list_processes(&sandbox), [], "no processes remain");

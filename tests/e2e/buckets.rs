@@ -147,7 +147,8 @@ fn new_cluster_resumes_from_the_bucket_alone() {
         &["workers.min=2", "workers.redundancy=none"],
     ]
     .concat();
-    let (mut old, failpoints) = (cluster(&s3), Failpoints::new());
+    let mut old = cluster(&s3);
+    let failpoints = Failpoints::new();
     let pause = failpoints.pause_at(0, 39);
     old.use_failpoints(&failpoints);
     old.start_worker("w1", 1);

@@ -217,7 +217,8 @@ fn run_chaos(
         .spawn()
         .unwrap();
     // The command prints its plan as the first line, once it has found the job.
-    let (mut reader, mut stderr) = (BufReader::new(child.stderr.take().unwrap()), String::new());
+    let mut reader = BufReader::new(child.stderr.take().unwrap());
+    let mut stderr = String::new();
     reader.read_line(&mut stderr).unwrap();
     drop(paused_rank);
     reader.read_to_string(&mut stderr).unwrap();
@@ -440,7 +441,9 @@ fn one_seed() {
 #[ignore = "takes about 15 minutes"]
 fn many_seeds() {
     let mut failed = Vec::new();
-    let (mut num_runs, mut num_kills, mut num_worlds) = (0, 0, 0);
+    let mut num_runs = 0;
+    let mut num_kills = 0;
+    let mut num_worlds = 0;
     for seed in muster_tests::seed_range("CHAOS_SEEDS", 0..200) {
         match catch_unwind(AssertUnwindSafe(|| run_seed(seed))) {
             Ok((killed, outcome)) => {

@@ -78,7 +78,9 @@ fn start_dashboard(cluster: &mut Cluster) -> String {
 fn failing_folder_is_reported_everywhere_across_a_failover_until_it_works() {
     let mut group = Group::without_processes(BINARY, 3);
     let path = |name| group.cluster.sandbox.path().join(name);
-    let (link, folder, messages) = (path("disk"), path("real"), path("messages"));
+    let link = path("disk");
+    let folder = path("real");
+    let messages = path("messages");
     let hook = format!("--hook=checkpoint-failed=cat >> {}", messages.display());
     group.settings.push(hook);
     group.start_all();

@@ -102,7 +102,8 @@ fn inaccessible_checkpoint_fails_job_with_one_message_and_is_kept() {
     let sandbox = Sandbox::new(BINARY);
     let step = run_and_interrupt(&sandbox, 3);
     let folder = checkpoint_dir(&sandbox);
-    let (file, backup) = (newest_params_file(&folder), sandbox.path().join("aside"));
+    let file = newest_params_file(&folder);
+    let backup = sandbox.path().join("aside");
     let name = format!("step-{step:08}-");
     let assert_fails_with = |cause: &str| {
         let outcome = job(&sandbox, 3).start().finish();
@@ -203,7 +204,8 @@ fn wait_for_event(train: &TrainProcess<'_>, kind: &str, step: u64) -> Value {
 
 #[test]
 fn checkpoint_write_failure_is_reported_and_next_checkpoint_is_tried() {
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let disk = Disk::new(&sandbox);
     let pause = failpoints
         .pause_when(|point| point.name == "write params" && point.step == 2 * CHECKPOINT_INTERVAL);
@@ -426,7 +428,8 @@ fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
 /// another rank fails, rank 0 must still leave the old world at once.
 #[test]
 fn rank_blocked_on_disk_leaves_closed_world_immediately() {
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let pause = failpoints
         .pause_when(|point| point.name == "write params" && point.step == CHECKPOINT_INTERVAL);
     let train = job_with_workers(&sandbox, 3, 3)

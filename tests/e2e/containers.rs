@@ -83,7 +83,8 @@ fn worker_follows_names_that_resolve_late_and_then_move() {
     };
     // Every process resolves names only through the file `hosts`.
     let etc = tempfile::tempdir().unwrap();
-    let (hosts, wrapper) = (etc.path().join("hosts"), etc.path().join("muster"));
+    let hosts = etc.path().join("hosts");
+    let wrapper = etc.path().join("muster");
     fs::write(&hosts, "").unwrap();
     let sources = "passwd: files\ngroup: files\nhosts: files\n";
     fs::write(etc.path().join("nsswitch.conf"), sources).unwrap();

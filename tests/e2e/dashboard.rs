@@ -60,7 +60,8 @@ fn next_event<T>(updates: &mut impl BufRead, kind: &str, find: impl Fn(&Value) -
 
 #[test]
 fn dashboard_shows_job_curves_and_rank_failure() {
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let (name, value) = failpoints.env_var();
     let mut muster = sandbox.muster();
     muster.env(name, value);

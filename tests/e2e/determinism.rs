@@ -58,7 +58,8 @@ fn mlp_results_are_identical_across_workers_and_differ_by_seed() {
     let four_workers = run("mlp.toml", 4, 1, &["train.epochs=2"]);
     assert_eq!(four_workers.hashes(), one.hashes());
     let other = run("mlp.toml", 2, 1, &["train.epochs=2", "train.seed=1"]);
-    let (hashes, others) = (one.hashes(), other.hashes());
+    let hashes = one.hashes();
+    let others = other.hashes();
     assert!(
         hashes.iter().zip(&others).all(|(one, other)| one != other),
         "{hashes:?} {others:?}"
@@ -86,7 +87,8 @@ fn gpt_results_are_identical_for_one_and_two_workers() {
         ];
         run_in(&sandbox, "gpt2.toml", workers, 1, &settings)
     };
-    let (one, two) = (run(1), run(2));
+    let one = run(1);
+    let two = run(2);
     assert_eq!(one.events_of_kind("step").count(), 4);
     assert_eq!(two.hashes(), one.hashes());
     assert_eq!(two.final_event()["metrics"], one.final_event()["metrics"]);

@@ -99,7 +99,8 @@ fn fast_reduction_trains_and_loses_no_step() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let canonical = finish(&sandbox, job(&sandbox, 1).start(), "one rank");
     let loss = |outcome: &TrainOutcome| outcome.final_event()["metrics"]["loss"].as_f64().unwrap();
-    let (fast, canonical) = (loss(&fast), loss(&canonical));
+    let fast = loss(&fast);
+    let canonical = loss(&canonical);
     assert!(
         (fast - canonical).abs() < 1e-3 * canonical,
         "{fast} is not near {canonical}"

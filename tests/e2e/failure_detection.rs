@@ -135,7 +135,9 @@ fn last_heartbeat_s(cluster: &Cluster, worker: &str) -> f64 {
 #[test]
 fn frozen_machine_is_excluded_and_rejoins_when_resumed() {
     let fixture = start_job(["a", "b", "c"]);
-    let (cluster, failpoints, [_, b, _]) = (fixture.cluster, fixture.failpoints, fixture.daemons);
+    let cluster = fixture.cluster;
+    let failpoints = fixture.failpoints;
+    let [_, b, _] = fixture.daemons;
     let frozen_pids = [b, rank_pid(&cluster, "b")];
     let stop_time = Instant::now();
     for pid in frozen_pids {
@@ -197,7 +199,8 @@ fn frozen_machine_is_excluded_and_rejoins_when_resumed() {
 #[test]
 fn long_paused_leader_declares_no_rank_lost() {
     let fixture = start_job(["a", "b"]);
-    let (cluster, failpoints) = (fixture.cluster, fixture.failpoints);
+    let cluster = fixture.cluster;
+    let failpoints = fixture.failpoints;
     let coordinator = cluster.coordinator();
     let pause_start_s = now_s();
     cluster.sandbox.kill(coordinator, Signal::STOP);
@@ -252,8 +255,10 @@ fn hung_rank_is_killed_and_replaced() {
 fn leader_paused_while_waiting_for_a_rank_readmits_it() {
     for machine_first in [true, false] {
         let fixture = start_job(["a", "b", "c"]);
-        let (cluster, [_, b, _]) = (fixture.cluster, fixture.daemons);
-        let (coordinator, rank) = (cluster.coordinator(), rank_pid(&cluster, "b"));
+        let cluster = fixture.cluster;
+        let [_, b, _] = fixture.daemons;
+        let coordinator = cluster.coordinator();
+        let rank = rank_pid(&cluster, "b");
         cluster.sandbox.kill(rank, Signal::STOP);
         drop((fixture.paused_rank, fixture.failpoints));
         eventually(TIMEOUT, "the job to wait for the frozen rank", || {

@@ -52,10 +52,8 @@ fn total_seconds(time: &Value) -> f64 {
 #[track_caller]
 fn assert_times_equal(left: &Value, right: &Value) {
     for category in TIME_CATEGORIES {
-        let (left, right) = (
-            left[category].as_f64().unwrap(),
-            right[category].as_f64().unwrap(),
-        );
+        let left = left[category].as_f64().unwrap();
+        let right = right[category].as_f64().unwrap();
         assert!((left - right).abs() < 1e-4, "{category}: {left} {right}");
     }
 }
@@ -86,7 +84,8 @@ fn every_rank_second_is_accounted_for_after_a_failure() {
         .map(|line| serde_json::from_str(line).unwrap())
         .collect();
     let time = &events.last().unwrap()["rank_time"];
-    let (reported, expected) = (total_seconds(time), rank_seconds(&events));
+    let reported = total_seconds(time);
+    let expected = rank_seconds(&events);
     // The tolerance allows for ranks and the leader taking timestamps in different processes.
     assert!(
         (reported - expected).abs() < 0.01 * expected,

@@ -162,7 +162,8 @@ fn concurrent_runs_get_different_gpus() {
 fn slurm_tasks_divide_the_gpus_of_a_machine() {
     let sandbox = Sandbox::new(BINARY);
     let machine = Machine::new(&sandbox, 8);
-    let (all, halves) = (["0,1,2,3,4,5,6,7"; 2], ["0,1,2,3", "4,5,6,7"]);
+    let all = ["0,1,2,3,4,5,6,7"; 2];
+    let halves = ["0,1,2,3", "4,5,6,7"];
     // A task is unbound, bound by a variable, or bound by a control group that hides other GPUs.
     let bindings = [
         ("SLURM_STEP_GPUS", all, 8),

@@ -151,7 +151,8 @@ fn change_membership(group: &Group, arguments: &[&str]) -> String {
 
 #[test]
 fn member_is_replaced_while_a_job_runs() {
-    let (mut group, failpoints) = (group(), Failpoints::new());
+    let mut group = group();
+    let failpoints = Failpoints::new();
     group.cluster.use_failpoints(&failpoints);
     group.cluster.start_worker("a", 1);
     let final_pause = failpoints.pause_at(0, FINAL_PAUSE_STEP);
@@ -320,7 +321,8 @@ impl Drop for LineReader {
 
 #[test]
 fn log_followers_miss_nothing_during_failover() {
-    let (mut group, failpoints) = (group(), Failpoints::new());
+    let mut group = group();
+    let failpoints = Failpoints::new();
     group.cluster.use_failpoints(&failpoints);
     group.cluster.start_worker("a", 1);
     // Pause the job at the step at which the leader is killed, and again near the end until the

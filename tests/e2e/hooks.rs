@@ -17,10 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[test]
 fn job_end_hook_is_retried_across_coordinator_restart() {
     let folder = tempfile::tempdir().unwrap();
-    let (hook_output, blocker) = (
-        folder.path().join("received"),
-        folder.path().join("blocker"),
-    );
+    let hook_output = folder.path().join("received");
+    let blocker = folder.path().join("blocker");
     fs::write(&blocker, "").unwrap();
     // The hook fails while this file exists.
     let hook = format!(

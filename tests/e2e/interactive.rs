@@ -190,7 +190,8 @@ fn port_forward_carries_concurrent_connections_until_the_job_ends() {
     let address = read_word(forward.stdout.as_mut(), "forwarding 127.0.0.1:", 1);
     let sockets = [0u8, 1, 2, 255].map(|byte| (byte, TcpStream::connect(&address).unwrap()));
     for (byte, mut socket) in sockets.into_iter().rev() {
-        let (sent, mut received) = (vec![byte; 200_000], Vec::new());
+        let sent = vec![byte; 200_000];
+        let mut received = Vec::new();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.write_all(&sent).unwrap();
         socket.shutdown(Shutdown::Write).unwrap();

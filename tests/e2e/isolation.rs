@@ -97,7 +97,8 @@ pub(crate) fn run_ok_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> St
 /// Submits a shell script as the job `name` of `user`.
 #[track_caller]
 fn submit(cluster: &Cluster, user: &str, name: &str, script: &str, arguments: &[&str]) {
-    let (root, file) = (cluster.sandbox.path(), format!("{name}.toml"));
+    let root = cluster.sandbox.path();
+    let file = format!("{name}.toml");
     fs::write(
         root.join(format!("{name}.sh")),
         format!("{AWAIT}\n{script}"),
@@ -166,7 +167,8 @@ fn two_users_cannot_read_control_or_impersonate_each_others_jobs() {
     }
 
     let pid = fs::read_to_string(root.join("ann/pid")).unwrap();
-    let (pid, mut private) = (pid.trim(), files_under(&root.join("state/w/ranks")));
+    let pid = pid.trim();
+    let mut private = files_under(&root.join("state/w/ranks"));
     let others = [
         "ann/notes",
         "state/w/identity.pem",

@@ -79,7 +79,8 @@ fn killed_rank_loses_no_step_and_keeps_results() {
 /// processes.
 #[test]
 fn killing_two_of_four_ranks_loses_no_step_and_keeps_results() {
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let pauses = [0, 2].map(|rank| failpoints.pause_at(rank, 61));
     let train = job(&sandbox, 4).use_failpoints(&failpoints).start();
     let paused_ranks = pauses.map(|pause| pause.wait("the step", TIMEOUT));
@@ -97,7 +98,8 @@ fn killing_two_of_four_ranks_loses_no_step_and_keeps_results() {
 #[test]
 fn killed_forwarding_rank_of_a_large_job_loses_no_step_and_keeps_results() {
     let sandbox = Sandbox::new(BINARY);
-    let (steps, shards) = (steps_setting(), "train.logical_shards=16");
+    let steps = steps_setting();
+    let shards = "train.logical_shards=16";
     let train = job(&sandbox, 10).set(shards).set("workers.max=10");
     let train = train.set("workers.redundancy=\"shadow\"");
     let outcome = train.start_and_kill(5, 37).finish();
@@ -134,7 +136,8 @@ fn killed_coordinator_does_not_interrupt_training() {
 
 #[test]
 fn coordinator_killed_at_startup_is_restarted() {
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     // Pause the job so that it cannot complete before the kill.
     let pause = failpoints.pause_at(0, 1);
     let train = job(&sandbox, 2).use_failpoints(&failpoints).start();

@@ -188,7 +188,8 @@ fn job_keeps_its_hashes_beside_another_users_greedy_jobs() {
     let pids = read_line(&cluster, "ben/pids");
     groups.extend(pids.split(' ').flat_map(worker_groups));
     let spun_seconds = || pids.split(' ').map(cpu_seconds).sum::<f64>();
-    let (start, spun_before) = (Instant::now(), spun_seconds());
+    let start = Instant::now();
+    let spun_before = spun_seconds();
 
     let submit = format!(
         "submit small.toml --set name=train --set {steps} --set workers.max=1 --cpus 1 --memory 1GiB"
@@ -207,7 +208,8 @@ fn job_keeps_its_hashes_beside_another_users_greedy_jobs() {
     assert_eq!(cluster.hashes("train"), expected);
     assert_eq!(cluster.events_of_kind("train", "generation").len(), 1);
 
-    let (spun, elapsed) = (spun_seconds() - spun_before, start.elapsed().as_secs_f64());
+    let spun = spun_seconds() - spun_before;
+    let elapsed = start.elapsed().as_secs_f64();
     eprintln!("{message}the spinning job used {spun:.2} s of CPU in {elapsed:.2} s; {groups:?}");
     // The margin covers one period of the quota, and one clock tick for each process.
     assert!(spun <= 0.25 * elapsed + 0.1 + 0.01 * pids.split(' ').count() as f64);

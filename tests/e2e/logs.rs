@@ -21,7 +21,8 @@ fn group_with_worker(size: u64) -> Group {
 
 /// Runs the job `count`, which prints these numbers, and waits until its log ends with the last.
 fn print_numbers(cluster: &Cluster, numbers: &RangeInclusive<u64>) {
-    let (first, last) = (numbers.start(), numbers.end());
+    let first = numbers.start();
+    let last = numbers.end();
     let folder = cluster.sandbox.path().join("count");
     fs::create_dir_all(&folder).unwrap();
     let job =

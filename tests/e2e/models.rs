@@ -24,7 +24,8 @@ fn trees_sandbox() -> Sandbox {
 
 fn write_trees(sandbox: &Sandbox, file: &str, classes: &[&str]) {
     let row = |row: usize| {
-        let (kind, soil) = (row % classes.len(), ["clay", "sand"][row / 5 % 2]);
+        let kind = row % classes.len();
+        let soil = ["clay", "sand"][row / 5 % 2];
         let height = if row % 50 == 9 {
             String::new()
         } else {

@@ -44,7 +44,8 @@ fn job<'a>(sandbox: &'a Sandbox, project_name: &str, state: &str) -> TrainComman
 
 /// Checks that a run started at step `from_step`, and that its results match a fault-free run.
 fn assert_resumed_from(outcome: &TrainOutcome, from_step: u64, label: &str) {
-    let (events, stderr) = (&outcome.events, &outcome.stderr);
+    let events = &outcome.events;
+    let stderr = &outcome.stderr;
     assert_eq!(
         outcome.status.code(),
         Some(0),
@@ -152,7 +153,8 @@ fn run_with_checkpoints_in_state_folder_resumes_after_rename() {
         let train = train.set(&steps_setting());
         train.arg("--state").arg(&state.display().to_string())
     };
-    let (old, new) = (sandbox.path().join("old"), sandbox.path().join("new"));
+    let old = sandbox.path().join("old");
+    let new = sandbox.path().join("new");
     let outcome = job_with_state(&old).start_and_interrupt(30).finish();
     let step = outcome.final_event()["step"].as_u64().unwrap();
     fs::rename(&old, &new).unwrap();

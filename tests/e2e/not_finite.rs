@@ -63,7 +63,8 @@ fn non_finite_gradient_fails_job_and_reports_step_shard_and_samples() {
     for num_workers in [1, 3] {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
         let outcome = job(&sandbox, num_workers, 60).start().finish();
-        let (events, stderr) = (&outcome.events, &outcome.stderr);
+        let events = &outcome.events;
+        let stderr = &outcome.stderr;
         assert_eq!(outcome.status.code(), Some(1), "{events:#?}\n{stderr}");
         assert_eq!(outcome.state(), "failed");
         assert_eq!(list_processes(&sandbox), [], "no processes remain");

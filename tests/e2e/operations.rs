@@ -38,7 +38,8 @@ fn wait_for_last_exit(cluster: &mut Cluster, name: &str) -> (Option<i32>, String
 fn workers_and_coordinators_report_the_version_and_commit_of_their_binary() {
     let mut cluster = tolerant_cluster();
     cluster.start_worker_as("a", "a", &[]);
-    let (number, commit) = (env!("CARGO_PKG_VERSION"), env!("GIT_COMMIT"));
+    let number = env!("CARGO_PKG_VERSION");
+    let commit = env!("GIT_COMMIT");
     let commit = (!commit.is_empty()).then_some(commit);
     let text = commit.map_or(number.to_owned(), |commit| format!("{number} ({commit})"));
     let printed = cluster.sandbox.muster().arg("--version").output().unwrap();
@@ -132,7 +133,8 @@ fn other_local_users_are_rejected() {
     let state = std::env::temp_dir().join(format!("muster-another-{}", std::process::id()));
     std::fs::create_dir(&state).unwrap();
     std::os::unix::fs::chown(&state, Some(54_321), Some(54_321)).unwrap();
-    let (address, folder) = (cluster.address.as_str(), state.to_str().unwrap());
+    let address = cluster.address.as_str();
+    let folder = state.to_str().unwrap();
     let worker = ["worker", "--join", address, "--state", folder];
     let output = run_as_other_user(&cluster, &worker).unwrap();
     std::fs::remove_dir_all(&state).unwrap();

@@ -69,7 +69,8 @@ impl Fixture {
     }
 
     fn submit(&self, min: u32, max: u32) {
-        let (min, max) = (format!("workers.min={min}"), format!("workers.max={max}"));
+        let min = format!("workers.min={min}");
+        let max = format!("workers.max={max}");
         let overrides = [
             &steps_setting()[..],
             &min,
@@ -155,7 +156,8 @@ fn ranks_continue_while_partitioned_from_coordinator_and_report_later() {
     let paused_rank = pause.wait("a running job", TIMEOUT);
     let coordinator = fixture.cluster.machine("coordinator");
     fixture.cluster.network().cut(coordinator);
-    let (cut_time, step_at_cut) = (Instant::now(), fixture.num_applied_steps(1));
+    let cut_time = Instant::now();
+    let step_at_cut = fixture.num_applied_steps(1);
     drop(paused_rank);
     // Wait longer than the failure timeout, to show that missed heartbeats alone do not evict
     // ranks.
@@ -197,13 +199,12 @@ fn survivors_after_cuts(network: Network, cuts: &[(&str, &str)]) -> BTreeSet<Str
             });
     }
     for (source, other) in cuts {
-        let (source, other) = (
-            fixture.cluster.machine(source),
-            fixture.cluster.machine(other),
-        );
+        let source = fixture.cluster.machine(source);
+        let other = fixture.cluster.machine(other);
         fixture.cluster.network().cut_between(source, other);
     }
-    let (cut_time, mut paused_rank) = (Instant::now(), Some(paused_rank));
+    let cut_time = Instant::now();
+    let mut paused_rank = Some(paused_rank);
     let label = "steps without one of the ranks";
     let job = fixture.failpoints.step_until(label, TIMEOUT, || {
         drop(paused_rank.take());
@@ -275,10 +276,8 @@ fn checkpoint_from_abandoned_world_is_rejected() {
     drop(rank);
     let _ = fixture.cluster.run_ok(&["drain", "c", "--undo"]);
     // The old world is writing a checkpoint for a step that the new world has not reached.
-    let (writer, next) = (
-        writer.wait("the old world's checkpoint", TIMEOUT),
-        next.wait("a step of the new world", TIMEOUT),
-    );
+    let writer = writer.wait("the old world's checkpoint", TIMEOUT);
+    let next = next.wait("a step of the new world", TIMEOUT);
     let job = fixture.show();
     assert_eq!(job["history"], 2, "{job:#}");
     let committed = eventually(TIMEOUT, "a checkpoint of the new world", || {

@@ -12,10 +12,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[test]
 fn repeated_crashes_at_one_step_fail_job_and_report_samples() {
     let is_match = |point: &Point| point.step == 1 && point.name == "reduce";
-    let (sandbox, failpoints) = (
-        Sandbox::new(env!("CARGO_BIN_EXE_muster")),
-        Failpoints::new(),
-    );
+    let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
+    let failpoints = Failpoints::new();
     let mut pause = failpoints.pause_when(is_match);
     let train = sandbox.train("job.toml").workers(1).set("train.steps=100");
     let train = train.use_failpoints(&failpoints).start();
@@ -54,10 +52,8 @@ fn repeated_crashes_at_one_step_fail_job_and_report_samples() {
 fn shard_that_crashes_every_rank_is_reported_with_its_samples() {
     const STEP: u64 = 5;
     let is_match = |point: &Point| point.step == STEP && point.name == "compute 5";
-    let (sandbox, failpoints) = (
-        Sandbox::new(env!("CARGO_BIN_EXE_muster")),
-        Failpoints::new(),
-    );
+    let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
+    let failpoints = Failpoints::new();
     let train = sandbox.train("job.toml").workers(3).arg("--threads");
     let train = train.arg("1").use_failpoints(&failpoints).start();
     let mut pause = failpoints.pause_when(is_match);

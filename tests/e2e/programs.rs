@@ -33,7 +33,8 @@ fn run(sandbox: &Sandbox, options: &[&str], script: &str) -> Command {
 #[track_caller]
 fn assert_exited(sandbox: &Sandbox, output: &Output, code: i32) -> (Vec<String>, String) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    let stdout = text(&output.stdout);
+    let stderr = text(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{stdout}\n{stderr}");
     let remaining = list_processes(sandbox);
     assert!(
@@ -146,7 +147,8 @@ fn killing_one_rank_restarts_all_and_cleans_up_old_processes() {
     // A child in a separate process group must not escape the cleanup.
     let script = format!("setsid sleep 1000 & {WAIT_SCRIPT}");
     let child = run(&sandbox, &["--nproc", "2"], &script).spawn().unwrap();
-    let (first, other) = (wait_for_pid(&sandbox, 1, 0), wait_for_pid(&sandbox, 1, 1));
+    let first = wait_for_pid(&sandbox, 1, 0);
+    let other = wait_for_pid(&sandbox, 1, 1);
     sandbox.kill(first, Signal::KILL);
     wait_for_pid(&sandbox, 2, 0);
     wait_for_pid(&sandbox, 2, 1);

@@ -175,7 +175,8 @@ fn with_shadows_double_failure_rolls_back_if_a_segment_is_lost() {
 /// Ranks are killed one at a time, each after the previous recovery, until one remains.
 #[test]
 fn with_shadows_last_surviving_rank_has_all_state() {
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let pauses = [failpoints.pause_at(2, 20), failpoints.pause_at(1, 40)];
     let train = job(&sandbox, "shadow", 3)
         .use_failpoints(&failpoints)

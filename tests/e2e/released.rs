@@ -76,7 +76,8 @@ fn open_coordinator(data: &str, address: &str) -> Cluster {
 
 /// Returns the keys documented in a job reference, such as `train.seed`.
 fn keys(reference: &str) -> BTreeSet<String> {
-    let (mut keys, mut section) = (BTreeSet::new(), "");
+    let mut keys = BTreeSet::new();
+    let mut section = "";
     for line in reference.lines() {
         let name = line.strip_prefix('[');
         if let Some(name) = name.and_then(|name| name.strip_suffix(']')) {

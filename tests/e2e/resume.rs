@@ -125,7 +125,8 @@ fn interrupted_job_checkpoints_and_resumes_with_other_workers() {
 
 #[test]
 fn second_stop_request_exits_without_losing_committed_steps() {
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let pause = failpoints.pause_at(0, 30);
     let train = job(&sandbox).workers(2).use_failpoints(&failpoints).start();
     let paused_rank = pause.wait("a step after the first checkpoint", TIMEOUT);

@@ -74,10 +74,8 @@ fn expired_job_is_removed_and_its_name_starts_clean_without_losing_its_checkpoin
     cluster.start_worker("a", 1);
     train(&cluster, 30);
     cluster.submit("mlp.toml", &["name=open", "workers.min=2"]);
-    let (events, checkpoints) = (
-        cluster.data().join("events"),
-        cluster.data().join("checkpoints"),
-    );
+    let events = cluster.data().join("events");
+    let checkpoints = cluster.data().join("checkpoints");
     let old_folder = checkpoints.join(&list(&checkpoints)[0]);
     let old_checkpoints = list(&old_folder);
     let rank_log = cluster.first_process_log("a");

@@ -70,7 +70,8 @@ fn terminate_all_repeatedly(num_stops: u64) {
     const JOB_FILE: &str = "job.toml";
     let steps = MAX_EVENTS * (num_stops + 1);
     let sandbox = Sandbox::new(BINARY);
-    let (mut reported, mut rng_state) = (Vec::new(), num_stops);
+    let mut reported = Vec::new();
+    let mut rng_state = num_stops;
     for number in 0..num_stops {
         // A linear congruential generator (Knuth, MMIX).
         rng_state = rng_state

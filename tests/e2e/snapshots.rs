@@ -255,7 +255,8 @@ fn fresh_submission_starts_in_a_new_directory_and_keeps_the_earlier_one() {
 fn separate_copy_of_the_folder_runs_only_if_the_folder_was_too_large() {
     for (limit, expected) in [("1MB", "data submitted"), ("100kB", "data local")] {
         let mut cluster = cluster();
-        let (script, big) = (("run.sh", "echo data $(cat data)"), "x".repeat(300_000));
+        let script = ("run.sh", "echo data $(cat data)");
+        let big = "x".repeat(300_000);
         write(
             &cluster,
             &[
@@ -297,7 +298,8 @@ fn snapshot_with_a_link_or_a_path_that_leaves_its_folder_is_refused() {
     let mut cluster = cluster();
     write(&cluster, &[("aa/bb/x", "")]);
     start_worker(&mut cluster, "w");
-    let (folder, file) = (project(&cluster), cluster.sandbox.path().join("forged"));
+    let folder = project(&cluster);
+    let file = cluster.sandbox.path().join("forged");
     for (job, name, kind, problem) in [
         ("a", b"../../x", b'0', "../../x: the path leaves its folder"),
         ("b", b"aa/bb/x", b'2', "must not contain links"),

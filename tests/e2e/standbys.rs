@@ -29,10 +29,8 @@ fn start_job(workers: &[&str], max: u32, spares: u32, failpoints: &Failpoints) -
         cluster.start_worker(worker, 1);
     }
     cluster.wait_for_workers(workers.len());
-    let (max, spares) = (
-        format!("workers.max={max}"),
-        format!("workers.spares={spares}"),
-    );
+    let max = format!("workers.max={max}");
+    let spares = format!("workers.spares={spares}");
     cluster.submit(
         "small.toml",
         &[STEPS_SETTING, "workers.min=1", &max, &spares],
@@ -77,7 +75,8 @@ fn spare_replaces_failed_rank_in_one_new_world() {
     });
     assert_eq!(job["generation"], 1, "{job:#}");
     let spare = &job["standbys"][0];
-    let (ranks, spare_worker) = (worker_names(&job), spare["worker"].as_str().unwrap());
+    let ranks = worker_names(&job);
+    let spare_worker = spare["worker"].as_str().unwrap();
     assert_eq!(ranks.len(), 2, "{job:#}");
     assert_eq!(spare["reason"], "", "the spare reaches every rank");
     let job = eventually(TIMEOUT, "another world", || {

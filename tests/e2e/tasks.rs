@@ -74,7 +74,8 @@ pub(crate) fn assert_run_is_secure(sandbox: &Sandbox, place: impl Fn(Command) ->
 
 #[test]
 fn slurm_tasks_form_one_run_that_survives_a_task_failure() {
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let mut first = sandbox.train("small.toml").set(STEPS_SETTING);
     for (name, value) in slurm_env(0, 3) {
         first = first.env(name, &value);

@@ -16,7 +16,8 @@ const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 fn serve(stream: TcpStream, requests: &Sender<(String, Vec<u8>)>) -> Option<()> {
     let mut reader = BufReader::new(stream);
     loop {
-        let (mut path, mut length) = (None, 0);
+        let mut path = None;
+        let mut length = 0;
         loop {
             let mut line = String::new();
             reader.read_line(&mut line).ok().filter(|read| *read > 0)?;

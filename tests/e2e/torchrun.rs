@@ -78,7 +78,8 @@ fn assert_forms_one_world(network: &mut Network, line: &str, num_nodes: u32, per
     outputs[1..].sort();
     for (node, lines) in (0..).zip(outputs) {
         let expected = (0..per_node).map(|local| {
-            let (rank, size) = (node * per_node + local, num_nodes * per_node);
+            let rank = node * per_node + local;
+            let size = num_nodes * per_node;
             format!("[{rank}] {rank} {size} {local} {node}{arguments}")
         });
         let mut expected: Vec<_> = expected.collect();

@@ -28,7 +28,8 @@ fn every_transport_gives_identical_results_despite_rank_failure() {
         ("off", "off", false),
     ] {
         let label = format!("shared memory {shared_memory:?}, overlap {overlap:?}");
-        let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+        let sandbox = Sandbox::new(BINARY);
+        let failpoints = Failpoints::new();
         let pause = failpoints.pause_when(|point| {
             (point.rank, point.step) == (1, 3) && point.name.starts_with("sent 3 ")
         });
@@ -69,8 +70,10 @@ fn every_transport_gives_identical_results_despite_rank_failure() {
 
 #[test]
 fn encrypted_job_replaces_a_killed_rank_with_identical_results() {
-    let (steps, timeout) = ("train.steps=400", Duration::from_secs(60));
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let steps = "train.steps=400";
+    let timeout = Duration::from_secs(60);
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let pause = failpoints.pause_at(1, 20);
     let train = sandbox.train("small.toml").workers(2).set(steps);
     let train = train.set("workers.min=1").set("workers.encrypt=true");

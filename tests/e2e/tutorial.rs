@@ -98,7 +98,9 @@ fn tutorial_commands_print_what_the_page_shows() {
     let sandbox = Sandbox::new(BINARY);
     let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples");
     symlink(examples, sandbox.path().join("examples")).unwrap();
-    let (mut address, mut outputs, mut background) = (ADDRESS.to_owned(), Vec::new(), Vec::new());
+    let mut address = ADDRESS.to_owned();
+    let mut outputs = Vec::new();
+    let mut background = Vec::new();
     for (index, step) in parse_steps().iter().enumerate() {
         let script = step
             .script

@@ -39,7 +39,8 @@ fn coordinator_addresses(sandbox: &Sandbox) -> String {
 
 #[test]
 fn repeated_leader_kills_keep_one_world_and_identical_results() {
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let pause = failpoints.pause_at(0, 10);
     let train = sandbox.train("small.toml").workers(2).set(&steps_setting());
     let train = train.arg("--coordinators").arg("3");
@@ -171,7 +172,8 @@ impl Drop for LocalCluster<'_> {
 
 #[test]
 fn local_cluster_reports_its_processes_and_restarts_with_its_jobs_on_new_ports() {
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let (name, value) = failpoints.env_var();
     let mut muster = sandbox.muster();
     muster.env(name, value);

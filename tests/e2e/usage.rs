@@ -16,7 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn waiting_jobs_are_listed_by_position_and_usage_is_charged_to_the_team() {
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let (name, value) = failpoints.env_var();
     let mut muster = sandbox.muster();
     muster.env(name, value);
@@ -71,7 +72,8 @@ fn waiting_jobs_are_listed_by_position_and_usage_is_charged_to_the_team() {
     drop(paused_rank);
     let _ = up.run_ok(&["wait", "first"]);
     let usage: Value = serde_json::from_str(&up.run_ok(&["usage", "--json"])).unwrap();
-    let (speech, vision) = (&usage["teams"][0], &usage["teams"][1]);
+    let speech = &usage["teams"][0];
+    let vision = &usage["teams"][1];
     let totals = |team: &Value| json!([team["team"], team["jobs"], team["recent_share"]]);
     assert_eq!(totals(speech), json!(["speech", 1, 0.0]));
     assert_eq!(totals(vision), json!(["vision", 0, 1.0]));

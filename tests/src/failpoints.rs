@@ -251,7 +251,8 @@ impl Failpoints {
         mut poll: impl FnMut() -> Option<T>,
     ) -> T {
         let next = || self.pause_when(|point| point.rank == 0 && point.name == "reduce");
-        let (mut pause, mut paused_rank) = (next(), None);
+        let mut pause = next();
+        let mut paused_rank = None;
         eventually(timeout, description, || {
             // No rank reaches a step while a new world is forming.
             if let Some(rank) = pause.try_take() {

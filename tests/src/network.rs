@@ -75,7 +75,8 @@ impl Network {
             .env(IN_NAMESPACE_ENV_VAR, "1");
         let output = command.output().expect("run unshare");
         let decode = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let (stdout, stderr) = (decode(&output.stdout), decode(&output.stderr));
+        let stdout = decode(&output.stdout);
+        let stderr = decode(&output.stderr);
         println!("{stdout}");
         eprintln!("{stderr}");
         assert!(output.status.success(), "{test} failed in its namespaces");
@@ -176,7 +177,8 @@ impl Network {
         let pid = child.id();
         self.machines.push(child);
         let machine = Machine(self.machines.len());
-        let (port, address) = (machine.port(), machine.ip());
+        let port = machine.port();
+        let address = machine.ip();
         ip(&format!(
             "link add {port} type veth peer name eth0 netns {pid}"
         ));

@@ -178,7 +178,8 @@ impl S3 {
     /// Returns the keys of all objects.
     #[must_use]
     pub fn keys(&self) -> Vec<String> {
-        let (mut keys, mut next) = (Vec::new(), Some(String::new()));
+        let mut keys = Vec::new();
+        let mut next = Some(String::new());
         while let Some(query) = next {
             let page = self.call("GET", &format!("?list-type=2{query}"), b"");
             keys.extend(elements(&page, "Key"));
@@ -203,7 +204,8 @@ impl S3 {
     fn call(&self, method: &str, target: &str, body: &[u8]) -> Vec<u8> {
         let request = Message::request(method, &format!("/{}{target}", self.bucket), body);
         let response = self.server.execute(request).expect("reach the S3 server");
-        let (status, body) = (response.word(1), String::from_utf8_lossy(&response.body));
+        let status = response.word(1);
+        let body = String::from_utf8_lossy(&response.body);
         assert!(
             status.starts_with('2'),
             "{method} {target}: {status} {body}"
@@ -253,7 +255,8 @@ impl Server {
             *count > 0 && words.split(' ').all(|word| summary.contains(word))
         })?;
         *count -= 1;
-        let (fault, num_heals) = (*fault, state.num_heals);
+        let fault = *fault;
+        let num_heals = state.num_heals;
         state.failed_requests.push(line.to_owned());
         let is_stalled =
             |state: &mut State| fault == S3Fault::Stall && state.num_heals == num_heals;
@@ -285,7 +288,8 @@ fn metadata(path: &str) -> Message {
 
 /// Returns the contents of all non-empty XML elements with this name.
 fn elements(xml: &[u8], name: &str) -> Vec<String> {
-    let (xml, open) = (String::from_utf8_lossy(xml), format!("<{name}>"));
+    let xml = String::from_utf8_lossy(xml);
+    let open = format!("<{name}>");
     let contents = xml
         .split(&open)
         .skip(1)

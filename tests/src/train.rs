@@ -196,11 +196,10 @@ impl<'a> TrainCommand<'a> {
             .spawn()
             .unwrap_or_else(|error| panic!("start {:?}: {error}", self.command));
         let output = Arc::new(Output::default());
-        let (stdout, stderr) = (
-            child.stdout.take().expect("stdout is piped"),
-            child.stderr.take().expect("stderr is piped"),
-        );
-        let (stdout_sink, stderr_sink) = (Arc::clone(&output), Arc::clone(&output));
+        let stdout = child.stdout.take().expect("stdout is piped");
+        let stderr = child.stderr.take().expect("stderr is piped");
+        let stdout_sink = Arc::clone(&output);
+        let stderr_sink = Arc::clone(&output);
         // The readers exit when the pipes close. They are not joined, because a stray process may
         // keep a pipe open.
         thread::spawn(move || stdout_sink.read_events(stdout));

@@ -80,7 +80,8 @@ fn child() {
                 ordinal: ordinal.parse().unwrap(),
                 ..Options::default()
             };
-            let (rank, size) = (RankId(rank.parse().unwrap()), size.parse().unwrap());
+            let rank = RankId(rank.parse().unwrap());
+            let size = size.parse().unwrap();
             let report =
                 nccl::check_rank(rank, size, address.parse().unwrap(), &device, &options());
             println!("{}", report.unwrap());
@@ -175,7 +176,8 @@ fn check_in_threads(bug: &str) {
     std::thread::scope(|scope| {
         for (ordinal, listener) in (0..).zip(listeners) {
             scope.spawn(move || {
-                let (adder, memory) = (Adder::new(ordinal).unwrap(), Memory::new(ordinal).unwrap());
+                let adder = Adder::new(ordinal).unwrap();
+                let memory = Memory::new(ordinal).unwrap();
                 let mut device = PlantedDevice {
                     bug,
                     ordinal,

@@ -93,7 +93,8 @@ impl Account {
         let Some(mut account) = account.filter(|account| account.name == name) else {
             return Ok(None);
         };
-        let (mut groups, mut len) = (vec![0; MAX_GROUPS as usize], MAX_GROUPS);
+        let mut groups = vec![0; MAX_GROUPS as usize];
+        let mut len = MAX_GROUPS;
         // SAFETY: the name is NUL-terminated, and `groups` has room for `len` entries.
         let result = unsafe {
             libc::getgrouplist(c_name.as_ptr(), account.gid, groups.as_mut_ptr(), &mut len)
@@ -153,7 +154,8 @@ impl Account {
             .env("USER", &self.name)
             .env("LOGNAME", &self.name)
             .current_dir("/");
-        let (account, descriptors) = (self.clone(), open_descriptors());
+        let account = self.clone();
+        let descriptors = open_descriptors();
         // SAFETY: between fork and exec, the closure only makes system calls. It does not allocate.
         unsafe {
             command.pre_exec(move || account.enter(inherited.as_ref(), descriptors.as_deref()));
@@ -196,7 +198,8 @@ impl Account {
         // SAFETY: the call takes no pointers.
         check(unsafe { libc::setuid(self.uid) })?;
         // An account with passwordless sudo must not give its jobs root.
-        let (on, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+        let on: libc::c_ulong = 1;
+        let unused: libc::c_ulong = 0;
         // SAFETY: this option takes no pointers.
         check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, on, unused, unused, unused) })
     }
@@ -226,7 +229,8 @@ fn is_inherited(name: &str) -> bool {
 fn look_up(query: Query<'_>) -> io::Result<Option<Account>> {
     let mut entry = std::mem::MaybeUninit::<libc::passwd>::uninit();
     let mut strings: Vec<c_char> = vec![0; ENTRY_BYTES];
-    let (entry, buffer) = (entry.as_mut_ptr(), strings.as_mut_ptr());
+    let entry = entry.as_mut_ptr();
+    let buffer = strings.as_mut_ptr();
     let mut found = ptr::null_mut();
     let code = match query {
         // SAFETY: the name is NUL-terminated, and the other pointers are valid for writing.

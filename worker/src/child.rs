@@ -216,7 +216,8 @@ pub(crate) async fn adopt(
         (None, Some(handle), Ok(tail)) => {
             let mask = ProcessIdentity::find_by_env_var(MASK_ENV_VAR, &token);
             let mask = mask.and_then(|mask| mask.open().ok().flatten());
-            let (process, mask) = (RankProcess::Adopted(handle), mask.map(RankProcess::Adopted));
+            let process = RankProcess::Adopted(handle);
+            let mask = mask.map(RankProcess::Adopted);
             supervisor.supervise(process, mask, tail, &launch).await
         }
         (None, Some(handle), Err(error)) => {
@@ -249,14 +250,16 @@ impl Supervisor {
         launch: &LaunchOptions,
     ) -> Exit {
         let mut log = self.forwarder(tail);
-        let (mut changed_at, mut next_poll) = (Instant::now(), Instant::now());
+        let mut changed_at = Instant::now();
+        let mut next_poll = Instant::now();
         let max_interval = self
             .heartbeat_interval
             .clamp(MAX_POLL_INTERVAL, MAX_RELAXED_POLL_INTERVAL);
         let group = launch.registry.group(&process_key(&self.key.borrow()));
         let mut detector =
             OomDetector::new(group.and_then(|group| group.oom_kill_file(Subgroup::Job)));
-        let (mut is_kill_sent, mut is_leaving) = (false, false);
+        let mut is_kill_sent = false;
+        let mut is_leaving = false;
         let wait_result = loop {
             tokio::select! {
                 biased;

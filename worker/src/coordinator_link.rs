@@ -76,7 +76,9 @@ pub(crate) async fn maintain_connection(
                 if start.elapsed() > MIN_BACKOFF {
                     let now = Instant::now();
                     // Warn again only if no coordinator responds for a while.
-                    (backoff, disconnected_since, last_warning) = (MIN_BACKOFF, now, Some(now));
+                    backoff = MIN_BACKOFF;
+                    disconnected_since = now;
+                    last_warning = Some(now);
                     resolver.record_success();
                     tracing::warn!("the stream to {address} closed: {}", status.message());
                 }
@@ -245,10 +247,8 @@ async fn run_streams(
     // Wait until the stream is accepted: lines sent to a coordinator that rejects it would be lost.
     let accepts_logs = TaskEvent::AcceptsLogs(LogSender(lines));
     events.send(accepts_logs).map_err(|_| shutting_down())?;
-    let (control, bulk) = (
-        read_directives(directives, events, on_welcome),
-        read_acks(acks, events),
-    );
+    let control = read_directives(directives, events, on_welcome);
+    let bulk = read_acks(acks, events);
     let status = wait_for_close(control, bulk, is_closed_by_worker).await;
     Ok(Closed(status))
 }
@@ -261,7 +261,8 @@ async fn wait_for_close(
     bulk: impl Future<Output = Status>,
     is_closed_by_worker: impl Fn() -> bool,
 ) -> Status {
-    let (mut control, mut bulk) = (pin!(control), pin!(bulk));
+    let mut control = pin!(control);
+    let mut bulk = pin!(bulk);
     let (status, is_control_open) = tokio::select! {
         status = &mut control => (status, false),
         status = &mut bulk => (status, true),

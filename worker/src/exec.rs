@@ -56,7 +56,8 @@ pub(crate) struct Target {
 
 impl ExecServer {
     pub(crate) fn set_leader(&mut self, address: String, connector: Connector) {
-        (self.leader, self.connector) = (address, connector);
+        self.leader = address;
+        self.connector = connector;
     }
 
     /// Serves one request, until the leader ends it or the connection fails.
@@ -136,7 +137,8 @@ impl ExecServer {
 
     /// Starts `muster enter`, if this worker allows the request.
     async fn enter(&self, target: &Arc<Target>) -> Result<Child, Status> {
-        let (order, launch) = (&target.order, &target.launch);
+        let order = &target.order;
+        let launch = &target.launch;
         let is_authenticated = order.is_authenticated && self.connector.is_secure();
         if !is_authenticated && !self.allows_unauthenticated {
             return Err(Status::permission_denied(

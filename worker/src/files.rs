@@ -90,7 +90,8 @@ impl Files {
         let serving_ranks = async {
             while let Some((hello, stream)) = requests.recv().await {
                 if let Some(job) = ranks::authenticate(&self.launch.registry, &hello) {
-                    let (transfers, status) = (Arc::clone(&transfers), Arc::clone(&self.status));
+                    let transfers = Arc::clone(&transfers);
+                    let status = Arc::clone(&self.status);
                     crate::task::spawn(ranks::serve(transfers, status, job, stream));
                 }
             }

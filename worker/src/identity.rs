@@ -91,7 +91,8 @@ impl IdentitySource {
             return Ok(stored);
         };
         let timeout = stored.as_ref().map_or(Duration::MAX, |_| REJOIN_TIMEOUT);
-        let (join, actor) = (&self.join, Some(&self.actor));
+        let join = &self.join;
+        let actor = Some(&self.actor);
         let mut joined = muster_security::join(join, token, actor, timeout).await;
         // A cluster that was restored with a new CA still lists the stored key under this name.
         if let (Err(Error::Refused(_)), Some(stored)) = (&joined, &stored) {

@@ -41,7 +41,8 @@ impl LogSweeper {
         folder: &Path,
         running: impl Iterator<Item = &'a ProcessKey>,
     ) {
-        let (limits, max_age_ms) = (self.limits, self.limits.max_age_ms.unwrap_or(u64::MAX));
+        let limits = self.limits;
+        let max_age_ms = self.limits.max_age_ms.unwrap_or(u64::MAX);
         let interval = Duration::from_millis(max_age_ms.clamp(MIN_INTERVAL_MS, MAX_INTERVAL_MS));
         let is_due = (self.last.as_ref()).is_none_or(|(started_at, task)| {
             task.is_finished() && started_at.elapsed() >= interval
@@ -50,7 +51,9 @@ impl LogSweeper {
             return;
         }
         let running = running.map(|(job, process)| log_path(&folder.join(job), *process));
-        let (folder, running, now) = (folder.to_owned(), running.collect(), SystemTime::now());
+        let folder = folder.to_owned();
+        let running = running.collect();
+        let now = SystemTime::now();
         let task = crate::task::spawn_blocking(move || {
             if let Err(error) = sweep(&folder, &running, limits, now) {
                 tracing::warn!(folder = %folder.display(), %error, "cannot delete old rank logs");
@@ -67,7 +70,8 @@ fn sweep(
     limits: LogRetention,
     now: SystemTime,
 ) -> io::Result<()> {
-    let (mut logs, mut result) = (Vec::new(), Ok(()));
+    let mut logs = Vec::new();
+    let mut result = Ok(());
     for job in list(folder, fs::FileType::is_dir)? {
         // An unreadable folder must not keep the other jobs' logs.
         let files = list(&job, fs::FileType::is_file).unwrap_or_else(|error| {
@@ -120,7 +124,8 @@ mod tests {
 
     /// Returns the files that remain of these, each given with its age in seconds.
     fn remaining(files: &[(&'static str, u64)], limits: LogRetention) -> Vec<&'static str> {
-        let (root, now) = (tempfile::tempdir().unwrap(), SystemTime::now());
+        let root = tempfile::tempdir().unwrap();
+        let now = SystemTime::now();
         let folder = root.path().join("logs");
         for (name, age_s) in files {
             let path = folder.join(name);

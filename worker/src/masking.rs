@@ -108,7 +108,8 @@ pub fn mask_output() -> ExitCode {
 }
 
 fn copy(mut masker: Masker) -> Result<(), Errno> {
-    let (input, mut log) = (io::stdin(), io::stdout().lock());
+    let input = io::stdin();
+    let mut log = io::stdout().lock();
     let mut buffer = vec![0; 64 << 10];
     loop {
         retry_on_intr(|| poll(&mut [PollFd::new(&input, PollFlags::IN)], None))?;
@@ -158,7 +159,8 @@ mod tests {
         for (values, text, expected) in cases {
             assert_eq!(masker(values).mask(text), expected);
             for len in 1..text.len() {
-                let (mut masker, mut output) = (masker(values), Vec::new());
+                let mut masker = masker(values);
+                let mut output = Vec::new();
                 for chunk in text.as_bytes().chunks(len) {
                     output.extend(masker.push(chunk, false));
                 }

@@ -86,7 +86,8 @@ impl Members {
         origin: &str,
         leader: &str,
     ) -> Result<(), String> {
-        let (mut known, cluster_id) = (self.known(), hex::encode(&welcome.cluster_id));
+        let mut known = self.known();
+        let cluster_id = hex::encode(&welcome.cluster_id);
         if cluster_id != known.cluster_id && !self.is_configured(origin) {
             known.learned.retain(|address| address != origin);
             return Err("this former member's address now belongs to another cluster".to_owned());
@@ -104,7 +105,8 @@ impl Members {
         };
         let is_changed =
             learned != known.learned || cluster_id != known.cluster_id && !learned.is_empty();
-        (known.cluster_id, known.learned) = (cluster_id, learned);
+        known.cluster_id = cluster_id;
+        known.learned = learned;
         if is_changed {
             // A slow disk must not delay the directives that follow the welcome.
             let members = Arc::clone(self);

@@ -39,7 +39,8 @@ pub(crate) async fn accept(
         };
         match accepted {
             Ok((stream, _)) => {
-                let (events, cancel) = (events.clone(), cancel.clone());
+                let events = events.clone();
+                let cancel = cancel.clone();
                 let file_requests = file_requests.clone();
                 task::spawn(async move {
                     tokio::select! {

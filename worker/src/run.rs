@@ -90,7 +90,8 @@ async fn run_tasks(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         .publish_rank_listener(listener_address)
         .map_err(Error::state_folder(&options.state))?;
     let join = options.join.clone();
-    let (served_files, file_host) = (Arc::clone(&files), host_options.clone());
+    let served_files = Arc::clone(&files);
+    let file_host = host_options.clone();
     task::spawn(cancel.clone().run_until_cancelled_owned(async move {
         let connector = identity.connector(&events).await;
         let renewing = connector.clone().keep_renewing(join);

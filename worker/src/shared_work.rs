@@ -116,7 +116,8 @@ mod tests {
     #[test]
     fn missing_folder_is_shared_only_if_other_accounts_may_need_it() {
         let root = tempfile::tempdir().unwrap();
-        let (scratch, home) = (root.path().join("scratch"), root.path().join("home"));
+        let scratch = root.path().join("scratch");
+        let home = root.path().join("home");
         create(&scratch, 0o1777);
         create(&home, 0o755);
         share(&scratch.join("a/work"), false).unwrap();

@@ -232,7 +232,8 @@ async fn python_frames(pid: u32, command: &str, account: &Account) -> Result<Vec
 
 /// Waits for a process, and returns the start of its output.
 async fn bounded_output(mut child: Child) -> io::Result<Output> {
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let (stdout, stderr) = tokio::join!(read_bounded(stdout), read_bounded(stderr));
     Ok(Output {
         status: child.wait().await?,

@@ -100,7 +100,8 @@ fn ratio_of_medians(measured: &[f64], baseline: &[f64], rng: &mut Rng) -> String
     let mut ratios: Vec<f64> = ratios.collect();
     ratios.sort_by(f64::total_cmp);
     let tail = NUM_RESAMPLES / 40;
-    let (low, high) = (ratios[tail], ratios[NUM_RESAMPLES - 1 - tail]);
+    let low = ratios[tail];
+    let high = ratios[NUM_RESAMPLES - 1 - tail];
     let ratio = median(measured.iter().copied()) / median(baseline.iter().copied());
     format!("**{ratio:.2}** ({low:.2} to {high:.2})")
 }
@@ -114,7 +115,8 @@ async fn kill_leader(group: &mut Group, settle_time: Duration) -> Result<f64, St
         let mut ticks = tokio::time::interval(REQUEST_INTERVAL);
         loop {
             ticks.tick().await;
-            let (caller, ack_sender) = (caller.clone(), ack_sender.clone());
+            let caller = caller.clone();
+            let ack_sender = ack_sender.clone();
             tokio::spawn(async move {
                 let sent_at = Instant::now();
                 if caller.send_with_retries().await {

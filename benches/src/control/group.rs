@@ -215,7 +215,8 @@ impl Group {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let (name, folder) = (self.system.name(), self.folder.display());
+        let name = self.system.name();
+        let folder = self.folder.display();
         let seconds = START_TIMEOUT.as_secs();
         Err(format!(
             "the {name} members in {folder} did not form a group within {seconds} s"
@@ -249,7 +250,8 @@ fn muster_arguments(index: usize, data: &Path, clients: &[String], dashboard: &s
     let peers: Vec<String> = peers
         .map(|(index, address)| format!("{}={address}", index + 1))
         .collect();
-    let (id, peers) = ((index + 1).to_string(), peers.join(","));
+    let id = (index + 1).to_string();
+    let peers = peers.join(",");
     if clients.len() > 1 {
         arguments.extend(["--id", &id, "--peers", &peers]);
     }

@@ -70,7 +70,8 @@ pub(super) async fn submit_and_cancel_jobs(
     let mut callers = Vec::new();
     let clients = load::connect(group, leader, IN_FLIGHT).await?;
     for client in clients.iter().cycle().take(IN_FLIGHT) {
-        let (mut client, next) = (client.clone(), Arc::clone(&next));
+        let mut client = client.clone();
+        let next = Arc::clone(&next);
         callers.push(tokio::spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);

@@ -35,7 +35,8 @@ pub(crate) async fn run(muster: &Path, num_jobs: usize) -> Result<String, String
     // Let the members finish processing the jobs.
     tokio::time::sleep(2 * MEASUREMENT_TIME).await;
     for num_dashboards in NUM_DASHBOARDS {
-        let (mut dashboards, bytes_received) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
+        let mut dashboards = JoinSet::new();
+        let bytes_received = Arc::new(AtomicU64::new(0));
         for _ in 0..num_dashboards {
             dashboards.spawn(read(
                 group.dashboard(leader).to_owned(),
@@ -44,7 +45,8 @@ pub(crate) async fn run(muster: &Path, num_jobs: usize) -> Result<String, String
         }
         // Skip the initial messages, which are larger than later updates.
         tokio::time::sleep(MEASUREMENT_TIME / 5).await;
-        let (before, started_at) = (load::cpu(&group.pids()), Instant::now());
+        let before = load::cpu(&group.pids());
+        let started_at = Instant::now();
         let received_before = bytes_received.load(Ordering::Relaxed);
         tokio::time::sleep(MEASUREMENT_TIME).await;
         let seconds = started_at.elapsed().as_secs_f64();

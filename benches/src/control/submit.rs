@@ -27,7 +27,8 @@ pub(crate) async fn run(muster: &Path, num_rounds: usize) -> Result<String, Stri
             // Start a new group, because the old one would still have the earlier jobs queued.
             let group = Group::start(System::Muster, muster, 3).await?;
             let round = load::run_against_leader(&group, in_flight, ROUND_DURATION, submit).await?;
-            let (number, per_s) = (number + 1, round.per_s);
+            let number = number + 1;
+            let per_s = round.per_s;
             eprintln!("{in_flight} clients, round {number} of {num_rounds}: {per_s:.0}/s");
             rounds.push(round);
         }

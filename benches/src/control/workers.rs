@@ -72,7 +72,8 @@ pub(crate) async fn run(muster: &Path, num_workers: usize) -> Result<String, Str
     let registered_s = connect_start.elapsed().as_secs_f64();
     eprintln!("all workers registered after {registered_s:.1} s");
 
-    let (before, bench_cpu_before) = (load::cpu(&[pid]), load::cpu(&[std::process::id()]));
+    let before = load::cpu(&[pid]);
+    let bench_cpu_before = load::cpu(&[std::process::id()]);
     let idle_start = Instant::now();
     tokio::time::sleep(MEASUREMENT_TIME).await;
     let elapsed_s = idle_start.elapsed().as_secs_f64();
@@ -82,7 +83,8 @@ pub(crate) async fn run(muster: &Path, num_workers: usize) -> Result<String, Str
     let megabytes = load::resident_mb(pid)?;
     eprintln!("the leader uses {cores:.2} cores");
     let assignment_times = submit(&group, leader, num_workers, &counters).await?;
-    let (busy_before, busy_started) = (load::cpu(&[pid]), Instant::now());
+    let busy_before = load::cpu(&[pid]);
+    let busy_started = Instant::now();
     tokio::time::sleep(MEASUREMENT_TIME / 4).await;
     let busy = load::cpu(&[pid]).saturating_sub(busy_before).as_secs_f64();
     let busy_cores = busy / busy_started.elapsed().as_secs_f64();
@@ -94,10 +96,8 @@ pub(crate) async fn run(muster: &Path, num_workers: usize) -> Result<String, Str
         Some(seconds) => format!("{seconds:.3} s"),
         None => format!("{num_assigned} within {} s", TIMEOUT.as_secs()),
     };
-    let (first, last) = (
-        format_time(assignment_times.first_s),
-        format_time(assignment_times.all_s),
-    );
+    let first = format_time(assignment_times.first_s);
+    let last = format_time(assignment_times.all_s);
     let lines = [
         "| workers | connected | registered | leader CPU, idle | memory | first assignment \
          | last assignment | leader CPU, with the job |"

@@ -152,7 +152,8 @@ pub(super) fn large_worlds(num_rounds: usize) -> Result<String, String> {
 /// Compares an 8 MiB all-reduce on the emulated hosts, which must have been created. The fastest
 /// links show the time that the CPUs need.
 pub(super) fn across_hosts(num_rounds: usize) -> Result<String, String> {
-    let (kib, num_hosts) = (8 << 10, hosts::NUM_HOSTS);
+    let kib = 8 << 10;
+    let num_hosts = hosts::NUM_HOSTS;
     let num_ranks = num_hosts * hosts::RANKS_PER_HOST;
     // Every host must send its share of the other hosts' sums, and its totals to each of them.
     let bits_per_host = (kib * 8192) as f64 * 2.0 * f64::from(num_hosts - 1) / f64::from(num_hosts);
@@ -201,7 +202,8 @@ fn time_mpi(
 }
 
 fn time_muster(size: u32, transport: Transport, sizes: &[String]) -> Result<Vec<f64>, String> {
-    let (mut ranks, mut addresses) = (Vec::new(), String::new());
+    let mut ranks = Vec::new();
+    let mut addresses = String::new();
     for rank in 0..size {
         let program = std::env::current_exe().map_err(error_string)?;
         let (mut command, ip) = match transport {

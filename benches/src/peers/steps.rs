@@ -64,7 +64,8 @@ pub(super) fn run(
                 .map(|setting| format!("--set={setting}"))
                 .chain([format!("--workers={ranks}")])
                 .collect();
-            let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+            let mut ours = Vec::new();
+            let mut theirs = Vec::new();
             for _ in 0..num_rounds {
                 let events = Run::start(muster, &job.to_string_lossy(), &arguments)?.finish()?;
                 ours.push(median(

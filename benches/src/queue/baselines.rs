@@ -109,7 +109,8 @@ fn choose_victims<'a>(
     needed: usize,
     mut borrowed: BTreeMap<&'a str, i64>,
 ) -> Option<Vec<usize>> {
-    let (mut victims, mut num_free) = (Vec::new(), cluster.free.len());
+    let mut victims = Vec::new();
+    let mut num_free = cluster.free.len();
     if num_free >= needed {
         return Some(victims);
     }

@@ -15,7 +15,8 @@ pub(super) fn run(path: &str, cluster_sizes: &[u32]) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|error| format!("cannot read {path}: {error}"))?;
     let max_gpus = cluster_sizes.iter().copied().min().unwrap_or_default();
     let trace = trace::parse(&String::from_utf8_lossy(&bytes), path, max_gpus)?;
-    let (mut table, mut num_timeouts) = (HEADER.to_owned(), 0);
+    let mut table = HEADER.to_owned();
+    let mut num_timeouts = 0;
     for &num_gpus in cluster_sizes {
         let mut add_row = |name: &str, totals: Result<Totals, String>| {
             let totals = totals.map_err(|error| format!("{name} on {num_gpus} GPUs: {error}"))?;

@@ -161,7 +161,8 @@ impl ControlPlane {
         leaving: &BTreeSet<ProcessId>,
         added: &[u32],
     ) -> Result<(), String> {
-        let (name, job) = (job_name(index), self.job(index)?);
+        let name = job_name(index);
+        let job = self.job(index)?;
         let ranks = job.world.iter().flat_map(|world| &world.ranks);
         let staying = ranks.filter(|rank| !leaving.contains(&rank.process));
         let staying = staying.map(|rank| (rank.process, rank.location.clone()));

@@ -83,7 +83,8 @@ impl Case {
 
     /// Builds the state. The running jobs are half an hour old, and belong to half of the teams.
     fn build(&self, device: DeviceSpec) -> Result<ControlPlane, String> {
-        let (mut plane, mut rng) = (ControlPlane::new(NUM_DEVICES, device)?, Rng(1));
+        let mut plane = ControlPlane::new(NUM_DEVICES, device)?;
+        let mut rng = Rng(1);
         // The settings have a realistic size, which spreads the jobs over more memory.
         for section in ["checkpoint", "data", "model", "optimizer", "train"] {
             for key in (0..8).map(|number| format!("{section}.key_{number}")) {
@@ -161,7 +162,8 @@ pub(crate) fn run(num_passes: usize) -> Result<String, String> {
             let ControlPlane {
                 state, observed, ..
             } = &case.build(device)?;
-            let (mut times_ms, mut counts) = (Vec::new(), (0, 0));
+            let mut times_ms = Vec::new();
+            let mut counts = (0, 0);
             for _ in 0..num_passes {
                 let start = Instant::now();
                 let plan = plan(state, observed, Timeouts::default(), observed.wall_ms);

@@ -107,7 +107,8 @@ impl Planner {
         Allotment { limit, leaving, .. }: &Allotment,
     ) -> Result<(), String> {
         let job = self.plane.job(index)?;
-        let (is_running, saved_work) = (job.has_world(), job.committed_step().0);
+        let is_running = job.has_world();
+        let saved_work = job.committed_step().0;
         let ranks = job.world.iter().flat_map(|world| &world.ranks);
         let held = ranks.zip(&cluster.jobs[index].gpus);
         let staying = held.filter(|(rank, _)| !leaving.contains(&rank.process));

@@ -131,8 +131,11 @@ impl Cluster<'_> {
         let job = &mut self.jobs[index];
         self.totals.waits_s[index] += self.now_s - job.waiting_since_s;
         self.totals.lost_work += job.work - saved_work;
-        (job.work, job.saved_work, job.since_checkpoint_s) = (saved_work, saved_work, 0);
-        (job.started_s, job.paused_until_s) = (self.now_s, self.now_s + START_S);
+        job.work = saved_work;
+        job.saved_work = saved_work;
+        job.since_checkpoint_s = 0;
+        job.started_s = self.now_s;
+        job.paused_until_s = self.now_s + START_S;
         Ok(())
     }
 
@@ -148,7 +151,8 @@ impl Cluster<'_> {
     pub(super) fn suspend(&mut self, index: usize) {
         self.pause(index, SUSPEND_S);
         let job = &mut self.jobs[index];
-        (job.is_suspending, job.waiting_since_s) = (true, self.now_s);
+        job.is_suspending = true;
+        job.waiting_since_s = self.now_s;
         self.totals.num_preemptions += 1;
     }
 
@@ -200,17 +204,21 @@ impl Cluster<'_> {
     /// Runs the jobs for one interval.
     fn advance(&mut self, num_gpus: u32) -> Vec<Event> {
         let end_s = self.now_s + INTERVAL_S;
-        let (mut events, mut computed_work) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut computed_work = 0;
         for &index in &self.running {
-            let (job, row) = (&mut self.jobs[index], &self.trace[index]);
+            let job = &mut self.jobs[index];
+            let row = &self.trace[index];
             if job.is_suspending {
                 if job.paused_until_s <= end_s {
-                    (job.is_suspending, job.saved_work) = (false, job.work);
+                    job.is_suspending = false;
+                    job.saved_work = job.work;
                     events.push(Event::Suspended(index));
                 }
                 continue;
             }
-            let (from_s, speed) = (job.paused_until_s.max(self.now_s), job.gpus.len() as u64);
+            let from_s = job.paused_until_s.max(self.now_s);
+            let speed = job.gpus.len() as u64;
             let work = (end_s.saturating_sub(from_s) * speed).min(row.work() - job.work);
             let computed_s = work.div_ceil(speed);
             computed_work += work;
@@ -221,7 +229,8 @@ impl Cluster<'_> {
                 self.totals.completions_s.push(completion_s);
                 events.push(Event::Completed(index));
             } else if job.since_checkpoint_s >= CHECKPOINT_INTERVAL_S {
-                (job.since_checkpoint_s, job.saved_work) = (0, job.work);
+                job.since_checkpoint_s = 0;
+                job.saved_work = job.work;
             }
         }
         self.computed_work += computed_work;

@@ -80,7 +80,8 @@ pub(super) fn to_json(manifest: &v1::Manifest) -> Value {
 
 /// Returns patterns for a checkpoint's files, except those that are known to be deleted.
 fn locations(manifest: &v1::Manifest) -> Vec<String> {
-    let (folder, pattern) = (folder_of(manifest), format!("step-{:08}-*", manifest.step));
+    let folder = folder_of(manifest);
+    let pattern = format!("step-{:08}-*", manifest.step);
     let holders = manifest.files.iter().flat_map(|file| &file.holders);
     let holders = BTreeSet::from_iter(holders.map(String::as_str));
     let is_here = manifest

@@ -77,7 +77,8 @@ async fn create(
     mut original: v1::Manifest,
     scratch: &Path,
 ) -> Result<Description, Failure> {
-    let (job, name) = (&source.job, fork.name.as_str());
+    let job = &source.job;
+    let name = fork.name.as_str();
     let has_holders = |it: &v1::Manifest| it.files.iter().any(|file| !file.holders.is_empty());
     let is_unshared = has_holders(&original) || job.ledger.manifests.iter().any(has_holders);
     original.folder = folder_of(&original).display().to_string();
@@ -87,10 +88,8 @@ async fn create(
 
     let id = FolderId(u32::from_be_bytes(muster_security::random()?));
     let root = root(source, fork).unwrap_or_default();
-    let (folder, is_bucket) = (
-        root.join(format!("{name}-{id}")),
-        checkpoint::is_bucket(&root),
-    );
+    let folder = root.join(format!("{name}-{id}"));
+    let is_bucket = checkpoint::is_bucket(&root);
     let mut manifest = Manifest {
         history: Manifest::IMPORTED,
         generation: Generation(0),

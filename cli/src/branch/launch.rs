@@ -91,7 +91,8 @@ impl Options {
         source: &Source,
         job: &mut PreparedJob,
     ) -> Result<Vec<u32>, Failure> {
-        let (mut max, mut gpus) = (self.workers.unwrap_or(job.spec.workers.max), Vec::new());
+        let mut max = self.workers.unwrap_or(job.spec.workers.max);
+        let mut gpus = Vec::new();
         if source.cluster().is_some() && self.hold {
             job.set(&[Override::for_flag("--hold", "queue.hold", "true")])?;
         } else if source.cluster().is_none() && !self.hold {
@@ -109,7 +110,8 @@ impl Options {
             });
             let allocation = allocation.map_err(Failure::bad_input)?;
             job.notices.extend(allocation.warning);
-            (max, gpus) = (allocation.ranks, allocation.gpus);
+            max = allocation.ranks;
+            gpus = allocation.gpus;
         }
         let max = job.spec.usable_ranks(max).max(1);
         let keys = [

@@ -86,7 +86,9 @@ impl Source {
 
     /// Returns the newest checkpoint up to the step, or `None` for the initial state.
     pub(crate) fn checkpoint(&self) -> Result<Option<&v1::Manifest>, Failure> {
-        let (name, step, ledger) = (&self.job.name, self.step, &self.job.ledger);
+        let name = &self.job.name;
+        let step = self.step;
+        let ledger = &self.job.ledger;
         let saved = || ledger.manifests.iter().map(|manifest| manifest.step);
         // A job may not have recomputed the steps up to its last rewind yet.
         let retained = ledger
@@ -134,8 +136,10 @@ impl Source {
 
     /// Returns that revision with `overrides`, which must be compatible with the job's state.
     pub(crate) fn prepare(&self, overrides: &[Override]) -> Result<PreparedJob, Failure> {
-        let (name, table) = (&self.job.name, self.spec().table());
-        let (text, folder) = (self.job.job_text(self.spec())?, std::env::current_dir()?);
+        let name = &self.job.name;
+        let table = self.spec().table();
+        let text = self.job.job_text(self.spec())?;
+        let folder = std::env::current_dir()?;
         let mut file = JobFile::parse(&text, &format!("job {name}"), &folder, name, overrides)?;
         if self.is_local {
             file.ignore_queue();
@@ -172,7 +176,8 @@ impl Source {
 
     /// Replays steps wherever ranks that start at `from_step` might not repeat the job's results.
     pub(crate) async fn check_repeatable(&self, from_step: u64) -> Result<(), Failure> {
-        let (spec, ledger) = (&self.job.spec, &self.job.ledger);
+        let spec = &self.job.spec;
+        let ledger = &self.job.ledger;
         let identity = spec.work.identity.as_str();
         let mut later = ledger.manifests.iter().filter(|it| it.step >= from_step);
         let oldest_history = ledger
@@ -270,7 +275,8 @@ fn unmask_variables(spec: &mut JobSpec) -> Result<(), Failure> {
                 spec.name
             ))
         })?;
-        (*entry, is_masked) = (format!("{name}={value}"), true);
+        *entry = format!("{name}={value}");
+        is_masked = true;
     }
     if is_masked {
         spec.work

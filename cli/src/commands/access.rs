@@ -63,7 +63,9 @@ fn format_time(ms: u64) -> String {
     let Ok(time) = time::OffsetDateTime::from_unix_timestamp((ms / 1000).cast_signed()) else {
         return "never".to_owned();
     };
-    let (year, month, day) = (time.year(), u8::from(time.month()), time.day());
+    let year = time.year();
+    let month = u8::from(time.month());
+    let day = time.day();
     let (hour, minute, second) = time.to_hms();
     format!("{year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }

@@ -66,7 +66,8 @@ const HELP_SUMMARY: &str = "Print this message or the help of a command";
 /// Returns the top-level help template for the subcommands of `root`, which must be built.
 pub(super) fn template(root: &Command) -> String {
     let styles = root.get_styles();
-    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let header = styles.get_header();
+    let literal = styles.get_literal();
     let names = GROUPS.iter().flat_map(|(_, names)| *names);
     let width = names.map(|name| name.len()).max().unwrap_or_default();
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();

@@ -73,7 +73,8 @@ impl ModelArguments {
     }
 
     fn build(&self, saved: SavedModel) -> Result<Model, Failure> {
-        let (model, name) = (Model::from_saved(saved)?, self.model.display());
+        let model = Model::from_saved(saved)?;
+        let name = self.model.display();
         let card = model.card();
         let best = if card.best.is_some_and(|best| best.step == card.step) {
             " (best)"

@@ -40,7 +40,9 @@ pub(super) fn rebuild(spec: &JobSpec) -> Result<String, String> {
 
 /// Returns the keys that a spec stores outside of its table.
 fn control_keys<'a>(spec: &JobSpec) -> impl Iterator<Item = (&'a str, String)> {
-    let (workers, checkpoint, queue) = (&spec.workers, &spec.checkpoint, &spec.queue);
+    let workers = &spec.workers;
+    let checkpoint = &spec.checkpoint;
+    let queue = &spec.queue;
     let stages = match workers.partition {
         Partition::Stages(stages) => stages,
         _ => None,

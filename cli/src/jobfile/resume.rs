@@ -149,7 +149,8 @@ impl JobRequest {
             && let Some(newest) = manifests.last()
             && provenance.is_foreign_to(owner)
         {
-            let (other, path) = (&provenance.owner, &newest.folder);
+            let other = &provenance.owner;
+            let path = &newest.folder;
             eprint_line(&match provenance.is_available_to(&self.job.spec, owner) {
                 true => format!(
                     "warning: the checkpoints in {path} belong to user {other:?}; a job that has \

@@ -136,7 +136,8 @@ async fn take(
     archive::pack(root, &names, BufWriter::new(file.as_file())).map_err(failed)?;
     let upload = client.upload(file.path()).await?;
     let count = format_count(selection.files.len() as u64, "file");
-    let (size, id) = (format_bytes(upload.bytes), &upload.digest[..12]);
+    let size = format_bytes(upload.bytes);
+    let id = &upload.digest[..12];
     if !options.is_empty {
         eprint_line(&match upload.was_sent {
             true => format!("sent snapshot {id} of {folder}: {count}, {size}"),
@@ -207,7 +208,8 @@ fn describe_excess(selection: &Selection, max_bytes: u64) -> String {
         let first = first.map(|(name, bytes)| format!("{name} ({})", format_bytes(*bytes)));
         first.collect::<Vec<_>>().join(", ")
     };
-    let (mut files, mut folders) = (Vec::new(), BTreeMap::<String, u64>::new());
+    let mut files = Vec::new();
+    let mut folders = BTreeMap::<String, u64>::new();
     for (name, bytes) in &selection.files {
         let name = name.display().to_string();
         if let Some((top, _)) = name.split_once('/') {

@@ -44,11 +44,9 @@ impl ChildRun {
         on_event: impl FnMut(&str),
     ) -> RunSummary {
         // Keep standard input open, because the child exits when that pipe closes.
-        let (_stdin, stdout, stderr) = (
-            self.0.stdin.take(),
-            self.0.stdout.take(),
-            self.0.stderr.take(),
-        );
+        let _stdin = self.0.stdin.take();
+        let stdout = self.0.stdout.take();
+        let stderr = self.0.stderr.take();
         let mut output = std::pin::pin!(async {
             tokio::join!(
                 last_line(stdout, r#""event":"finished""#, on_event),
@@ -101,7 +99,8 @@ async fn last_line(
     pattern: &str,
     mut on_line: impl FnMut(&str),
 ) -> Option<String> {
-    let (mut lines, mut last) = (BufReader::new(pipe?).lines(), None);
+    let mut lines = BufReader::new(pipe?).lines();
+    let mut last = None;
     while let Ok(Some(line)) = lines.next_line().await {
         on_line(&line);
         if line.contains(pattern) {

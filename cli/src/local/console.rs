@@ -99,10 +99,8 @@ mod tests {
 
     #[test]
     fn only_bars_and_the_ranks_own_records_are_changed() {
-        let (bar, full) = (
-            " 5%|# | 1/20 [00:01<00:19, 1it/s]",
-            "100%|##| 2/2 [00:04<00:00, 2s/it]",
-        );
+        let bar = " 5%|# | 1/20 [00:01<00:19, 1it/s]";
+        let full = "100%|##| 2/2 [00:04<00:00, 2s/it]";
         let text = |text: &str| Line::Text(text.to_owned());
         let joined = format!("{bar}losses [1, 2]");
         let failure = format!("12:00Z ERROR {FAILURE_LOG_TARGET}: the job cannot continue");

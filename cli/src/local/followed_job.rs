@@ -16,7 +16,8 @@ impl FollowedJob<'_> {
     /// Asks the coordinator to stop the job, without waiting. The events report its final state.
     pub(super) fn request_stop(&mut self, reason: v1::StopReason) {
         self.stop_requested = true;
-        let (client, job) = (self.client.clone(), self.job.to_owned());
+        let client = self.client.clone();
+        let job = self.job.to_owned();
         tokio::spawn(async move {
             if let Err(error) = client.stop(&job, reason).await {
                 tracing::warn!("{error}");

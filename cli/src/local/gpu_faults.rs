@@ -18,7 +18,8 @@ const NUM_CONFIRMATIONS: u32 = 4;
 /// Prints a warning for each GPU that becomes faulty. Completes with an error message once faults
 /// have left fewer than `min` GPUs.
 pub(super) async fn wait_for_gpu_shortage(client: Client, min: u32) -> String {
-    let (mut previous, mut printed) = (BTreeSet::new(), BTreeSet::new());
+    let mut previous = BTreeSet::new();
+    let mut printed = BTreeSet::new();
     let mut num_confirmations = 0;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -49,7 +49,9 @@ impl GpuPool {
     pub(crate) fn reserve(inventory: &Inventory, limit: u32) -> Self {
         let visible = TaskGpu::list(inventory);
         let model = most_common_model(&visible);
-        let (mut gpus, mut reservations, mut num_busy) = (Vec::new(), Vec::new(), 0);
+        let mut gpus = Vec::new();
+        let mut reservations = Vec::new();
+        let mut num_busy = 0;
         for (index, gpu) in (0..).zip(inventory.usable()) {
             if Some(gpu.name.as_str()) != model || count(gpus.len()) == limit {
                 continue;
@@ -74,7 +76,8 @@ impl GpuPool {
     /// Pools the GPUs of several tasks. The tasks take turns, so that ranks are spread evenly.
     pub(crate) fn of_tasks(tasks: &BTreeMap<u32, Vec<TaskGpu>>) -> Self {
         let model = tasks.get(&0).and_then(|gpus| most_common_model(gpus));
-        let (mut gpus, mut taken) = (Vec::new(), BTreeSet::new());
+        let mut gpus = Vec::new();
+        let mut taken = BTreeSet::new();
         let num_rounds = tasks.values().map(Vec::len).max().unwrap_or_default();
         for (task, visible) in (0..num_rounds).flat_map(|_| tasks) {
             let mut candidates = visible
@@ -110,7 +113,8 @@ impl GpuPool {
         if let Some(reason) = &self.unavailable_reason {
             return reason.clone();
         }
-        let (size, num_visible) = (self.size(), self.num_visible);
+        let size = self.size();
+        let num_visible = self.num_visible;
         match (num_visible - size, self.num_busy) {
             (0, _) if size == 1 => "there is only 1 GPU".to_owned(),
             (0, _) => format!("there are only {size} GPUs"),

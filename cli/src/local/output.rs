@@ -130,8 +130,9 @@ impl Output {
             lock(&self.lines).next_seq = line.seq + 1;
         }
         let mut new_lines = client.logs(request(job, lock(&self.lines).next_seq, true));
-        let (lines, task_client, task_job) =
-            (Arc::clone(&self.lines), client.clone(), job.to_owned());
+        let lines = Arc::clone(&self.lines);
+        let task_client = client.clone();
+        let task_job = job.to_owned();
         let task = tokio::spawn(async move {
             while let Ok(Some(line)) = new_lines.next().await {
                 print(&lines, &line, &task_client, &task_job).await;

@@ -150,14 +150,19 @@ pub(crate) fn summarize(folder: &Path) -> Option<v1::JobView> {
         match event.what {
             // The outcome of an earlier submission does not apply to this one.
             EventKind::Submitted { .. } => {
-                ((view.state, view.reason), view.outcome) = (interrupted(), None);
+                (view.state, view.reason) = interrupted();
+                view.outcome = None;
             }
             EventKind::Step {
                 step,
                 total_steps,
                 loss,
                 ..
-            } => (view.step, view.total_steps, view.loss) = (step, total_steps, loss),
+            } => {
+                view.step = step;
+                view.total_steps = total_steps;
+                view.loss = loss;
+            }
             EventKind::Finished {
                 state,
                 reason,
@@ -165,7 +170,9 @@ pub(crate) fn summarize(folder: &Path) -> Option<v1::JobView> {
                 metrics,
                 ..
             } => {
-                (view.state, view.reason, view.step) = (state, reason, step);
+                view.state = state;
+                view.reason = reason;
+                view.step = step;
                 view.outcome = Some(v1::Finish {
                     metrics,
                     ..v1::Finish::default()

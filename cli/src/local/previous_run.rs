@@ -68,7 +68,8 @@ impl PreviousRun {
 
     /// Implements `back_up`. Returns whether a backup exists afterwards.
     fn move_to_backup(&self) -> io::Result<bool> {
-        let (backup_dir, staging_dir) = (self.backup_dir(), self.folder.join(STAGING_DIR));
+        let backup_dir = self.backup_dir();
+        let staging_dir = self.folder.join(STAGING_DIR);
         if backup_dir.exists() {
             let Some(latest_checkpoints) = self.checkpoint_folders(&self.folder).pop_last() else {
                 self.remove_current()?;

@@ -23,7 +23,8 @@ pub(super) fn check(wanted: &Resources, num_workers: u32, num_machines: u32) -> 
         let problem = format!("cpus is {cpus}, but this machine has {num_cpus}");
         (problem, format!("cpus={num_cpus}"))
     } else if let Some(bytes) = wanted.memory_bytes.filter(|it| *it > total_bytes()) {
-        let (memory, total) = (format_memory(bytes), format_memory(total_bytes()));
+        let memory = format_memory(bytes);
+        let total = format_memory(total_bytes());
         let problem = format!("memory is {memory}, but this machine has {total}");
         (problem, format!("memory={total}"))
     } else if wanted.single_machine && num_machines > 1 {

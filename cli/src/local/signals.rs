@@ -254,7 +254,8 @@ mod tests {
     /// Returns the requests produced by these signals, each given with its arrival time in
     /// milliseconds.
     fn requests_for(signals: &[(Kind, u64)]) -> Vec<Option<StopRequest>> {
-        let (start, mut requests) = (Instant::now(), RequestHistory::default());
+        let start = Instant::now();
+        let mut requests = RequestHistory::default();
         let record =
             |(kind, ms): &(Kind, u64)| requests.record(*kind, start + Duration::from_millis(*ms));
         signals.iter().map(record).collect()

@@ -239,7 +239,8 @@ impl Supervisor {
         stop: CancellationToken,
         shutdown_timeout: Duration,
     ) -> AbortOnDropHandle<()> {
-        let (failure_tx, lifeline) = (self.failure_tx.clone(), Arc::clone(&self.lifeline));
+        let failure_tx = self.failure_tx.clone();
+        let lifeline = Arc::clone(&self.lifeline);
         AbortOnDropHandle::new(tokio::spawn(async move {
             let restart_loop = restart_on_exit(spec, running, &lifeline, &stop, shutdown_timeout);
             if let Err(failure) = restart_loop.await {

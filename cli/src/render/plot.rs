@@ -83,7 +83,8 @@ fn draw(curves: &[Curve], (width, height): (u16, u16), is_colored: bool) -> Stri
 fn bounds(curves: &[Curve]) -> Option<[[f64; 2]; 2]> {
     let range = |coordinate: fn(&(f64, f64)) -> f64| {
         let values = || curves.iter().flat_map(|(_, points)| points).map(coordinate);
-        let (min, max) = (values().reduce(f64::min)?, values().reduce(f64::max)?);
+        let min = values().reduce(f64::min)?;
+        let max = values().reduce(f64::max)?;
         // Add a margin if all values are equal.
         let margin = if min < max {
             0.0
@@ -115,7 +116,8 @@ fn buffer_to_text(buffer: &Buffer, is_colored: bool) -> String {
     };
     let mut lines = Vec::new();
     for y in 0..buffer.area.height {
-        let (mut line, mut last_code) = (String::new(), 0);
+        let mut line = String::new();
+        let mut last_code = 0;
         for x in 0..buffer.area.width {
             let cell = &buffer[(x, y)];
             let color_code = code(cell.fg);

@@ -350,7 +350,8 @@ impl EventFormatter {
         last_step: u64,
     ) -> Vec<String> {
         let mut lines = Vec::new();
-        let (mut metrics, mut best) = (metrics.clone(), BTreeMap::new());
+        let mut metrics = metrics.clone();
+        let mut best = BTreeMap::new();
         let best_step = metrics.remove("best_step");
         for name in Score::METRICS.into_iter().filter(|_| best_step.is_some()) {
             best.extend(
@@ -476,7 +477,9 @@ fn peak_memory(bytes: &[u64]) -> String {
     let mib = |bytes: &u64| (bytes >> 20).to_string();
     match (bytes.iter().min(), bytes.iter().max()) {
         (Some(min), Some(max)) if bytes.len() > MAX_LISTED_RANKS => {
-            let (num, min, max) = (bytes.len(), mib(min), mib(max));
+            let num = bytes.len();
+            let min = mib(min);
+            let max = mib(max);
             format!("peak {min} to {max} MiB across {num} ranks")
         }
         _ => {

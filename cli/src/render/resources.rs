@@ -27,7 +27,8 @@ pub(crate) fn requests(job: &v1::JobView) -> Option<String> {
 /// Returns one row for each worker that reports its capacity.
 pub(crate) fn allocation_rows(nodes: &[v1::NodeView]) -> Vec<Vec<String>> {
     let row = |node: &v1::NodeView| {
-        let (total, used) = (node.capacity?, node.allocated.unwrap_or_default());
+        let total = node.capacity?;
+        let used = node.allocated.unwrap_or_default();
         Some(vec![
             node.worker.clone(),
             [used.millicpus, total.millicpus].map(format_cpus).join("/"),

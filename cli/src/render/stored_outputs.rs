@@ -14,7 +14,8 @@ pub(crate) fn lines(job: &v1::JobView) -> Vec<String> {
         return vec!["outputs: being stored".to_owned()];
     }
     let archives = job.outputs.iter().filter_map(|stored| {
-        let (worker, file) = (&stored.worker, stored.file.as_ref()?);
+        let worker = &stored.worker;
+        let file = stored.file.as_ref()?;
         let place = match file.holders.is_empty() {
             true => format!("in {}", stored.folder),
             false => format!("on {}", file.holders.join(" and ")),
@@ -30,7 +31,8 @@ pub(crate) fn warnings(job: &v1::JobView) -> impl Iterator<Item = String> {
     let entries = job.outputs.iter().map(|stored| (&stored.worker, stored));
     let newest: BTreeMap<_, _> = entries.collect();
     newest.into_values().filter_map(|stored| {
-        let (name, worker) = (&job.job, &stored.worker);
+        let name = &job.job;
+        let worker = &stored.worker;
         let problem = match stored.file.as_ref().map(|file| &file.holders[..]) {
             _ if !stored.problem.is_empty() => problem(stored),
             Some([only]) => format!("the outputs of {worker} are stored only on {only}"),
@@ -63,6 +65,7 @@ pub(crate) fn only_copy(copy: &v1::OnlyCopy) -> String {
 
 /// Describes the problem of an entry that has one.
 pub(crate) fn problem(stored: &v1::StoredOutputs) -> String {
-    let (worker, problem) = (&stored.worker, &stored.problem);
+    let worker = &stored.worker;
+    let problem = &stored.problem;
     format!("not all outputs on {worker} are stored: {problem}")
 }

@@ -44,7 +44,8 @@ impl Replayed {
     fn find_difference(&mut self, result: &StepResult, record: &StepRecord) -> Option<String> {
         let gradient = (record.gradient.as_ref()).filter(|_| !result.grad_digest.is_empty());
         let Some((gradient, samples)) = gradient.zip(record.samples.as_ref()) else {
-            let (loss, recorded) = (result.loss?, record.loss);
+            let loss = result.loss?;
+            let recorded = record.loss;
             self.num_by_loss += 1;
             return (loss != recorded).then(|| format!("loss ({loss} instead of {recorded})"));
         };

@@ -16,7 +16,8 @@ use crate::local::last_command::hid_gpus;
 
 /// Rejects a torchrun script, and another user's job.
 pub(super) async fn check_job(job: &JobRecord) -> Result<(), Failure> {
-    let (name, owner) = (&job.name, &job.spec.owner);
+    let name = &job.name;
+    let owner = &job.spec.owner;
     if job.spec.restarts.is_some() {
         return Err(Failure::bad_input(format!(
             "job {name} is a torchrun script, whose steps Muster does not record; to replay steps, \
@@ -44,7 +45,9 @@ pub(super) fn choose_checkpoint(
     records: &BTreeMap<u64, StepRecord>,
     request: &Request,
 ) -> Result<Option<v1::Manifest>, Failure> {
-    let (name, step, manifests) = (&job.name, request.step, &job.ledger.manifests);
+    let name = &job.name;
+    let step = request.step;
+    let manifests = &job.ledger.manifests;
     let saved = || manifests.iter().map(|manifest| manifest.step);
     let completed = records.keys().copied().chain(saved()).max().unwrap_or(0);
     // The step in which a job has failed has no record. Nor has the next one of a new command.
@@ -92,7 +95,8 @@ pub(crate) fn check_start(
     else {
         return Ok(());
     };
-    let (first, last) = (oldest.step + offset, records.keys().next_back().copied());
+    let first = oldest.step + offset;
+    let last = records.keys().next_back().copied();
     let choice = last
         .filter(|last| first <= *last)
         .map(|last| format!("choose a step from {first} to {last}, or "));

@@ -174,7 +174,9 @@ impl<'a> Session<'a> {
 
 /// Sends this process's standard streams to a debugger, and returns the debugger's process.
 fn lend_terminal(stream: &UnixStream) -> io::Result<Option<Pid>> {
-    let (input, output, errors) = (io::stdin(), io::stdout(), io::stderr());
+    let input = io::stdin();
+    let output = io::stdout();
+    let errors = io::stderr();
     let streams = [input.as_fd(), output.as_fd(), errors.as_fd()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
     let mut control = SendAncillaryBuffer::new(&mut space);

@@ -135,7 +135,8 @@ impl Listener for HttpsListener {
         self.make_room().await;
         let (to_server, from_task) = tokio::io::duplex(BUFFER_BYTES);
         let connection = Connection::default();
-        let (acceptor, watched) = (self.acceptor.clone(), connection.clone());
+        let acceptor = self.acceptor.clone();
+        let watched = connection.clone();
         let task = tokio::spawn(async move {
             tokio::select! {
                 // A broken connection concerns only its client.

@@ -156,7 +156,8 @@ impl Logins {
             None => {
                 let permit = self.verifications.acquire().await.ok();
                 let connector = self.connector.clone().acting_as(&credential.token);
-                let (addresses, options) = (vec![self.coordinator.clone()], self.options.clone());
+                let addresses = vec![self.coordinator.clone()];
+                let options = self.options.clone();
                 let client = Client::with_connector(addresses, options, connector)?;
                 (Session::new(client), permit)
             }
@@ -225,7 +226,8 @@ impl Logins {
     }
 
     fn set_cookie(&self, value: &str, lifetime: Duration) -> String {
-        let (name, seconds) = (&self.cookie_name, lifetime.as_secs());
+        let name = &self.cookie_name;
+        let seconds = lifetime.as_secs();
         format!("{name}={value}; Max-Age={seconds}; Path=/; HttpOnly; Secure; SameSite=Strict")
     }
 }

@@ -47,7 +47,8 @@ impl Overview {
     /// Starts polling a cluster.
     #[must_use]
     pub fn start(client: Client) -> Self {
-        let (latest, has_subscriber) = (watch::Sender::default(), Arc::default());
+        let latest = watch::Sender::default();
+        let has_subscriber = Arc::default();
         let mut poller = JoinSet::new();
         poller.spawn(Self::poll(
             client,
@@ -70,7 +71,8 @@ impl Overview {
     }
 
     async fn poll(client: Client, latest: watch::Sender<Snapshot>, has_subscriber: Arc<Notify>) {
-        let (mut previous, mut sequence) = (json!({}), 0);
+        let mut previous = json!({});
+        let mut sequence = 0;
         loop {
             if latest.is_closed() {
                 has_subscriber.notified().await;

@@ -117,7 +117,9 @@ pub(crate) async fn prometheus(Extension(caller): Extension<Caller>) -> Result<R
     );
     // Ignore these errors, so that the coordinator metrics are still served without a leader. An
     // older coordinator does not report usage.
-    let (jobs, nodes, usage) = (jobs.ok(), nodes.ok().map(|reply| reply.nodes), usage.ok());
+    let jobs = jobs.ok();
+    let nodes = nodes.ok().map(|reply| reply.nodes);
+    let usage = usage.ok();
     let text = metrics::render(jobs.as_deref(), nodes.as_deref(), usage.as_ref(), &group?);
     let text =
         text.map_err(|error| ApiError(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;

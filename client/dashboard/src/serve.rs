@@ -104,10 +104,8 @@ pub async fn serve_https(
     options: Options,
 ) -> io::Result<()> {
     let acceptor = Acceptor::for_https(Arc::clone(&keyring)).map_err(io::Error::other)?;
-    let (connector, port) = (
-        Connector::with_keyring(keyring),
-        listener.local_addr()?.port(),
-    );
+    let connector = Connector::with_keyring(keyring);
+    let port = listener.local_addr()?.port();
     let logins = Logins::new(connector, coordinator, options, port);
     let app = App {
         identities: Identities::Tokens(Arc::new(logins)),

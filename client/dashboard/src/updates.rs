@@ -49,21 +49,26 @@ pub(crate) async fn updates(
     // These tasks fail only if the browser disconnects, so their results are ignored.
     let mut tasks = JoinSet::new();
     if let Some(job) = subscription.job {
-        let (client, browser) = (session.client.clone(), sender.clone());
+        let client = session.client.clone();
+        let browser = sender.clone();
         let request = v1::LogsRequest {
             job: job.clone(),
             ..v1::LogsRequest::default()
         };
         tasks.spawn(async move { send_lines(&client, request, &browser).await });
-        let (client, browser, job_name) = (session.client.clone(), sender.clone(), job.clone());
+        let client = session.client.clone();
+        let browser = sender.clone();
+        let job_name = job.clone();
         tasks.spawn(async move { send_job(&client, &job_name, &browser).await });
         source = Some(CurveSource::Job(job));
     }
     if let Some(source) = source {
-        let (client, browser) = (session.client.clone(), sender.clone());
+        let client = session.client.clone();
+        let browser = sender.clone();
         tasks.spawn(async move { send_curves(&client, &source, &browser).await });
     }
-    let (overview, browser) = (session.overview.clone(), sender.clone());
+    let overview = session.overview.clone();
+    let browser = sender.clone();
     tasks.spawn(async move { send_cluster(&overview, &browser).await });
     tokio::spawn(async move {
         let reason = tokio::select! {
@@ -141,7 +146,8 @@ async fn send_lines(
     browser: &mpsc::Sender<Event>,
 ) -> Result<(), Closed> {
     let lines = |lines: &VecDeque<Value>| event("lines", json!(lines).to_string());
-    let (mut recent_lines, mut next_seq) = (VecDeque::new(), 0);
+    let mut recent_lines = VecDeque::new();
+    let mut next_seq = 0;
     let mut existing = client.logs(request.clone());
     while let Ok(Some(line)) = existing.next().await {
         next_seq = line.seq + 1;

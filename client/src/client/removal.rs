@@ -110,8 +110,8 @@ impl Client {
                 Ok(reply) => return Ok(reply),
                 Err(status) if is_retryable(&status) && retries.next().is_some() => {}
                 Err(status) => {
-                    let (code, reason) =
-                        (status.code(), self.coordinators.rejection_message(&status));
+                    let code = status.code();
+                    let reason = self.coordinators.rejection_message(&status);
                     return Err(Error::Refused { code, reason });
                 }
             }

@@ -67,7 +67,8 @@ impl FakeCoordinator {
                 "the channel has capacity"
             );
         }
-        let (mut leader, address) = (self.leader.clone(), self.address.clone());
+        let mut leader = self.leader.clone();
+        let address = self.address.clone();
         tokio::spawn(async move {
             if let Ok(other) = leader.wait_for(|leader| *leader != address).await {
                 // The client may have disconnected.
@@ -343,7 +344,8 @@ async fn client_follows_redirect_and_stays_with_leader() {
 
 async fn check_follows_leader() -> Result<(), String> {
     let leader = watch::Sender::new(String::new());
-    let (a, b) = (start(&leader).await, start(&leader).await);
+    let a = start(&leader).await;
+    let b = start(&leader).await;
     leader.send_replace(b.address.clone());
     let client = client(&[&a.address], TEST_TIMEOUT);
     for _ in 0..3 {
@@ -373,7 +375,8 @@ async fn client_skips_dead_and_unresponsive_coordinators() {
 async fn redirect_to_dead_leader_keeps_configured_coordinators() {
     let stale_leader = watch::Sender::new(dead_address());
     let real_leader = watch::Sender::new(String::new());
-    let (a, b) = (start(&stale_leader).await, start(&real_leader).await);
+    let a = start(&stale_leader).await;
+    let b = start(&real_leader).await;
     real_leader.send_replace(b.address.clone());
     let multi_client = client(&[&a.address, &b.address], TEST_TIMEOUT);
     assert_eq!(responder_address(&multi_client).await, b.address);
@@ -395,12 +398,15 @@ async fn retry_keeps_its_request_id() {
 }
 
 async fn check_retry_keeps_id() -> Result<(), String> {
-    let (no_leader, real_leader) = (watch::Sender::default(), watch::Sender::default());
-    let (a, b) = (start(&no_leader).await, start(&real_leader).await);
+    let no_leader = watch::Sender::default();
+    let real_leader = watch::Sender::default();
+    let a = start(&no_leader).await;
+    let b = start(&real_leader).await;
     real_leader.send_replace(b.address.clone());
     let client = client(&[&a.address, &b.address], TEST_TIMEOUT);
     assert!(client.submit(v1::Submit::default()).await.is_ok());
-    let (first, second) = (a.request_ids.lock().unwrap(), b.request_ids.lock().unwrap());
+    let first = a.request_ids.lock().unwrap();
+    let second = b.request_ids.lock().unwrap();
     check_eq(&(first.len(), first[0].len()), &(1, 16))?;
     check_eq(&*first, &*second)
 }
@@ -408,7 +414,8 @@ async fn check_retry_keeps_id() -> Result<(), String> {
 #[tokio::test]
 async fn streams_resume_on_new_leader_after_last_record() {
     let leader = watch::Sender::new(String::new());
-    let (a, b) = (start(&leader).await, start(&leader).await);
+    let a = start(&leader).await;
+    let b = start(&leader).await;
     leader.send_replace(a.address.clone());
     let client = client(&[&a.address], TEST_TIMEOUT);
     let mut events = client.events("digits", 5, true);

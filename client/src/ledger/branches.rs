@@ -12,7 +12,8 @@ pub(super) fn error(record: &v1::BranchRecord, ledger: &v1::LedgerReply) -> Opti
         Err(error) => return Some(format!("history {}: {error}", record.history)),
     };
     let world = ledger.worlds.iter().find(|it| it.history >= history.0)?;
-    let (text, generation) = (branch.ledger_text(), world.generation);
+    let text = branch.ledger_text();
+    let generation = world.generation;
     if world.reason.split("; ").all(|part| part != text) {
         return Some(format!(
             "the job was {text}, but generation {generation} does not record that"

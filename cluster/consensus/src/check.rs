@@ -131,7 +131,8 @@ fn check_context(message: &Message) -> Result<(), Rejection> {
 
 fn check_snapshot(raft: &Raft<Log>, message: &Message) -> Result<(), Rejection> {
     let metadata = message.get_snapshot().get_metadata();
-    let (index, term) = (metadata.index, metadata.term);
+    let index = metadata.index;
+    let term = metadata.term;
     if index == 0 || index > MAX_NUMBER || term == 0 || term > message.term {
         return Err(Invalid("snapshot has an invalid index or term"));
     }
@@ -179,7 +180,8 @@ fn check_append(raft: &Raft<Log>, message: &Message) -> Result<(), Rejection> {
     if (message.log_term == 0) != (message.index == 0) {
         return Err(Invalid("previous index and term are inconsistent"));
     }
-    let (mut index, mut term) = (message.index, message.log_term);
+    let mut index = message.index;
+    let mut term = message.log_term;
     for entry in &message.entries {
         index += 1;
         if entry.index != index || entry.term < term.max(1) || entry.term > message.term {

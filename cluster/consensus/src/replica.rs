@@ -372,7 +372,8 @@ impl Replica {
                     });
                 }
             }
-            (self.applied.index, self.applied.term) = (entry.index, entry.term);
+            self.applied.index = entry.index;
+            self.applied.term = entry.term;
             let Entry {
                 index,
                 term,

@@ -95,7 +95,8 @@ impl AccessCommand {
     pub(crate) fn describe(&self) -> (&str, String) {
         match self {
             Self::CreateToken(token) => {
-                let (id, actor) = (short_id(&token.digest), token.actor.to_string());
+                let id = short_id(&token.digest);
+                let actor = token.actor.to_string();
                 ("create-token", format!("{id} for {}", actor.trim_end()))
             }
             Self::Join { token, .. } => ("join", format!("token {}", short_id(token))),

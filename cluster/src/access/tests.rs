@@ -17,7 +17,8 @@ fn create(access: &mut Access, number: u8, actor: Actor, uses_left: Option<u32>)
 }
 
 fn join(access: &mut Access, token: u8, key: u8, actor: Actor, now_ms: u64) -> Result<(), String> {
-    let (token, key) = ([token; 32], [key; 32]);
+    let token = [token; 32];
+    let key = [key; 32];
     access.apply(AccessCommand::Join { token, key, actor }, now_ms)
 }
 
@@ -87,7 +88,8 @@ fn revoking_a_token_revokes_its_credentials_unless_they_are_kept() {
 #[test]
 fn restored_group_forgets_its_coordinators_and_admits_a_known_key_with_a_new_token() {
     let access = &mut Access::default();
-    let (key, actor) = ([9; 32], Actor::coordinator(2));
+    let key = [9; 32];
+    let actor = Actor::coordinator(2);
     let register = AccessCommand::RegisterCoordinator { key, actor };
     access.apply(register, 0).unwrap();
     create(access, 1, worker(""), None);

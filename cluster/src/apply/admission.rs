@@ -22,7 +22,8 @@ impl ClusterState {
     /// # Errors
     /// Returns the refusal.
     pub fn check_job_limit(&self, actor: Option<&Actor>, spec: &JobSpec) -> Result<(), Refusal> {
-        let (policy, owner) = (&self.policy, &spec.owner);
+        let policy = &self.policy;
+        let owner = &spec.owner;
         let limit = policy.max_jobs_per_user;
         if (policy.text.is_none() && !has_role(actor, Role::Submitter))
             || self.open.contains(&spec.name)
@@ -91,7 +92,8 @@ impl ClusterState {
         spec: &JobSpec,
     ) -> Result<JobUpdate, Refusal> {
         self.check_cycle(spec)?;
-        let (old, new) = (&job.spec.queue, &spec.queue);
+        let old = &job.spec.queue;
+        let new = &spec.queue;
         fn differs<T: PartialEq + Default>(old: &T, new: &T) -> bool {
             new != old && *new != T::default()
         }
@@ -104,7 +106,8 @@ impl ClusterState {
             && (removed.iter()).all(|(name, condition)| self.has_seen_end(job, name, **condition))
             && (listed.iter()).all(|(name, condition)| old.after.get(*name) == Some(condition));
         let has_other_dependencies = differs(&old.after, &new.after) && !repeats_removed_arrays;
-        let (had, wants) = (&old.resources, &new.resources);
+        let had = &old.resources;
+        let wants = &new.resources;
         let changes = [
             ("CPU request", differs(&had.millicpus, &wants.millicpus)),
             (
@@ -217,7 +220,8 @@ impl ClusterState {
     }
 
     fn check_team(&self, spec: &JobSpec) -> Result<(), Refusal> {
-        let (teams, owner) = (&self.policy.teams, &spec.owner);
+        let teams = &self.policy.teams;
+        let owner = &spec.owner;
         let name = self.policy.team_of(spec);
         let not_member = |team: &str| {
             format!("user {owner:?} is not a member of team {team}; ask an admin to be added")

@@ -72,7 +72,8 @@ impl ClusterState {
     fn set_policy(&mut self, policy: Arc<Policy>) {
         for account in self.usage.accounts.values_mut() {
             *account = account.at(self.stamp_ms, self.policy.half_life_ms);
-            (account.num_devices, account.num_jobs) = (0, 0);
+            account.num_devices = 0;
+            account.num_jobs = 0;
         }
         self.usage
             .accounts

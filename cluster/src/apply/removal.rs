@@ -153,7 +153,8 @@ impl Job {
     /// files, and otherwise a name. A folder from which it has only imported is not its own.
     #[must_use]
     pub fn own_folders(&self, current: FolderId) -> BTreeSet<String> {
-        let (name, first) = (&self.spec.name, self.earlier_folders.first_history);
+        let name = &self.spec.name;
+        let first = self.earlier_folders.first_history;
         let branches = || self.branches.iter().filter(|it| it.history >= first);
         let ids = branches().filter_map(|it| it.left_folder).chain([current]);
         let mut folders = self.earlier_folders.folders.clone();

@@ -56,7 +56,8 @@ fn describe(change: &Change) -> String {
         }
         "data.reading" => "the data file is read in another way now".to_owned(),
         key => {
-            let (old, new) = (value(change.old.as_ref()), value(change.new.as_ref()));
+            let old = value(change.old.as_ref());
+            let new = value(change.new.as_ref());
             format!("{key} was {old} and is {new} now")
         }
     }

@@ -62,7 +62,8 @@ impl ClusterState {
                 }
                 let default_limit_ms = self.policy.default_time_limit_ms;
                 let job = self.job_mut(job)?;
-                (job.secrets, job.queue) = (secrets, queue);
+                job.secrets = secrets;
+                job.queue = queue;
                 storage.apply_to(&mut job.outputs);
                 job.spec.queue.time_limit_ms = job.spec.queue.time_limit_ms.or(default_limit_ms);
             }

@@ -34,7 +34,8 @@ impl RecordName {
     /// Returns the name for these checkpoints, which are ordered by step.
     #[must_use]
     pub fn of(manifests: &[Manifest]) -> Option<Self> {
-        let (oldest, newest) = (manifests.first()?, manifests.last()?);
+        let oldest = manifests.first()?;
+        let newest = manifests.last()?;
         Some(Self {
             history: newest.history,
             step: newest.step,
@@ -65,7 +66,9 @@ impl RecordName {
 
 impl fmt::Display for RecordName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (step, oldest, history) = (self.step, self.oldest_step.0, self.history.0);
+        let step = self.step;
+        let oldest = self.oldest_step.0;
+        let history = self.history.0;
         write!(f, "{RECORD_PREFIX}{step}-{oldest}-{history}-{}", self.hash)
     }
 }
@@ -105,7 +108,8 @@ impl StoreFolder<'_> {
     /// whose arrival the leader has observed.
     #[must_use]
     pub fn clean_up(&self, files: &BTreeSet<String>, arrivals: &BTreeSet<String>) -> Cleanup {
-        let (job, step) = (self.job, self.job.committed_step());
+        let job = self.job;
+        let step = self.job.committed_step();
         let records = files.iter();
         let records = records.filter_map(|name| Some((name, RecordName::parse(name)?)));
         let (known, unknown): (Vec<_>, Vec<_>) =
@@ -129,7 +133,8 @@ impl StoreFolder<'_> {
             .collect();
 
         let may_record_outputs = !job.workers_with_due_outputs().is_empty();
-        let (mut cleanup, mut has_kept_file) = (Cleanup::default(), false);
+        let mut cleanup = Cleanup::default();
+        let mut has_kept_file = false;
         for name in files.iter().filter(|it| RecordName::parse(it).is_none()) {
             let verdict = match step_of(name) {
                 _ if retirement.kept.contains(name.as_str()) => Verdict::Kept,

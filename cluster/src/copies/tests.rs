@@ -57,8 +57,10 @@ fn summary(job: &Job, holders: &[Holder]) -> (String, String) {
 #[test]
 fn lost_copy_is_replaced_before_its_holder_is_forgotten() {
     let job = job(&["a", "b"]);
-    let (a, b) = (holder("a", "a/", &[FILE]), holder("b", "b/", &[FILE]));
-    let (empty, full) = (holder("c", "c/", &[]), holder("c", "c/", &[FILE]));
+    let a = holder("a", "a/", &[FILE]);
+    let b = holder("b", "b/", &[FILE]);
+    let empty = holder("c", "c/", &[]);
+    let full = holder("c", "c/", &[FILE]);
     assert_eq!(
         plan(&job, FOLDER, &[a.clone(), b, full.clone()]),
         Plan::default()
@@ -153,11 +155,9 @@ fn clean_up(job: &Job, id: FolderId, files: &[&str]) -> Cleanup {
 
 #[test]
 fn holder_gets_the_new_record_and_loses_only_retired_files() {
-    let (old, failed, stray) = (
-        "step-00000050-params",
-        "step-00000070-params",
-        "step-00000020-x",
-    );
+    let old = "step-00000050-params";
+    let failed = "step-00000070-params";
+    let stray = "step-00000020-x";
     let files = [
         FILE,
         old,
@@ -205,7 +205,8 @@ fn record_of_one_checkpoint_stays_until_that_of_all_is_stored() {
 fn files_of_lost_commits_and_of_other_jobs_stay() {
     let mut job = job(&["a"]);
     job.end(testing::outcome(OutcomeKind::Cancelled, 100));
-    let (earlier, later) = ("step-00000080-params", "step-00000900-params");
+    let earlier = "step-00000080-params";
+    let later = "step-00000900-params";
     for id in [FOLDER, FolderId(0x0b)] {
         let cleanup = clean_up(&job, id, &[earlier, later, &record(2, 80)]);
         assert_eq!(cleanup.removals, [""; 0]);
@@ -215,7 +216,8 @@ fn files_of_lost_commits_and_of_other_jobs_stay() {
 
 #[test]
 fn fresh_start_retires_the_files_that_the_replaced_checkpoints_list() {
-    let (mut job, old) = (job(&["a"]), FolderId(0x0b));
+    let mut job = job(&["a"]);
+    let old = FolderId(0x0b);
     job.replaced_checkpoints = std::mem::take(&mut job.manifests);
     job.replaced_checkpoints[0].folder = format!("/checkpoints/j-{old}");
     let cleanup = clean_up(&job, old, &[FILE, "step-00000900-params", &record(1, 100)]);

@@ -19,7 +19,8 @@ pub(crate) fn closest_match<'a>(
     for candidate in candidates {
         let score = similarity(&word, candidate);
         if score > best_score || (best.is_none() && score >= best_score) {
-            (best, best_score) = (Some(candidate), score);
+            best = Some(candidate);
+            best_score = score;
         }
     }
     best

@@ -184,7 +184,8 @@ impl Resolver<'_, '_> {
         names: &[&str],
     ) -> Result<String, String> {
         let type_error = || {
-            let (found, expected) = (value.describe(), key.kind.type_description());
+            let found = value.describe();
+            let expected = key.kind.type_description();
             format!(
                 "{path} is {found}; expected {expected}, e.g. {}",
                 key.example_line()
@@ -270,7 +271,9 @@ fn unknown_value_message(noun: &str, text: &str, names: &[&str]) -> String {
     let list: Vec<_> = names.iter().map(|name| format!("{name:?}")).collect();
     let suggestion = closest_match(text, names.iter().copied());
     let hint = suggestion.map(|suggestion| format!("; did you mean {suggestion:?}?"));
-    let (text, list, hint) = (quoted(text), list.join(", "), hint.unwrap_or_default());
+    let text = quoted(text);
+    let list = list.join(", ");
+    let hint = hint.unwrap_or_default();
     format!("unknown {noun} {text}; expected one of {list}{hint}")
 }
 

@@ -247,7 +247,8 @@ impl JobSpec {
             );
         }
         let partition = resolved.table.get("workers.partition");
-        let (is_partitioned, is_staged) = (partition != Some("whole"), partition == Some("stages"));
+        let is_partitioned = partition != Some("whole");
+        let is_staged = partition == Some("stages");
         if is_partitioned && resolved.draft().value("workers.redundancy").is_none() {
             resolved.table.set(
                 "workers.redundancy",

@@ -180,7 +180,8 @@ impl Table {
         keys.sort_unstable();
         keys.dedup();
         let change = |key: &String| {
-            let (old, new) = (self.entries.get(key), new.entries.get(key));
+            let old = self.entries.get(key);
+            let new = new.entries.get(key);
             let text = |entry: Option<&Entry>| entry.map(|entry| entry.text.clone());
             let affects_job = |entry: &Entry| entry.affects != Affects::Nothing;
             let is_relevant = old.into_iter().chain(new).any(affects_job);
@@ -277,7 +278,9 @@ impl fmt::Display for Change {
             Some(entry) => entry.text.clone(),
             None => "unset".to_owned(),
         };
-        let (key, old, new) = (&self.key, text(&self.old), text(&self.new));
+        let key = &self.key;
+        let old = text(&self.old);
+        let new = text(&self.new);
         write!(f, "{key} changed from {old} to {new}")
     }
 }

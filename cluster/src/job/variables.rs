@@ -81,7 +81,8 @@ pub fn mask(list: &str) -> String {
 #[must_use]
 pub fn mask_reason(reason: &str) -> String {
     const START: &str = "program.variables was ";
-    let (mut masked, mut rest) = (String::new(), reason);
+    let mut masked = String::new();
+    let mut rest = reason;
     while let Some(position) = rest.find(START) {
         masked.push_str(&rest[..position]);
         rest = &rest[position..];

@@ -106,7 +106,8 @@ fn candidates(
         };
         // The lookahead is the number of shards by which a stage runs ahead of the next. Use 2 if
         // that fits in memory and leaves the stage boundaries unchanged.
-        let (with_lookahead_two, with_lookahead_one) = (with_lookahead(2), with_lookahead(1));
+        let with_lookahead_two = with_lookahead(2);
+        let with_lookahead_one = with_lookahead(1);
         let is_affordable = with_lookahead_two.utilization <= MemoryEstimate::SAFE_UTILIZATION
             && with_lookahead_two.arrangement.workloads == with_lookahead_one.arrangement.workloads;
         if is_affordable {

@@ -42,7 +42,8 @@ pub(super) fn arrange(
     if num_pipelines == resources.ranks.len() {
         return arrangement;
     }
-    let (ranks, speeds) = (ranks_by_segments(resources), resources.speeds());
+    let ranks = ranks_by_segments(resources);
+    let speeds = resources.speeds();
     let pipeline = |first: usize| {
         ranks[first..]
             .iter()
@@ -59,10 +60,8 @@ pub(super) fn arrange(
         }
         sums
     };
-    let (last_stage_sums, other_stage_sums) = (
-        prefix_sums(|time| time.forward_backward_s),
-        prefix_sums(|time| time.forward_s + time.backward_s),
-    );
+    let last_stage_sums = prefix_sums(|time| time.forward_backward_s);
+    let other_stage_sums = prefix_sums(|time| time.forward_s + time.backward_s);
     let mut start = 0;
     for ranks in &arrangement.pipelines {
         let num_shards: u32 = ranks
@@ -80,13 +79,11 @@ pub(super) fn arrange(
             (prefix[sections.end] - prefix[sections.start]) / speeds[ranks[stage].0 as usize]
         };
         let utilization = |stage: usize, sections: &Range<usize>| {
-            let (rank, workload) = (
-                ranks[stage],
-                Workload {
-                    sections: sections.clone(),
-                    shards,
-                },
-            );
+            let rank = ranks[stage];
+            let workload = Workload {
+                sections: sections.clone(),
+                shards,
+            };
             estimate_memory(
                 model,
                 resources,
@@ -123,10 +120,12 @@ pub(super) fn arrange(
 fn ranks_by_segments(resources: &WorldResources) -> Vec<RankId> {
     let mut ranks: Vec<RankId> = (0u32..).map(RankId).take(resources.ranks.len()).collect();
     ranks.sort_by_cached_key(|&rank| {
-        let (mut sum, mut count) = (0, 0);
+        let mut sum = 0;
+        let mut count = 0;
         for (segment, holders) in (0u32..).zip(&resources.holders) {
             let weight = u32::from(holders.has(rank)) + 2 * u32::from(holders.owner == rank);
-            (sum, count) = (sum + weight * segment, count + weight);
+            sum = sum + weight * segment;
+            count = count + weight;
         }
         (100 * sum).checked_div(count)
     });
@@ -148,13 +147,17 @@ fn minimax_split(
         costs.fold(0.0, f64::max)
     };
     let mut best = fill_from_last(sizes, &is_allowed)?;
-    let (mut low, mut high) = (0.0, max_cost(&best));
+    let mut low = 0.0;
+    let mut high = max_cost(&best);
     while high - low > high * 1e-3 {
         let bound = f64::midpoint(low, high);
         match fill_from_last(sizes, |stage, sections| {
             cost(stage, sections) <= bound && is_allowed(stage, sections)
         }) {
-            Some(split) => (high, best) = (max_cost(&split), split),
+            Some(split) => {
+                high = max_cost(&split);
+                best = split;
+            }
             None => low = bound,
         }
     }
@@ -167,7 +170,8 @@ fn fill_from_last(
     [num_sections, depth]: [usize; 2],
     is_allowed: impl Fn(usize, &Range<usize>) -> bool,
 ) -> Option<Vec<Range<usize>>> {
-    let (mut split, mut end) = (Vec::new(), num_sections);
+    let mut split = Vec::new();
+    let mut end = num_sections;
     for stage in (0..depth).rev() {
         // Each earlier stage needs one section, and the first stage takes all that remain.
         let mut start = if stage == 0 { 0 } else { end - 1 };
@@ -175,7 +179,8 @@ fn fill_from_last(
             return None;
         }
         // Exponential search, so that a short stage of a long model is found in a few attempts.
-        let (mut stride, mut is_growing) = (1, true);
+        let mut stride = 1;
+        let mut is_growing = true;
         while stride > 0 {
             let can_extend = start >= stage + stride && is_allowed(stage, &(start - stride..end));
             start -= if can_extend { stride } else { 0 };

@@ -94,7 +94,8 @@ pub fn simulate(
         simulation.check_is_complete(stage, schedule, shards)?;
     }
     loop {
-        let (mut progressed, mut blocked) = (false, None);
+        let mut progressed = false;
+        let mut blocked = None;
         for (stage, schedule) in schedules.iter().enumerate() {
             while let Some(&op) = schedule.get(simulation.stages[stage].num_done) {
                 if !simulation.advance(stage, op)? {
@@ -144,7 +145,8 @@ impl Simulation<'_> {
 
     /// Runs one operation on a stage. Returns `false` if the operation must wait for a message.
     fn advance(&mut self, stage: usize, op: Op) -> Result<bool, ScheduleError> {
-        let (last, previous) = (self.stages.len() - 1, stage.checked_sub(1));
+        let last = self.stages.len() - 1;
+        let previous = stage.checked_sub(1);
         let dependency = match op {
             Op::Backward(_) if stage < last => Some((stage + 1, op)),
             Op::Forward(shard) | Op::Backward(shard) => {

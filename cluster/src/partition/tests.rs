@@ -56,13 +56,11 @@ fn pipeline_bubble_of_equal_stages_matches_the_formula() {
 
 #[test]
 fn lookahead_of_two_hides_link_time_except_at_both_ends_of_a_step() {
-    let (shards, link) = (
-        IndexRange::new(0, 16),
-        Link {
-            latency_s: 0.5,
-            bytes_per_s: 2.0,
-        },
-    );
+    let shards = IndexRange::new(0, 16);
+    let link = Link {
+        latency_s: 0.5,
+        bytes_per_s: 2.0,
+    };
     let time = |lookahead| {
         simulate(
             &schedules(2, shards, lookahead, false),
@@ -185,10 +183,12 @@ fn bandwidth_and_memory_determine_the_arrangement() {
 
 #[test]
 fn slow_or_low_memory_rank_gets_fewer_sections() {
-    let (model, two_stages) = (blocks(&[100; 24], 16), Partition::Stages(Some(2)));
+    let model = blocks(&[100; 24], 16);
+    let two_stages = Partition::Stages(Some(2));
     let mut slow = resources(&model, 2, 64_000, 1000.0);
     let mut low_memory = slow.clone();
-    (slow.ranks[0].shards, slow.ranks[1].shards) = (IndexRange::new(0, 4), IndexRange::new(4, 16));
+    slow.ranks[0].shards = IndexRange::new(0, 4);
+    slow.ranks[1].shards = IndexRange::new(4, 16);
     assert_eq!(
         describe_choice(&model, &slow, two_stages),
         "2 stages: 0..6x0..16 6..24x0..16"
@@ -203,7 +203,8 @@ fn slow_or_low_memory_rank_gets_fewer_sections() {
 
 #[test]
 fn leftover_ranks_deepen_a_pipeline() {
-    let (model, two_stages) = (blocks(&[100; 6], 10), Partition::Stages(Some(2)));
+    let model = blocks(&[100; 6], 10);
+    let two_stages = Partition::Stages(Some(2));
     let layout_for =
         |size| describe_choice(&model, &resources(&model, size, 64_000, 1000.0), two_stages);
     assert_eq!(layout_for(1), "1 stage: 0..6x0..10");

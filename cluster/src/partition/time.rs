@@ -120,10 +120,8 @@ impl StepEstimator<'_> {
     }
 
     fn simulate_pipeline(&self, ranks: &[RankId], lookahead: u32) -> SimulationResult {
-        let (shards, is_tied) = (
-            self.arrangement.workload(ranks[0]).shards,
-            self.model.tied_bytes > 0,
-        );
+        let shards = self.arrangement.workload(ranks[0]).shards;
+        let is_tied = self.model.tied_bytes > 0;
         let schedules: Vec<_> = (0..ranks.len())
             .map(|stage| order(stage, ranks.len(), shards, lookahead, is_tied))
             .collect();
@@ -175,7 +173,8 @@ impl StepEstimator<'_> {
     }
 
     fn per_section_s(&self) -> f64 {
-        let (link, size) = (self.resources.link, self.speeds.len() as f64);
+        let link = self.resources.link;
+        let size = self.speeds.len() as f64;
         let times = self.timings.sections.iter();
         let shard_s: f64 = times.map(|time| time.forward_s + time.backward_s).sum();
         let shards = |rank| self.arrangement.workload(rank).shards;

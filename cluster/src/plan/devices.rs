@@ -113,7 +113,8 @@ impl<'a> Devices<'a> {
         for index in &location.extra_gpus {
             self.add(&location.worker, Device::Cuda(*index), change);
         }
-        let (workers, amount) = (self.workers, Footprint::of(&job.spec).amount);
+        let workers = self.workers;
+        let amount = Footprint::of(&job.spec).amount;
         if !amount.is_zero()
             && let Some(worker) = workers.get(&location.worker)
         {
@@ -162,7 +163,8 @@ impl<'a> Devices<'a> {
         for resource in self.workers.resources_of(worker) {
             let count = &mut self.counts[resource.id];
             if *count > 0 && kind.allows(resource) && is_match(resource.pool) {
-                (*count, had_any) = (0, true);
+                *count = 0;
+                had_any = true;
             }
         }
         had_any
@@ -267,7 +269,8 @@ pub(super) fn choose_kind<'a>(
         }
     };
     type Counts<'c> = BTreeMap<(&'c NumericsClass, Option<&'c str>), u32>;
-    let (mut slots, mut gpus) = (Counts::new(), Counts::new());
+    let mut slots = Counts::new();
+    let mut gpus = Counts::new();
     let footprint = Footprint::of(&job.spec);
     for worker in workers.all() {
         let is_excluded =

@@ -92,7 +92,8 @@ pub(super) fn needs_counts_per_worker(spec: &JobSpec) -> bool {
 
 /// Describes a job's requests and restrictions as trailing clauses; empty if it has none.
 pub(super) fn describe(spec: &JobSpec) -> String {
-    let (resources, mut text) = (spec.resources(), String::new());
+    let resources = spec.resources();
+    let mut text = String::new();
     if !Footprint::of(spec).is_one_device() {
         text += &format!("; each rank needs {}", resources.describe_requests());
     }

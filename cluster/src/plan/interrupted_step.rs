@@ -101,7 +101,8 @@ fn assign_missing(parts: &mut [RankRecovery], num_shards: u32) {
         .into_iter()
         .flat_map(IndexRange::shards)
         .collect();
-    let (base, num_longer) = (missing.len() / parts.len(), missing.len() % parts.len());
+    let base = missing.len() / parts.len();
+    let num_longer = missing.len() % parts.len();
     let count = |part: &RankRecovery| {
         part.shards
             .iter()

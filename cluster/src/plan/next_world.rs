@@ -122,7 +122,8 @@ impl<'a> NextWorld<'a> {
 
     /// Describes why the new world starts, and which ranks join or leave.
     fn describe(&self, members: &Members<'a>) -> String {
-        let (running, ranks) = (self.running, &self.closed_world.ranks);
+        let running = self.running;
+        let ranks = &self.closed_world.ranks;
         let staying = || {
             members
                 .survivors

@@ -176,7 +176,8 @@ impl<'a> Pass<'a> {
     }
 
     fn carry_out(&mut self, decision: &'a Decision<'a>, task: Task) {
-        let (running, allotment) = (self.running(decision), decision.allotment());
+        let running = self.running(decision);
+        let allotment = decision.allotment();
         match task {
             Task::Propose(command) => self.plan.commands.push(*command),
             Task::Start => self.start(&running, allotment),
@@ -218,7 +219,9 @@ impl<'a> Pass<'a> {
 
     /// Starts a queued job, or records why it waits.
     fn start(&mut self, queued: &RunningJob<'a>, allotment: Option<&Allotment>) {
-        let (name, job, reservations) = (queued.name, queued.job, &mut self.reservations);
+        let name = queued.name;
+        let job = queued.job;
+        let reservations = &mut self.reservations;
         let is_gathering = waiting_for_ranks_since_ms(queued).is_some();
         let is_ordinary = allotment.is_none() && !is_gathering;
         let wait = if let Some(wait) = reservations.known_wait(job).filter(|_| is_ordinary) {
@@ -227,7 +230,8 @@ impl<'a> Pass<'a> {
             // No suitable device is free, so skip the search for a placement.
             let (kind, reason) = devices::choose_kind(self.cluster, job, None, self.clock);
             let is_reserved = reservations.free().can_serve(job.spec.workers.device);
-            let (reason, position) = (reason.as_deref(), reservations.position(job, kind));
+            let reason = reason.as_deref();
+            let position = reservations.position(job, kind);
             let wait =
                 placement::no_free_devices(queued.state, job, kind, reason, position, is_reserved);
             reservations.record_wait(job, &wait);
@@ -253,7 +257,8 @@ impl<'a> Pass<'a> {
         running: &RunningJob<'a>,
         allotment: Option<&Allotment>,
     ) -> Option<Task> {
-        let (job, observed_world) = (running.job, running.observed_world);
+        let job = running.job;
+        let observed_world = running.observed_world;
         let finish = |outcome| {
             Some(Task::from(Command::Finish {
                 job: running.name.clone(),
@@ -304,7 +309,9 @@ impl<'a> Pass<'a> {
         reason: String,
         suspect_shards: Option<SuspectShards>,
     ) {
-        let (name, job, state) = (running.name, running.job, running.state);
+        let name = running.name;
+        let job = running.job;
+        let state = running.state;
         // A failed world keeps its devices until the next world is committed. Later jobs in the
         // queue must not get them.
         let is_new = job.phase == Phase::Queued;
@@ -427,7 +434,8 @@ impl Plan {
 /// Returns the outcome of a job that has used up its grace period for stopping. Without teams, only
 /// the queue's own stops have a deadline.
 fn overdue_outcome(running: &RunningJob<'_>) -> Option<Outcome> {
-    let (job, policy) = (running.job, &running.state.policy);
+    let job = running.job;
+    let policy = &running.state.policy;
     let Phase::Stopping(stop) = job.phase else {
         return None;
     };

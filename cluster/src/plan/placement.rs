@@ -95,7 +95,8 @@ fn shortage_message(
     position: QueuePosition<'_>,
 ) -> String {
     let size = job.spec.resources().devices_per_process();
-    let (min, noun) = (job.spec.workers.min * size, kind.noun());
+    let min = job.spec.workers.min * size;
+    let noun = kind.noun();
     let num_free = num_free * size;
     match position.capacity {
         capacity if (1..min).contains(&capacity) => {
@@ -123,7 +124,8 @@ pub(super) fn place_world(
     let WorldRequest { job, kind, max, .. } = request;
     let mut pools = candidates(free, job, kind);
     request.order_workers(&mut pools, state, clock);
-    let (min, last_class) = (job.spec.workers.min, job.class_of_checkpoint());
+    let min = job.spec.workers.min;
+    let last_class = job.class_of_checkpoint();
     let best = pools.iter().max_by_key(|candidate| CandidateScore {
         keeps_class: candidate.num_devices >= min && Some(candidate.class) == last_class,
         num_ranks: candidate.num_devices.min(max),
@@ -132,7 +134,8 @@ pub(super) fn place_world(
         machine: Reverse(candidate.machine),
     });
     let Some(best) = best else {
-        let (kind_reason, position) = (request.kind_reason.as_deref(), request.position);
+        let kind_reason = request.kind_reason.as_deref();
+        let position = request.position;
         let wait = no_free_devices(state, job, kind, kind_reason, position, false);
         return Err(wait);
     };
@@ -181,7 +184,8 @@ impl WorldRequest<'_> {
         state: &ClusterState,
         (timeouts, now_ms): (Timeouts, u64),
     ) {
-        let (job, observed_world) = (self.job, self.observed_world);
+        let job = self.job;
+        let observed_world = self.observed_world;
         let failure_counts = match (observed_world, &job.world) {
             (Some(observed_world), Some(world)) => observed_world.failures_after(world, now_ms),
             _ => BTreeMap::new(),
@@ -237,7 +241,8 @@ impl WorldRequest<'_> {
         (timeouts, now_ms): (Timeouts, u64),
     ) -> Option<Wait> {
         let Self { job, kind, max, .. } = *self;
-        let (num_free, noun) = (best.num_devices, kind.noun());
+        let num_free = best.num_devices;
+        let noun = kind.noun();
         if num_free < job.spec.workers.min {
             let mut reason = shortage_message(job, kind, num_free, self.position)
                 + &devices::unusable_gpus(state, kind)

@@ -129,14 +129,16 @@ pub(super) fn schedule_on<'a: 'w, 'w>(
     let wall_ms = state.stamp_ms.max(observed.wall_ms);
     let jobs: Vec<_> = state.open_jobs().collect();
     // Collect these while each job is in the CPU's cache.
-    let (mut free, mut distinctions) = (Devices::all(workers), Distinctions::default());
+    let mut free = Devices::all(workers);
+    let mut distinctions = Distinctions::default();
     let jobs = jobs.into_iter().inspect(|&(_, job)| {
         free.occupy(job);
         distinctions.add(job);
     });
     let mut decisions = gates::decide((state, observed), jobs, wall_ms);
     let is_allotted = needs_allotment(state, &decisions);
-    let (mut groups, mut is_promised) = (Vec::new(), Vec::new());
+    let mut groups = Vec::new();
+    let mut is_promised = Vec::new();
     if is_allotted || active(&decisions).any(|decision| !decision.has_world) {
         let mut inventory = Inventory::new((state, observed), &free, &distinctions, clock);
         let mut allocation = Allocation::new(&state.policy, &inventory, &free, wall_ms);
@@ -148,7 +150,8 @@ pub(super) fn schedule_on<'a: 'w, 'w>(
         let estimates = estimate::start_times(&allocation, &queue);
         for ((position, (job, _)), estimate) in (1..).zip(&queue).zip(estimates) {
             let status = &mut decisions[allocation.jobs[*job].decision].status;
-            (status.position, status.estimated_start_ms) = (Some(position), estimate);
+            status.position = Some(position);
+            status.estimated_start_ms = estimate;
         }
         if is_allotted {
             verdicts::record(&allocation, queue, &mut decisions);

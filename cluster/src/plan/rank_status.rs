@@ -116,7 +116,8 @@ impl<'a> RunningJob<'a> {
     /// Returns the minimum and maximum number of ranks. Both are at least [`Self::required_ranks`],
     /// because a world that runs out of memory would lose its state.
     pub(super) fn bounds(&self) -> (usize, usize) {
-        let (workers, required) = (self.job.spec.workers, self.required_ranks());
+        let workers = self.job.spec.workers;
+        let required = self.required_ranks();
         // The queue's limit excludes draining and unreachable ranks, which stay until replaced.
         let max = match self.limit.is_some_and(|limit| !limit.leaving.is_empty()) {
             true => self.limited(workers.max),
@@ -143,7 +144,8 @@ impl<'a> RunningJob<'a> {
     }
 
     fn status(&self, rank: RankId, placement: &Placement) -> RankStatus<'a> {
-        let (worker, observed_world) = (&placement.location.worker, self.observed_world);
+        let worker = &placement.location.worker;
+        let observed_world = self.observed_world;
         let (presence, fault) = self.health(&placement.location);
         if let Some(fault) = fault {
             return RankStatus::Gone(fault);

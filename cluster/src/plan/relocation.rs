@@ -40,7 +40,8 @@ pub(super) struct OtherClasses<'a> {
 impl<'a> OtherClasses<'a> {
     /// Returns `None` if there are no such devices.
     pub(super) fn find(running: &'a RunningJob<'a>, free: &Devices<'_>) -> Option<Self> {
-        let (job, workers) = (running.job, running.workers);
+        let job = running.job;
+        let workers = running.workers;
         // An upgraded worker's device still belongs to the rank that the job lost there.
         let mut free = free.clone();
         free.release(job);

@@ -175,7 +175,8 @@ impl AssignmentBuilder<'_> {
     fn build(self) -> SegmentAssignment {
         let rank = |index: usize| RankId(u32::try_from(index).unwrap_or(u32::MAX));
         let mut owned = vec![0; self.by_rank.len()];
-        let (mut holders, mut moves) = (Vec::new(), Vec::new());
+        let mut holders = Vec::new();
+        let mut moves = Vec::new();
         for (segment, ranks) in (0..NUM_SEGMENTS).zip(&self.assigned) {
             let mut ranks = ranks.clone();
             ranks.sort_by_key(|rank| (owned[*rank], *rank));

@@ -183,7 +183,8 @@ fn score_workers<'a>(
     running: &RunningJob<'a>,
     free: &Devices<'_>,
 ) -> Option<Vec<(LocationScore<'a>, ProcessDevices)>> {
-    let (job, world) = (running.job, running.job.world.as_ref()?);
+    let job = running.job;
+    let world = running.job.world.as_ref()?;
     let class = job.ledger.last()?.class.as_ref()?;
     let first = &world.ranks.first()?.location;
     let kind = Kind::of(first.device, &job.spec);
@@ -191,7 +192,8 @@ fn score_workers<'a>(
     if !has_free_device(running, free) && freed.num_ranks.is_empty() {
         return None;
     }
-    let (nodes, workers) = (&running.state.nodes, running.workers);
+    let nodes = &running.state.nodes;
+    let workers = running.workers;
     let is_world_local = workers.get(&first.worker)?.is_local;
     // A hot spare is of more use away from the ranks whose failure it covers.
     let is_spare = num_staying(running, world) + job.standbys.len() >= running.bounds().1;
@@ -210,14 +212,16 @@ fn score_workers<'a>(
     let machine = machine_for(&job.spec, workers.get(&first.worker)?.node);
     let usable = usable.filter(|worker| machine_for(&job.spec, worker.node) == machine);
     let scores = usable.filter_map(|entry| {
-        let (worker, node) = (entry.name, entry.node);
+        let worker = entry.name;
+        let node = entry.node;
         let available = freed.available_on(free, entry, class, kind);
         let (num_free, device) = available.filter(|_| job.can_run_on(worker, node))?;
         let failures = running
             .observed_world
             .and_then(|observations| observations.failures.get(worker))
             .filter(|failures| failures.incarnation == node.incarnation);
-        let (timeouts, now_ms) = (running.timeouts, running.now_ms);
+        let timeouts = running.timeouts;
+        let now_ms = running.now_ms;
         let is_backing_off =
             failures.is_some_and(|failures| failures.is_backing_off(timeouts, now_ms));
         let is_host_unusable =

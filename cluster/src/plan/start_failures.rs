@@ -151,7 +151,8 @@ impl StartFailures {
         if suspects.peek().is_none() {
             return result;
         }
-        let (open, mut pool) = (self.open_jobs(state, now_ms), Pool::new(state, observed));
+        let open = self.open_jobs(state, now_ms);
+        let mut pool = Pool::new(state, observed);
         let mut evidence = None;
         for (worker, streak) in suspects {
             let proven = streak.failures.iter().filter_map(|failure| {

@@ -112,7 +112,8 @@ pub fn find_stragglers(world: &World, speed: &WorldTimings) -> BTreeMap<RankId, 
     let step_us = u64::from(speed.step_us);
     let slowest = |rank: usize| {
         let costs = activities.iter().filter_map(|(activity, count, values)| {
-            let (value, others) = (values.by_rank[rank], values.median_of_others(rank)?);
+            let value = values.by_rank[rank];
+            let others = values.median_of_others(rank)?;
             // A waiting time of zero is plausible, but a compute time of zero means that it was not
             // measured.
             if others == 0 && *activity != Activity::Reducing {
@@ -233,7 +234,8 @@ mod tests {
 
     #[test]
     fn no_straggler_is_reported_without_enough_evidence() {
-        let (fast, slow) = ((1_000, 100, 500), (3_000, 100, 500));
+        let fast = (1_000, 100, 500);
+        let slow = (3_000, 100, 500);
         assert_eq!(stragglers(&[fast, slow, fast], 15), [], "too few steps");
         assert_eq!(stragglers(&[slow], 16), [], "no other rank to compare with");
         assert_eq!(
@@ -255,7 +257,8 @@ mod tests {
 
     #[test]
     fn slowdown_relative_to_a_near_zero_time_is_bounded() {
-        let (idle, busy) = ((1_000, 0, 500), (1_000, 9_000, 500));
+        let idle = (1_000, 0, 500);
+        let busy = (1_000, 9_000, 500);
         assert_eq!(
             stragglers(&[idle, busy, idle], 16),
             [(1, "reducing", 9_000)]

@@ -248,7 +248,8 @@ impl Reader<'_> {
     {
         self.value(entry, |item| {
             let value = item.as_integer().and_then(|value| value.try_into().ok());
-            let (min, max) = (range.start(), range.end());
+            let min = range.start();
+            let max = range.end();
             (value.filter(|value| range.contains(value)))
                 .ok_or_else(|| format!("expected an integer from {min} to {max}"))
         })

@@ -45,7 +45,8 @@ impl LedgerEntry {
             let range = rank.shards;
             let location = &rank.location;
             hasher.text(location.worker.as_str());
-            let (process, incarnation) = (rank.process.0, location.incarnation.0);
+            let process = rank.process.0;
+            let incarnation = location.incarnation.0;
             hasher.numbers(&[process, incarnation, range.start.into(), range.end.into()]);
             // CPU devices are not hashed, so that ledgers that predate GPU support keep their
             // hashes.

@@ -115,7 +115,8 @@ mod tests {
             num_devices: 2,
             ..Account::default()
         };
-        let (once, twice) = (busy.at(1_000, 1_000), busy.at(300, 1_000).at(1_000, 1_000));
+        let once = busy.at(1_000, 1_000);
+        let twice = busy.at(300, 1_000).at(1_000, 1_000);
         assert_eq!((once.device_ms, twice.device_ms), (2_000, 2_000));
         // The integral of 2 * 2^(-t / 1000) from 0 to 1000. The tolerance allows for rounding.
         let expected = 1_000.0 / std::f64::consts::LN_2;

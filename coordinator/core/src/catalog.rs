@@ -54,7 +54,8 @@ impl Catalog {
     /// Lists the jobs of a snapshot. `checkpoints` is the default parent of their folders.
     #[must_use]
     pub fn new(snapshot: &Snapshot, checkpoints: &str, resolve_job: &ResolveJob) -> Self {
-        let (state, members) = (&snapshot.state, snapshot.members.iter());
+        let state = &snapshot.state;
+        let members = snapshot.members.iter();
         let cluster_id = state.cluster_id.unwrap_or(snapshot.cluster_id);
         let mut catalog = Self {
             jobs: BTreeMap::new(),

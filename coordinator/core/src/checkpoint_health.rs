@@ -22,7 +22,8 @@ impl CheckpointHealth {
     /// Updates the state with an event from the job's stream. A commit and a failure can be
     /// published in either order, so the one with the later step decides.
     pub(crate) fn record(&mut self, event: &Event) {
-        let (history, time_ms) = (event.history, (event.time * 1000.0).round() as u64);
+        let history = event.history;
+        let time_ms = (event.time * 1000.0).round() as u64;
         match &event.what {
             EventKind::Submitted { .. } => self.failure = None,
             &EventKind::Checkpoint { step, .. } => {

@@ -330,7 +330,8 @@ impl Coordinator {
             // Messages that exceeded the previous tick's budget are sent on this tick.
             let mut must_send = is_tick && self.send_budget.has_backlog;
             if must_decide || is_due {
-                let (closing, unresponsive) = (self.closing.clone(), self.unresponsive.clone());
+                let closing = self.closing.clone();
+                let unresponsive = self.unresponsive.clone();
                 self.decide(now, outputs);
                 // A periodic decision triggers directives only if its result changed.
                 must_send |=

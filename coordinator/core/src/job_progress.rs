@@ -144,8 +144,10 @@ impl JobProgress {
                     self.skipped.insert(*step);
                 }
                 self.last_step_by_generation.insert(*generation, *step);
-                (self.history, self.step, self.loss, self.total_steps) =
-                    (event.history, *step, *loss, *total_steps);
+                self.history = event.history;
+                self.step = *step;
+                self.loss = *loss;
+                self.total_steps = *total_steps;
             }
             EventKind::Spike {
                 step,

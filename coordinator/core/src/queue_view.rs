@@ -19,7 +19,8 @@ impl Coordinator {
         let status = self.queue_status(name).filter(|_| !job.has_ended());
         let waiting = status.filter(|_| !job.has_world());
         let limit = status.and_then(|status| status.limit.clone());
-        let (spec, now_ms) = (&job.spec.queue, self.stamp_ms(self.now));
+        let spec = &job.spec.queue;
+        let now_ms = self.stamp_ms(self.now);
         let start_ms = waiting.and_then(|status| status.estimated_start_ms);
         v1::QueueView {
             priority: spec.priority,
@@ -54,7 +55,8 @@ impl Coordinator {
             let account = account.at(self.stamp_ms(now), state.policy.half_life_ms);
             let user = if is_visible(user) { user } else { OTHER_USERS };
             let row = rows.entry((user, team)).or_default();
-            (row.user, row.team) = (user.to_owned(), team.clone());
+            row.user = user.to_owned();
+            row.team = team.clone();
             row.device_s += account.device_ms as f64 / 1000.0;
             row.recent_device_s += account.recent_device_ms / 1000.0;
             row.useful_s += account.useful_s;

@@ -227,11 +227,9 @@ mod tests {
 
     #[test]
     fn median_ignores_one_slow_step_but_tracks_a_lasting_change() {
-        let (world, mut timings, mut speed) = (
-            world(&[1, 2, 3]),
-            TimingTracker::default(),
-            WorldTimings::default(),
-        );
+        let world = world(&[1, 2, 3]);
+        let mut timings = TimingTracker::default();
+        let mut speed = WorldTimings::default();
         for index in 0..20 {
             let second = if index == 10 { 90_000 } else { 200 };
             let step = step(&[(100, 1, 40), (second, 0, 0), (100, 1, 20)]);
@@ -274,7 +272,8 @@ mod tests {
 
     #[test]
     fn rank_is_reported_slow_after_a_minute() {
-        let (mut timings, mut speed) = (TimingTracker::default(), WorldTimings::default());
+        let mut timings = TimingTracker::default();
+        let mut speed = WorldTimings::default();
         record_steps(&mut timings, &mut speed, 60, 10_000);
         // Rank 1's machine is busy for a few seconds.
         record_steps(&mut timings, &mut speed, 8, 800_000);
@@ -303,11 +302,9 @@ mod tests {
 
     #[test]
     fn unmeasured_times_are_ignored() {
-        let (world, mut timings, mut speed) = (
-            world(&[1, 2]),
-            TimingTracker::default(),
-            WorldTimings::default(),
-        );
+        let world = world(&[1, 2]);
+        let mut timings = TimingTracker::default();
+        let mut speed = WorldTimings::default();
         timings.record(&world, &step(&[(100, 1, 1), (0, 0, 1)]), &mut speed);
         timings.record(&world, &step(&[(100, 1, 1)]), &mut speed);
         assert_eq!(

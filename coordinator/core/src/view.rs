@@ -123,7 +123,8 @@ impl Coordinator {
     #[must_use]
     pub fn node_views(&self, now: Now) -> Vec<v1::NodeView> {
         let nodes = self.state().nodes.iter();
-        let (busy, busy_gpus) = (self.state().busy_slots(), self.state().busy_gpus());
+        let busy = self.state().busy_slots();
+        let busy_gpus = self.state().busy_gpus();
         let mut jobs = self.jobs_by_worker();
         let allocated = self.state().allocated();
         nodes
@@ -171,7 +172,8 @@ impl Coordinator {
     pub fn reachable_ranks(&self, name: &str) -> Option<(BTreeSet<Session>, v1::DumpStacksReply)> {
         let name = JobName::new(name).ok()?;
         let world = self.state().jobs.get(&name)?.world.as_ref()?;
-        let (mut sessions, mut reply) = (BTreeSet::new(), v1::DumpStacksReply::default());
+        let mut sessions = BTreeSet::new();
+        let mut reply = v1::DumpStacksReply::default();
         for (rank, placement) in (0u32..).zip(&world.ranks) {
             match self.worker_session(&placement.location.worker) {
                 Some(session) => {

@@ -74,11 +74,9 @@ impl<'a> Chunks<'a> {
 /// Encodes points as 16 bytes each.
 pub(crate) fn encode(points: &[Point]) -> Vec<u8> {
     let bytes = points.iter().flat_map(|point| {
-        let (position, mean, count) = (
-            point.position.to_le_bytes(),
-            point.mean.to_le_bytes(),
-            point.count.to_le_bytes(),
-        );
+        let position = point.position.to_le_bytes();
+        let mean = point.mean.to_le_bytes();
+        let count = point.count.to_le_bytes();
         position.into_iter().chain(mean).chain(count)
     });
     bytes.collect()

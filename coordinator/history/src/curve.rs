@@ -47,7 +47,8 @@ fn key(curve: u8, level: u8, position: u64) -> Key {
 
 /// Returns the keys of the chunks that cover `from..=to` at `level`.
 fn chunk_keys(curve: u8, level: u8, from: u64, to: u64) -> impl Iterator<Item = Key> {
-    let (first, last) = (key(curve, level, from), key(curve, level, to));
+    let first = key(curve, level, from);
+    let last = key(curve, level, to);
     (first.number..=last.number).map(move |number| Key { number, ..first })
 }
 
@@ -113,7 +114,8 @@ impl Curve {
         }
         // Build new levels before the finer levels evict the points that they are computed from.
         while (position - first) / stride(self.top_level()) >= MAX_TOP_LEVEL_POINTS {
-            let (finer, level) = (self.top_level(), self.num_levels());
+            let finer = self.top_level();
+            let level = self.num_levels();
             for merged in downsample(
                 self.stored_points(chunks, curve_index, finer, first, last)?,
                 stride(level),
@@ -144,7 +146,8 @@ impl Curve {
     /// `to`.
     fn evict(&mut self, chunks: &mut Chunks<'_>, curve: u8, from: u64, to: u64) {
         for (level, start) in (0u8..).zip(&mut self.retained_from) {
-            let (last, newest) = (key(curve, level, from).number, key(curve, level, to).number);
+            let last = key(curve, level, from).number;
+            let newest = key(curve, level, to).number;
             if last == newest {
                 return;
             }
@@ -170,7 +173,8 @@ impl Curve {
             return Ok(Vec::new());
         };
         let from = from.max(first / stride(level) * stride(level));
-        let (from, to) = (from.max(self.retained_start(level)), to.min(last));
+        let from = from.max(self.retained_start(level));
+        let to = to.min(last);
         let mut points = Vec::new();
         for key in chunk_keys(curve, level, from, to) {
             let chunk = chunks.read(key)?.iter();
@@ -183,7 +187,8 @@ impl Curve {
     /// that level's stride.
     pub(crate) fn level(&self, from: u64, to: u64, max_points: u64) -> (u8, u64) {
         let (first, last) = self.extent.unwrap_or_default();
-        let (from, to) = (from.max(first), to.min(last));
+        let from = from.max(first);
+        let to = to.min(last);
         let fits = |level: &u8| {
             let num_points = to.saturating_sub(from) / stride(*level);
             num_points < max_points && (self.retained_start(*level) <= from)
@@ -247,7 +252,8 @@ impl Curve {
         if first <= after {
             self.extent = Some((first, after));
         } else {
-            (self.extent, self.retained_from) = (None, vec![0]);
+            self.extent = None;
+            self.retained_from = vec![0];
         }
         Ok(true)
     }
@@ -270,7 +276,8 @@ fn downsample(points: Vec<Point>, stride: u64) -> Vec<Point> {
 fn merge(left: Point, right: Point) -> Point {
     let count = left.count.saturating_add(right.count);
     let share = f64::from(right.count) / f64::from(count);
-    let (mean, next) = (f64::from(left.mean), f64::from(right.mean));
+    let mean = f64::from(left.mean);
+    let next = f64::from(right.mean);
     Point {
         position: left.position,
         mean: (mean + (next - mean) * share) as f32,
@@ -340,7 +347,8 @@ mod tests {
 
     #[test]
     fn truncated_values_leave_no_trace_at_any_level() {
-        let (mut reference, mut rolled_back) = (InMemory::new(), InMemory::new());
+        let mut reference = InMemory::new();
+        let mut rolled_back = InMemory::new();
         for step in 1..=5000 {
             reference.add(step, f64::from(step as u32).sin());
             rolled_back.add(step, f64::from(step as u32).sin());

@@ -155,7 +155,8 @@ impl EventFile {
     /// Skips the blocks before the line with index `line`, without decoding them. Returns an offset
     /// that is not after that line's start, and the index of the line that contains the offset.
     pub fn skip_blocks_before(&self, line: u64) -> io::Result<(u64, u64)> {
-        let (mut offset, mut index) = (0, 0);
+        let mut offset = 0;
+        let mut index = 0;
         while offset < self.start {
             let (_, num_newlines) = self.open_block(offset / Self::BLOCK_BYTES)?;
             if num_newlines >= line - index {
@@ -208,7 +209,8 @@ impl EventFile {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         let folder = folder_of(&self.path);
-        let (directory, parent) = (File::open(&folder)?, File::open(folder.join(".."))?);
+        let directory = File::open(&folder)?;
+        let parent = File::open(folder.join(".."))?;
         directory.sync_all()?;
         parent.sync_all()?;
         replace(&folder.join(TAIL), kept.start, self.reader(kept.clone()))?;

@@ -50,7 +50,8 @@ pub(crate) async fn form(
     listener: &TcpListener,
     listen_address: SocketAddr,
 ) -> Result<(), crate::Error> {
-    let (data, group) = (&options.data, &options.group);
+    let data = &options.data;
+    let group = &options.group;
     let Some(admin) = tokens.of(Role::Admin).filter(|_| group.join.is_empty()) else {
         return Ok(());
     };
@@ -109,7 +110,8 @@ struct Newcomer<'a> {
 impl Newcomer<'_> {
     /// Completes this member's keys, and returns its id.
     async fn enroll(mut self, mut keyring: Keyring, may_found: bool) -> Result<u64, Error> {
-        let (mut has_replaced, mut last_warning) = (false, None::<Instant>);
+        let mut has_replaced = false;
+        let mut last_warning = None::<Instant>;
         loop {
             if may_found && !has_replaced && self.are_others_empty().await {
                 FoundingToken::in_data(self.data).set(self.token)?;
@@ -159,8 +161,10 @@ impl Newcomer<'_> {
 
     /// Registers the member's key, and fetches its CAs.
     async fn join(&self, keyring: &Keyring) -> Result<(), Error> {
-        let (actor, key) = (Actor::coordinator(keyring.member()), keyring.key().clone());
-        let (others, actor) = (&self.others, Some(&actor));
+        let actor = Actor::coordinator(keyring.member());
+        let key = keyring.key().clone();
+        let others = &self.others;
+        let actor = Some(&actor);
         let login = muster_security::join_with_key(others, self.token, actor, ATTEMPT_TIMEOUT, key);
         let connector = Connector::with_login(login.await?);
         let mut failures = Vec::new();
@@ -203,7 +207,8 @@ impl Newcomer<'_> {
         if group.leader != group.id {
             return Err(Status::unavailable("it is not the leader"));
         }
-        let (id, address) = (group.newest_member + 1, self.address.to_owned());
+        let id = group.newest_member + 1;
+        let address = self.address.to_owned();
         // An earlier replacement may have announced its listen address instead of its host name.
         let own = [address.clone(), self.listen_address.to_string()];
         let lost = group

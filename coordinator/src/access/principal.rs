@@ -61,7 +61,8 @@ impl Principal {
     /// Returns the stored name of the job that the caller means. An invalid or unknown name is
     /// not an error. Call this once per request, before [`Self::check_job`].
     pub(crate) async fn resolve_job(&self, driver: &Handle, text: &str) -> Result<String, Status> {
-        let (caller, text) = (self.clone(), text.to_owned());
+        let caller = self.clone();
+        let text = text.to_owned();
         // Daemons use stored names, and an open cluster has one namespace.
         let is_machine = self.identity().is_some_and(|it| it.role.is_machine());
         if is_machine || matches!(self, Self::Open) && !text.contains(['/', '@']) {

@@ -95,7 +95,8 @@ impl Access for AccessService {
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::CreateTokenReply>, Status> {
-        let (gate, creator) = (self.gate()?, Principal::of(&request)?.actor());
+        let gate = self.gate()?;
+        let creator = Principal::of(&request)?.actor();
         let request = request.into_inner();
         let actor = convert::actor(request.actor).map_err(invalid_argument)?;
         if !(actor.role.is_machine() && actor.name.is_empty()) {
@@ -105,7 +106,8 @@ impl Access for AccessService {
             return Err(Status::invalid_argument("a token needs at least one use"));
         }
         let secret = JoinToken::generate(gate.keyring.signing_root().map_err(internal)?);
-        let (secret, now_ms) = (secret.map_err(internal)?, gate.driver.token_time_ms());
+        let secret = secret.map_err(internal)?;
+        let now_ms = gate.driver.token_time_ms();
         let command = Command::Access(AccessCommand::CreateToken(Token {
             digest: secret.digest(),
             actor,
@@ -145,7 +147,8 @@ impl Access for AccessService {
         &self,
         request: Request<v1::RevokeRequest>,
     ) -> Result<Response<v1::RevokeReply>, Status> {
-        let (driver, actor) = (&self.gate()?.driver, Principal::of(&request)?.actor());
+        let driver = &self.gate()?.driver;
+        let actor = Principal::of(&request)?.actor();
         let request = request.into_inner();
         let keeps_credentials = request.keep_credentials;
         let target = convert::revoke_target(request).map_err(invalid_argument)?;
@@ -189,7 +192,8 @@ impl Access for AccessService {
         &self,
         request: Request<v1::AuditRequest>,
     ) -> Result<Response<v1::AuditReply>, Status> {
-        let (driver, after) = (&self.gate()?.driver, request.get_ref().after);
+        let driver = &self.gate()?.driver;
+        let after = request.get_ref().after;
         let reply = driver.read(Consistency::of(&request), move |coordinator, _| {
             let mut records = coordinator.state().audit.after(after);
             let page = records.by_ref().take(AUDIT_PAGE_LEN);

@@ -213,11 +213,14 @@ async fn enroll(
     others: &[String],
 ) -> Result<Keyring, Error> {
     let keyring = Keyring::open_or_create(data, id)?;
-    let (actor, start) = (Actor::coordinator(id), Instant::now());
+    let actor = Actor::coordinator(id);
+    let start = Instant::now();
     loop {
-        let (mut refusals, mut failures) = (Vec::new(), Vec::new());
+        let mut refusals = Vec::new();
+        let mut failures = Vec::new();
         for address in others {
-            let (addresses, key) = (std::slice::from_ref(address), keyring.key().clone());
+            let addresses = std::slice::from_ref(address);
+            let key = keyring.key().clone();
             let joining = muster_security::join_with_key(
                 addresses,
                 token,

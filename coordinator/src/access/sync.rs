@@ -27,7 +27,8 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs until the future is dropped.
 pub(crate) async fn run(gate: Gate, founding: FoundingToken) {
-    let (mut views, mut leaderships) = (gate.driver.access.clone(), gate.driver.leadership());
+    let mut views = gate.driver.access.clone();
+    let mut leaderships = gate.driver.leadership();
     let mut last_warning = None::<Instant>;
     let mut has_timed_out = false;
     loop {

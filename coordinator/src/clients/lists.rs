@@ -57,7 +57,8 @@ pub(super) async fn jobs(
     let mut jobs: Vec<v1::JobView> = Vec::new();
     let mut num_bytes = 0;
     'list: for batch in names.chunks(MAX_VIEWS_PER_CALL) {
-        let (batch, reader) = (batch.to_vec(), caller.clone());
+        let batch = batch.to_vec();
+        let reader = caller.clone();
         let views = move |coordinator: &Coordinator, _| -> Vec<v1::JobView> {
             let views = batch
                 .iter()

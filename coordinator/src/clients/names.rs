@@ -104,7 +104,8 @@ impl ClientsService {
             caller.check_reference(dependency)?;
         }
         if !spec.queue.after.is_empty() {
-            let (actor, job) = (caller.identity().cloned(), spec.clone());
+            let actor = caller.identity().cloned();
+            let job = spec.clone();
             let after = self.driver.read_linearizable(move |coordinator, _| {
                 resolve_dependencies(coordinator, actor.as_ref(), &job)
             });
@@ -150,7 +151,8 @@ impl ClientsService {
         let Some(qualified) = name.with_user(&actor.name) else {
             return Ok(name.clone());
         };
-        let (user, wanted) = (actor.clone(), name.clone());
+        let user = actor.clone();
+        let wanted = name.clone();
         let name_use = self
             .driver
             .read_linearizable(move |it, _| find_use(it, &user, wanted));

@@ -17,7 +17,8 @@ impl Driver {
         };
         let coordinator = &self.components.coordinator;
         (self.wall_ms).store(coordinator.wall_ms(self.now()), Ordering::Relaxed);
-        let (access, members) = (&coordinator.state().access, coordinator.members());
+        let access = &coordinator.state().access;
+        let members = coordinator.members();
         let has_changed = self.access.send_if_modified(|view| {
             // The view shares the state's copy, so any change replaces that copy.
             let has_changed = !Arc::ptr_eq(&view.access, access) || view.members != *members;
@@ -25,7 +26,8 @@ impl Driver {
                 if let Some(root) = access.active_root() {
                     keyring.set_active_root(*root);
                 }
-                let (access, members) = (Arc::clone(access), members.clone());
+                let access = Arc::clone(access);
+                let members = members.clone();
                 *view = Arc::new(AccessView { access, members });
             }
             has_changed

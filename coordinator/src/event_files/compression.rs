@@ -101,7 +101,8 @@ async fn compress(files: &EventFiles, job: &str, length: u64) -> io::Result<()> 
         let open = open.clone();
         spawn_blocking(move || open()?.compress_block(number)).await??;
     }
-    let (job, (done, result)) = (job.to_owned(), oneshot::channel());
+    let job = job.to_owned();
+    let (done, result) = oneshot::channel();
     // The thread exits only after a failure, which it has already reported.
     let _ = files
         .requests

@@ -78,8 +78,10 @@ fn staged_events_are_appended_to_the_files() {
 async fn compressed_events_can_be_replayed_extended_and_deleted() {
     let folder = tempfile::tempdir().unwrap();
     // The job's folder must not be mistaken for a staging folder.
-    let (folder, job) = (folder.path(), "incoming-1");
-    let (path, old) = (file_path(folder, job), format!("{:999}\n", 1).repeat(1100));
+    let folder = folder.path();
+    let job = "incoming-1";
+    let path = file_path(folder, job);
+    let old = format!("{:999}\n", 1).repeat(1100);
     let length = old.len() as u64;
     let read = || io::read_to_string(EventFile::open(&path).unwrap().reader(0..u64::MAX)).unwrap();
     let event_files = open(folder, 1, &[]).unwrap();
@@ -97,7 +99,8 @@ async fn compressed_events_can_be_replayed_extended_and_deleted() {
 
     let event_files = open(folder, 5, &[(job, length)]).unwrap();
     append(&event_files, job, &old);
-    let (staging, received) = (staging_folder(folder, 7), old.repeat(3));
+    let staging = staging_folder(folder, 7);
+    let received = old.repeat(3);
     fs::create_dir(&staging).unwrap();
     fs::write(staging.join(StagedFile::name(job, 10)), &received[10..]).unwrap();
     event_files.install(7, [(job.to_owned(), 3 * length)].into());

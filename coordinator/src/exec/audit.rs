@@ -97,6 +97,7 @@ fn describe(kind: Kind, request: &v1::ExecRequest) -> (String, String) {
         (Kind::Command, Some(program)) => ("exec", printable(program)),
         (Kind::Command, None) => ("exec", "shell".to_owned()),
     };
-    let (job, rank) = (printable(&request.job), request.rank);
+    let job = printable(&request.job);
+    let rank = request.rank;
     (action.to_owned(), format!("{job} rank {rank}: {detail}"))
 }

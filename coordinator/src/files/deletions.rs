@@ -66,7 +66,8 @@ pub(super) struct Failure {
 impl Deletions {
     /// Runs until the future is dropped.
     pub(super) async fn run(self) {
-        let (mut tasks, mut busy) = (JoinSet::<String>::new(), BTreeSet::new());
+        let mut tasks = JoinSet::<String>::new();
+        let mut busy = BTreeSet::new();
         loop {
             tokio::select! {
                 Some(Ok(machine)) = tasks.join_next() => { busy.remove(&machine); }
@@ -162,7 +163,8 @@ impl Deletions {
                 .then(|| (Arc::clone(deletions), coordinator.online_workers()))
         });
         let (deletions, online) = read.await.ok()?.unwrap_or_default();
-        let (mut failures, now) = (self.failures(), Instant::now());
+        let mut failures = self.failures();
+        let now = Instant::now();
         failures.retain(|(key, machine), _| {
             deletions.contains_key(key) && unreachable_reason(machine, &online).is_none()
         });
@@ -255,7 +257,8 @@ impl Deletions {
 
     fn record_failure(&self, files: &JobFiles, machine: &str, result: v1::JobFilesResult) {
         let reason = result.error;
-        let (mut failures, key) = (self.failures(), (files.key(), machine.to_owned()));
+        let mut failures = self.failures();
+        let key = (files.key(), machine.to_owned());
         let earlier = failures.get(&key).map_or(0, |it| it.count);
         if earlier == NUM_SILENT_FAILURES {
             let job = files.job.as_str();

@@ -300,7 +300,8 @@ impl Directory {
         used_folders: Vec<v1::UsedFolder>,
     ) -> Result<Vec<v1::JobFilesResult>, Status> {
         let offline = || Status::unavailable(format!("worker {worker} is not connected"));
-        let ((sender, receiver), num_jobs) = (oneshot::channel(), jobs.len());
+        let (sender, receiver) = oneshot::channel();
+        let num_jobs = jobs.len();
         {
             let mut state = self.lock();
             let known = state.workers.get_mut(worker).ok_or_else(offline)?;
@@ -308,7 +309,8 @@ impl Directory {
                 let message = format!("worker {worker} runs an older build; upgrade it");
                 return Err(Status::unimplemented(message));
             }
-            let (id, action) = (known.next_order, i32::from(action));
+            let id = known.next_order;
+            let action = i32::from(action);
             known.next_order += 1;
             known.waiting.insert(id, sender);
             known.send(Order::JobFiles(v1::JobFilesOrder {

@@ -140,7 +140,8 @@ impl DiskUse {
         let mut unmeasured = BTreeSet::new();
         let mut orders: BTreeMap<String, Vec<(usize, v1::JobFiles)>> = BTreeMap::new();
         for (index, entry) in entries.iter().enumerate() {
-            let (mut files, machines) = (v1::JobFiles::from(&entry.files), &entry.files.machines);
+            let mut files = v1::JobFiles::from(&entry.files);
+            let machines = &entry.files.machines;
             files.machines.clear();
             unmeasured.extend(machines.difference(online).cloned());
             for worker in machines.intersection(online) {
@@ -148,15 +149,14 @@ impl DiskUse {
                 jobs.push((index, files.clone()));
             }
         }
-        let (mut tasks, deadline) = (
-            JoinSet::new(),
-            tokio::time::Instant::now() + MEASURE_TIMEOUT,
-        );
+        let mut tasks = JoinSet::new();
+        let deadline = tokio::time::Instant::now() + MEASURE_TIMEOUT;
         for (worker, jobs) in orders {
             let directory = self.deletions.directory.clone();
             let (indices, jobs): (Vec<usize>, Vec<v1::JobFiles>) = jobs.into_iter().unzip();
             tasks.spawn(async move {
-                let (mut results, action) = (Vec::new(), v1::JobFilesAction::Measure);
+                let mut results = Vec::new();
+                let action = v1::JobFilesAction::Measure;
                 for chunk in jobs.chunks(MAX_ORDER_LEN) {
                     let order =
                         directory.order_job_files(&worker, action, chunk.to_vec(), Vec::new());
@@ -208,7 +208,8 @@ impl DiskUse {
             return Ok(());
         }
         // A key that matches no job is that of a removed one, so a request can be repeated.
-        let (mut catalog, mut selected) = (removal::catalog(driver).await?, BTreeSet::new());
+        let mut catalog = removal::catalog(driver).await?;
+        let mut selected = BTreeSet::new();
         for (name, entry) in &mut catalog.jobs {
             if let Some(submitted_ms) = request.jobs.get(&entry.files.key()) {
                 caller.check_job(name.as_str(), &entry.files.owner)?;

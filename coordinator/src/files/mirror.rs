@@ -115,7 +115,8 @@ impl Mirror {
         &self,
         key: &v1::FileKey,
     ) -> Result<Option<impl Stream<Item = v1::FileChunk> + use<>>, Status> {
-        let (store, key) = (self.store.clone(), key.clone());
+        let store = self.store.clone();
+        let key = key.clone();
         let opened = on_thread(move || store.read(&key)).await;
         let opened = opened.map_err(|error| chunks::to_status(&error))?;
         Ok(opened.map(|(file, bytes)| {
@@ -132,7 +133,8 @@ impl Mirror {
     /// # Errors
     /// Returns `NotFound` if no reachable coordinator has the file.
     pub(super) async fn pull(&self, key: &v1::FileKey) -> Result<(), Status> {
-        let (store, stored) = (self.store.clone(), key.clone());
+        let store = self.store.clone();
+        let stored = key.clone();
         let opened = on_thread(move || store.read(&stored)).await;
         if opened.map_err(|error| chunks::to_status(&error))?.is_some() {
             return Ok(());
@@ -214,7 +216,8 @@ impl Mirror {
                 coordinator.state().wall_clock.to_stamp_ms(now.wall_ms),
             )
         });
-        let ((jobs, used, now_ms), store) = (read.await?, self.store.clone());
+        let (jobs, used, now_ms) = read.await?;
+        let store = self.store.clone();
         let jobs =
             jobs.ok_or_else(|| Status::unavailable("its log does not have the removal yet"))?;
         let deleted = on_thread(move || {
@@ -262,7 +265,8 @@ impl Mirror {
             return Ok(());
         }
         let needed = self.driver.read_local(|coordinator, _| {
-            let (inputs, mut jobs) = (open_inputs(coordinator), Jobs::default());
+            let inputs = open_inputs(coordinator);
+            let mut jobs = Jobs::default();
             missing.retain(|key| match jobs.of(coordinator, &key.folder) {
                 Some(job) => copies::checkpoint_files(job)
                     .any(|file| file.name == key.name && copies::needs_coordinators(file)),
@@ -291,7 +295,8 @@ impl Mirror {
         let unused = self
             .driver
             .read_local(|coordinator, _| unused(coordinator, files));
-        let (unused, store) = (unused.await?, self.store.clone());
+        let unused = unused.await?;
+        let store = self.store.clone();
         let removed = on_thread(move || unused.iter().try_for_each(|key| store.remove(key)));
         removed.await.map_err(to_status)
     }

@@ -55,7 +55,8 @@ struct Task {
 
 /// Runs until the future is dropped.
 pub(super) async fn run(driver: Handle, directory: Directory, logs: Logs) {
-    let (mut tasks, mut started) = (JoinSet::<JobName>::new(), BTreeSet::<JobName>::new());
+    let mut tasks = JoinSet::<JobName>::new();
+    let mut started = BTreeSet::<JobName>::new();
     loop {
         tokio::select! {
             () = driver.outputs_due.notified() => {}
@@ -69,7 +70,9 @@ pub(super) async fn run(driver: Handle, directory: Directory, logs: Logs) {
         let busy = started.clone();
         let due = driver.read_local(move |coordinator, _| due_jobs(coordinator, &busy));
         for (job, folder) in due.await.unwrap_or_default() {
-            let (name, logs, epoch) = (job.spec.name.clone(), logs.clone(), leadership.epoch);
+            let name = job.spec.name.clone();
+            let logs = logs.clone();
+            let epoch = leadership.epoch;
             started.insert(name.clone());
             let task = Arc::new(Task {
                 driver: driver.clone(),
@@ -100,7 +103,8 @@ fn due_jobs(coordinator: &Coordinator, busy: &BTreeSet<JobName>) -> Vec<(Arc<Job
     let names = busy
         .iter()
         .chain(waiting.filter(|name| !busy.contains(*name)));
-    let (mut due, mut counts) = (Vec::new(), BTreeMap::<String, usize>::new());
+    let mut due = Vec::new();
+    let mut counts = BTreeMap::<String, usize>::new();
     for job in names.filter_map(|name| coordinator.job(name)) {
         let count = counts.entry(job.spec.owner.clone()).or_default();
         *count += 1;
@@ -204,7 +208,8 @@ pub(super) fn open_secrets(mut order: Order, gate: Option<&Gate>, worker: &Princ
 
 impl Task {
     async fn run(self: &Arc<Self>, logs: &Logs) -> Result<(), Status> {
-        let (job, mut replies) = (&self.job, JoinSet::new());
+        let job = &self.job;
+        let mut replies = JoinSet::new();
         let workers = self.workers().await?;
         for worker in workers.clone() {
             let task = Arc::clone(self);
@@ -415,10 +420,8 @@ impl Task {
             let other = other.filter(|it| it.stores_outputs && !it.is_leaving);
             holders.extend(other.map(|it| holder(name, &it.machine)));
         }
-        let (own, folder) = (
-            holder(worker, &source.machine),
-            names::manifest_folder(&self.folder),
-        );
+        let own = holder(worker, &source.machine);
+        let folder = names::manifest_folder(&self.folder);
         let existing = [&own];
         let peers = copies::destinations(&existing, &holders).take(NUM_PEERS);
         let peers = peers.map_while(|peer| state.workers.get(&peer.name));
@@ -435,7 +438,8 @@ impl Task {
 
 /// Returns the online workers that may be given a user's files, sorted by name.
 fn available_workers(coordinator: &Coordinator, owner: &str) -> Vec<String> {
-    let (state, online) = (coordinator.state(), coordinator.online_workers());
+    let state = coordinator.state();
+    let online = coordinator.online_workers();
     let nodes = state.nodes.iter().filter(|(name, node)| {
         online.contains(name.as_str())
             && node.accepts_jobs_of(owner)

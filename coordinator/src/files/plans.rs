@@ -51,7 +51,8 @@ impl Plans {
                 generation: job.generation.0,
                 ..v1::RankKey::default()
             };
-            let (key, time) = (Some(key), wall_ms() as f64 / 1e3);
+            let key = Some(key);
+            let time = wall_ms() as f64 / 1e3;
             self.logs.append(&[v1::LogLine { key, time, text }]).await;
         }
         sharing
@@ -68,7 +69,8 @@ pub(super) fn send(
     folder: &str,
     holders: &[Holder],
 ) {
-    let (name, state) = (job.spec.name.as_str(), &mut *directory.lock());
+    let name = job.spec.name.as_str();
+    let state = &mut *directory.lock();
     let placed = placed_workers(job);
     let coordinators = holders.iter().find(|holder| holder.name == COORDINATORS);
     for worker_name in workers.iter().filter(|it| placed.contains(it.as_str())) {
@@ -121,7 +123,8 @@ fn placed_workers(job: &Job) -> BTreeSet<&str> {
 /// Compares the folders that a job's workers have reported, and forgets the reports of workers that
 /// have left the job. Returns the result, and a line for the job's log if the folder is not shared.
 fn compare(state: &mut State, job: &Job, workers: &[String]) -> (Option<Sharing>, Option<String>) {
-    let (name, placed) = (job.spec.name.as_str(), placed_workers(job));
+    let name = job.spec.name.as_str();
+    let placed = placed_workers(job);
     for worker_name in workers {
         let is_stale = |probe: &v1::FolderProbe| {
             probe.history < job.history.0

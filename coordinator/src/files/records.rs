@@ -100,7 +100,8 @@ impl Records {
         candidate: &Candidate,
         owner: &str,
     ) -> Result<Option<FoundCheckpoints>, Status> {
-        let (mut workers, user) = (candidate.workers.clone(), owner.to_owned());
+        let mut workers = candidate.workers.clone();
+        let user = owner.to_owned();
         let workers = self.driver.read_local(move |coordinator, _| {
             let node = |name: &str| coordinator.state().nodes.get(&WorkerName::new(name).ok()?);
             let is_registered = workers.iter().all(|name| node(name).is_some());

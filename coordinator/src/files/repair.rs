@@ -153,10 +153,8 @@ impl Repair {
         let leaving = super::outputs::free_to_leave(&self.driver, &self.directory).await?;
         // The files are listed before the jobs are read. A job's state is then never older than a
         // file, which could make the file look retired.
-        let (listings, probed) = (
-            self.list_next_folders(),
-            self.directory.lock().probed_jobs(),
-        );
+        let listings = self.list_next_folders();
+        let probed = self.directory.lock().probed_jobs();
         let mut jobs: BTreeMap<String, BTreeSet<Step>> = probed
             .keys()
             .map(|job| (job.clone(), BTreeSet::new()))
@@ -458,7 +456,8 @@ impl Repair {
             && let Some(file) = (copies::checkpoint_files(job).chain(copies::abandoned_files(job)))
                 .find(|it| it.name == key.name)
         {
-            let (directory, mirror) = (self.directory.clone(), self.mirror.clone());
+            let directory = self.directory.clone();
+            let mirror = self.mirror.clone();
             let upload = upload(directory, mirror, source.worker, key, file.bytes);
             self.upload = Some(crate::task::spawn(upload));
         }

@@ -293,7 +293,8 @@ impl Files for FilesService {
     }
 
     async fn get(&self, request: Request<v1::FileRequest>) -> Reply<Self::GetStream> {
-        let (caller, request) = (Principal::of(&request)?, request.into_inner());
+        let caller = Principal::of(&request)?;
+        let request = request.into_inner();
         let allowed = self.allowed_job(&caller, &request).await?;
         if request.outputs_of.is_empty() {
             return self.open(&allowed, &request).await.map(Response::new);
@@ -321,7 +322,8 @@ impl Files for FilesService {
     }
 
     async fn locate(&self, request: Request<v1::FileRequest>) -> Reply<v1::FileLocation> {
-        let (caller, request) = (Principal::of(&request)?, request.into_inner());
+        let caller = Principal::of(&request)?;
+        let request = request.into_inner();
         let allowed = self.allowed_job(&caller, &request).await?;
         let key = self.key(&allowed, &request.name).await;
         let state = self.directory.lock();
@@ -356,7 +358,8 @@ impl Files for FilesService {
         let (order_sender, mut orders) = mpsc::unbounded_channel();
         let registration = self.directory.register(hello, order_sender)?;
         let (sender, receiver) = mpsc::channel(MAX_BUFFERED_ORDERS);
-        let (driver, gate) = (self.driver.clone(), self.gate.clone());
+        let driver = self.driver.clone();
+        let gate = self.gate.clone();
         crate::task::spawn(async move {
             let receiving = async {
                 while let Ok(Some(v1::HolderReport { report })) = reports.message().await
@@ -391,12 +394,14 @@ impl Files for FilesService {
     }
 
     async fn disk_use(&self, request: Request<v1::DiskUseRequest>) -> Reply<v1::DiskUseReply> {
-        let (caller, request) = (Principal::of(&request)?, request.into_inner());
+        let caller = Principal::of(&request)?;
+        let request = request.into_inner();
         Ok(Response::new(self.disk_use.read(&caller, request).await?))
     }
 
     async fn remove_jobs(&self, request: Request<v1::RemoveJobsRequest>) -> Reply<v1::FileDone> {
-        let (caller, request) = (Principal::of(&request)?, request.into_inner());
+        let caller = Principal::of(&request)?;
+        let request = request.into_inner();
         self.disk_use.remove_jobs(&caller, request).await?;
         Ok(Response::new(v1::FileDone {}))
     }
@@ -416,7 +421,8 @@ impl Files for FilesService {
         &self,
         request: Request<v1::RemoveWorkerRequest>,
     ) -> Reply<v1::FileDone> {
-        let (caller, request) = (Principal::of(&request)?, request.into_inner());
+        let caller = Principal::of(&request)?;
+        let request = request.into_inner();
         self.disk_use.remove_worker(&caller, request).await?;
         Ok(Response::new(v1::FileDone {}))
     }

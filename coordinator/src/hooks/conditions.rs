@@ -109,7 +109,8 @@ impl Conditions {
         if message.trigger != Trigger::Spike {
             return true;
         }
-        let (job, times) = (message.json["about"].to_string(), &mut self.spike_times_ms);
+        let job = message.json["about"].to_string();
+        let times = &mut self.spike_times_ms;
         times.retain(|_, time_ms| time_ms.abs_diff(message.time_ms) < SPIKE_INTERVAL_MS);
         let is_first = !times.contains_key(&job);
         times.entry(job).or_insert(message.time_ms);

@@ -100,7 +100,8 @@ impl Queue {
 }
 
 fn report_dropped(hook: &Hook, message: &Message, reason: &str) {
-    let (hook, text) = (hook.label(), &message.json["text"]);
+    let hook = hook.label();
+    let text = &message.json["text"];
     tracing::error!("hook {hook} dropped the message {text}: {reason}");
 }
 
@@ -118,7 +119,8 @@ async fn deliver_all(hook: Hook, pending: Arc<(PendingMessages, Notify)>) {
                 report_dropped(&hook, &message, &error.to_string());
             }
             Err(DeliveryError::Temporary(reason)) => {
-                let (hook, seconds) = (hook.label(), backoff.as_secs());
+                let hook = hook.label();
+                let seconds = backoff.as_secs();
                 tracing::warn!("hook {hook} failed, retrying in {seconds} s: {reason}");
                 tokio::time::sleep(backoff).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
@@ -178,7 +180,8 @@ async fn run_command(script: &str, input: &str) -> Result<(), DeliveryError> {
         .map_err(|error| DeliveryError::Temporary(error.to_string()))?;
     let leader = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
     let mut group = ProcessGroupGuard(leader);
-    let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
+    let stdin = child.stdin.take();
+    let stderr = child.stderr.take();
     let stderr_bytes = Arc::<Mutex<Vec<u8>>>::default();
     let captured = Arc::clone(&stderr_bytes);
     // A background process started by the hook may keep stderr open for a long time.
@@ -231,10 +234,8 @@ mod tests {
     #[tokio::test]
     async fn message_is_retried_until_delivered_before_the_next_is_sent() {
         let folder = tempfile::tempdir().unwrap();
-        let (delivered, attempt_marker) = (
-            folder.path().join("delivered"),
-            folder.path().join("attempted"),
-        );
+        let delivered = folder.path().join("delivered");
+        let attempt_marker = folder.path().join("attempted");
         // This hook fails on the first attempt.
         let target = format!(
             "job-ended=test -e {attempt_marker} || {{ touch {attempt_marker}; echo 'not yet' >&2; exit 1; }}; cat >> {delivered}",

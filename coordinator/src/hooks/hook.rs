@@ -251,7 +251,8 @@ mod tests {
             Message::from_event(&serde_json::from_str(&text).unwrap()).unwrap()
         };
         let hook = |text: &str| text.parse::<Hook>().unwrap();
-        let (failed, completed) = (event("failed"), event("completed"));
+        let failed = event("failed");
+        let completed = event("completed");
         assert!(
             hook("job-ended=x").is_subscribed_to(&failed)
                 && hook("job-ended=x").is_subscribed_to(&completed)

@@ -113,7 +113,8 @@ pub(super) async fn run(
             permit,
         };
         if let Some(acceptor) = &acceptor {
-            let (slot, policy) = (probation.enter(from.ip()), (acceptor.clone(), users));
+            let slot = probation.enter(from.ip());
+            let policy = (acceptor.clone(), users);
             crate::task::spawn(handshake::run(
                 stream,
                 accepted,
@@ -230,10 +231,8 @@ pub(super) fn refusal_for(stream: &TcpStream, users: AllowedUsers) -> Option<Sta
             return Some(Status::cancelled("the caller has closed the connection"));
         }
     };
-    let (server_uid, caller) = (
-        socket_owner::user_name(server_uid),
-        socket_owner::user_name(caller),
-    );
+    let server_uid = socket_owner::user_name(server_uid);
+    let caller = socket_owner::user_name(caller);
     Some(Status::permission_denied(format!(
         "this coordinator belongs to user {server_uid} and does not serve other users on a \
          loopback address (you are {caller}): start your own cluster with a different \

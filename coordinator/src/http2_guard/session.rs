@@ -81,7 +81,8 @@ impl Probation {
         if pending.len >= pending.capacity {
             pending.evict();
         }
-        let (id, closed) = (pending.next_id, CancellationToken::new());
+        let id = pending.next_id;
+        let closed = CancellationToken::new();
         pending.next_id += 1;
         pending.len += 1;
         let slots = pending.by_address.entry(address).or_default();
@@ -137,7 +138,8 @@ mod tests {
     fn flood_displaces_only_its_own_oldest_connections() {
         let probation = Probation::new(4);
         let enter = |last: u8| probation.enter([10, 0, 0, last].into());
-        let (waiting, admitted) = (enter(1), Session::new(Channel::Plaintext, enter(2)));
+        let waiting = enter(1);
+        let admitted = Session::new(Channel::Plaintext, enter(2));
         assert!(admitted.admit() && !admitted.admit());
         let flood: Vec<Slot> = (0..100).map(|_| enter(2)).collect();
         let is_open = |slot: &Slot| !slot.closed.is_cancelled();

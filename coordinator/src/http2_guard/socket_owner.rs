@@ -31,7 +31,8 @@ impl Owner {
 
 /// Returns the owner of the other end of a connection, or `None` if it cannot be determined.
 pub(super) fn peer_owner(peer_address: SocketAddr, local_address: SocketAddr) -> Option<Owner> {
-    let (peer_address, local_address) = (canonical(peer_address), canonical(local_address));
+    let peer_address = canonical(peer_address);
+    let local_address = canonical(local_address);
     if !peer_address.ip().is_loopback() {
         return None;
     }
@@ -46,7 +47,9 @@ pub(super) fn user_name(user: u32) -> String {
     let passwd = String::from_utf8_lossy(&passwd);
     let mut names = passwd.lines().filter_map(|line| {
         let mut fields = line.split(':');
-        let (name, _, number) = (fields.next()?, fields.next()?, fields.next()?);
+        let name = fields.next()?;
+        let _ = fields.next()?;
+        let number = fields.next()?;
         (number.parse() == Ok(user)).then(|| name.to_owned())
     });
     names.next().unwrap_or_else(|| format!("uid {user}"))

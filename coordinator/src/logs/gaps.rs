@@ -25,7 +25,8 @@ pub(super) fn with_notices(
     num_lines: u64,
     now_s: f64,
 ) -> Vec<v1::LogRecord> {
-    let (mut records, mut next) = (Vec::new(), from.max(1));
+    let mut records = Vec::new();
+    let mut next = from.max(1);
     for line in lines {
         records.extend(notice(next..line.seq, line.time));
         next = line.seq.saturating_add(1);

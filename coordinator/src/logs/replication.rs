@@ -192,7 +192,8 @@ impl Logs {
     }
 
     async fn check_jobs(&self, members: &OtherMembers) {
-        let (mut failed, mut retry_at) = (LineNumbers::new(), Instant::now() + RETRY_INTERVAL);
+        let mut failed = LineNumbers::new();
+        let mut retry_at = Instant::now() + RETRY_INTERVAL;
         loop {
             sleep(PASS_INTERVAL).await;
             if Instant::now() >= retry_at {
@@ -248,7 +249,9 @@ async fn fetch(
 ) -> Fetched {
     let mut replies = JoinSet::new();
     for address in members.addresses(reach).await {
-        let (members, job, wanted) = (members.clone(), job.to_owned(), wanted.clone());
+        let members = members.clone();
+        let job = job.to_owned();
+        let wanted = wanted.clone();
         replies.spawn(async move {
             let mut lines = Vec::new();
             let reply = fetch_from(&members, &address, &job, wanted, &mut lines);

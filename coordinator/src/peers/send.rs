@@ -45,7 +45,8 @@ impl SnapshotTransfer {
     /// Sends the snapshot. The error describes why the transfer failed.
     pub(super) async fn run(self) -> Result<(), String> {
         let _pin = self.event_files.pin();
-        let (folder, index) = (self.snapshots.clone(), self.index);
+        let folder = self.snapshots.clone();
+        let index = self.index;
         let resolve_job = Arc::clone(&self.resolve_job);
         let load = move || snapshots::load(&folder, index, &resolve_job);
         let snapshot = spawn_blocking(load);
@@ -136,7 +137,8 @@ impl FileChunks {
 
     /// Returns the next chunk and its offset in the file.
     pub(crate) async fn next(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
-        let (file, range) = (Arc::clone(&self.file), self.unread.clone());
+        let file = Arc::clone(&self.file);
+        let range = self.unread.clone();
         let offset = range.start;
         let bytes = spawn_blocking(move || file.read_chunk(range)).await??;
         self.unread.start += bytes.len() as u64;

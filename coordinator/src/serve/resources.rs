@@ -172,7 +172,8 @@ fn open_job_files(
     reports: &mpsc::UnboundedSender<BackgroundReport>,
 ) -> Result<(EventFiles, Logs, Cleanup), Error> {
     let lengths = snapshot.map(event_lengths).unwrap_or_default();
-    let (logs, events) = (data.join("logs"), data.join("events"));
+    let logs = data.join("logs");
+    let events = data.join("events");
     crate::logs::rename_rotated_files(&logs, &events).map_err(io_error(&logs))?;
     let on_failure = reporter(reports, BackgroundReport::EventFilesFailed);
     let event_files = EventFiles::open(&events, start, lengths, disk, on_failure)?;

@@ -87,7 +87,8 @@ impl Services<'_> {
                 self.founding.clone(),
             )));
         }
-        let (metrics_store, delivered) = (self.metrics_store.clone(), self.delivered.clone());
+        let metrics_store = self.metrics_store.clone();
+        let delivered = self.delivered.clone();
         tasks.spawn(task::boxed(machines::sample(
             metrics_store,
             other_members,

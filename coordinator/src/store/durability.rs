@@ -77,10 +77,8 @@ fn writer() {
     let Some(folder) = std::env::var_os(FOLDER_ENV_VAR) else {
         return;
     };
-    let (seed, num_ops) = (
-        env_number(SEED_ENV_VAR).unwrap(),
-        env_number(NUM_OPS_ENV_VAR).unwrap(),
-    );
+    let seed = env_number(SEED_ENV_VAR).unwrap();
+    let num_ops = env_number(NUM_OPS_ENV_VAR).unwrap();
     let (mut store, recovered, _) =
         Store::open_with_limits(Path::new(&folder), limits(seed)).unwrap();
     // Avoid `println`, which the test harness may capture, and use one system call per line.
@@ -185,7 +183,8 @@ fn is_equivalent(expected: &Recovered, actual: &Recovered) -> bool {
 /// Describes in one line how two store contents differ.
 fn difference(expected: &Recovered, actual: &Recovered) -> String {
     let outline = |content: &Recovered| {
-        let (entries, start) = (&content.entries, &content.start);
+        let entries = &content.entries;
+        let start = &content.start;
         let index_range = entries.first().zip(entries.last());
         let index_range = index_range.map(|(first, last)| (first.index, last.index));
         format!(

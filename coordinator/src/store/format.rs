@@ -74,7 +74,8 @@ fn verify_checksum(value: &[u8]) -> Result<&[u8], String> {
     let (crc, rest) = value
         .split_first_chunk()
         .ok_or("it is too short for a checksum")?;
-    let (stored, computed) = (u32::from_le_bytes(*crc), crc32fast::hash(rest));
+    let stored = u32::from_le_bytes(*crc);
+    let computed = crc32fast::hash(rest);
     if stored != computed {
         return Err(format!(
             "its checksum is {stored:08x}, but its contents hash to {computed:08x}"
@@ -171,18 +172,21 @@ pub(super) fn decode_head(value: &[u8]) -> Result<Head, String> {
     let mut rest = verify_checksum(rest)?;
     let cluster_id = *take(&mut rest, "a cluster id")?;
     let mut next = || take(&mut rest, "a head").map(|bytes| u64::from_le_bytes(*bytes));
-    let (num_batches, last) = (next()?, next()?);
+    let num_batches = next()?;
+    let last = next()?;
     let hard_state = HardState {
         term: next()?,
         vote: next()?,
         commit: next()?,
     };
-    let (index, term) = (next()?, next()?);
+    let index = next()?;
+    let term = next()?;
     let mut ids = || -> Result<BTreeSet<ReplicaId>, String> {
         let count = next()?;
         (0..count).map(|_| next().map(ReplicaId)).collect()
     };
-    let (voters, learners) = (ids()?, ids()?);
+    let voters = ids()?;
+    let learners = ids()?;
     if !rest.is_empty() {
         return Err("it has trailing bytes".to_owned());
     }

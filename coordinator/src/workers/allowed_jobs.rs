@@ -38,7 +38,8 @@ impl AllowedJobs {
         if self.confirmed.contains(job) {
             return true;
         }
-        let (name, worker) = (job.clone(), worker.clone());
+        let name = job.clone();
+        let worker = worker.clone();
         let is_placed =
             driver.read_local(move |coordinator, _| coordinator.was_placed_on(&name, &worker));
         matches!(is_placed.await, Ok(true)) && self.confirmed.insert(job.clone())

@@ -20,7 +20,8 @@ pub(super) fn unreachable_reason(
     peer_address: Option<SocketAddr>,
     local_address: Option<SocketAddr>,
 ) -> Option<String> {
-    let (peer_address, local_address) = (canonical(peer_address?), canonical(local_address?));
+    let peer_address = canonical(peer_address?);
+    let local_address = canonical(local_address?);
     let host: IpAddr = worker.host.parse().ok()?;
     let is_loopback = host.to_canonical().is_loopback();
     let is_local = peer_address.is_loopback() || peer_address == local_address;

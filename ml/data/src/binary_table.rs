@@ -59,7 +59,8 @@ impl BinaryTable {
 
     /// Converts a file, unless its text is in the user's cache.
     pub(crate) fn open(self, path: &Path) -> Result<Converted, DataError> {
-        let (cache, name) = (Cache::for_user(), entry_name(path)?);
+        let cache = Cache::for_user();
+        let name = entry_name(path)?;
         let cache_error = |source| DataError::Cache {
             path: path.to_owned(),
             folder: cache.folder().to_owned(),

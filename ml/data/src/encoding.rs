@@ -183,7 +183,8 @@ fn is_control(byte: u8) -> bool {
 fn detect_utf16_without_bom(head: &[u8]) -> Option<&'static Encoding> {
     let pairs = head.as_chunks::<2>().0;
     let zeros = |side: usize| pairs.iter().filter(|pair| pair[side] == 0).count();
-    let (first, second) = (zeros(0), zeros(1));
+    let first = zeros(0);
+    let second = zeros(1);
     let is_majority = |count: usize| count * 2 > pairs.len();
     match (is_majority(first), is_majority(second)) {
         (false, true) if first == 0 => Some(UTF_16LE),

@@ -99,17 +99,20 @@ impl DataError {
     }
 
     pub(crate) fn unsuitable(path: &Path, problem: impl Into<String>) -> Self {
-        let (path, problem) = (path.to_owned(), problem.into());
+        let path = path.to_owned();
+        let problem = problem.into();
         Self::Unsuitable { path, problem }
     }
 
     pub(crate) fn label(path: &Path, problem: impl Into<String>) -> Self {
-        let (path, problem) = (path.to_owned(), problem.into());
+        let path = path.to_owned();
+        let problem = problem.into();
         Self::BadLabel { path, problem }
     }
 
     pub(crate) fn row(path: &Path, line: u64, problem: impl Into<String>) -> Self {
-        let (path, problem) = (path.to_owned(), problem.into());
+        let path = path.to_owned();
+        let problem = problem.into();
         Self::BadRow {
             path,
             line,

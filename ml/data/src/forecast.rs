@@ -68,7 +68,9 @@ impl Forecast {
                 .iter_mut()
                 .step_by(self.change_scales.len())
             {
-                (*value, previous) = ((*value - previous) / scale, *value);
+                let change = (*value - previous) / scale;
+                previous = *value;
+                *value = change;
             }
         }
     }

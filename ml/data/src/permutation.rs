@@ -70,7 +70,8 @@ impl Permutation {
 
     fn feistel(&self, value: u64) -> u64 {
         let mask = (1_u64 << self.half_bits) - 1;
-        let (mut left, mut right) = (value >> self.half_bits, value & mask);
+        let mut left = value >> self.half_bits;
+        let mut right = value & mask;
         for round in 0..ROUNDS {
             // Each half has at most 31 bits, so it fits in one word.
             let words = philox([right as u32, round, 0, 0], self.key);
@@ -126,11 +127,13 @@ impl SampleOrder {
         let start = u128::from(step) * u128::from(self.batch_size)
             + u128::from(shard.0) * u128::from(per_shard);
         let num_samples = u128::from(self.num_samples);
-        let (mut epoch, mut position) = (start / num_samples, (start % num_samples) as u64);
+        let mut epoch = start / num_samples;
+        let mut position = (start % num_samples) as u64;
         let mut permutation = self.epoch_permutation(epoch);
         let ids = (0..per_shard).map(|_| {
             if position == self.num_samples {
-                (epoch, position) = (epoch + 1, 0);
+                epoch = epoch + 1;
+                position = 0;
                 permutation = self.epoch_permutation(epoch);
             }
             position += 1;

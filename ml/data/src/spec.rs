@@ -46,7 +46,8 @@ impl DataSpec {
     /// # Errors
     /// Returns an error if a key is missing or this build does not support the format.
     pub fn from_table(table: &Table) -> Result<Self, TableError> {
-        let (format, objective) = (format_of(table)?, Objective::from_table(table)?);
+        let format = format_of(table)?;
+        let objective = Objective::from_table(table)?;
         Ok(Self {
             source: PathBuf::from(table.text("data.source")?),
             format,

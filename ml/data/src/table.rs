@@ -106,7 +106,8 @@ impl<'a> RowFile<'a> {
         self.for_each_row(false, |row, _, targets| {
             if row >= first_row && !holdout.is_held_out(row) {
                 for ((min, max), target) in ranges.iter_mut().zip(targets) {
-                    (*min, *max) = (min.min(*target), max.max(*target));
+                    *min = min.min(*target);
+                    *max = max.max(*target);
                 }
             }
         })?;
@@ -122,7 +123,8 @@ impl<'a> RowFile<'a> {
         standardize: bool,
     ) -> io::Result<Statistics> {
         let num_features = self.num_features;
-        let (mut sums, mut counts) = (vec![0.0; num_features], vec![0_u64; num_features]);
+        let mut sums = vec![0.0; num_features];
+        let mut counts = vec![0_u64; num_features];
         self.for_each_row(false, |row, features, _| {
             if !holdout.is_held_out(row) {
                 for ((feature, sum), count) in features.iter().zip(&mut sums).zip(&mut counts) {
@@ -174,7 +176,8 @@ impl<'a> RowFile<'a> {
     /// Returns the root mean square of each feature's change between consecutive training rows of a
     /// series. The rows must end with a [`row_tail`].
     pub(crate) fn typical_changes(&self, holdout: &Holdout) -> io::Result<Vec<f32>> {
-        let (mut squares, mut count) = (vec![0.0; self.num_features], 0_u64);
+        let mut squares = vec![0.0; self.num_features];
+        let mut count = 0_u64;
         let mut previous_rows: Vec<Vec<f32>> = Vec::new();
         self.for_each_row(false, |row, features, tail| {
             match previous_rows.get_mut(row_tail::series(tail)) {

@@ -68,10 +68,15 @@ pub(crate) fn reader_chunks(
     column: Option<usize>,
     mut label: impl FnMut(&dyn SampleReader, &mut Vec<u32>) -> Result<bool, DataError>,
 ) -> impl Iterator<Item = Result<Chunk, DataError>> {
-    let (mut next, mut end) = (1, None);
+    let mut next = 1;
+    let mut end = None;
     std::iter::from_fn(move || {
-        let (first, mut features, mut labels) = (next, Vec::new(), Vec::new());
-        let (mut rows, mut texts, mut references) = (Vec::new(), Vec::new(), Vec::new());
+        let first = next;
+        let mut features = Vec::new();
+        let mut labels = Vec::new();
+        let mut rows = Vec::new();
+        let mut texts = Vec::new();
+        let mut references = Vec::new();
         while end.is_none() && next < first + SAMPLES_PER_EVAL_CHUNK {
             let starts = (features.len(), labels.len());
             let outcome = reader.read(&mut features).and_then(|row| match row {

@@ -103,7 +103,8 @@ pub fn evaluate(
     share: Share,
     num_worst: usize,
 ) -> Result<Evaluation, Error> {
-    let (mut source, mut sum) = (Source::open(model, samples)?, Evaluation::default());
+    let mut source = Source::open(model, samples)?;
+    let mut sum = Evaluation::default();
     if share.rank == 0 {
         sum.num_dropped_by_job = source.num_dropped_by_job()?;
     }
@@ -257,7 +258,8 @@ impl Evaluation {
     fn add_sample(&mut self, model: &Model, row: u64, prediction: Prediction<'_>, label: &[u32]) {
         match model.objective() {
             Objective::Classification => {
-                let (class, predicted) = (label[0] as usize, prediction.class());
+                let class = label[0] as usize;
+                let predicted = prediction.class();
                 self.count(class, predicted, 1);
                 if predicted != class {
                     self.worst.push(Misclassification {

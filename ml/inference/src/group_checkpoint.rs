@@ -106,7 +106,8 @@ impl GroupCheckpoint {
         let files = files.iter().map(PositionFile::parse);
         let mut files = files.collect::<Result<Vec<_>, _>>()?;
         files.sort_by_key(|file| file.position);
-        let (mut checkpoint, group_size) = (Self::default(), files.len());
+        let mut checkpoint = Self::default();
+        let group_size = files.len();
         for (position, file) in files.into_iter().enumerate() {
             if (file.position, file.group_size) != (position, group_size) {
                 return Err(format!(
@@ -160,7 +161,8 @@ fn add(tensors: &mut Tensors, name: &str, part: &Part) -> Result<(), String> {
         return Ok(());
     }
     let Some(tensor) = tensors.get_mut(name) else {
-        let (parts, has_conflict) = (vec![part.clone()], false);
+        let parts = vec![part.clone()];
+        let has_conflict = false;
         tensors.insert(
             name.to_owned(),
             WholeTensor {
@@ -188,11 +190,14 @@ fn write(tensors: &Tensors, path: &Path) -> Result<(), Error> {
     // With the widest types first, every tensor is aligned to its element size.
     let mut tensors = Vec::from_iter(tensors);
     tensors.sort_by_key(|(_, tensor)| Reverse(tensor.parts[0].element_bytes));
-    let (mut members, mut start) = (vec![r#""__metadata__":{"format":"pt"}"#.to_owned()], 0);
+    let mut members = vec![r#""__metadata__":{"format":"pt"}"#.to_owned()];
+    let mut start = 0;
     for (name, tensor) in &tensors {
         tensor.check(name)?;
         let part = &tensor.parts[0];
-        let (name, dtype, shape) = (json!(name), json!(part.dtype), json!(part.info.shape));
+        let name = json!(name);
+        let dtype = json!(part.dtype);
+        let shape = json!(part.info.shape);
         let end = start + part.whole_bytes;
         members.push(format!(
             r#"{name}:{{"dtype":{dtype},"shape":{shape},"data_offsets":[{start},{end}]}}"#

@@ -73,7 +73,8 @@ enum Grouping {
 /// Returns an error if the data is invalid, lacks the column, or has more than [`MAX_GROUPS`]
 /// distinct values in a text column.
 pub fn evaluate_groups(model: &Model, samples: Samples<'_>, column: &str) -> Result<Groups, Error> {
-    let (source, mut values) = (Source::open(model, samples)?, Values::default());
+    let source = Source::open(model, samples)?;
+    let mut values = Values::default();
     read(model, &source, samples, column, |chunks| {
         for chunk in chunks {
             let chunk = chunk?;
@@ -146,7 +147,8 @@ fn read(
             if !reader.read_label(labels)? {
                 return Ok(false);
             }
-            let (index, rows) = (indices.next(), validation.as_mut());
+            let index = indices.next();
+            let rows = validation.as_mut();
             Ok(rows.is_none_or(|rows| rows.next_if(|row| Some(**row) == index).is_some()))
         },
     ))?;

@@ -304,7 +304,8 @@ impl Model {
 
 /// Whether the card describes the outputs that its objective needs, and no others.
 fn is_consistent(card: &ModelCard, objective: Objective) -> bool {
-    let (num_classes, num_targets) = (card.classes.len(), card.targets.len());
+    let num_classes = card.classes.len();
+    let num_targets = card.targets.len();
     let has_outputs = match (objective, card.vocabulary) {
         (Objective::Classification, Some(size)) => {
             size >= 2 && num_classes + num_targets == 0 && card.inputs.is_none()

@@ -79,10 +79,8 @@ pub fn predict_outputs(
     let has_names = matches!(chunks.peek(), Some(Ok(chunk)) if !chunk.texts.is_empty());
     columns.write_header(out, has_names)?;
     let predict_chunk = |chunk: &Chunk| {
-        let (predictions, mut lines) = (
-            model.infer(&chunk.batch, &chunk.rows, &chunk.references)?,
-            Vec::new(),
-        );
+        let predictions = model.infer(&chunk.batch, &chunk.rows, &chunk.references)?;
+        let mut lines = Vec::new();
         let mut predictions = chunk.rows.iter().zip(predictions.iter()).peekable();
         for row in chunk.row_range.clone() {
             let prediction = predictions.next_if(|(predicted_row, _)| **predicted_row == row);

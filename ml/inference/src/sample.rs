@@ -56,7 +56,8 @@ impl<'a> Generator<'a> {
     /// Returns an error if the model does not generate text, or if the prompt is empty or has a
     /// token outside the vocabulary.
     pub fn new(model: &'a Model, prompt: &[u32], sampling: SamplingOptions) -> Result<Self, Error> {
-        let (decoder, samples) = (model.decoder()?, model.samples());
+        let decoder = model.decoder()?;
+        let samples = model.samples();
         if let Some(index) = prompt
             .iter()
             .position(|token| *token as usize >= samples.num_classes)
@@ -96,7 +97,8 @@ impl<'a> Generator<'a> {
             // KV cache entries are tied to their positions and cannot be shifted, so reprocess the
             // last half of the context.
             self.window.drain(..self.window.len() - context.div_ceil(2));
-            (self.decoder, self.num_cached) = (self.model.decoder()?, 0);
+            self.decoder = self.model.decoder()?;
+            self.num_cached = 0;
         }
         let mut logits = self.decoder.read(&self.window[self.num_cached..])?;
         if logits.iter().any(|logit| !logit.is_finite()) {
@@ -115,7 +117,8 @@ impl<'a> Generator<'a> {
             .stream("sample")
             .uniform(&mut random);
         let token = self.sampling.sample(&logits, random[0].into());
-        (self.num_cached, self.num_generated) = (self.window.len(), self.num_generated + 1);
+        self.num_cached = self.window.len();
+        self.num_generated = self.num_generated + 1;
         self.window.push(token as u32);
         let normalizer: f64 = logits
             .iter()
@@ -168,15 +171,13 @@ mod tests {
             (1.0, 9, 0.75, [0, 280, 140, 210]),
             (1.0, 3, 0.75, [0, 360, 0, 270]),
         ] {
-            let (sampling, mut counts) = (
-                SamplingOptions {
-                    temperature,
-                    top_k,
-                    top_p,
-                    seed: 0,
-                },
-                [0; 4],
-            );
+            let sampling = SamplingOptions {
+                temperature,
+                top_k,
+                top_p,
+                seed: 0,
+            };
+            let mut counts = [0; 4];
             (0..630).for_each(|index| {
                 counts[sampling.sample(&logits, (f64::from(index) + 0.5) / 630.0)] += 1;
             });

@@ -91,7 +91,8 @@ pub(crate) fn sample_names(
     samples: Samples<'_>,
     rows: &[u64],
 ) -> Result<BTreeMap<u64, String>, Error> {
-    let (card, mut names) = (model.card(), BTreeMap::new());
+    let card = model.card();
+    let mut names = BTreeMap::new();
     // The rows of a table have no names.
     let Some(last) = rows.iter().max().filter(|_| card.inputs.is_none()) else {
         return Ok(names);
@@ -100,7 +101,9 @@ pub(crate) fn sample_names(
         return Ok(names);
     };
     let wanted = std::collections::BTreeSet::from_iter(rows);
-    let (mut row, mut features, mut labels) = (0, Vec::new(), Vec::new());
+    let mut row = 0;
+    let mut features = Vec::new();
+    let mut labels = Vec::new();
     while row < *last {
         features.clear();
         labels.clear();

@@ -57,7 +57,8 @@ impl<'a> Subset<'a> {
             return Err(Error::Unsuitable("there are no rows to analyze".to_owned()));
         }
         let inputs = model.open_samples(samples.path())?.inputs();
-        let (width, label_len) = (model.samples().num_features(), model.label_len());
+        let width = model.samples().num_features();
+        let label_len = model.label_len();
         let mut features = inputs.iter().flat_map(|input| &input.features);
         if features.any(|feature| *feature >= width) {
             return Err(model.inputs_mismatch());
@@ -163,10 +164,12 @@ impl<'a> Subset<'a> {
         perturb: impl Fn(usize, &mut [f32]) + Sync,
         finish: impl Fn(usize, &Batch, &Predictions<'_>) -> T + Sync,
     ) -> Result<Vec<T>, Error> {
-        let (samples, label_len) = (self.model.samples(), self.model.label_len());
+        let samples = self.model.samples();
+        let label_len = self.model.label_len();
         let width = samples.num_features();
         let run_chunk = |chunk: usize| {
-            let (start, end) = (chunk * CHUNK_LEN, len.min((chunk + 1) * CHUNK_LEN));
+            let start = chunk * CHUNK_LEN;
+            let end = len.min((chunk + 1) * CHUNK_LEN);
             let mut features = self.features[start * width..end * width].to_vec();
             for (index, sample) in (start..).zip(features.chunks_exact_mut(width)) {
                 perturb(index, sample);

@@ -61,8 +61,8 @@ impl Totals {
                 self.targets.resize(label.len(), TargetSums::default());
                 self.has_changes = prediction.model.predicts_changes();
                 for (index, sums) in self.targets.iter_mut().enumerate() {
-                    let (predicted, actual) =
-                        (prediction.values()[index], f32::from_bits(label[index]));
+                    let predicted = prediction.values()[index];
+                    let actual = f32::from_bits(label[index]);
                     sums.add(TargetSums::of(
                         predicted,
                         actual,
@@ -87,7 +87,8 @@ impl Totals {
 
     /// Replaces the named sums with those that the model computed for the same samples.
     pub(crate) fn use_metrics(&mut self, metrics: Metrics) {
-        (self.num_samples, self.sums) = (metrics.num_samples, metrics.sums);
+        self.num_samples = metrics.num_samples;
+        self.sums = metrics.sums;
     }
 
     pub(crate) fn add(&mut self, other: &Self) {
@@ -106,8 +107,10 @@ impl Totals {
     /// Returns the metrics by name. Regression metrics are averaged over the targets, and R² is
     /// omitted if a target is constant.
     pub(crate) fn metrics(&self) -> BTreeMap<String, f64> {
-        let (num_samples, sums) = (self.num_samples, self.sums.clone());
-        let (mut metrics, targets) = (Metrics { num_samples, sums }.summary(), self.targets());
+        let num_samples = self.num_samples;
+        let sums = self.sums.clone();
+        let mut metrics = Metrics { num_samples, sums }.summary();
+        let targets = self.targets();
         let mean = |name: &str, value: fn(&TargetMetrics) -> Option<f64>| {
             let sum = targets.iter().map(value).sum::<Option<f64>>();
             sum.map(|sum| (name.to_owned(), sum / targets.len() as f64))

@@ -106,7 +106,8 @@ impl ProgramWeights {
                 && !is_optimizer_state(name, saved)
                 && !description.omit.contains(*name)
         });
-        let (mut tensors, mut rounded_keys) = (BTreeMap::new(), Vec::new());
+        let mut tensors = BTreeMap::new();
+        let mut rounded_keys = Vec::new();
         for (key, name) in model_tensor_names
             .map(|name| (name, name))
             .chain(&description.aliases)
@@ -176,7 +177,8 @@ pub(crate) fn write_atomically(
 }
 
 pub(crate) fn write_error(path: &Path, source: io::Error) -> Error {
-    let (action, path) = ("write", path.to_owned());
+    let action = "write";
+    let path = path.to_owned();
     Error::Export(CheckpointError::Io {
         action,
         path,

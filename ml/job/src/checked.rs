@@ -50,7 +50,9 @@ impl JobFile {
         mut self,
         locate: impl FnOnce(&str, &Path) -> Result<ModelLocation, String>,
     ) -> Result<CheckedJob, Error> {
-        let (mut saved_card, mut hints, mut source) = (None, None, PathBuf::new());
+        let mut saved_card = None;
+        let mut hints = None;
+        let mut source = PathBuf::new();
         let mut chosen = self.draft.clone();
         if self.kind == Kind::Model {
             source = data::local_source(&self.draft, &self.base_dir)?;
@@ -116,7 +118,9 @@ impl CheckedJob {
         let data_info = data::inspect(&self.source, &file.draft, hints, self.saved_card.as_ref())?;
         file.merge(&data_info.overrides)?;
         let mut job = PreparedJob::new(file, data_info.digest, data_info.notices)?;
-        let (draft, spec, notices) = (&job.file.draft, &job.spec, &mut job.notices);
+        let draft = &job.file.draft;
+        let spec = &job.spec;
+        let notices = &mut job.notices;
         let recipe = validate::local_recipe(spec)?;
         notices.extend(validate::validate(spec, &recipe)?);
         notices.extend(muster_models::fine_tuning::notices(&recipe).map_err(Error::with_causes)?);

@@ -242,10 +242,8 @@ fn shape(
     match (saved.filter(matches_model), input_kind(draft)) {
         (Some(card), _) => Ok(card.shape.clone()),
         (None, InputKind::Images) => image_shape(num_features).map(Vec::from).ok_or_else(|| {
-            let (location, missing) = (
-                draft.location("data.shape"),
-                draft.missing("data.shape", "shape = [1, 8, 16]"),
-            );
+            let location = draft.location("data.shape");
+            let missing = draft.missing("data.shape", "shape = [1, 8, 16]");
             Error(format!(
                 "{location}: {num_features} features do not form a square image, and {missing}"
             ))

@@ -28,9 +28,11 @@ pub(crate) fn validate(spec: &JobSpec, recipe: &Recipe) -> Result<Vec<String>, E
     if let Some(problem) = length_error(recipe, &dataset) {
         return Err(Error(problem));
     }
-    let (mut warnings, num_samples) = (warnings(recipe, &dataset), dataset.train_len());
+    let mut warnings = warnings(recipe, &dataset);
+    let num_samples = dataset.train_len();
     let trainer = unallocated_trainer(recipe, dataset)?;
-    let (table, samples) = (&recipe.table, SampleShape::from_recipe(recipe));
+    let table = &recipe.table;
+    let samples = SampleShape::from_recipe(recipe);
     let of_family = family_of(table)
         .and_then(|family| family.warnings(table, &samples, num_samples, trainer.total_steps()))
         .map_err(Error::with_causes)?;
@@ -81,7 +83,8 @@ pub fn costs(
     let recipe = local_recipe(spec)?;
     let dataset = Dataset::load(&recipe.data).map_err(Error::with_causes)?;
     let mut trainer = unallocated_trainer(&recipe, dataset)?;
-    let (model, start) = (trainer.sizes().map_err(Error::with_causes)?, Instant::now());
+    let model = trainer.sizes().map_err(Error::with_causes)?;
+    let start = Instant::now();
     let profile = should_profile(&model).then(|| trainer.profile_sections(&|| start.elapsed()));
     let profile = profile.transpose().map_err(Error::with_causes)?;
     Ok((model, profile.map(|profile| profile.timings)))
@@ -106,10 +109,8 @@ fn length_error(recipe: &Recipe, dataset: &Dataset) -> Option<String> {
 
 fn warnings(recipe: &Recipe, dataset: &Dataset) -> Vec<String> {
     let mut warnings = Vec::new();
-    let (batch, samples) = (
-        u64::from(recipe.train.global_batch_size),
-        dataset.train_len(),
-    );
+    let batch = u64::from(recipe.train.global_batch_size);
+    let samples = dataset.train_len();
     if batch > samples {
         warnings.push(format!(
             "warning: train.global_batch_size = {batch} exceeds the number of training \

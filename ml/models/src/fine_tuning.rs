@@ -128,7 +128,8 @@ fn load_pretrained(
     let saved = SavedModel::open(path, ParameterChoice::Best).map_err(pretrained_error)?;
     let digest = table.text("model.from_digest")?;
     saved.check_digest(digest).map_err(pretrained_error)?;
-    let (family, layout) = (family_of(table)?, model.layout());
+    let family = family_of(table)?;
+    let layout = model.layout();
     // A language model's output layer is tied to its embedding, so it cannot be reinitialized.
     // An unsupervised model has no output layer.
     let has_output_layer =

@@ -43,7 +43,8 @@ pub fn schema() -> &'static Schema {
 /// Returns an error if the job file cannot be parsed, or in the same cases as [`check`].
 pub fn resolve_job(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpec, Error> {
     let draft = JobDraft::parse(schema(), &submission.draft, "the submitted job", "", &[])?;
-    let (base_dir, digest) = (&submission.base_dir, &submission.data_digest);
+    let base_dir = &submission.base_dir;
+    let digest = &submission.data_digest;
     let mut spec = check_with_parse_settings(&draft, base_dir, digest, None)?;
     if let Some(existing) = existing.map(JobSpec::table)
         && let Some(parse_settings) = existing.get("data.reading")
@@ -260,7 +261,8 @@ fn check_compute_settings(family: &dyn Family, recipe: &Recipe, resolved: &mut R
     let supporting_families: Vec<_> = supporting_families
         .map(|family| format!("{:?}", family.name()))
         .collect();
-    let (name, supporting_families) = (family.name(), supporting_families.join(" and "));
+    let name = family.name();
+    let supporting_families = supporting_families.join(" and ");
     let mut reject = |key: &str, default: &str| {
         let value = resolved
             .table

@@ -75,7 +75,8 @@ impl NetworkLearner {
                 "the samples are tokens; the model expects features".to_owned(),
             ));
         }
-        let (num_values, label_len) = (batch.inputs.len(), self.loss.label_len());
+        let num_values = batch.inputs.len();
+        let label_len = self.loss.label_len();
         let samples = batch.labels.len().checked_div(label_len);
         let samples = samples.unwrap_or(batch.num_samples());
         let expected = self.num_features().checked_mul(samples);
@@ -110,7 +111,8 @@ impl NetworkLearner {
     }
 
     fn training_pass<'a>(&self, parameters: &'a Parameters, shard: Shard<'a>) -> ForwardPass<'a> {
-        let (rng, rate) = (shard.rng, self.dropout);
+        let rng = shard.rng;
+        let rate = self.dropout;
         ForwardPass::new(parameters, shard.batch, Dropout::On { rng, rate })
     }
 
@@ -141,7 +143,8 @@ impl NetworkLearner {
         on_gradient: GradientHook<'_>,
         finish_forward: impl FnOnce(Var<2>, &ForwardPass<'_>) -> (Var<2>, Tensor<2>, R),
     ) -> (Gradients, R) {
-        let (layout, sections) = (self.network.layout(), self.network.sections());
+        let layout = self.network.layout();
+        let sections = self.network.sections();
         let pass = self.training_pass(parameters, shard);
         let mut pass = pass.with_gradients(layout, &sections[range.clone()]);
         let is_first = range.start == 0;
@@ -185,7 +188,8 @@ struct RecomputedSections<'a> {
 impl ForwardState for RecomputedSections<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
         let finish_forward = |activations, _: &ForwardPass<'_>| (activations, gradient, ());
-        let (learner, range) = (self.learner, self.range);
+        let learner = self.learner;
+        let range = self.range;
         let (gradients, ()) = learner.forward_backward(
             range,
             parameters,

@@ -200,7 +200,8 @@ fn class_metrics(
 ) -> Metrics {
     let scores = logits.chunks_exact(num_classes);
     let rows = scores.zip(log_probabilities.chunks_exact(num_classes));
-    let (mut loss, mut correct) = (0.0, 0.0);
+    let mut loss = 0.0;
+    let mut correct = 0.0;
     for ((scores, row), &label) in rows.zip(labels) {
         loss -= f64::from(row[label as usize]);
         correct += f64::from(u8::from(is_correct(scores, label as usize)));

@@ -50,7 +50,8 @@ pub(crate) fn mean_squared_errors(outputs: Var<2>, targets: Tensor<2>) -> Var<2>
 /// Returns the squared distance from each row of `samples` to each column of `points`, with shape
 /// `[samples, points]`.
 pub(crate) fn squared_distances(samples: Tensor<2>, points: Var<2>) -> Var<2> {
-    let ([features, num_points], device) = (points.dims(), points.device());
+    let [features, num_points] = points.dims();
+    let device = points.device();
     let repeat = |column: Tensor<2>| Var::from(column.matmul(ones([1, num_points], &device)));
     // The expansion `|x|^2 - 2 x.p + |p|^2` loses precision far from the origin, so move the origin
     // to the middle of the points.

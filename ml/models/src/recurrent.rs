@@ -132,7 +132,8 @@ impl Family for Cell {
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let hidden: usize = options.value("model.hidden")?;
-        let ([steps, features], gates) = (sequence_shape(samples), self.num_gates * hidden);
+        let [steps, features] = sequence_shape(samples);
+        let gates = self.num_gates * hidden;
         let mut network = Network::new();
         network.section("recurrence", [samples.num_features(), 1, 1], |layout| {
             let input = Linear::new(layout, "input", features, gates);

@@ -64,7 +64,8 @@ impl MatchedTensors {
         });
         let expected: Vec<_> = expected.collect();
         let is_muster_order = has_muster_order(&tensors, &expected);
-        let (mut sources, mut missing) = (BTreeMap::new(), Vec::new());
+        let mut sources = BTreeMap::new();
+        let mut missing = Vec::new();
         for (entry, stored_as) in expected {
             let is_transposed = stored_as.is_transposed && !is_muster_order;
             let shape = shape_of(entry, is_transposed);

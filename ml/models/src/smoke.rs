@@ -187,7 +187,8 @@ fn random_values(name: &str, len: usize) -> Vec<f32> {
 /// Returns the largest absolute difference, divided by the largest expected magnitude.
 fn relative_error(expected: &[f32], actual: &[f32]) -> Result<f64, String> {
     if expected.len() != actual.len() {
-        let (expected, actual) = (expected.len(), actual.len());
+        let expected = expected.len();
+        let actual = actual.len();
         return Err(format!("{actual} values; the host has {expected}"));
     }
     let mut max_error = 0.0_f64;

@@ -65,7 +65,8 @@ impl Column {
         self.count += 1.0;
         self.mean += difference / self.count;
         self.squared_deviations += difference * (f64::from(value) - self.mean);
-        (self.min, self.max) = (self.min.min(value), self.max.max(value));
+        self.min = self.min.min(value);
+        self.max = self.max.max(value);
     }
 
     fn variance(&self) -> f64 {

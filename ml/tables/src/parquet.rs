@@ -34,7 +34,8 @@ pub fn to_csv(file: File, out: &mut dyn Write) -> Result<Vec<String>, Error> {
         .map_err(read_error)?;
     let schema = metadata.file_metadata().schema_descr();
     let (selected, warnings) = select_columns(metadata.file_metadata())?;
-    let (page_budget, text_budget) = (Arc::new(Budget::for_file(&file)), Budget::for_file(&file));
+    let page_budget = Arc::new(Budget::for_file(&file));
+    let text_budget = Budget::for_file(&file);
     let row_counts = metadata
         .row_groups()
         .iter()
@@ -91,7 +92,9 @@ fn select_columns(metadata: &FileMetaData) -> Result<(Vec<Selected>, Vec<String>
         .as_array()
         .cloned()
         .unwrap_or_default();
-    let (mut selected, mut others, mut skipped) = (Vec::new(), Vec::new(), Vec::new());
+    let mut selected = Vec::new();
+    let mut others = Vec::new();
+    let mut skipped = Vec::new();
     for (position, column) in metadata.schema_descr().columns().iter().enumerate() {
         let is_index = index_names
             .iter()

@@ -15,7 +15,8 @@ use crate::text;
 /// # Errors
 /// Returns an error if the file is damaged, expands too much, or has no table.
 pub fn to_csv(file: File, out: &mut dyn Write) -> Result<Vec<String>, Error> {
-    let (archive_budget, budget) = (Budget::for_file(&file), Budget::for_file(&file));
+    let archive_budget = Budget::for_file(&file);
+    let budget = Budget::for_file(&file);
     let source = verify_archive(BufReader::new(file), &archive_budget)?;
     let mut workbook = Xlsx::new(source).map_err(Error::damaged)?;
     let names: Vec<String> = (workbook.sheets_metadata().iter())
@@ -149,7 +150,9 @@ impl Sheet {
     fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let rows = || self.cells.chunk_by(|a, b| a.row == b.row);
         let max_filled = rows().map(<[Cell]>::len).max().unwrap_or(0);
-        let (columns, mut next_row, mut is_title) = (self.columns(), 0, true);
+        let columns = self.columns();
+        let mut next_row = 0;
+        let mut is_title = true;
         for cells in rows() {
             let mut fields = vec![""; columns.len()];
             for _ in next_row..cells[0].row {

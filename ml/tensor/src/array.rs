@@ -201,7 +201,8 @@ impl Array {
             return other.round_to_precision();
         }
         let mut results = Vec::with_capacity(shape.iter().product());
-        let (left, right) = (&self.values[..], &other.values[..]);
+        let left = &self.values[..];
+        let right = &other.values[..];
         vectorized(
             #[inline(always)]
             || {

@@ -54,7 +54,8 @@ impl CausalAttention {
             width: columns / 3 / num_heads,
             dropout_mask: dropout_mask.map(|mask| mask.into_host().into_vec()),
         };
-        let (mut qkv, len) = (qkv.into_host().into_vec(), heads.sample_len());
+        let mut qkv = qkv.into_host().into_vec();
+        let len = heads.sample_len();
         let mut outputs = vec![0.0; qkv.len() / 3];
         let samples = qkv
             .chunks_mut(3 * len)
@@ -85,7 +86,8 @@ impl CausalAttention {
             mut qkv,
             probabilities,
         } = self;
-        let ([num_rows, width], len) = (gradient.dims(), heads.sample_len());
+        let [num_rows, width] = gradient.dims();
+        let len = heads.sample_len();
         let arrays = [gradient, output].map(|tensor| tensor.into_host().contiguous());
         let [gradient, output] = arrays
             .each_ref()
@@ -142,7 +144,8 @@ impl Heads {
 
     /// Writes the outputs of a sample, and returns its probabilities. Arranges `qkv` by head.
     fn forward(&self, sample: usize, qkv: &mut [f32], outputs: &mut [f32]) -> Vec<f32> {
-        let (len, width) = (self.sample_len(), self.width);
+        let len = self.sample_len();
+        let width = self.width;
         let mut buffer = qkv.to_vec();
         transpose(&buffer, qkv, self.context, width);
         self.scale(&mut qkv[..len]);
@@ -152,8 +155,10 @@ impl Heads {
         let mut scores = vec![0.0; BAND_ROWS * self.context];
         for head in 0..self.count {
             for band in self.bands() {
-                let (num_queries, num_keys) = (band.len(), band.end);
-                let (rows, key_rows) = (self.rows(head, &band), self.rows(head, &(0..num_keys)));
+                let num_queries = band.len();
+                let num_keys = band.end;
+                let rows = self.rows(head, &band);
+                let key_rows = self.rows(head, &(0..num_keys));
                 let scores = &mut scores[..num_queries * num_keys];
                 multiply(
                     scores,
@@ -185,18 +190,22 @@ impl Heads {
         gradient: &[f32],
         output: &[f32],
     ) {
-        let (len, width) = (self.sample_len(), self.width);
+        let len = self.sample_len();
+        let width = self.width;
         let [queries, keys, values] = [0, 1, 2].map(|part| &qkv[part * len..][..len]);
         let dots = row_dots(gradient, output, width);
-        let (mut grad_output, mut grad_qkv) = (vec![0.0; len], vec![0.0; 3 * len]);
+        let mut grad_output = vec![0.0; len];
+        let mut grad_qkv = vec![0.0; 3 * len];
         transpose(gradient, &mut grad_output, self.context, width);
         let (grad_queries, rest) = grad_qkv.split_at_mut(len);
         let (grad_keys, grad_values) = rest.split_at_mut(len);
         let mut buffer = vec![0.0; BAND_ROWS * self.context];
         for head in 0..self.count {
             for band in self.bands() {
-                let (num_queries, num_keys) = (band.len(), band.end);
-                let (rows, key_rows) = (self.rows(head, &band), self.rows(head, &(0..num_keys)));
+                let num_queries = band.len();
+                let num_keys = band.end;
+                let rows = self.rows(head, &band);
+                let key_rows = self.rows(head, &(0..num_keys));
                 let probabilities;
                 (probabilities, saved) = saved.split_at(num_queries * num_keys);
                 let grad_output = Matrix::rows(&grad_output[rows.clone()], width);

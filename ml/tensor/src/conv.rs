@@ -32,10 +32,8 @@ impl Array {
             &mut results,
             sizes.result_len(),
             |tile, first, results, [patches, product]| {
-                let (patches, product) = (
-                    scratch_slice(patches, sizes.patch_len() * tile.len),
-                    scratch_slice(product, sizes.outputs * tile.len),
-                );
+                let patches = scratch_slice(patches, sizes.patch_len() * tile.len);
+                let product = scratch_slice(product, sizes.outputs * tile.len);
                 tile.im2col(&images[first * sizes.image_len()..], patches);
                 let size = [sizes.outputs, sizes.patch_len(), tile.len];
                 multiply(
@@ -60,19 +58,18 @@ impl Array {
         kernels: Dims,
         conv: Convolution,
     ) -> Self {
-        let (sizes, num_images) = (ConvSizes::new(self.shape(), kernels, conv), self.shape()[0]);
+        let sizes = ConvSizes::new(self.shape(), kernels, conv);
+        let num_images = self.shape()[0];
         let [images, gradient] = [self, gradient].map(Self::contiguous);
         let [images, gradient] =
             [&images, &gradient].map(|array| array.as_slice().unwrap_or_default());
         // Compute the transposed product, so that `gemm` repacks the gradient instead of the larger
         // patch matrix.
-        let (mut sums, [mut patches, mut product]) =
-            (vec![0.0; kernels.iter().product()], Scratch::default());
+        let mut sums = vec![0.0; kernels.iter().product()];
+        let [mut patches, mut product] = Scratch::default();
         sizes.for_each_tile(num_images, |tile, first| {
-            let (patches, product) = (
-                scratch_slice(&mut patches, sizes.patch_len() * tile.len),
-                scratch_slice(&mut product, sizes.outputs * tile.len),
-            );
+            let patches = scratch_slice(&mut patches, sizes.patch_len() * tile.len);
+            let product = scratch_slice(&mut product, sizes.outputs * tile.len);
             tile.im2col(&images[first * sizes.image_len()..], patches);
             tile.for_each_output(|in_tile, in_output| {
                 product[in_tile]
@@ -109,10 +106,8 @@ impl Array {
             &mut results,
             sizes.image_len(),
             |tile, first, results, [patches, product]| {
-                let (patches, product) = (
-                    scratch_slice(patches, sizes.patch_len() * tile.len),
-                    scratch_slice(product, sizes.outputs * tile.len),
-                );
+                let patches = scratch_slice(patches, sizes.patch_len() * tile.len);
+                let product = scratch_slice(product, sizes.outputs * tile.len);
                 tile.for_each_output(|in_tile, in_output| {
                     product[in_tile]
                         .copy_from_slice(&gradient[first * sizes.result_len()..][in_output]);

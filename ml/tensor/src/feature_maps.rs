@@ -28,7 +28,8 @@ impl Array {
             .unwrap_or_default()
             .chunks_exact((height * width).max(1));
         let len = shape.iter().product();
-        let (mut results, mut indices) = (vec![0.0; len], vec![0; len]);
+        let mut results = vec![0.0; len];
+        let mut indices = vec![0; len];
         let size = (shape[2] * shape[3]).max(1);
         // Gather the upper and the lower rows of an image's windows, because one long loop
         // vectorizes but many short ones do not.
@@ -50,14 +51,16 @@ impl Array {
                         .zip(&halves[1])
                         .zip(results.iter_mut().zip(indices))
                     {
-                        let (mut max, mut best_index) = (upper[0], 0_u32);
+                        let mut max = upper[0];
+                        let mut best_index = 0_u32;
                         for (value, index) in [(upper[1], 1), (lower[0], 2), (lower[1], 3)] {
                             // NaN counts as greater than any number.
                             let is_greater = (value > max) | value.is_nan();
                             max = if is_greater { value } else { max };
                             best_index = if is_greater { index } else { best_index };
                         }
-                        (*result, *index) = (max, best_index as u8);
+                        *result = max;
+                        *index = best_index as u8;
                     }
                 },
             );
@@ -99,7 +102,8 @@ pub(crate) struct Statistics {
 
 /// Calls `work` with each channel's index and its pixels, concatenated across all images.
 fn for_each_channel(images: &[f32], shape: Dims, mut work: impl FnMut(usize, &mut Vec<f32>)) {
-    let (channels, pixels) = (shape[1], shape[2] * shape[3]);
+    let channels = shape[1];
+    let pixels = shape[2] * shape[3];
     let mut values = Vec::with_capacity(shape[0] * pixels);
     for channel in 0..channels {
         values.clear();
@@ -121,7 +125,8 @@ impl Statistics {
     pub(crate) fn from_images(images: &Array) -> Self {
         let shape = images.shape();
         let images = images.clone().contiguous();
-        let (mut means, mut variances) = (Vec::new(), Vec::new());
+        let mut means = Vec::new();
+        let mut variances = Vec::new();
         for_each_channel(images.as_slice().unwrap_or_default(), shape, |_, values| {
             let mean_value = mean(values);
             for value in values.iter_mut() {
@@ -175,18 +180,18 @@ impl Statistics {
         gradient: &Array,
     ) -> (Array, [Vec<f32>; 2]) {
         let shape = images.shape();
-        let (num_channels, num_pixels) = (shape[1], shape[2] * shape[3]);
+        let num_channels = shape[1];
+        let num_pixels = shape[2] * shape[3];
         let [images, gradient] = [images, gradient].map(|array| array.clone().contiguous());
         let [images, gradient] =
             [&images, &gradient].map(|array| array.as_slice().unwrap_or_default());
         let mut results = vec![0.0; images.len()];
-        let (mut weight_gradients, mut bias_gradients) = (Vec::new(), Vec::new());
+        let mut weight_gradients = Vec::new();
+        let mut bias_gradients = Vec::new();
         let mut products = Vec::new();
         for_each_channel(gradient, shape, |channel, values| {
-            let (mean_value, scale) = (
-                self.means[channel],
-                1.0 / (self.variances[channel] + epsilon).sqrt(),
-            );
+            let mean_value = self.means[channel];
+            let scale = 1.0 / (self.variances[channel] + epsilon).sqrt();
             let plane = |image: usize| {
                 let start = (image * num_channels + channel) * num_pixels;
                 start..start + num_pixels

@@ -24,8 +24,10 @@ impl KvCache {
     /// Caches the next tokens and returns their attention outputs. Each token in `tokens` is its
     /// query, key and value concatenated.
     pub fn attend(&mut self, tokens: &[f32]) -> Vec<f32> {
-        let (size, width) = (self.head_width, self.head_width * self.heads.len());
-        let (mut outputs, mut weights) = (vec![0.0; tokens.len() / 3], Vec::new());
+        let size = self.head_width;
+        let width = self.head_width * self.heads.len();
+        let mut outputs = vec![0.0; tokens.len() / 3];
+        let mut weights = Vec::new();
         let scale = (size as f32).sqrt().recip();
         for (head, [keys, values]) in self.heads.iter_mut().enumerate() {
             for (token, output) in tokens
@@ -47,10 +49,8 @@ impl KvCache {
                 weights
                     .iter_mut()
                     .for_each(|weight| *weight = ((*weight - max) * scale).exp());
-                let (output, sum) = (
-                    &mut output[head * size..][..size],
-                    weights.iter().sum::<f32>(),
-                );
+                let output = &mut output[head * size..][..size];
+                let sum = weights.iter().sum::<f32>();
                 multiply(
                     output,
                     [1, len, size],

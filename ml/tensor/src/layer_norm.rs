@@ -28,7 +28,8 @@ impl Tensor<2> {
             return forward_unfused(self, weight, bias, epsilon);
         };
         let [mut outputs, mut rows] = [(); 2].map(|()| Vec::<f32>::with_capacity(inputs.len()));
-        let (mut rstds, mut squares) = (Vec::with_capacity(num_rows), vec![0.0; width]);
+        let mut rstds = Vec::with_capacity(num_rows);
+        let mut squares = vec![0.0; width];
         vectorized(
             #[inline(always)]
             || {
@@ -147,8 +148,10 @@ mod tests {
                 let values = (0..num_rows * width).map(|index| (index as f32 * seed + 1.0).sin());
                 Tensor::new(values.collect(), [num_rows, width], &Device::Host)
             };
-            let (input, gradient) = (tensor(num_rows, 0.7), tensor(num_rows, 1.9));
-            let (weight, bias) = (tensor(1, 2.3), tensor(1, 0.4));
+            let input = tensor(num_rows, 0.7);
+            let gradient = tensor(num_rows, 1.9);
+            let weight = tensor(1, 2.3);
+            let bias = tensor(1, 0.4);
             let (actual, saved) = input.clone().layer_norm(&weight, &bias, 1e-5);
             let (expected, saved_unfused) = forward_unfused(input, &weight, &bias, 1e-5);
             assert_eq!(bits(actual), bits(expected));

@@ -76,7 +76,8 @@ impl Array {
             strides,
             start,
         } = array.layout();
-        let (size, stride) = (shape[dim], strides[dim]);
+        let size = shape[dim];
+        let stride = strides[dim];
         let num_outer: usize = shape[..dim].iter().product();
         let num_inner: usize = shape[dim + 1..].iter().product();
         let [outer_stride, inner_stride] = if array.layout().is_contiguous() {
@@ -145,7 +146,8 @@ impl Array {
 
     /// Computes the softmax of each row.
     pub(crate) fn softmax(self) -> Self {
-        let (shape, size) = (self.shape(), self.shape().last().copied().unwrap_or(1));
+        let shape = self.shape();
+        let size = self.shape().last().copied().unwrap_or(1);
         let mut values = self.into_vec();
         vectorized(
             #[inline(always)]
@@ -169,7 +171,8 @@ impl Array {
 #[inline(always)]
 pub(crate) fn maximum(row: &[f32]) -> f32 {
     let larger = |max: f32, value: &f32| if *value > max { *value } else { max };
-    let ((blocks, rest), mut lanes) = (row.as_chunks::<LANES>(), [f32::NEG_INFINITY; LANES]);
+    let (blocks, rest) = row.as_chunks::<LANES>();
+    let mut lanes = [f32::NEG_INFINITY; LANES];
     for block in blocks {
         for (lane, value) in lanes.iter_mut().zip(block) {
             *lane = larger(*lane, value);

@@ -62,7 +62,8 @@ impl TracedArray {
     }
 
     pub(crate) fn slice_dim(self, dim: usize, range: &Range<usize>) -> Self {
-        let (shape, start) = (self.array.shape(), range.start);
+        let shape = self.array.shape();
+        let start = range.start;
         Self::from_unary(
             self.array.slice_dim(dim, range),
             self.node,
@@ -129,7 +130,8 @@ impl TracedArray {
     pub(crate) fn add(self, other: Self) -> Self {
         self.check_shape(&other);
         let first = first_traced([&self.node, &other.node, &None]);
-        let (left, right) = (self.node, other.node);
+        let left = self.node;
+        let right = other.node;
         Self::from_inputs(self.array.add(other.array), first, |gradient, gradients| {
             if let Some(left) = left {
                 gradients.add(&left, gradient.clone());
@@ -168,7 +170,8 @@ impl TracedArray {
     }
 
     pub(crate) fn linear(self, weight: Self, bias: Option<Self>) -> Self {
-        let (inputs, weights) = (self.array.clone(), weight.array.clone());
+        let inputs = self.array.clone();
+        let weights = weight.array.clone();
         let (results, bias_node) = match bias {
             Some(bias) => {
                 let row = [1, bias.array.len()];
@@ -218,7 +221,8 @@ impl TracedArray {
         };
         let first = first_traced([&self.node, &weight.node, &bias_node]);
         Self::from_inputs(results, first, move |gradient, gradients| {
-            let (images, kernels) = (self.array.shape(), weight.array.shape());
+            let images = self.array.shape();
+            let kernels = weight.array.shape();
             if let Some(node) = bias_node {
                 let shape = gradient.shape();
                 let maps = gradient
@@ -266,7 +270,8 @@ impl TracedArray {
         let first = first_traced([&self.node, &weight.node, &bias.node]);
         let statistics = Statistics::from_images(&self.array);
         let nodes = [weight.node, bias.node];
-        let (weight, bias) = (weight.array.into_vec(), bias.array.into_vec());
+        let weight = weight.array.into_vec();
+        let bias = bias.array.into_vec();
         let results = statistics.norm(self.array.clone(), &weight, &bias, epsilon);
         let batch_statistics = statistics.clone();
         let normed = Self::from_inputs(results, first, move |gradient, gradients| {

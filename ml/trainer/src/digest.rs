@@ -15,7 +15,8 @@ const ROW_LEN: usize = 2 * ROW_WORDS;
 const GROUP_ROWS: usize = 4;
 
 static COLUMN_KEYS: [u64; ROW_WORDS] = {
-    let (mut keys, mut column) = ([0; ROW_WORDS], 0);
+    let mut keys = [0; ROW_WORDS];
+    let mut column = 0;
     while column < ROW_WORDS {
         keys[column] = key(!(column as u64));
         column += 1;
@@ -65,7 +66,8 @@ impl Method {
 pub fn checksum(start: usize, values: &[f32]) -> u64 {
     let (rows, rest) = values.as_chunks::<ROW_LEN>();
     let (groups, single_rows) = rows.as_chunks::<GROUP_ROWS>();
-    let (mut index, mut total) = (start / ROW_LEN, 0_u64);
+    let mut index = start / ROW_LEN;
+    let mut total = 0_u64;
     for group in groups {
         total = total.wrapping_add(rows_term(index, group));
         index += GROUP_ROWS;
@@ -88,7 +90,8 @@ fn rows_term<const N: usize>(first: usize, rows: &[[f32; ROW_LEN]; N]) -> u64 {
     muster_tensor::vectorized(
         #[inline(always)]
         move || {
-            let (mut row_sums, mut total) = ([0_u64; N], 0_u64);
+            let mut row_sums = [0_u64; N];
+            let mut total = 0_u64;
             for (column, column_key) in COLUMN_KEYS.iter().enumerate() {
                 let mut column_sum = 0_u64;
                 for (row_sum, row) in row_sums.iter_mut().zip(&rows) {

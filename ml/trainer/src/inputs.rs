@@ -127,7 +127,8 @@ fn gather(
     folder: &Path,
     mut create: impl FnMut(&FileRef, &Path) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (mut primary, mut others) = (Vec::new(), Vec::new());
+    let mut primary = Vec::new();
+    let mut others = Vec::new();
     for file in &description.manifest.files {
         match FileKind::from_file_name(&file.name).filter(|_| !file.name.contains('/')) {
             Some(FileKind::Params | FileKind::Head | FileKind::Position(_)) => primary.push(file),

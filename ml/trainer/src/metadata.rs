@@ -99,7 +99,8 @@ impl ShardMetadata {
     /// Returns the metrics of the entries of `metadata`, summed in the given order.
     #[must_use]
     pub fn total<'a>(metadata: impl IntoIterator<Item = &'a Self>) -> Metrics {
-        let (mut num_samples, mut totals) = (0, BTreeMap::<&[u8], f64>::new());
+        let mut num_samples = 0;
+        let mut totals = BTreeMap::<&[u8], f64>::new();
         for entry in metadata {
             num_samples += entry.metrics.num_samples;
             let mut bytes = &entry.metrics.entries[..];
@@ -199,7 +200,8 @@ impl Metrics {
     /// Returns a [`MetadataError`] if the bytes are not valid output of [`Metrics::encode`].
     pub fn decode(bytes: &mut &[u8]) -> Result<Self, MetadataError> {
         let encoded = EncodedMetrics::decode(bytes)?;
-        let (mut entries, mut sums) = (&encoded.entries[..], BTreeMap::new());
+        let mut entries = &encoded.entries[..];
+        let mut sums = BTreeMap::new();
         while let Ok((name, sum)) = read_metric(&mut entries) {
             sums.insert(String::from_utf8_lossy(name).into_owned(), sum);
         }
@@ -351,7 +353,8 @@ mod tests {
 
     #[test]
     fn metrics_survive_a_round_trip() {
-        let (metrics, mut bytes) = (ShardMetadata::total(&[metadata()]), Vec::new());
+        let metrics = ShardMetadata::total(&[metadata()]);
+        let mut bytes = Vec::new();
         metrics.encode(&mut bytes);
         assert_eq!(Metrics::decode(&mut &bytes[..]), Ok(metrics));
     }

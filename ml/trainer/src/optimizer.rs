@@ -99,8 +99,8 @@ impl Optimizer {
     /// Creates an optimizer without allocating state, because the full state may not fit in memory.
     /// The values of its segments must be supplied later.
     pub(crate) fn new_unallocated(spec: &OptimizerSpec, layout: &Layout) -> Self {
-        let (vector_names, segment_layout) =
-            (spec.rule.vectors(), SegmentLayout::new(layout.len()));
+        let vector_names = spec.rule.vectors();
+        let segment_layout = SegmentLayout::new(layout.len());
         Self {
             rule: Arc::clone(&spec.rule),
             weight_decay: spec.weight_decay,
@@ -156,7 +156,8 @@ impl Optimizer {
         let held: Vec<u32> = self.state.segments.keys().copied().collect();
         for segment in held {
             let range = self.segment_layout.range(segment);
-            let (parameters, gradient) = (&mut flat_params[range.clone()], &gradient[range]);
+            let parameters = &mut flat_params[range.clone()];
+            let gradient = &gradient[range];
             self.step_segment(segment, parameters, gradient, learning_rate, t);
         }
     }
@@ -207,7 +208,8 @@ fn update_elements(
 ) {
     for (entry, overlap) in layout.entries_in(range.clone()) {
         let overlap = overlap.start - range.start..overlap.end - range.start;
-        let (parameters, gradient) = (&mut parameters[overlap.clone()], &gradient[overlap.clone()]);
+        let parameters = &mut parameters[overlap.clone()];
+        let gradient = &gradient[overlap.clone()];
         let decay = match entry.group {
             Group::Weight => update.decay,
             Group::Bias => 0.0,

@@ -298,7 +298,8 @@ impl Recipe {
 
     /// Rejects combinations of settings that are individually valid but inconsistent.
     pub fn validate(&self, resolved: &mut Resolved<'_>) {
-        let (batch, shards) = (self.train.global_batch_size, self.train.logical_shards);
+        let batch = self.train.global_batch_size;
+        let shards = self.train.logical_shards;
         if !batch.is_multiple_of(shards) {
             let message =
                 format!("logical_shards = {shards} does not divide global_batch_size = {batch}");

@@ -20,10 +20,14 @@ const SQUARED_TARGET: &str = "squared_target.";
 #[must_use]
 pub fn sums(predictions: &[f32], targets: &[f32], scale: &[(f32, f32)]) -> Metrics {
     let num_targets = scale.len().max(1);
-    let (mut sums, mut loss, mut absolute_error) = (BTreeMap::new(), 0.0, 0.0);
+    let mut sums = BTreeMap::new();
+    let mut loss = 0.0;
+    let mut absolute_error = 0.0;
     for (index, &(mean, deviation)) in scale.iter().enumerate() {
         let pairs = predictions.iter().zip(targets).skip(index);
-        let (mut squared_error, mut sum, mut squares) = (0.0, 0.0, 0.0);
+        let mut squared_error = 0.0;
+        let mut sum = 0.0;
+        let mut squares = 0.0;
         for (&prediction, &target) in pairs.step_by(num_targets) {
             let error = f64::from(prediction) - f64::from(target);
             squared_error += error * error;
@@ -79,7 +83,9 @@ pub(crate) fn summarize_forecasts(mut total: Metrics, samples: &Samples) -> BTre
 /// Replaces the means of the per-target sums with `rmse` and `r2`, each averaged over the targets.
 /// R² is omitted if a target is constant.
 pub(crate) fn derive_metrics(means: &mut BTreeMap<String, f64>) {
-    let (mut rmse, mut r2, mut num_targets) = (0.0, Some(0.0), 0_u32);
+    let mut rmse = 0.0;
+    let mut r2 = Some(0.0);
+    let mut num_targets = 0_u32;
     while let Some(mse) = means.remove(&format!("{SQUARED_ERROR}{num_targets}")) {
         let [mean, mean_square] = [TARGET, SQUARED_TARGET]
             .map(|prefix| means.remove(&format!("{prefix}{num_targets}")))

@@ -15,7 +15,8 @@ const OPTIMIZERS: &[&Listed] = ALL;
 
 #[test]
 fn deprecated_key_builders_match_their_replacements() {
-    let (old, new) = (Key::whole("n", 1, 9, "2"), Key::integer("n", 1, 9, "2"));
+    let old = Key::whole("n", 1, 9, "2");
+    let new = Key::integer("n", 1, 9, "2");
     assert_eq!(old.or_example(), new.default_to_example());
     assert_eq!(old.or_nothing().later(), new.optional().added_later());
     assert_eq!(

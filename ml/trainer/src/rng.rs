@@ -72,7 +72,8 @@ impl PhiloxStream {
             ]
         };
         self.fill(out, |[a, b, c, d]| {
-            let ([first, second], [third, fourth]) = (pair(a, b), pair(c, d));
+            let [first, second] = pair(a, b);
+            let [third, fourth] = pair(c, d);
             [first, second, third, fourth]
         });
     }

@@ -403,7 +403,8 @@ impl<C: SequentialModel> Learner for C {
         batch: &Batch,
         rng: &ShardRng,
     ) -> Result<(Tensor<1>, Metrics), LearnerError> {
-        let (layout, device) = (SequentialModel::layout(self), SequentialModel::device(self));
+        let layout = SequentialModel::layout(self);
+        let device = SequentialModel::device(self);
         let (contributions, metrics) =
             compute_unpartitioned(self, flat_params, Shard { batch, rng }, &mut |_, _| {})?;
         let parts = contributions

@@ -76,7 +76,8 @@ impl<'a> Replay<'a> {
     /// Starts a replay before the first step. Returns `None` if there are no training samples.
     #[must_use]
     pub fn new(recipe: &Recipe, dataset: &'a Dataset) -> Option<Self> {
-        let (train, num_samples) = (&recipe.train, dataset.train_len());
+        let train = &recipe.train;
+        let num_samples = dataset.train_len();
         (num_samples > 0).then(|| Self {
             dataset,
             order: SampleOrder::new(
@@ -167,10 +168,8 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let spec = job(folder.path(), ADAMW);
         let dataset = Dataset::load(&spec.data).expect("valid rows");
-        let (mut trainer, mut replay) = (
-            trainer(&spec),
-            Replay::new(&spec, &dataset).expect("samples"),
-        );
+        let mut trainer = trainer(&spec);
+        let mut replay = Replay::new(&spec, &dataset).expect("samples");
         assert_eq!(replay.sample_hash(), trainer.sample_hash());
         for step in 1..=25 {
             run(&mut trainer, 1);

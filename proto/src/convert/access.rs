@@ -252,7 +252,8 @@ mod tests {
 
     #[test]
     fn access_commands_and_state_round_trip() {
-        let (key, actor) = ([2; 32], Actor::new(Role::Worker, "a"));
+        let key = [2; 32];
+        let actor = Actor::new(Role::Worker, "a");
         let token = Token {
             digest: [1; 32],
             actor: actor.clone(),

@@ -82,7 +82,8 @@ pub fn job_from_proto(message: v1::Job) -> Result<JobSpec, BadMessage> {
 /// Checks that `0 < min <= max <= max_ranks`. Later code relies on this when it divides by the
 /// number of shards and splits the shards among the workers.
 pub(super) fn validate(spec: &JobSpec) -> Result<(), BadMessage> {
-    let (shards, WorkersSpec { min, max, .. }) = (spec.num_shards, spec.workers);
+    let shards = spec.num_shards;
+    let WorkersSpec { min, max, .. } = spec.workers;
     if 0 < min && min <= max && max <= spec.max_ranks() {
         return Ok(());
     }

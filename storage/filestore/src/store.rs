@@ -66,7 +66,8 @@ impl FileStore {
     /// # Errors
     /// Returns an error if the key is invalid or no file can be created.
     pub fn begin(&self, key: &FileKey) -> io::Result<Incoming> {
-        let (path, incoming) = (self.path(key)?, self.0.root.join(INCOMING));
+        let path = self.path(key)?;
+        let incoming = self.0.root.join(INCOMING);
         durable::create_folder(&incoming, 0o700)?;
         Ok(Incoming {
             store: self.clone(),
@@ -311,7 +312,8 @@ mod tests {
     #[test]
     fn only_a_complete_file_that_matches_its_name_is_stored() {
         let root = tempfile::tempdir().unwrap();
-        let (store, key) = (FileStore::open(root.path().join("files")), input(b"data"));
+        let store = FileStore::open(root.path().join("files"));
+        let key = input(b"data");
         let kind = |content: &[u8]| store.receive(&key, content, 4).unwrap_err().kind();
         assert_eq!(kind(b"dat"), ErrorKind::UnexpectedEof);
         assert_eq!(kind(b"date"), ErrorKind::InvalidData);
@@ -326,7 +328,8 @@ mod tests {
     #[test]
     fn corrupt_file_is_removed_instead_of_read() {
         let root = tempfile::tempdir().unwrap();
-        let (store, key) = (FileStore::open(root.path().to_owned()), input(b"data"));
+        let store = FileStore::open(root.path().to_owned());
+        let key = input(b"data");
         store.receive(&key, &b"data"[..], 4).unwrap();
         fs::write(store.path(&key).unwrap(), "dada").unwrap();
         assert!(store.read(&key).unwrap().is_none());

@@ -104,7 +104,8 @@ pub(super) fn explain_response(status: u16, body: &str) -> io::Error {
 
 /// Returns the contents of all XML elements with this name.
 pub(super) fn elements<'a>(xml: &'a str, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-    let (open, close) = (format!("<{name}>"), format!("</{name}>"));
+    let open = format!("<{name}>");
+    let close = format!("</{name}>");
     let mut rest = xml;
     std::iter::from_fn(move || {
         let (content, after) = rest.split_once(&open)?.1.split_once(&close)?;

@@ -75,7 +75,8 @@ impl Client {
         index: usize,
         payload: PutPayload,
     ) -> io::Result<(usize, PartId)> {
-        let (limit, mut attempt) = (self.upload_timeout(payload.content_length()), 1);
+        let limit = self.upload_timeout(payload.content_length());
+        let mut attempt = 1;
         loop {
             let request = self.backend.put_part(path, id, index, payload.clone());
             match within(limit, request).await {
@@ -89,7 +90,8 @@ impl Client {
     pub(super) async fn download(&self, path: &Path, file: &File) -> io::Result<u64> {
         // Unlike HEAD, this request has an error code if it fails. It also serves the first range.
         let whole = within(self.timeout, self.backend.get(path)).await?;
-        let (total, version) = (whole.meta.size, whole.meta.e_tag.clone());
+        let total = whole.meta.size;
+        let version = whole.meta.e_tag.clone();
         let mut whole = Some(whole);
         let write = |offset: u64, bytes: &[u8]| {
             file.write_all_at(bytes, offset).map_err(|error| {
@@ -146,7 +148,8 @@ impl Client {
         range: Range<u64>,
         mut write: impl FnMut(u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (mut chunks, mut offset) = (response.into_stream(), range.start);
+        let mut chunks = response.into_stream();
+        let mut offset = range.start;
         while offset < range.end {
             let chunk = within(self.timeout, chunks.try_next()).await?;
             let chunk = chunk.ok_or_else(|| io::Error::other("the store sent too few bytes"))?;
@@ -168,7 +171,8 @@ impl Client {
             return Ok(Vec::new());
         };
         let options = SignedUrlOptions::new().with_query([("uploads", ""), ("prefix", prefix)]);
-        let (root, validity) = (Path::default(), Duration::from_secs(900));
+        let root = Path::default();
+        let validity = Duration::from_secs(900);
         let url = store.signed_url_opts(Method::GET, &root, validity, &options);
         let url = within(self.timeout, url).await?;
         let mut request = object_store::client::HttpRequest::new(Vec::<u8>::new().into());
@@ -183,7 +187,8 @@ impl Client {
         let mut aborted = Vec::new();
         for upload in elements(&body, "Upload") {
             let field = |name: &str| elements(upload, name).next().unwrap_or_default();
-            let (key, id) = (field("Key"), field("UploadId").to_owned());
+            let key = field("Key");
+            let id = field("UploadId").to_owned();
             if let Some(name) = key.strip_prefix(prefix).filter(|name| is_abandoned(name))
                 && let Ok(path) = Path::parse(key)
             {
@@ -197,7 +202,8 @@ impl Client {
 
 /// Copies a range of the concatenation of `parts`.
 fn copy_range(parts: &[&[u8]], range: Range<usize>) -> Vec<u8> {
-    let (mut bytes, mut offset) = (Vec::with_capacity(range.len()), 0);
+    let mut bytes = Vec::with_capacity(range.len());
+    let mut offset = 0;
     for part in parts {
         let clamp = |position: usize| position.saturating_sub(offset).min(part.len());
         bytes.extend_from_slice(&part[clamp(range.start)..clamp(range.end)]);

@@ -46,7 +46,8 @@ impl Profile {
 
 /// Returns the non-empty settings in one section of an INI file.
 fn section(text: &str, wanted: &str) -> BTreeMap<String, String> {
-    let (mut settings, mut is_inside) = (BTreeMap::new(), false);
+    let mut settings = BTreeMap::new();
+    let mut is_inside = false;
     for line in text.lines().map(str::trim) {
         if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             is_inside = header.split_whitespace().eq(wanted.split_whitespace());

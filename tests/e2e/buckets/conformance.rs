@@ -53,7 +53,8 @@ pub(super) fn pattern(len: usize) -> Vec<u8> {
 }
 
 pub(super) fn download(store: &dyn Store, name: &str) -> Vec<u8> {
-    let (mut file, mut bytes) = (tempfile::tempfile().unwrap(), Vec::new());
+    let mut file = tempfile::tempfile().unwrap();
+    let mut bytes = Vec::new();
     file.write_all(b"earlier content of the file").unwrap();
     let len = store.get(name, &mut file).unwrap();
     assert_eq!(file.read_to_end(&mut bytes).unwrap() as u64, len);

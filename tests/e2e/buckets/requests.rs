@@ -25,7 +25,8 @@ fn transfers_survive_503s_and_dropped_connections() {
     let Some(s3) = S3::enter("transfers_survive_503s_and_dropped_connections") else {
         return;
     };
-    let (store, bytes) = (open(&s3, &[]).unwrap(), pattern(17 << 20));
+    let store = open(&s3, &[]).unwrap();
+    let bytes = pattern(17 << 20);
     s3.inject(S3Fault::Unavailable, 2, "POST");
     s3.inject(S3Fault::Disconnect, 2, "partNumber=2");
     s3.inject(S3Fault::Disconnect, 2, "GET");
@@ -101,7 +102,8 @@ fn credentials_come_from_profiles_processes_and_metadata() {
     store.list().expect("the changed file is read again");
 
     let keys = serde_json::json!({ "AccessKeyId": S3::OTHER_KEY, "SecretAccessKey": S3::SECRET });
-    let (endpoint, json) = (s3.endpoint(), path("keys.json"));
+    let endpoint = s3.endpoint();
+    let json = path("keys.json");
     write(
         "config",
         &format!("[default]\nendpoint_url = {endpoint}\ncredential_process = cat {json}\n"),

@@ -54,7 +54,8 @@ impl Site {
         let mut muster = cluster.muster_as(user);
         let line = first_line(cluster, "dashboard", muster.arg("dashboard"));
         let (url, key) = line.trim().split_once("/#key=").unwrap();
-        let (url, ca) = (url.to_owned(), PathBuf::new());
+        let url = url.to_owned();
+        let ca = PathBuf::new();
         (Self { url, ca }, key.to_owned())
     }
 

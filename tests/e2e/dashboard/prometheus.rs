@@ -85,7 +85,8 @@ fn alerts_and_grafana_panels_use_the_job_label_of_a_real_scrape() {
         eprintln!("SKIPPED: prometheus is not installed");
         return;
     }
-    let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
+    let sandbox = Sandbox::new(BINARY);
+    let failpoints = Failpoints::new();
     let (name, value) = failpoints.env_var();
     let mut muster = sandbox.muster();
     muster.env(name, value);

@@ -66,7 +66,8 @@ fn assert_finding(finding: &str, status: &str, text: &str) {
 fn revocation_expiry_and_logout_end_streams_and_cached_data() {
     // The certificate must name a dashboard host that is not the coordinator's.
     let (cluster, site) = start("127.0.0.1:0", &["--secure", "--dashboard", "127.0.0.2:0"]);
-    let (revoked, kept) = (cluster.token("viewer", &[]), cluster.token("viewer", &[]));
+    let revoked = cluster.token("viewer", &[]);
+    let kept = cluster.token("viewer", &[]);
     // On a busy machine, the token may expire before its stream is open.
     let (expiring, expiring_stream) = eventually(Duration::from_secs(60), "an open stream", || {
         let token = cluster.token("viewer", &["--ttl", "4s"]);
@@ -213,7 +214,8 @@ fn cluster_that_admits_anyone_gets_a_banner_and_a_warning() {
 
 #[test]
 fn doctor_explains_missing_foreign_and_revoked_logins() {
-    let (cluster, other) = (Cluster::secure(BINARY, &[]), Cluster::secure(BINARY, &[]));
+    let cluster = Cluster::secure(BINARY, &[]);
+    let other = Cluster::secure(BINARY, &[]);
     let as_user = |user| diagnose(cluster.muster_as(user), &cluster.address);
     assert_finding(&as_user("alice"), "warn", "has no login");
     cluster.log_in("alice", "submitter");

@@ -12,7 +12,8 @@ use super::{assert_rejected, run, run_json, run_ok, train, write};
 fn trained(family: &str, data: &str, settings: &str) -> (Sandbox, serde_json::Value) {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let row = |row: usize| {
-        let (x, site) = (row * 37 % 100, ["<i>north", "south"][row % 2]);
+        let x = row * 37 % 100;
+        let site = ["<i>north", "south"][row % 2];
         let kind = ["<script>", "plain"][x / 50];
         format!("{x},{},{site},{kind},{}.5\n", row % 7, 3 * x + row % 5)
     };

@@ -193,7 +193,8 @@ fn series_with_two_targets_resumes_forecasts_and_is_fine_tuned() {
 fn forecasts_of_several_series_agree_in_every_command() {
     let sales = |row: usize| 1_700_000_000 + row % 2 * 500 + row / 2 * 3;
     let sandbox = sandbox_with_table("date,shop,sky,sales", |row| {
-        let (shop, sky) = (["north", "south"][row % 2], ["sun", "rain", "fog"][row % 3]);
+        let shop = ["north", "south"][row % 2];
+        let sky = ["sun", "rain", "fog"][row % 3];
         format!("2024-01-{:02},{shop},{sky},{}", 1 + row / 2, sales(row))
     });
     let [_, init] = run(&sandbox, "init rows.csv", 0);

@@ -69,10 +69,8 @@ fn second_failure_during_recovery_loses_nothing() {
         "update",
     ] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let (first_victim, second_victim) = (
-            failpoints.pause_when(in_first_world(2, "compute")),
-            failpoints.pause_when(during_recovery(point_name)),
-        );
+        let first_victim = failpoints.pause_when(in_first_world(2, "compute"));
+        let second_victim = failpoints.pause_when(during_recovery(point_name));
         let train = start(&sandbox, &failpoints, 4);
         let first_victim = sandbox.kill_paused(first_victim.wait("the first victim", TIMEOUT));
         let second_victim = sandbox.kill_paused(second_victim.wait("the second victim", TIMEOUT));
@@ -117,19 +115,15 @@ fn rank_killed_while_forwarding_reduced_vector_loses_nothing() {
 fn kill_during_state_transfer(kill_receiver: bool) -> TrainOutcome {
     let (sandbox, failpoints) = sandbox_and_failpoints();
     let first_victim = failpoints.pause_when(in_first_world(1, "compute"));
-    let (sender, receiver) = (
-        failpoints.pause_when(in_second_world(0, "after rendezvous")),
-        failpoints.pause_when(in_second_world(1, "after rendezvous")),
-    );
+    let sender = failpoints.pause_when(in_second_world(0, "after rendezvous"));
+    let receiver = failpoints.pause_when(in_second_world(1, "after rendezvous"));
     let train = start_with_two(&sandbox, &failpoints);
     let first_victim = first_victim.wait("the first victim", TIMEOUT);
     // Each of the two ranks writes part of the first checkpoint.
     wait_for_checkpoint(&train);
     let first_victim = sandbox.kill_paused(first_victim);
-    let (sender, receiver) = (
-        sender.wait("the sender", TIMEOUT),
-        receiver.wait("the receiver", TIMEOUT),
-    );
+    let sender = sender.wait("the sender", TIMEOUT);
+    let receiver = receiver.wait("the receiver", TIMEOUT);
     assert_eq!((sender.point.process, receiver.point.process), (1, 3));
     let (second_victim, paused_rank) = if kill_receiver {
         (sandbox.kill_paused(receiver), sender)
@@ -168,10 +162,8 @@ fn killing_last_state_holder_rolls_back_and_reports_why() {
     );
     let rollback = outcome.events_of_kind("generation").nth(2).unwrap();
     let reason = rollback["reason"].as_str().unwrap();
-    let (cause, fallback) = (
-        "failed (signal 9",
-        format!("falling back to step {CHECKPOINT_INTERVAL}"),
-    );
+    let cause = "failed (signal 9";
+    let fallback = format!("falling back to step {CHECKPOINT_INTERVAL}");
     assert!(
         reason.contains(cause) && reason.contains(&fallback),
         "{reason}"
@@ -240,10 +232,8 @@ fn coordinator_killed_during_recovery_loses_nothing() {
         "update",
     ] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let (first_victim, second_victim) = (
-            failpoints.pause_when(in_first_world(2, "compute")),
-            failpoints.pause_when(during_recovery(point_name)),
-        );
+        let first_victim = failpoints.pause_when(in_first_world(2, "compute"));
+        let second_victim = failpoints.pause_when(during_recovery(point_name));
         let train = start(&sandbox, &failpoints, 4);
         let first_victim = sandbox.kill_paused(first_victim.wait("the first victim", TIMEOUT));
         let paused_rank = second_victim.wait("the recovery", TIMEOUT);

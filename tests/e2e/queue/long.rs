@@ -61,7 +61,8 @@ fn two_teams_share_six_slots_by_their_weights() {
     });
     let total_s: f64 = device_s.iter().sum();
     let errors = [0, 1].map(|index| {
-        let ((team, target), share) = (TEAMS[index], device_s[index] / total_s);
+        let (team, target) = TEAMS[index];
+        let share = device_s[index] / total_s;
         let error = share / target - 1.0;
         println!(
             "team {team}: share {share:.4} of {total_s:.1} device-seconds, target {target}, \
@@ -119,7 +120,8 @@ fn other_user_is_served_during_a_flood_of_submissions() {
     let token = cluster.token("submitter", &["--user", "ada"]);
     let token: JoinToken = token.parse().unwrap();
     let folder = cluster.sandbox.path().display().to_string();
-    let (flood, start) = (Flood::default(), Instant::now());
+    let flood = Flood::default();
+    let start = Instant::now();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let options = Options {
         timeout: TIMEOUT,
@@ -154,7 +156,8 @@ fn other_user_is_served_during_a_flood_of_submissions() {
         );
     });
     let elapsed_s = start.elapsed().as_secs_f64();
-    let (num_sent, num_refused) = (flood.num_sent.into_inner(), flood.num_refused.into_inner());
+    let num_sent = flood.num_sent.into_inner();
+    let num_refused = flood.num_refused.into_inner();
     println!(
         "flood: {num_sent} submissions in {elapsed_s:.1} s ({:.0} a minute), {num_refused} refused",
         num_sent as f64 * 60.0 / elapsed_s

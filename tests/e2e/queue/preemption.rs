@@ -50,7 +50,8 @@ fn print_start_time(cluster: &Cluster, urgent: &str, victim: &str) {
 fn higher_priority_shrinks_an_elastic_job_and_suspends_a_rigid_one() {
     let expected = baseline_hashes(BINARY, "small.toml", &[VICTIM_STEPS]);
     let expected_urgent = baseline_hashes(BINARY, "small.toml", &[URGENT_STEPS]);
-    let (mut cluster, failpoints) = (Cluster::new(BINARY), Failpoints::new());
+    let mut cluster = Cluster::new(BINARY);
+    let failpoints = Failpoints::new();
     cluster.use_failpoints(&failpoints);
     cluster.start_worker("a", 2);
     set_policy(&cluster, "");
@@ -108,10 +109,8 @@ fn script_gets_sigterm_and_its_grace_period_and_runs_again_whatever_its_exit_cod
             });
         };
         wait_for_lines("started\n");
-        let (urgent, code) = (
-            format!("before-{job}"),
-            format!("echo urgent >> {job}.lines"),
-        );
+        let urgent = format!("before-{job}");
+        let code = format!("echo urgent >> {job}.lines");
         queue_script(&cluster, &urgent, &code, "--priority 1");
         wait_for_lines(&format!("{before_urgent}urgent\nstarted\n"));
         end_script(&cluster, job, 0);

@@ -20,7 +20,8 @@ const NO_BACKUP: &str = "The coordinator is lost, and you have no backup";
 
 /// Returns the guide's blocks, each with its section's heading and whether it starts a daemon.
 fn blocks() -> Vec<(&'static str, &'static str, bool)> {
-    let (parts, mut heading) = (Vec::from_iter(GUIDE.split("```")), "");
+    let parts = Vec::from_iter(GUIDE.split("```"));
+    let mut heading = "";
     let blocks = parts.as_chunks().0.iter().map(|[prose, block]| {
         let last = prose.lines().rfind(|line| line.starts_with('#'));
         heading = last.map_or(heading, |line| line.trim_start_matches(['#', ' ']));
@@ -165,7 +166,8 @@ fn guide_replaces_a_lost_member() {
     let mut group = Group::secure(BINARY, 3, &[]);
     group.kill(3);
     assert_ne!(group.leader_other_than(3), 3);
-    let (address, first) = (group.free_address(), group.address(1).to_owned());
+    let address = group.free_address();
+    let first = group.address(1).to_owned();
     let replacements = [("10.0.0.4:4600", &*address), ("10.0.0.1:4600", &*first)];
     run_block(&mut group.cluster, MEMBER, 0, &replacements);
     run_block(&mut group.cluster, MEMBER, 1, &replacements);

@@ -63,8 +63,10 @@ fn draw_actions(choices: &mut Choices, machines: &[&'static str]) -> Vec<Action>
     let mut saved: Option<fn(Workers) -> Action> = None;
     while actions.len() < NUM_ACTIONS {
         let workers = choices.pick(&[Workers::KeepRunning, Workers::LosePower]);
-        let (submission, machine) = (choices.submission(), choices.pick(machines));
-        let (worker, shift) = (choices.pick(&WORKERS), choices.pick(&[-28_800, 28_800]));
+        let submission = choices.submission();
+        let machine = choices.pick(machines);
+        let worker = choices.pick(&WORKERS);
+        let shift = choices.pick(&[-28_800, 28_800]);
         let save_or_return = match saved {
             Some(action) => action(workers),
             None => choices.pick(&[Action::BackUp, Action::Snapshot]),
@@ -155,7 +157,8 @@ fn run_seed(test: &str, seed: u64) {
         Location::SharedFolder,
     ];
     let location = locations[usize::try_from(seed % 4).unwrap()];
-    let (num_members, num_ranks) = (choices.pick(&[1, 1, 1, 3]), choices.pick(&[1, 1, 2]));
+    let num_members = choices.pick(&[1, 1, 1, 3]);
+    let num_ranks = choices.pick(&[1, 1, 2]);
     println!("seed {seed}: {location:?}, {num_members} coordinators, {num_ranks} ranks");
     let site = Site::new(network, location, num_members);
     let mut actions = draw_actions(&mut choices, &Vec::from_iter(site.servers()));

@@ -38,7 +38,8 @@ pub(super) fn submit_script(site: &Site, name: &str, script: &str, options: &[&s
 
 /// Submits a built-in model of Alice's that trains for two steps.
 pub(super) fn submit_model(site: &Site, name: &str, options: &[&str]) {
-    let (file, name) = (site.path("small.toml"), format!("name={name}"));
+    let file = site.path("small.toml");
+    let name = format!("name={name}");
     let settings = [
         name.as_str(),
         "train.steps=2",

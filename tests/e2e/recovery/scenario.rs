@@ -386,7 +386,8 @@ impl Scenario {
         if !self.creators.contains_key(&folder) {
             self.note_folders(name);
         }
-        let (owner, step) = (text(&job["owner"]), checkpoint["step"].as_u64().unwrap());
+        let owner = text(&job["owner"]);
+        let step = checkpoint["step"].as_u64().unwrap();
         let worlds = job["worlds"].as_array().unwrap();
         let last_world = worlds
             .last()

@@ -48,7 +48,8 @@ pub(super) struct Site {
 impl Site {
     /// Starts a group of `num_members` coordinators, and two workers.
     pub(super) fn new(mut network: Network, location: Location, num_members: usize) -> Self {
-        let (mut sandbox, s3) = (Sandbox::new(BINARY), S3::bind(Network::HOST));
+        let mut sandbox = Sandbox::new(BINARY);
+        let s3 = S3::bind(Network::HOST);
         sandbox.environment = s3.variables();
         fs::create_dir(sandbox.path().join("disk")).unwrap();
         network.use_private_disks(&sandbox.path().join("disk"));
@@ -322,7 +323,8 @@ impl Site {
         let mut files: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         let mut add = |path: &Path| {
             let mut names = path.iter().rev().map(|name| name.to_str().unwrap());
-            let (name, folder) = (names.next().unwrap(), names.next().unwrap());
+            let name = names.next().unwrap();
+            let folder = names.next().unwrap();
             let folder = folder.strip_prefix("job-").unwrap_or(folder);
             files
                 .entry(folder.to_owned())

@@ -83,7 +83,8 @@ impl Site {
     }
 
     fn try_on(&self, machine: &str, user: &str, arguments: &[&str]) -> Result<String, String> {
-        let (network, machine) = (self.cluster.network(), self.cluster.machine(machine));
+        let network = self.cluster.network();
+        let machine = self.cluster.machine(machine);
         let mut command = network.command_on(machine, &self.muster(user, arguments));
         let output = command.output().unwrap();
         match output.status.success() {
@@ -111,7 +112,8 @@ impl Site {
     }
 
     fn start_coordinator(&mut self, arguments: &[&str]) {
-        let (data, checkpoints) = (format!("{DISK}/data"), format!("{DISK}/checkpoints"));
+        let data = format!("{DISK}/data");
+        let checkpoints = format!("{DISK}/checkpoints");
         let command = ["coordinator", "--listen", ADDRESS, "--gather-ms=200"];
         let folders = ["--data", &data, "--checkpoints", &checkpoints];
         self.start("coordinator", &[&command, &folders, arguments].concat());
@@ -280,7 +282,8 @@ fn jobs_of_a_stored_secure_backup_resume() {
         return;
     };
     let mut site = Site::new(network, &["submitter", "a", "b"]);
-    let (backup, data) = (format!("{RECORDED_DIR}/backup"), format!("{DISK}/data"));
+    let backup = format!("{RECORDED_DIR}/backup");
+    let data = format!("{DISK}/data");
     let restore = ["coordinator", "restore", &backup, "--data", &data];
     site.try_on("coordinator", "admin", &restore).unwrap();
     copy_recorded("keys", &site.disk_of("coordinator").join("data/security"));

@@ -231,10 +231,8 @@ fn worker_that_is_lost_during_the_upload_is_reported() {
     let mut fleet = submit_with_bucket(network, &s3, &[]);
     wait_for_stalled_upload(&s3);
     fleet.destroy("w1");
-    let (warning, expected) = (
-        wait(&fleet),
-        "not all outputs on w1 are stored: the worker went offline",
-    );
+    let warning = wait(&fleet);
+    let expected = "not all outputs on w1 are stored: the worker went offline";
     assert!(warning.contains(expected), "{warning}");
     assert_eq!(finished_events(&fleet)[0]["outputs_problem"], expected);
 }

@@ -43,7 +43,8 @@ fn logging_in_as_another_user_keeps_the_replaced_login() {
 
 #[test]
 fn bad_tokens_are_refused_with_their_reason_and_are_never_printed() {
-    let (cluster, other) = (Cluster::secure(BINARY, &[]), Cluster::secure(BINARY, &[]));
+    let cluster = Cluster::secure(BINARY, &[]);
+    let other = Cluster::secure(BINARY, &[]);
     let address = cluster.address();
     let login = |token: &str| run_as(&cluster, "ada", &["login", address, "--token", token]);
     let worker = |token: &str| {

@@ -19,7 +19,8 @@ type Recordings = Arc<Mutex<Vec<Arc<Mutex<Vec<u8>>>>>>;
 /// Starts a proxy to `target`, and returns its address and its recordings.
 fn record(target: String) -> (String, Recordings) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, recordings) = (listener.local_addr().unwrap(), Recordings::default());
+    let address = listener.local_addr().unwrap();
+    let recordings = Recordings::default();
     let all = Arc::clone(&recordings);
     thread::spawn(move || {
         for near in listener.incoming().flatten() {
@@ -27,7 +28,8 @@ fn record(target: String) -> (String, Recordings) {
                 return;
             };
             for (from, to) in [(&near, &far), (&far, &near)] {
-                let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                let mut from = from.try_clone().unwrap();
+                let mut to = to.try_clone().unwrap();
                 let recording = Arc::<Mutex<Vec<u8>>>::default();
                 all.lock().unwrap().push(Arc::clone(&recording));
                 thread::spawn(move || {

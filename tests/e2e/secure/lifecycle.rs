@@ -26,7 +26,8 @@ fn train_through(group: &mut Group, failpoints: &Failpoints, stages: &mut [Stage
         .cluster
         .submit("small.toml", &[&steps, "workers.max=2"]);
     let mut paused_rank = Some(pause.wait("some steps", TIMEOUT));
-    let (mut stages, mut last_step) = (stages.iter_mut().peekable(), 0);
+    let mut stages = stages.iter_mut().peekable();
+    let mut last_step = 0;
     failpoints.step_until("the stages of the test", TIMEOUT, || {
         drop(paused_rank.take());
         let Some(stage) = stages.peek_mut() else {

@@ -221,10 +221,8 @@ async fn worker_registers_only_under_its_own_name() {
 async fn certificate_from_the_ca_grants_nothing_without_a_registered_key() {
     let cluster = Cluster::secure(BINARY, &[]);
     // A copy of the CA with a new member key, as on the disk of a removed member.
-    let (keys, copy) = (
-        Keyring::folder_in(&cluster.data()),
-        cluster.sandbox.path().join("copy"),
-    );
+    let keys = Keyring::folder_in(&cluster.data());
+    let copy = cluster.sandbox.path().join("copy");
     for member in [1, 999] {
         let data = copy.join(member.to_string());
         Keyring::open_or_create(&data, member).unwrap();

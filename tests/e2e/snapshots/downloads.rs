@@ -218,7 +218,8 @@ fn run_on_hosts_sends_its_folder_and_brings_the_outputs_back() {
         return;
     }
     let cluster = muster_tests::Cluster::without_processes(super::BINARY);
-    let (root, folder) = (cluster.sandbox.path(), project(&cluster));
+    let root = cluster.sandbox.path();
+    let folder = project(&cluster);
     write(
         &cluster,
         &[("run.sh", "echo -n x >> runs"), (".gitignore", "runs")],

@@ -65,7 +65,8 @@ fn launchers_configured_by_variables_survive_kills() {
         );
         Node::start(&network, machines[machine], &variables)
     };
-    let (second, first) = (node(1, 1), node(0, 0));
+    let second = node(1, 1);
+    let first = node(0, 0);
     second.wait_for("0-3-of-4");
     assert_run_is_secure(&first.sandbox, |command| {
         network.command_on(machines[0], &command)

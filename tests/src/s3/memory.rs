@@ -86,7 +86,8 @@ impl Bucket {
             None => Message::response(200, bytes.clone()),
             Some((first, _)) if first >= bytes.len() => return Message::error(416, "InvalidRange"),
             Some((first, last)) => {
-                let (last, total) = (last.min(bytes.len() - 1), bytes.len());
+                let last = last.min(bytes.len() - 1);
+                let total = bytes.len();
                 Message::response(206, &bytes[first..=last])
                     .with("content-range", &format!("bytes {first}-{last}/{total}"))
             }
@@ -131,7 +132,8 @@ impl Bucket {
         });
         let entries: BTreeSet<&str> = entries.filter(|entry| *entry > after.as_str()).collect();
         // The client expects all elements of one kind to be adjacent.
-        let (mut objects, mut folders) = (String::new(), String::new());
+        let mut objects = String::new();
+        let mut folders = String::new();
         let page: Vec<&str> = entries.iter().copied().take(PAGE_ENTRIES).collect();
         for entry in &page {
             match self.objects.get(*entry) {

@@ -23,8 +23,11 @@ pub(super) fn job_name() -> JobName {
 }
 
 fn submission(profile: &Profile) -> Command {
-    let (min, max, spares) = (profile.min, profile.max, profile.spares);
-    let (redundancy, partition) = (profile.redundancy, profile.partition.name());
+    let min = profile.min;
+    let max = profile.max;
+    let spares = profile.spares;
+    let redundancy = profile.redundancy;
+    let partition = profile.partition.name();
     let stages = profile
         .partition
         .stages()
@@ -100,7 +103,8 @@ impl Sim {
         let Some(pending) = self.requests.get_mut(&number) else {
             return;
         };
-        let (command, slot) = (pending.command.clone(), pending.slot);
+        let command = pending.command.clone();
+        let slot = pending.slot;
         let index = slots.iter().position(|other| *other == slot);
         let next = slots.iter().cycle().nth(index.unwrap_or_default() + 1);
         pending.slot = next.copied().unwrap_or(slot);

@@ -76,7 +76,8 @@ pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, enable_log: boo
 
 /// Injects the faults of a simulation, and runs it until it finishes or violates an invariant.
 pub(super) fn run_to_end(mut sim: Sim) -> Report {
-    let (first, duration) = (sim.profile.first_fault_at, sim.profile.fault_duration);
+    let first = sim.profile.first_fault_at;
+    let duration = sim.profile.fault_duration;
     let net = &mut sim.env.net;
     net.set_timer(Node::Simulator, first, Timer::InjectFault);
     net.set_timer(Node::Simulator, duration, Timer::StopFaults);

@@ -142,10 +142,8 @@ impl CoordinatorProcess {
             env.oracle
                 .add_violation(format!("member {id} cannot start: {reason}"));
         }
-        let (written_log, applied) = (
-            WrittenLog::from_entries(&recovered.entries),
-            recovered.start.index,
-        );
+        let written_log = WrittenLog::from_entries(&recovered.entries);
+        let applied = recovered.start.index;
         let has_started_from_snapshot = snapshot.is_some();
         let mut outputs = Vec::new();
         let state_machine = Coordinator::new(options, recovered, snapshot, &mut outputs);
@@ -190,7 +188,8 @@ impl CoordinatorProcess {
     }
 
     pub(crate) fn node(&self) -> Node {
-        let (id, incarnation) = (self.id, self.incarnation);
+        let id = self.id;
+        let incarnation = self.incarnation;
         Node::Coordinator { id, incarnation }
     }
 
@@ -360,7 +359,8 @@ impl CoordinatorProcess {
                 Output::Readable { reply_to } => self.ready_reads.push(reply_to),
                 Output::ToWorker { session, message } => self.send_to_worker(session, message, env),
                 Output::Event { event, line, .. } => {
-                    let (id, job) = (self.id, &event.job);
+                    let id = self.id;
+                    let job = &event.job;
                     env.log(format_args!("{id} emits for {job}: {:?}", event.what));
                     env.oracle
                         .replicas

@@ -385,7 +385,8 @@ impl Sim {
     fn preempt(&mut self, pid: Option<u32>) {
         let Some(pid) = pid else { return };
         self.env.log(format_args!("-- preempt p{pid}"));
-        let (net, node) = (&mut self.env.net, Node::Rank { pid });
+        let net = &mut self.env.net;
+        let node = Node::Rank { pid };
         net.set_timer(node, 0, Timer::Leave);
         net.set_timer(Node::Simulator, 10 * SECOND, Timer::Kill(node));
     }

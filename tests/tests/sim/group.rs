@@ -132,7 +132,8 @@ impl Group {
     /// Starts the next operation early, while this rank computes `last_shard`.
     pub(crate) fn begin_overlap(&mut self, operation: &Operation, last_shard: ShardId) {
         if self.membership.size > 1 && self.overlap.is_none() {
-            let (topology, pool) = (&self.topology, &self.pool);
+            let topology = &self.topology;
+            let pool = &self.pool;
             let overlap =
                 OverlappedReduction::new(topology, self.sequence, operation, last_shard, pool);
             self.overlap = Some(overlap.unwrap());

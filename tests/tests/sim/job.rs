@@ -59,10 +59,8 @@ fn resolve_spec(submission: &Submission, _known: Option<&JobSpec>) -> Result<Job
     let mut resolved = draft.resolve(&SCHEMA, &submission.base_dir);
     let table = &mut resolved.table;
     let to_job_error = |error| Error::new("the job", error);
-    let (num_shards, stop) = (
-        table.value("train.logical_shards").map_err(to_job_error)?,
-        StopSpec::from_table(table).map_err(to_job_error)?,
-    );
+    let num_shards = table.value("train.logical_shards").map_err(to_job_error)?;
+    let stop = StopSpec::from_table(table).map_err(to_job_error)?;
     table.set("work", "x".repeat(PADDING_BYTES), Affects::Nothing);
     Ok(JobSpec {
         owner: submission.owner.clone(),

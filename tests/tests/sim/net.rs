@@ -294,11 +294,9 @@ impl Net {
         if stream.is_closed[side] {
             return;
         }
-        let (to, latency, last_arrival) = (
-            stream.endpoints[1 - side],
-            stream.latency,
-            stream.last_arrival[side],
-        );
+        let to = stream.endpoints[1 - side];
+        let latency = stream.latency;
+        let last_arrival = stream.last_arrival[side];
         let partition = stream.hosts.and_then(|hosts| self.active_partition(hosts));
         let base = partition.map_or(self.now, |partition| partition.until);
         let time = (base + self.sample_delay(latency)).max(last_arrival + 1);

@@ -186,7 +186,8 @@ impl Oracle {
 
     /// Checks that all evaluations of a step are identical.
     pub(crate) fn check_evaluation(&mut self, evaluated: &v1::Evaluated) {
-        let (step, metrics) = (evaluated.step, format!("{:?}", evaluated.metrics));
+        let step = evaluated.step;
+        let metrics = format!("{:?}", evaluated.metrics);
         let first = self.evaluations.entry(step).or_insert(metrics.clone());
         if *first != metrics {
             let violation = format!("evaluations after step {step} differ: {first} and {metrics}");
@@ -214,7 +215,8 @@ impl Oracle {
         find_survivor: impl Fn(&World) -> Option<String>,
     ) -> bool {
         let name = job.spec.name.as_str();
-        let (generation, history) = (job.generation.0, job.history.0);
+        let generation = job.generation.0;
+        let history = job.history.0;
         let last = self.job(name).last_seen.clone();
         if generation < last.generation || history < last.history {
             self.add_violation(format!(
@@ -306,7 +308,8 @@ impl Oracle {
         let Some(manifest) = job.latest_manifest() else {
             return;
         };
-        let (history, step) = (manifest.history.0, manifest.step.0);
+        let history = manifest.history.0;
+        let step = manifest.step.0;
         let is_last = step == last_step(&job.spec);
         let mut first_step = None;
         let mut last_step = 0;

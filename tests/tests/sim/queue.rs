@@ -210,12 +210,11 @@ impl Sim {
     }
 
     fn record_failed_ranks(&self, audit: &mut Audit, leader: &CoordinatorProcess) {
-        let (state, online) = (
-            leader.state_machine.state(),
-            leader.state_machine.online_workers(),
-        );
+        let state = leader.state_machine.state();
+        let online = leader.state_machine.online_workers();
         let has_failed = |job: &Job, rank: &Placement| {
-            let (name, location) = (job.spec.name.as_str(), &rank.location);
+            let name = job.spec.name.as_str();
+            let location = &rank.location;
             let mut workers = self.workers.values();
             let worker = workers.find(|worker| {
                 worker.incarnation == location.incarnation.0
@@ -255,7 +254,8 @@ impl Sim {
         if self.completed_at.is_some() {
             return;
         }
-        let (now, net) = (self.env.net.now, &mut self.env.net);
+        let now = self.env.net.now;
+        let net = &mut self.env.net;
         net.set_timer(Node::Simulator, POLL_INTERVAL, Timer::PollQueue);
         self.with_queue(|sim, queue| {
             if queue.audit.policy_index.is_none() {
@@ -273,7 +273,8 @@ impl Sim {
                 sim.record_failed_ranks(&mut queue.audit, leader);
             }
             if !sim.has_recovered(&queue.audit) {
-                (queue.deadlines, queue.recovered_at) = (Deadlines::default(), None);
+                queue.deadlines = Deadlines::default();
+                queue.recovered_at = None;
                 return Ok(());
             }
             sim.check_deadlines(queue)?;
@@ -286,7 +287,8 @@ impl Sim {
 
     /// Whether the faults have stopped, and a leader can use every worker.
     fn has_recovered(&self, audit: &Audit) -> bool {
-        let (net, hosts) = (&self.env.net, || self.host_records.keys());
+        let net = &self.env.net;
+        let hosts = || self.host_records.keys();
         let is_partitioned = hosts().any(|from| hosts().any(|to| net.is_partitioned([*from, *to])));
         let leader = self.control.leader();
         self.faults_stopped_at.is_some()
@@ -301,7 +303,8 @@ impl Sim {
     }
 
     fn check_deadlines(&self, queue: &mut QueueRun) -> Check {
-        let (audit, now) = (&mut queue.audit, self.env.net.now);
+        let audit = &mut queue.audit;
+        let now = self.env.net.now;
         let mut conditions: BTreeSet<Overdue> = deadlines::conditions(audit, self.wall_ms());
         for (host, (_, num_devices)) in &self.host_records {
             if self.ranks_on(*host).len() > *num_devices as usize {

@@ -155,7 +155,8 @@ impl Sim {
         else {
             return true;
         };
-        let (now, programs) = (self.env.net.now, &run.programs);
+        let now = self.env.net.now;
+        let programs = &run.programs;
         let (time, step) = run.last_fault;
         let has_recovered = now > time + FAULT_DELAY
             && programs.committed >= step.max(programs.committed_at_exit) + 2;

@@ -63,7 +63,8 @@ fn dropping_a_run_kills_its_orphans_but_not_other_sandboxes() {
     // The middle shell exits, which orphans the innermost one.
     let script = r#"sh -c 'sh -c "echo {\\\"orphan\\\":\$\$}; exec sleep 1000" & exit'
         exec sleep 1000"#;
-    let (first_sandbox, second_sandbox) = (sandbox(script), sandbox(script));
+    let first_sandbox = sandbox(script);
+    let second_sandbox = sandbox(script);
     let second_run = second_sandbox.train("job.toml").start();
     second_run.wait_for(|event| event["orphan"].is_u64(), TIMEOUT);
     let train = first_sandbox.train("job.toml").start();

@@ -28,7 +28,8 @@ fn table(text: &str, first: &str) -> BTreeMap<String, BTreeSet<String>> {
     let rows = lines.take_while(|line| line.starts_with('|'));
     let cells = |row: &str| -> (String, BTreeSet<String>) {
         let mut cells = row.trim_matches('|').split('|').map(str::trim);
-        let (name, list) = (cells.next().unwrap(), cells.next().unwrap());
+        let name = cells.next().unwrap();
+        let list = cells.next().unwrap();
         let list = list.split(", ").filter(|item| *item != "none");
         (name.to_owned(), list.map(str::to_owned).collect())
     };
@@ -85,8 +86,8 @@ fn workspace_imports_match_the_table() {
             )
         })
         .collect();
-    let (rows, crates): (Vec<_>, Vec<_>) =
-        (allowed.keys().collect(), imports_by_crate.keys().collect());
+    let rows: Vec<_> = allowed.keys().collect();
+    let crates: Vec<_> = imports_by_crate.keys().collect();
     assert_eq!(rows, crates, "the table has a row for each crate");
     for (name, imports) in &imports_by_crate {
         let forbidden: Vec<_> = imports.difference(&allowed[name]).collect();

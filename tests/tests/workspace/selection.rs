@@ -35,7 +35,8 @@ fn selected_tests_exist() {
 
 #[test]
 fn every_module_has_a_selected_test() {
-    let (main, selection) = (read("main.rs"), selection());
+    let main = read("main.rs");
+    let selection = selection();
     let modules = main
         .lines()
         .filter_map(|line| Some(line.strip_prefix("mod ")?.split_once(';')?.0));

@@ -52,7 +52,8 @@ fn run_rank(rank: &str, size: &str, address: &str, device: &str) -> Result<(), S
         ordinal: parse_number(device)?,
         ..Options::default()
     };
-    let (rank, size) = (RankId(parse_number(rank)?), parse_number(size)?);
+    let rank = RankId(parse_number(rank)?);
+    let size = parse_number(size)?;
     let result = check::check_rank(rank, size, address, &options, &CheckOptions::default());
     let report = result.map_err(|error| {
         let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));

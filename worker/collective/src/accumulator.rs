@@ -102,7 +102,8 @@ impl Accumulator {
 
     fn sibling_index(&self, node: IndexRange) -> Option<usize> {
         self.sums.iter().position(|sum| {
-            let (left, right) = (node.min(sum.range), node.max(sum.range));
+            let left = node.min(sum.range);
+            let right = node.max(sum.range);
             self.are_children_of_one_node(left, right)
         })
     }
@@ -146,7 +147,8 @@ impl<V: Summand> Accumulator<V> {
 
     /// Validates a sum of `len` values, and returns the index at which to insert it.
     fn check(&self, node: IndexRange, len: usize) -> Result<usize, PushError> {
-        let (num_shards, expected) = (self.num_shards, self.num_elements);
+        let num_shards = self.num_shards;
+        let expected = self.num_elements;
         let shard = ShardId(node.start);
         if node.start >= num_shards || node.end > num_shards {
             let shard = ShardId(node.start.max(num_shards));
@@ -359,7 +361,9 @@ mod tests {
             let out_of_range = PushError::OutOfRange { shard, num_shards };
             assert_eq!(try_push(shard.0, 2), Err(out_of_range));
         }
-        let (shard, len, expected) = (ShardId(1), 3, 2);
+        let shard = ShardId(1);
+        let len = 3;
+        let expected = 2;
         let length = PushError::Length {
             shard,
             len,
@@ -372,7 +376,8 @@ mod tests {
 
     #[test]
     fn sum_of_a_node_is_pushed_like_its_shards() {
-        let (node, all) = (IndexRange::new(2, 4), IndexRange::new(0, 4));
+        let node = IndexRange::new(2, 4);
+        let all = IndexRange::new(0, 4);
         let sum = tree_sum(node, 9);
         for before in [0, 1, 2] {
             let mut accumulator = Accumulator::new(4, 9, Pool::default());
@@ -383,7 +388,8 @@ mod tests {
         }
         let mut accumulator = Accumulator::new(4, 9, Pool::default());
         push_shard(&mut accumulator, 3);
-        let (shard, subtree) = (ShardId(3), IndexRange::new(3, 4));
+        let shard = ShardId(3);
+        let subtree = IndexRange::new(3, 4);
         let duplicate = PushError::Duplicate { shard, subtree };
         assert_eq!(accumulator.push_slice(node, &sum), Err(duplicate));
     }

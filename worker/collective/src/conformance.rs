@@ -290,7 +290,8 @@ fn all_gather_send_and_broadcast_preserve_payloads(driver: Driver) {
                 .expect("broadcast");
             assert_eq!(from_2, make_bytes(2, len));
             // Send two messages around the ring, and receive them after a collective operation.
-            let (next, previous) = ((rank + 1) % 3, (rank + 2) % 3);
+            let next = (rank + 1) % 3;
+            let previous = (rank + 2) % 3;
             for message in [make_bytes(rank, len), vec![rank as u8]] {
                 group.send(RankId(next), message, TIMEOUT).expect("sent");
             }

@@ -140,7 +140,8 @@ impl Links {
         self.readiness = Readiness::new(&self.links, &self.context.rank_waker)?;
         for (index, waker) in self.wakers.iter().cloned().enumerate() {
             let links = self.links.iter().skip(index).step_by(num_threads);
-            let (links, exit_guard): (Vec<_>, _) = (links.cloned().collect(), exit_guard.clone());
+            let links: Vec<_> = links.cloned().collect();
+            let exit_guard = exit_guard.clone();
             let thread = thread::Builder::new()
                 .name("links".to_owned())
                 .spawn(move || {
@@ -244,7 +245,8 @@ impl Transport for Links {
         } else {
             YIELD_DURATION
         };
-        let (mut idle_since, mut timeout) = (None, Duration::ZERO);
+        let mut idle_since = None;
+        let mut timeout = Duration::ZERO;
         loop {
             let made_progress = self.poll_links(std::mem::take(&mut timeout));
             if let Some(taken) = inbox.try_take(into) {

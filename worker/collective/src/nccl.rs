@@ -94,7 +94,9 @@ pub fn connect(
         detail: error.detail,
     })?;
 
-    let (rank, size, ordinal) = (membership.rank, membership.size, options.ordinal);
+    let rank = membership.rank;
+    let size = membership.size;
+    let ordinal = options.ordinal;
     let spawned =
         CommunicatorThread::start(move |_| NcclEngine::begin(&library, id, rank, size, ordinal));
     let communicator = spawned.map_err(|error| {

@@ -92,7 +92,8 @@ impl Sealer {
         output: &mut Vec<u8>,
     ) {
         let mut num_left: usize = parts.clone().into_iter().map(<[u8]>::len).sum();
-        let (mut start, mut end) = (output.len(), output.len());
+        let mut start = output.len();
+        let mut end = output.len();
         for mut part in parts {
             while !part.is_empty() {
                 if output.len() >= end {
@@ -100,7 +101,8 @@ impl Sealer {
                     num_left -= len;
                     output.extend((len as u32).to_le_bytes());
                     self.seal_from(output.len() - LENGTH_BYTES, output);
-                    (start, end) = (output.len(), output.len() + len);
+                    start = output.len();
+                    end = output.len() + len;
                 }
                 let (taken, rest) = part.split_at(part.len().min(end - output.len()));
                 output.extend_from_slice(taken);

@@ -217,7 +217,9 @@ impl Reduction {
     }
 
     fn receive(&mut self, from: RankId, frame: Frame) -> Result<(), Error> {
-        let (theirs, ours, outgoing) = (frame.step, self.step, &mut self.outgoing);
+        let theirs = frame.step;
+        let ours = self.step;
+        let outgoing = &mut self.outgoing;
         let result = match frame.body {
             _ if !self.topology.peers().contains(&from) => {
                 Err("it is not a peer in this world".to_owned())

@@ -264,7 +264,8 @@ mod tests {
             let (slots, file) = Slots::create(num_local_peers).expect("memory");
             let (mut writer, _) = slots.split();
             let (_, mut reader) = Slots::open(&file).expect("the same memory").split();
-            let (mut written, mut retained) = (0, Vec::new());
+            let mut written = 0;
+            let mut retained = Vec::new();
             for number in 0..100 {
                 while writer.has_space() {
                     writer

@@ -254,7 +254,8 @@ impl Hierarchy {
             if counts.iter().all(|count| *count == 1) {
                 counts = vec![counts.len()];
             }
-            let (mut bounds, mut start) = (vec![0], 0);
+            let mut bounds = vec![0];
+            let mut start = 0;
             for count in &mut counts {
                 // With a power of two, only the lowest level has groups of unequal size, and the
                 // groups line up with the subtrees of the canonical reduction tree.

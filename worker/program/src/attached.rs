@@ -265,7 +265,8 @@ impl ProgramTrainer {
             step: step.map(|step| step.0),
             resident: self.resident.as_mut().map(Resident::on_start),
         };
-        let (stream, version) = (self.process.stream(), self.hello.version);
+        let stream = self.process.stream();
+        let version = self.hello.version;
         match welcome
             .write(stream)
             .and_then(|()| Request::read(stream, version))

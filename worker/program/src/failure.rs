@@ -75,7 +75,8 @@ fn exception_chain<'a>(lines: &[&'a str]) -> Vec<&'a str> {
         line.starts_with("During handling of the above exception")
             || line.starts_with("The above exception was the direct cause")
     };
-    let (mut chain, mut rest) = (Vec::new(), lines);
+    let mut chain = Vec::new();
+    let mut rest = lines;
     while let Some(start) = rest.iter().rposition(is_start) {
         let is_error = |line: &&&str| !line.is_empty() && !line.starts_with(' ');
         chain.extend(rest[start + 1..].iter().find(is_error));
@@ -149,7 +150,8 @@ fn open_log() -> io::Result<File> {
     let Some(path) = std::env::var_os(MASKED_LOG_ENV_VAR) else {
         return File::open("/proc/self/fd/2");
     };
-    let (log, deadline) = (File::open(path)?, Instant::now() + MASKING_TIMEOUT);
+    let log = File::open(path)?;
+    let deadline = Instant::now() + MASKING_TIMEOUT;
     // The masking process locks the log from before it reads the pipe until it has written.
     let is_written = || {
         rustix::io::ioctl_fionread(io::stderr()) == Ok(0)
@@ -272,7 +274,8 @@ mod tests {
             )
         };
         let cause = |exit_reason, log: &str| gpu_error(&exit_reason, log).map(|(cause, _)| cause);
-        let (ecc, bug) = (traceback(ECC), traceback("a bug"));
+        let ecc = traceback(ECC);
+        let bug = traceback("a bug");
         let link = "\nDuring handling of the above exception, another exception occurred:\n\n";
         let abort = format!("terminate called\n  what():  [Rank 1] watchdog: {ECC}\nframe #0\n");
         let hardware = Some(GpuError::Hardware);

@@ -225,7 +225,8 @@ impl GroupProgram for GroupMember {
         variables.extend(self.launch.variables.iter().cloned());
         variables.push((SETTINGS_ENV_VAR.to_owned(), settings));
         variables.push(("MUSTER_IS_FIRST".to_owned(), is_first));
-        (self.connection, self.log_start) = (None, log_length());
+        self.connection = None;
+        self.log_start = log_length();
         self.freeze.reset();
         let launch = Launch {
             variables,

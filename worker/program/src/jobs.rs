@@ -360,7 +360,8 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
 /// depends on where the program puts its model. Otherwise the key is absent.
 fn resolve_state_location(resolved: &mut Resolved<'_>, has_shards: bool, num_ranks: Option<u32>) {
     let location = resolved.table.remove(LOCATION_PATH).map(|entry| entry.text);
-    let (location, mut needs_device) = (location.as_deref(), location.as_deref() == Some("device"));
+    let location = location.as_deref();
+    let mut needs_device = location == Some("device");
     for (path, default) in [
         ("workers.redundancy", "full"),
         ("train.reduction", "canonical"),

@@ -293,7 +293,8 @@ impl Keeper {
     fn prepare(self: &Arc<Self>, launch: Launch, modules: Vec<String>) {
         let mut state = self.lock();
         state.interpreter_id += 1;
-        let (keeper, interpreter_id) = (Arc::clone(self), state.interpreter_id);
+        let keeper = Arc::clone(self);
+        let interpreter_id = state.interpreter_id;
         let result = Interpreter::start(&launch, &modules, move |event| {
             keeper.on_event(interpreter_id, event);
         });
@@ -357,7 +358,8 @@ impl Keeper {
             return;
         }
         if let Err(error) = self.spawn(&mut state, &launch) {
-            let (program, folder) = (&launch.command[0], launch.folder.display());
+            let program = &launch.command[0];
+            let folder = launch.folder.display();
             let cause = match launch.folder.try_exists() {
                 Ok(false) => "the folder does not exist on this machine".to_owned(),
                 _ => error.to_string(),

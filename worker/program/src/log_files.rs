@@ -103,7 +103,9 @@ impl LogFiles {
     pub fn open(&self, attempt: u64, local_rank: u32) -> io::Result<RankLogs> {
         let folder = self.folder.join(format!("attempt_{attempt}/{local_rank}"));
         fs::create_dir_all(&folder)?;
-        let (mut files, mut teed, mut redirected_stderr) = (Vec::new(), Vec::new(), None);
+        let mut files = Vec::new();
+        let mut teed = Vec::new();
+        let mut redirected_stderr = None;
         for (descriptor, name) in FILES {
             let is_teed = self.tee.contains(local_rank, descriptor);
             if !is_teed && !self.redirects.contains(local_rank, descriptor) {
@@ -181,7 +183,8 @@ impl RankLogs {
     #[must_use]
     pub fn finish(mut self) -> Option<String> {
         let mut file = self.redirected_stderr.take()?;
-        let (start, end) = (file.stream_position().ok()?, file.metadata().ok()?.len());
+        let start = file.stream_position().ok()?;
+        let end = file.metadata().ok()?.len();
         let start = start.max(end.saturating_sub(MAX_READ_BYTES));
         file.seek(SeekFrom::Start(start)).ok()?;
         let mut bytes = Vec::new();

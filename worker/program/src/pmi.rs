@@ -141,7 +141,8 @@ impl World {
             "get_universe_size" => format!("cmd=universe_size rc=0 size={size}\n"),
             "get_my_kvsname" => "cmd=my_kvsname rc=0 kvsname=muster\n".to_owned(),
             "put" => {
-                let (key, value) = (value("key"), value("value"));
+                let key = value("key");
+                let value = value("value");
                 let is_stored = self.put(key.unwrap_or_default(), value.unwrap_or_default());
                 let result = if is_stored {
                     "rc=0"
@@ -228,7 +229,8 @@ mod tests {
             );
             request
         };
-        let (mut first, mut second) = (client(0), client(1));
+        let mut first = client(0);
+        let mut second = client(1);
         first("put kvsname=muster key=P0 value=a:1=b", 1);
         first("barrier_in", 0);
         assert_eq!(second("barrier_in", 1), ["cmd=barrier_out rc=0"]);

@@ -40,7 +40,8 @@ impl Port {
         let listener = TcpListener::bind((host, 0))?;
         let address = listener.local_addr()?;
         let clients = Clients::default();
-        let (thread_clients, serve) = (clients.clone(), Arc::new(serve));
+        let thread_clients = clients.clone();
+        let serve = Arc::new(serve);
         thread::Builder::new()
             .name("port".to_owned())
             .spawn(move || thread_clients.accept(&listener, &serve))?;
@@ -87,7 +88,8 @@ impl Clients {
             };
             clients.open.insert(client, handle);
             drop(clients);
-            let (thread_clients, serve) = (self.clone(), Arc::clone(serve));
+            let thread_clients = self.clone();
+            let serve = Arc::clone(serve);
             let spawned = thread::Builder::new()
                 .name("client".to_owned())
                 .spawn(move || {

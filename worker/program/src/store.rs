@@ -166,15 +166,14 @@ impl Shared {
             }
             0 => {}
             1 => {
-                let (key, value) = (read_string(requests)?, read_string(requests)?);
+                let key = read_string(requests)?;
+                let value = read_string(requests)?;
                 self.lock().set(&key, value);
             }
             2 => {
-                let (key, expected, value) = (
-                    read_string(requests)?,
-                    read_string(requests)?,
-                    read_string(requests)?,
-                );
+                let key = read_string(requests)?;
+                let expected = read_string(requests)?;
+                let value = read_string(requests)?;
                 let current = self.lock().compare_and_set(&key, expected, value);
                 write_string(response, &current);
             }
@@ -183,10 +182,8 @@ impl Shared {
                 write_string(response, self.lock().get(&key));
             }
             4 => {
-                let (key, increment) = (
-                    read_string(requests)?,
-                    i64::from_le_bytes(read_array(requests)?),
-                );
+                let key = read_string(requests)?;
+                let increment = i64::from_le_bytes(read_array(requests)?);
                 response.extend(self.lock().add(&key, increment).to_le_bytes());
             }
             5 => {
@@ -209,7 +206,8 @@ impl Shared {
                 response.extend(i64::from(existed).to_le_bytes());
             }
             9 => {
-                let (key, suffix) = (read_string(requests)?, read_string(requests)?);
+                let key = read_string(requests)?;
+                let suffix = read_string(requests)?;
                 let mut state = self.lock();
                 let mut value = state.get(&key).to_vec();
                 value.extend(suffix);
@@ -223,7 +221,8 @@ impl Shared {
             }
             11 => {
                 for _ in 0..read_length(requests, MAX_LIST_LEN)? {
-                    let (key, value) = (read_string(requests)?, read_string(requests)?);
+                    let key = read_string(requests)?;
+                    let value = read_string(requests)?;
                     self.lock().set(&key, value);
                 }
             }
@@ -257,7 +256,8 @@ impl Shared {
     ) -> io::Result<()> {
         match opcode {
             14 => {
-                let (key, value) = (read_string(requests)?, read_string(requests)?);
+                let key = read_string(requests)?;
+                let value = read_string(requests)?;
                 self.lock().push(&key, value);
             }
             15 => {

@@ -58,7 +58,8 @@ pub(crate) fn prepare(
         }
     };
     let (entry, index) = fetch(shared, digest, is_archive)?;
-    let (root, shown) = (entry.path().to_owned(), folder.display());
+    let root = entry.path().to_owned();
+    let shown = folder.display();
     let source_dir = match is_archive {
         true => root.join(FILES_DIR),
         false => folder.clone(),
@@ -189,7 +190,8 @@ fn unpack(file: File, root: &Path, is_archive: bool) -> io::Result<Index> {
 
 /// Logs how the folder differs from its snapshot. Returns an error if edited code would run.
 fn check_edits(snapshot: &SharedSnapshot, command: &[String]) -> Result<(), String> {
-    let (code, folder) = (snapshot.edited(&FileKind::CODE), snapshot.folder.display());
+    let code = snapshot.edited(&FileKind::CODE);
+    let folder = snapshot.folder.display();
     let redirected = snapshot.command(command)?;
     if !code.is_empty() {
         let names = name_some(&code);

@@ -144,7 +144,8 @@ impl Connections<'_> {
     /// Connects and sends the rank's current key. Returns `None` if no daemon has accepted the rank
     /// within the orphan timeout.
     pub(crate) fn next(&mut self, key: &v1::RankKey) -> Option<TcpStream> {
-        let (endpoint, now) = (self.endpoint, Instant::now());
+        let endpoint = self.endpoint;
+        let now = Instant::now();
         match self.last_connected {
             // The daemon disconnected immediately because it does not know the rank. Pause to avoid
             // a busy loop.
@@ -156,7 +157,8 @@ impl Connections<'_> {
         loop {
             let connected = endpoint.connect(key, self.channel);
             if self.since.elapsed() >= endpoint.orphan_timeout {
-                let (error, orphan_ms) = (connected.err(), endpoint.orphan_timeout.as_millis());
+                let error = connected.err();
+                let orphan_ms = endpoint.orphan_timeout.as_millis();
                 tracing::error!(?error, "no worker for {orphan_ms} ms; exiting");
                 return None;
             }
@@ -305,7 +307,8 @@ mod tests {
     fn port_of_a_zombie_daemon_is_not_trusted() {
         let (file, listener) = daemon("zombie");
         let mut child = std::process::Command::new("true").spawn().unwrap();
-        let (pid, address) = (child.id(), listener.local_addr().unwrap());
+        let pid = child.id();
+        let address = listener.local_addr().unwrap();
         let stat = loop {
             let stat = fs::read(format!("/proc/{pid}/stat")).unwrap();
             if stat_field(&stat, 3) == Some("Z") {

@@ -77,7 +77,8 @@ pub(crate) fn activate(
     let versions = (folder.join("bin/python").metadata())
         .and_then(|_| versions::list(&site_packages(folder)?))
         .map_err(|error| {
-            let (cache, folder) = (folder.parent().unwrap_or(folder), folder.display());
+            let cache = folder.parent().unwrap_or(folder);
+            let folder = folder.display();
             unusable(format!(
                 "the environment {folder} or its Python is damaged: {error}; remove {} while no \
                  job uses it",

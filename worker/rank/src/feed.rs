@@ -139,7 +139,8 @@ impl FeedServer {
             mut reader,
             writer,
         } = channel;
-        let (server, thread_stream) = (Arc::clone(self), Arc::clone(&stream));
+        let server = Arc::clone(self);
+        let thread_stream = Arc::clone(&stream);
         let sender = thread::Builder::new()
             .name("feeding".to_owned())
             .spawn(move || {

@@ -55,7 +55,8 @@ impl FeedClient {
             state: Mutex::new(ConnectionState::default()),
             closed: Condvar::new(),
         });
-        let (thread_client, shared) = (Arc::clone(&client), Arc::clone(shared));
+        let thread_client = Arc::clone(&client);
+        let shared = Arc::clone(shared);
         thread::Builder::new()
             .name("following".to_owned())
             .spawn(move || thread_client.run(&address, identity, lengths, &shared))?;

@@ -33,7 +33,8 @@ pub(crate) fn wait_out<T, E>(
     mut attempt: impl FnMut() -> Result<T, E>,
     outage: impl Fn(&E) -> Option<String>,
 ) -> Result<T, E> {
-    let (start, mut result) = (Instant::now(), attempt());
+    let start = Instant::now();
+    let mut result = attempt();
     let Some(first_cause) = result.as_ref().err().and_then(&outage) else {
         return result;
     };

@@ -140,7 +140,8 @@ fn run_rank(
     report_delays(Arc::clone(&shared))?;
     let store = checkpoints::open(&shared, &assignment.checkpoint_folder, host);
     let commits = Commits::start(&shared, &store, &assignment)?;
-    let (reader_shared, endpoint) = (Arc::clone(&shared), daemon.clone());
+    let reader_shared = Arc::clone(&shared);
+    let endpoint = daemon.clone();
     thread::Builder::new()
         .name("orders".to_owned())
         .spawn(move || receive_directives(&reader_shared, control, &endpoint, commits))?;

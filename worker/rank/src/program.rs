@@ -118,7 +118,8 @@ pub(crate) fn run_lifecycle(
     let listener = listen(host, spec.is_encrypted())?;
     let address = listener.addr().to_string();
     let exit_slot = Arc::new(ExitSlot::default());
-    let (thread_shared, thread_slot) = (Arc::clone(shared), Arc::clone(&exit_slot));
+    let thread_shared = Arc::clone(shared);
+    let thread_slot = Arc::clone(&exit_slot);
     let program = Program::new(Path::new(CURRENT_EXE), move |status| {
         thread_slot.set(status);
         thread_shared.wake_all();

@@ -93,7 +93,8 @@ mod tests {
         state: &str,
         has_state: bool,
     ) -> Vec<u8> {
-        let (numerics, state) = (numerics.to_owned(), state.to_owned());
+        let numerics = numerics.to_owned();
+        let state = state.to_owned();
         let fingerprint = ProgramFingerprint {
             numerics,
             samples: format!("{num_samples} samples"),

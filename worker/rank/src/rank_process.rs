@@ -99,7 +99,8 @@ impl Process for RankProcess {
     }
 
     fn start(&self, task: Task<Self>) -> Result<(), RankError> {
-        let (process, name) = (self.clone(), task.name());
+        let process = self.clone();
+        let name = task.name();
         let started = thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || block_on(task.run(process)));
@@ -166,7 +167,8 @@ impl Process for RankProcess {
         address: &str,
         lengths: ExpectedLengths,
     ) -> Result<(), RankError> {
-        let (address, identity) = (address.to_owned(), self.0.identity);
+        let address = address.to_owned();
+        let identity = self.0.identity;
         let client = FeedClient::start(process, address, identity, lengths, &self.0.shared);
         let client = client.map_err(|error| {
             RankError::Fault(format!(

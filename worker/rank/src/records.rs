@@ -41,7 +41,8 @@ pub(crate) fn start(
 fn send(records: &Receiver<RecordMessage>, bulk: TcpStream) {
     let mut bulk = Some(bulk);
     // The first record is sent immediately, because the user is waiting to see the job run.
-    let (mut buffer, mut flush_at) = (Vec::new(), Instant::now());
+    let mut buffer = Vec::new();
+    let mut flush_at = Instant::now();
     let mut interval = BATCH_INTERVAL;
     loop {
         let next = if buffer.is_empty() {

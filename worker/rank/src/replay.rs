@@ -186,7 +186,8 @@ fn write_checkpoint<'a>(
     part: v1::CheckpointPart,
     files: impl Iterator<Item = (FileKind, checkpoint::File<'a>)>,
 ) -> Result<Report, RankError> {
-    let (folder, step) = (Path::new(&part.folder), muster_cluster::Step(part.step));
+    let folder = Path::new(&part.folder);
+    let step = muster_cluster::Step(part.step);
     let mut written = Vec::new();
     for (kind, file) in files {
         let file = checkpoint::publish(folder, step, kind, &file).map_err(failed)?;

@@ -91,7 +91,8 @@ pub fn verify(ledger: &v1::LedgerReply, build: Build) -> Result<Verified, Vec<St
 /// Verifies the checkpoint files of replica groups, one at a time. Their samples are not replayed,
 /// because the ledger does not record how a group splits a shard.
 fn verify_files(ledger: &v1::LedgerReply) -> Result<Verified, Vec<String>> {
-    let (mut verified, mut problems) = (Verified::default(), Vec::new());
+    let mut verified = Verified::default();
+    let mut problems = Vec::new();
     for recorded in &ledger.manifests {
         for file in &Manifest::from(recorded.clone()).files {
             if let Err(error) = checkpoint::read_verified(folder_of(recorded), file) {
@@ -118,7 +119,9 @@ fn verify_program(
             "the program does not set train.logical_shards, so its steps cannot be verified";
         return Err(vec![message.to_owned()]);
     };
-    let (mut verified, mut problems, mut order) = (Verified::default(), Vec::new(), None);
+    let mut verified = Verified::default();
+    let mut problems = Vec::new();
+    let mut order = None;
     for manifest in &ledger.manifests {
         let state_bytes = read_files(manifest).and_then(|files| {
             checkpoint::tensor(&files, "rest").map_err(|error| error_chain(&error))
@@ -127,7 +130,8 @@ fn verify_program(
             Ok(state) => {
                 order = SampleOrder::from_state(&state).or(order);
                 if let Some(counts) = SampleCounts::from_state(&state) {
-                    (verified.step, verified.trace) = (manifest.step, manifest.trace.clone());
+                    verified.step = manifest.step;
+                    verified.trace = manifest.trace.clone();
                     verified.num_samples_read = Some(counts.num_samples);
                     verified.num_whole_epochs = counts.num_epochs;
                 }
@@ -258,7 +262,8 @@ fn replay_traces(
 /// Reads the files of a checkpoint and verifies their hashes.
 fn read_files(recorded: &v1::Manifest) -> Result<checkpoint::Files, String> {
     let manifest = Manifest::from(recorded.clone());
-    let (step, folder) = (manifest.step, folder_of(recorded));
+    let step = manifest.step;
+    let folder = folder_of(recorded);
     let mut files = BTreeMap::new();
     for file in &manifest.files {
         let bytes = checkpoint::read_verified(folder, file)

@@ -135,7 +135,8 @@ pub(super) fn spawn(request: &Request<'_>, launch: &LaunchOptions) -> Result<Spa
         let child = start(&mut mask_command, account)?;
         let pid = child.id().unwrap_or_default();
         command.env(LOG_ENV_VAR, format!("/proc/{pid}/fd/1"));
-        (mask, output) = (Some(child), writer.into());
+        mask = Some(child);
+        output = writer.into();
         give_to_job(&output)?;
     }
     command.stdout(output.try_clone()?).stderr(output);

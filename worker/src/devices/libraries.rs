@@ -112,7 +112,8 @@ fn nccl_version(library: &DynamicLibrary) -> Option<String> {
 fn nvrtc_version(library: &DynamicLibrary) -> Option<String> {
     type Function = unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int;
     let function = symbol::<Function>(library, b"nvrtcVersion\0")?;
-    let (mut major, mut minor) = (0, 0);
+    let mut major = 0;
+    let mut minor = 0;
     // SAFETY: NVRTC documents this signature. It writes one integer through each pointer and
     // retains neither.
     let status = unsafe { function(&raw mut major, &raw mut minor) };

@@ -59,13 +59,16 @@ impl Health {
         let starts = !self.is_running && (self.is_due || is_outdated);
         if starts {
             self.is_awaited = self.is_due;
-            (self.is_due, self.is_running) = (false, true);
+            self.is_due = false;
+            self.is_running = true;
         }
         starts
     }
 
     fn finish(&mut self, result: Result<(), String>, now: Instant) {
-        (self.is_running, self.is_awaited, self.checked_at) = (false, false, now);
+        self.is_running = false;
+        self.is_awaited = false;
+        self.checked_at = now;
         self.failure = result.err().unwrap_or_default();
     }
 }
@@ -80,7 +83,8 @@ impl EventLoop {
         if let Some(health) = &mut self.health
             && health.start(self.processes.is_empty(), Instant::now())
         {
-            let (check, events) = (health.check.clone(), self.events.clone());
+            let check = health.check.clone();
+            let events = self.events.clone();
             crate::task::spawn(async move {
                 let result = check.run().await;
                 // Sending fails only if the event loop has stopped.
@@ -167,7 +171,9 @@ mod tests {
             interval: Duration::from_secs(300),
             timeout: Duration::MAX,
         };
-        let (mut health, idle, busy) = (Health::new(check, start), true, false);
+        let mut health = Health::new(check, start);
+        let idle = true;
+        let busy = false;
         assert!(health.report().is_checking && health.start(busy, at(0)));
         health.finish(Ok(()), at(0));
         assert_eq!(health.report(), v1::WorkerHealth::default());

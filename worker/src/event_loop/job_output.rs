@@ -45,9 +45,11 @@ impl EventLoop {
             return;
         };
         for process in self.processes.values() {
-            let (key, pid) = (process.key.borrow().clone(), process.pid);
+            let key = process.key.borrow().clone();
+            let pid = process.pid;
             if let Some(pid) = pid.filter(|_| key.job == job) {
-                let (sender, masker) = (sender.clone(), process.masker.clone());
+                let sender = sender.clone();
+                let masker = process.masker.clone();
                 crate::task::spawn(async move {
                     let lines = stacks::dump(pid).await;
                     let lines = lines.iter().map(|line| masker.mask(line)).collect();

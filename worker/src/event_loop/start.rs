@@ -125,7 +125,8 @@ impl EventLoop {
             file.display()
         );
         self.is_probing = true;
-        let (program, events) = (self.launch.program.clone(), self.events.clone());
+        let program = self.launch.program.clone();
+        let events = self.events.clone();
         task::spawn(async move {
             let probe_result = Box::new(probe(&program).await);
             // Sending fails only if the event loop has stopped.
@@ -169,7 +170,8 @@ impl EventLoop {
     /// Closes the streams to the coordinator. The worker then opens new ones, which start with its
     /// current registration.
     pub(super) fn reregister(&mut self) {
-        (self.control, self.records) = (None, None);
+        self.control = None;
+        self.records = None;
         self.log_sender.send_replace(None);
     }
 }
@@ -187,7 +189,8 @@ mod tests {
 
     #[test]
     fn probe_backoff_doubles_up_to_the_limit() {
-        let (mut backoff, now) = (ProbeBackoff::default(), Instant::now());
+        let mut backoff = ProbeBackoff::default();
+        let now = Instant::now();
         assert!(backoff.has_elapsed(now));
         let mut delays = std::iter::repeat_with(|| {
             backoff.record_failure(now);

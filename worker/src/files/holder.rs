@@ -210,7 +210,8 @@ async fn hold(
     };
     let (reports, mut orders) = transfers.leader.call(MAX_BACKOFF, open).await?;
     status.0.send_modify(|state| {
-        (state.reports, state.is_unsupported) = (Some(reports.clone()), false);
+        state.reports = Some(reports.clone());
+        state.is_unsupported = false;
         let probes = state.probes.values().map(|probe| {
             let plan = state.plans.get(&probe.job);
             Report::Probe(v1::FolderProbe {
@@ -222,7 +223,8 @@ async fn hold(
         probes.chain(leaving).for_each(|it| state.report(it));
     });
     // These tasks end with the stream, because the next leader gives its own orders.
-    let (mut tasks, fetches) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_FETCHES)));
+    let mut tasks = JoinSet::new();
+    let fetches = Arc::new(Semaphore::new(MAX_FETCHES));
     loop {
         let order = tokio::select! {
             listings = transfers.store.changes() => {
@@ -262,7 +264,8 @@ async fn hold(
             }
             // The files that the next orders remove must not go before this record is durable.
             Some(Order::StoreRecord(v1::StoreRecord { key, content })) => {
-                let (key, bytes) = (key.unwrap_or_default(), content.len() as u64);
+                let key = key.unwrap_or_default();
+                let bytes = content.len() as u64;
                 let stored = on_thread(move || transfers.store.receive(&key, &content[..], bytes));
                 if let Err(error) = stored.await {
                     tracing::warn!("cannot store the record of a checkpoint: {error}");
@@ -302,12 +305,16 @@ async fn fetch(
 
 /// Sends a file, or the reason why there is none, to the leader.
 async fn send(transfers: Arc<Transfers>, order: v1::SendFile, launch: LaunchOptions) {
-    let (transfers, order, launch) = (&*transfers, &order, &launch);
+    let transfers = &*transfers;
+    let order = &order;
+    let launch = &launch;
     // The outputs are stored once, even if the reply has to be sent again.
-    let (mut reply, mut patience) = (None, Duration::ZERO);
+    let mut reply = None;
+    let mut patience = Duration::ZERO;
     if let Some(store) = &order.store {
         let stored = Box::pin(stored_outputs::store(transfers, order, store, launch)).await;
-        (reply, patience) = (Some(stored.encode_to_vec()), REPLY_TIMEOUT);
+        reply = Some(stored.encode_to_vec());
+        patience = REPLY_TIMEOUT;
     }
     let reply = reply.as_deref();
     let relay = |mut client: Client| async move {

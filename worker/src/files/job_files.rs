@@ -37,7 +37,9 @@ pub(super) async fn run(
     let mut results = Vec::new();
     let mut by_owner: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (index, message) in order.jobs.iter().enumerate() {
-        let (files, store, launch) = (message.clone(), store.clone(), launch.clone());
+        let files = message.clone();
+        let store = store.clone();
+        let launch = launch.clone();
         let result = on_thread(move || handle_own_files(files, action, &store, &launch)).await;
         let result = result.unwrap_or_else(|error| failure(&error));
         if result.error.is_empty() {
@@ -212,7 +214,8 @@ async fn run_as(
             used.owner == owner || used.path.split('/').any(|part| names.contains(part))
         });
     }
-    let (mut child, mut bytes) = (command.spawn()?, Vec::new());
+    let mut child = command.spawn()?;
+    let mut bytes = Vec::new();
     let pipes = child.stdin.take().zip(child.stdout.take());
     let (mut input, output) = pipes.ok_or(ErrorKind::BrokenPipe)?;
     input.write_all(&frame::encode(&order)).await?;

@@ -65,7 +65,8 @@ impl Leader {
         is_transfer: bool,
         call: impl Fn(Client) -> F,
     ) -> Result<T, Status> {
-        let (start, mut resolver) = (Instant::now(), self.resolver().clone());
+        let start = Instant::now();
+        let mut resolver = self.resolver().clone();
         loop {
             resolver.set_addresses(self.members.verified());
             let endpoint = match is_transfer {

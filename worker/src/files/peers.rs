@@ -57,7 +57,8 @@ pub(super) async fn serve(listener: &TcpListener, store: &FileStore, secret: pee
     let credentials = credentials(peer::token(&secret));
     let acceptor = Arc::new(Acceptor::new(PROTOCOL, credentials, HANDSHAKE_TIMEOUT));
     loop {
-        let (store, acceptor) = (store.clone(), Arc::clone(&acceptor));
+        let store = store.clone();
+        let acceptor = Arc::clone(&acceptor);
         let started = listener.accept().await.and_then(|(stream, _)| {
             let stream = stream.into_std()?;
             let thread = std::thread::Builder::new().name("files".to_owned());
@@ -178,7 +179,8 @@ mod tests {
         let [own, other] = ["job-own", "job-other"].map(|folder| names::key(folder, &name));
         local.receive(&own, &b"x"[..], 1).unwrap();
         served.receive(&other, &b"x"[..], 1).unwrap();
-        let (listener, secret) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), [7; 32]);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let secret = [7; 32];
         let peer = v1::FilePeer {
             worker: "w".to_owned(),
             address: listener.local_addr().unwrap().to_string(),

@@ -164,7 +164,8 @@ async fn describe(
         owner: plan.owner,
         stamp_ms: metadata.stamp_ms,
     };
-    let (content, store) = (record.encode_to_vec(), transfers.store.clone());
+    let content = record.encode_to_vec();
+    let store = transfers.store.clone();
     let key = names::key(&plan.folder, &names::record(name, &content));
     on_thread(move || store.receive(&key, &content[..], content.len() as u64)).await
 }

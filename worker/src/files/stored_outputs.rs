@@ -40,7 +40,8 @@ pub(super) async fn store(
     let mut reply = v1::StoredOutputs::default();
     let problem = match stored {
         Ok(Ok(packed)) => {
-            (reply.file, reply.directory_id) = (packed.file, packed.directory_id);
+            reply.file = packed.file;
+            reply.directory_id = packed.directory_id;
             reply.skipped = packed.skipped;
             packed.problem
         }
@@ -108,7 +109,9 @@ async fn try_store(
         return Ok(reply);
     };
     let key = names::key(&plan.folder, &file.name);
-    let (files, incoming, bytes) = (transfers.store.clone(), key.clone(), file.bytes);
+    let files = transfers.store.clone();
+    let incoming = key.clone();
+    let bytes = file.bytes;
     on_thread(move || files.receive(&incoming, pipe, bytes)).await?;
     file.holders.push(transfers.worker.clone());
     match transfers.add_copy(plan, &key).await {

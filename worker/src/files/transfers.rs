@@ -70,7 +70,8 @@ impl Transfers {
 
     /// Opens a stored file, if it is there and intact.
     pub(super) async fn read(&self, key: &v1::FileKey) -> io::Result<Option<(File, u64)>> {
-        let (store, key) = (self.store.clone(), key.clone());
+        let store = self.store.clone();
+        let key = key.clone();
         on_thread(move || store.read(&key)).await
     }
 
@@ -115,7 +116,9 @@ impl Transfers {
         // The leader relays a file that only a skipped peer has.
         let is_reachable = |peer: &&v1::FilePeer| !self.unreachable().contains_key(&peer.address);
         for source in sources.iter().filter(is_reachable) {
-            let (peer, store, file) = (source.clone(), self.store.clone(), key.clone());
+            let peer = source.clone();
+            let store = self.store.clone();
+            let file = key.clone();
             match on_thread(move || peers::get(&peer, &store, &file)).await {
                 Err(error) if !is_out_of_space(&error) => {
                     tracing::warn!("cannot fetch {} from {}: {error}", key.name, source.worker);
@@ -152,7 +155,9 @@ impl Transfers {
     ) -> io::Result<Option<String>> {
         let mut failures = Vec::new();
         for destination in &plan.peers {
-            let (peer, store, file) = (destination.clone(), self.store.clone(), key.clone());
+            let peer = destination.clone();
+            let store = self.store.clone();
+            let file = key.clone();
             match on_thread(move || peers::put(&peer, &store, &file)).await {
                 Ok(()) => return Ok(Some(destination.worker.clone())),
                 Err(error) => failures.push(format!("{}: {error}", destination.worker)),
@@ -183,7 +188,8 @@ impl Transfers {
 
     /// Removes the longest unused inputs other than `keep`, until they fit into `max_bytes`.
     async fn evict_inputs(&self, max_bytes: u64, keep: &v1::FileKey) -> io::Result<()> {
-        let (store, keep) = (self.store.clone(), keep.clone());
+        let store = self.store.clone();
+        let keep = keep.clone();
         on_thread(move || {
             let inputs = store.files(names::is_inputs_folder);
             let mut bytes: u64 = inputs.iter().map(|file| file.bytes).sum();

@@ -132,7 +132,8 @@ impl OomDetector {
     /// daemon did not send. An OOM kill of another process within the same few seconds is
     /// attributed to this one.
     pub(crate) fn oom_kill(&self) -> Option<OutOfMemory> {
-        let (before, now) = (self.recent_counts[0], self.counter.count());
+        let before = self.recent_counts[0];
+        let now = self.counter.count();
         (now.kills > before.kills).then(|| {
             let memory = now.exhausted_memory(before, Path::new(PROC_DIR));
             describe(&memory, self.resident_bytes)
@@ -165,7 +166,8 @@ pub(super) fn describe(memory: &Memory, resident_bytes: u64) -> OutOfMemory {
         Memory {
             limit: Some(limit), ..
         } => {
-            let (bytes, group) = (mib(limit.bytes), limit.group.display());
+            let bytes = mib(limit.bytes);
+            let group = limit.group.display();
             let reason = format!(
                 "out of memory: killed at {resident} because its worker's control group is \
                  limited to {bytes} in total"

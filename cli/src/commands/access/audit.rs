@@ -87,7 +87,8 @@ fn to_json(record: &v1::AuditRecord) -> String {
 
 fn to_row(record: v1::AuditRecord) -> Vec<String> {
     let (role, name) = role_and_name(record.actor.as_ref());
-    let (seq, time) = (record.seq.to_string(), format_time(record.stamp_ms));
+    let seq = record.seq.to_string();
+    let time = format_time(record.stamp_ms);
     let result = result(&record).to_owned();
     vec![seq, time, role, name, record.action, record.target, result]
 }

@@ -54,7 +54,8 @@ impl LoginCommand {
 }
 
 fn describe(login: &Login) -> String {
-    let (actor, path) = (login.actor(), login.path().unwrap_or(Path::new("")));
+    let actor = login.actor();
+    let path = login.path().unwrap_or(Path::new(""));
     format!("logged in as {actor}; the key is in {}", path.display())
 }
 
@@ -209,7 +210,8 @@ impl Whoami {
         let (role, name) = role_and_name(reply.actor.as_ref());
         print_lines([match (self.json, reply.actor.is_some(), reply.is_secure) {
             (true, is_known, is_secure) => {
-                let (role, name) = (is_known.then_some(role), is_known.then_some(name));
+                let role = is_known.then_some(role);
+                let name = is_known.then_some(name);
                 serde_json::json!({ "role": role, "name": name, "secure": is_secure }).to_string()
             }
             (false, true, true) => format!("{role} {name}"),

@@ -115,7 +115,8 @@ impl Chaos {
             Ok(StopReason::Interrupted) => ("it was interrupted".to_owned(), INTERRUPTED),
             Err(failure) => (failure.text.clone(), 1),
         };
-        let (seconds, num_faults) = (run.start.elapsed().as_secs_f64(), run.num_faults.get());
+        let seconds = run.start.elapsed().as_secs_f64();
+        let num_faults = run.num_faults.get();
         print_lines([if self.json {
             json!({ "event": "ended", "after_s": seconds, "acts": num_faults, "reason": reason })
                 .to_string()

@@ -195,7 +195,8 @@ impl Coordinator {
             });
             let line = match (self.ready_json, url) {
                 (true, url) => {
-                    let (address, pid) = (address.to_string(), std::process::id());
+                    let address = address.to_string();
+                    let pid = std::process::id();
                     serde_json::json!({ "event": "ready", "addr": address, "pid": pid, "dashboard": url }).to_string()
                 }
                 (false, Some(url)) => {
@@ -209,7 +210,8 @@ impl Coordinator {
                 print_lines([line]);
                 return;
             };
-            let (data, address) = (self.data.clone(), local_address(address).to_string());
+            let data = self.data.clone();
+            let address = local_address(address).to_string();
             let login =
                 tokio::spawn(async move { log_in_first_admin(&data, address, keyring).await });
             tokio::spawn(async move {
@@ -241,7 +243,8 @@ impl Coordinator {
     /// Checks the flags and converts them to the coordinator's options.
     async fn options(&self) -> Result<muster_coordinator::Options, Failure> {
         if self.fallback_after_ms < 2 * self.detect_ms {
-            let (fallback_ms, detect_ms) = (self.fallback_after_ms, self.detect_ms);
+            let fallback_ms = self.fallback_after_ms;
+            let detect_ms = self.detect_ms;
             return Err(Failure::bad_input(format!(
                 "--fallback-after-ms {fallback_ms}: expected at least twice --detect-ms {detect_ms}, \
                  because a machine must miss its heartbeats before it is considered dead"

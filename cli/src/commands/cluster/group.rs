@@ -196,7 +196,8 @@ impl Restore {
             replaces_addresses: false,
         };
         let listen_address = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT));
-        let (backup, data) = (&self.backup, &self.data);
+        let backup = &self.backup;
+        let data = &self.data;
         let result = muster_coordinator::restore(
             backup,
             data,
@@ -205,7 +206,8 @@ impl Restore {
             &muster_job::resolver(),
         );
         let restored = result.map_err(|error| backup_failure(&error))?;
-        let (num_jobs, data) = (restored.num_jobs, self.data.display());
+        let num_jobs = restored.num_jobs;
+        let data = self.data.display();
         if !restored.open_jobs.is_empty() {
             eprint_line(&format!(
                 "warning: these jobs were queued or running in the backup: {}\nA job continues from \

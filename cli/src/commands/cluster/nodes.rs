@@ -84,17 +84,16 @@ impl Nodes {
 
 /// Explains why a worker is unhealthy.
 fn health_note(node: &v1::NodeView) -> Option<String> {
-    let (worker, failure) = (
-        &node.worker,
-        escape_control_chars(&node.health.as_ref()?.failure),
-    );
+    let worker = &node.worker;
+    let failure = escape_control_chars(&node.health.as_ref()?.failure);
     (!failure.is_empty())
         .then(|| format!("{worker} takes no new work until its health check passes: {failure}"))
 }
 
 /// Explains a drain that has a reason.
 fn drain_note(node: &v1::NodeView) -> Option<String> {
-    let (worker, reason) = (&node.worker, &node.drain_reason);
+    let worker = &node.worker;
+    let reason = &node.drain_reason;
     if !node.operator_reason.is_empty() {
         return Some(format!("{worker} was drained: {}", node.operator_reason));
     }

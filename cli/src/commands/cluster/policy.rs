@@ -210,7 +210,8 @@ fn read_policy(path: &Path) -> Result<String, Failure> {
             "{name}: {problem}; expected a policy file, as in `muster policy set --help`"
         ))
     };
-    let (limit, mut bytes) = (JobDraft::MAX_BYTES as u64 + 1, Vec::new());
+    let limit = JobDraft::MAX_BYTES as u64 + 1;
+    let mut bytes = Vec::new();
     std::fs::File::open(path)
         .and_then(|file| file.take(limit).read_to_end(&mut bytes))
         .map_err(|error| invalid(&error))?;

@@ -101,7 +101,8 @@ impl Fork {
 
     /// Returns the most recently abandoned checkpoint of the step.
     fn find_abandoned(&self, ledger: &v1::LedgerReply) -> Result<v1::Manifest, Failure> {
-        let (name, step) = (&self.job, self.step);
+        let name = &self.job;
+        let step = self.step;
         let mut abandoned = ledger.branches.iter().flat_map(|record| &record.abandoned);
         abandoned
             .rfind(|it| it.step == step)
@@ -116,10 +117,8 @@ impl Fork {
 
     /// Refuses a program that has no way to choose other output files than its parent.
     fn check_outputs(&self, parent: &JobSpec, fork: &JobSpec) -> Result<(), Failure> {
-        let (name, keys) = (
-            &self.job,
-            [COMMAND_KEY, "program.folder", "program.variables"],
-        );
+        let name = &self.job;
+        let keys = [COMMAND_KEY, "program.folder", "program.variables"];
         if !fork.is_program() || self.same_outputs {
             return Ok(());
         }

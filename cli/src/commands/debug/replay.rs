@@ -128,7 +128,8 @@ impl Replay {
     }
 
     fn check_options(&self, job: &JobRecord) -> Result<(), String> {
-        let (name, spec) = (&job.name, &job.spec);
+        let name = &job.name;
+        let spec = &job.spec;
         if self.pdb && !spec.is_program() {
             return Err(format!(
                 "job {name} trains a built-in model, which has no Python code; remove --pdb"
@@ -177,7 +178,8 @@ fn summarize(replayed: &Replayed) -> Vec<String> {
             "{reason}, so only the samples are certain to be exact"
         ));
     }
-    let (by_digest, by_loss) = (replayed.num_by_digest, replayed.num_by_loss);
+    let by_digest = replayed.num_by_digest;
+    let by_loss = replayed.num_by_loss;
     let mut add = |count: u64, result: &str| {
         lines.extend((count > 0).then(|| format!("{}: {result}", format_count(count, "step"))));
     };

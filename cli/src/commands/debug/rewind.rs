@@ -83,7 +83,9 @@ impl Rewind {
 
     /// Returns the job's new value of `train.skip_steps`.
     fn skips(&self, source: &Source) -> Result<Vec<String>, Failure> {
-        let (name, to, view) = (&self.job, self.to, &source.job.view);
+        let name = &self.job;
+        let to = self.to;
+        let view = &source.job.view;
         let mut skips = source
             .job
             .spec

@@ -80,7 +80,8 @@ pub(super) async fn measure(
     client: &Client,
     typed: &[String],
 ) -> Result<v1::DiskUseReply, Failure> {
-    let (mut names, mut jobs) = (Names::new(client), Vec::new());
+    let mut names = Names::new(client);
+    let mut jobs = Vec::new();
     for name in typed {
         match names.resolve(name).await? {
             Target::Job => jobs.push(name.clone()),

@@ -140,7 +140,8 @@ pub(super) async fn change_each(
     }
     // Waiting jobs go first, or they would start on the devices of the jobs that are stopped.
     jobs.sort_by_key(|job| job.state != JobState::Queued);
-    let (mut num_changed, mut refusals) = (0, Vec::new());
+    let mut num_changed = 0;
+    let mut refusals = Vec::new();
     for v1::JobView { job, .. } in &jobs {
         match change(job).await {
             Ok(message) => {

@@ -353,7 +353,8 @@ impl Submit {
     }
 
     fn print(&self, reply: &v1::SubmitReply) {
-        let (job, step) = (&reply.job, reply.step);
+        let job = &reply.job;
+        let step = reply.step;
         print_lines([match reply.status() {
             status if self.json => {
                 let status = json::submitted(status);

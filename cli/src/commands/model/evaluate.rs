@@ -197,7 +197,8 @@ impl Evaluate {
         partial_results: Vec<Evaluation>,
         prepared: Prepared,
     ) -> Outcome {
-        let (evaluation, card) = (Evaluation::merge(partial_results, self.worst), model.card());
+        let evaluation = Evaluation::merge(partial_results, self.worst);
+        let card = model.card();
         for warning in &evaluation.warnings {
             eprint_line(&format!("warning: {warning}"));
         }

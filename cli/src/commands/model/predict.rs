@@ -39,7 +39,8 @@ pub(crate) struct Predict {
 
 impl Predict {
     pub(crate) fn run(self) -> Outcome {
-        let (model, mut out) = (self.model.open()?, ModelOutput::new());
+        let model = self.model.open()?;
+        let mut out = ModelOutput::new();
         let data = muster_job::local_data(&self.data)?;
         let output_format = OutputFormat {
             is_json: self.json,

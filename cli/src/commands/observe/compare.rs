@@ -29,7 +29,8 @@ pub(crate) struct Compare {
 
 impl Compare {
     pub(crate) async fn run(self) -> Outcome {
-        let (steps, mut settings) = (self.locator.load_steps(&self.jobs).await?, Vec::new());
+        let steps = self.locator.load_steps(&self.jobs).await?;
+        let mut settings = Vec::new();
         for job in &self.jobs {
             settings.push(self.load_settings(job).await?);
         }

@@ -28,7 +28,8 @@ impl CurvePoller {
         let curves = Arc::<Mutex<Curves>>::default();
         let shared = Arc::clone(&curves);
         let poller = tokio::spawn(async move {
-            let (source, mut latest) = (CurveSource::Job(job), Curves::default());
+            let source = CurveSource::Job(job);
+            let mut latest = Curves::default();
             loop {
                 // While there is no leader, keep the last known curves.
                 if latest.update(&client, &source).await.is_ok() {

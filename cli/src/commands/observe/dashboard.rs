@@ -67,7 +67,8 @@ impl DashboardCommand {
                 "--port {port}: cannot listen on this port: {error}"
             ))
         })?;
-        let (address, key) = (listener.local_addr()?, secret()?);
+        let address = listener.local_addr()?;
+        let key = secret()?;
         print_lines([format!("http://{address}/#key={key}")]);
         let parser_client = client.clone();
         let write_access = WriteAccess {
@@ -285,7 +286,8 @@ pub(crate) async fn serve_metrics(
             "--metrics {address}: cannot listen on this address: {error}"
         ))
     })?;
-    let (worker, machine) = (worker.name.clone(), worker.machine.subscribe());
+    let machine = worker.machine.subscribe();
+    let worker = worker.name.clone();
     // The metric names are fixed and valid, so encoding is not expected to fail.
     let encode_metrics =
         move || metrics::render_worker(&worker, &machine.borrow()).unwrap_or_default();

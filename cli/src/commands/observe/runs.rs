@@ -47,7 +47,8 @@ impl Runs {
             .filter(|view| self.matches_prefix(view))
         {
             if self.locator.is_running_locally(&view.job) {
-                (view.state, view.reason) = (JobState::Running.to_string(), String::new());
+                view.state = JobState::Running.to_string();
+                view.reason = String::new();
             }
             runs.push(summarize(
                 "local",
@@ -108,10 +109,8 @@ fn summarize(
         submitted_ms,
         ..
     } = view;
-    let (metrics, settings) = (
-        outcome.unwrap_or_default().metrics,
-        settings.unwrap_or_default(),
-    );
+    let metrics = outcome.unwrap_or_default().metrics;
+    let settings = settings.unwrap_or_default();
     (
         submitted_ms,
         RunSummary {

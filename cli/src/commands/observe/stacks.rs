@@ -42,7 +42,8 @@ impl Stacks {
             ..v1::LogsRequest::default()
         };
         // Skip the existing log lines.
-        let (mut existing, mut from) = (client.logs(request.clone()), 0);
+        let mut existing = client.logs(request.clone());
+        let mut from = 0;
         while let Some(line) = existing.next().await? {
             from = line.seq + 1;
         }

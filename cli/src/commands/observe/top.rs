@@ -70,7 +70,8 @@ fn spawn_event_reader() -> mpsc::Receiver<Event> {
 
 async fn run_event_loop(terminal: &mut ratatui::DefaultTerminal, client: &Client) -> Outcome {
     let overview = Overview::start(client.clone());
-    let (mut updates, mut keys) = (overview.subscribe(), spawn_event_reader());
+    let mut updates = overview.subscribe();
+    let mut keys = spawn_event_reader();
     let mut screen = Screen::default();
     let mut ticks = tokio::time::interval(Duration::from_millis(500));
     loop {
@@ -199,10 +200,8 @@ impl Screen {
         if let Some(error) = self.cluster["error"].as_str() {
             return Line::from(error.to_owned()).red();
         }
-        let (workers, members) = (
-            json_array(&self.cluster, "workers"),
-            json_array(&self.cluster["group"], "members"),
-        );
+        let workers = json_array(&self.cluster, "workers");
+        let members = json_array(&self.cluster["group"], "members");
         let count = |state: JobState| {
             let jobs = self.jobs.iter();
             jobs.filter(|job| job["state"] == state.as_str()).count()
@@ -321,7 +320,8 @@ impl Screen {
             .points("samples/s")
             .last()
             .map_or(0.0, |(_, speed)| *speed);
-        let (step, total) = (json_u64(&job["step"]), json_u64(&job["total_steps"]));
+        let step = json_u64(&job["step"]);
+        let total = json_u64(&job["total_steps"]);
         let total = match total {
             0 => String::new(),
             total => format!(" of {total}"),

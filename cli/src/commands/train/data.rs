@@ -165,7 +165,8 @@ pub(crate) fn label_value(report: &Inspection) -> Option<String> {
     let [index] = report.labels[..] else {
         return None;
     };
-    let (number, label) = (index + 1, report.columns.get(index)?);
+    let number = index + 1;
+    let label = report.columns.get(index)?;
     // A job file treats numbers, `first` and `last` as positions, not as names.
     let name = label.name.as_str();
     let is_position = name.parse::<f64>().is_ok() || ["first", "last"].contains(&name);

@@ -49,7 +49,8 @@ impl Train {
             .map(|job| self.max_concurrency(job, num_cores))
             .fold(jobs.len(), usize::min);
         eprint_line(&format!("{} runs, {concurrency} at a time", jobs.len()));
-        let (mut signals, stop) = (Signals::new()?, CancellationToken::new());
+        let mut signals = Signals::new()?;
+        let stop = CancellationToken::new();
         let mut summaries = vec![
             RunSummary {
                 state: NOT_STARTED.to_owned(),
@@ -57,16 +58,15 @@ impl Train {
             };
             jobs.len()
         ];
-        let (mut waiting, mut running) = (jobs.iter().enumerate(), JoinSet::new());
+        let mut waiting = jobs.iter().enumerate();
+        let mut running = JoinSet::new();
         loop {
             while running.len() < concurrency
                 && !stop.is_cancelled()
                 && let Some((index, job)) = waiting.next()
             {
-                let (run, stop) = (
-                    self.start(job, num_cores / concurrency as u32)?,
-                    stop.clone(),
-                );
+                let run = self.start(job, num_cores / concurrency as u32)?;
+                let stop = stop.clone();
                 running.spawn(async move { (index, run.wait(stop.cancelled()).await) });
             }
             tokio::select! {
@@ -181,7 +181,8 @@ impl Train {
     /// Prints the runs, best first, and returns the sweep's outcome.
     fn report_results(&self, jobs: &[Variant], mut summaries: Vec<RunSummary>) -> Outcome {
         for (summary, job) in summaries.iter_mut().zip(jobs) {
-            (summary.job, summary.location) = (job.request.job.spec.name.to_string(), "local");
+            summary.job = job.request.job.spec.name.to_string();
+            summary.location = "local";
             summary.settings = job.values.iter().cloned().collect();
         }
         let mut metrics = jobs

@@ -194,8 +194,9 @@ impl PlanReport<'_> {
             0 => format_bytes(host),
             _ => format!("{} host, {} GPU", format_bytes(host), format_bytes(device)),
         };
-        let (model, best, memory_limit) =
-            (self.model, &self.choice.best, self.resources.min_memory());
+        let model = self.model;
+        let best = &self.choice.best;
+        let memory_limit = self.resources.min_memory();
         let mut text = format!(
             "parameters: {}; ranks: {}, each with {}; links: {}/s\n\n",
             format_bytes(model.parameter_bytes()),

@@ -37,7 +37,8 @@ pub(crate) fn variants(
     job: &JobArguments,
     runs_dir: &Path,
 ) -> Result<(String, Vec<Variant>), Failure> {
-    let (text, mut printed) = (job.text()?, BTreeSet::new());
+    let text = job.text()?;
+    let mut printed = BTreeSet::new();
     let fixed: Vec<String> = job
         .set
         .iter()

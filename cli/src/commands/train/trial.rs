@@ -217,7 +217,8 @@ fn read_records<R: DeserializeOwned>(file: &Path) -> io::Result<Vec<R>> {
 
 /// Waits until the files in `folder` have not grown for `timeout`.
 async fn wait_for_stall(folder: &Path, timeout: Duration) {
-    let (mut last_size, mut last_change) = (0, Instant::now());
+    let mut last_size = 0;
+    let mut last_change = Instant::now();
     while last_change.elapsed() < timeout {
         tokio::time::sleep(POLL_INTERVAL).await;
         let files = fs::read_dir(folder).into_iter().flatten().flatten();
@@ -225,7 +226,8 @@ async fn wait_for_stall(folder: &Path, timeout: Duration) {
             .filter_map(|file| Some(file.metadata().ok()?.len()))
             .sum();
         if size != last_size {
-            (last_size, last_change) = (size, Instant::now());
+            last_size = size;
+            last_change = Instant::now();
         }
     }
 }

@@ -126,7 +126,8 @@ pub(super) async fn connect(
             // A refusal is not authenticated, so it counts only if no other port has the first
             // task.
             if let Some(refusal) = refusal {
-                let (step, reason) = (&task.step, refusal.describe("this node"));
+                let step = &task.step;
+                let reason = refusal.describe("this node");
                 return Err(Failure::bad_input(format!(
                     "cannot join step {step}: {reason}"
                 )));

@@ -74,7 +74,8 @@ impl Follower {
         let workers_dir = state.join(WORKERS_DIR);
         remove_expired_folders(&workers_dir);
         let folder = workers_dir.join(&self.run_name);
-        let (mut current, mut worker) = (RunState::default(), None::<Worker>);
+        let mut current = RunState::default();
+        let mut worker = None::<Worker>;
         let mut leave_at = None;
         // If this write fails, the next read detects the broken connection.
         let _ = self.connection.send(&self.name).await;
@@ -168,7 +169,8 @@ impl Follower {
             output.follow(&client, &settings.job).await;
         }
         let slots = local.map_or(settings.slots, |local| local.num_ranks);
-        let (slots, threads) = (slots.to_string(), settings.threads.to_string());
+        let slots = slots.to_string();
+        let threads = settings.threads.to_string();
         let gpus = self.gpus(settings)?;
         let arguments = ["--devices", &slots, "--threads", &threads, "--gpus", &gpus];
         let token = tokens.worker.as_deref();
@@ -255,7 +257,8 @@ pub(super) fn command_difference(own: &[String], first: &[String]) -> Option<Str
         }
         arguments
     };
-    let (own, first) = (arguments(own), arguments(first));
+    let own = arguments(own);
+    let first = arguments(first);
     (own != first)
         .then(|| format!("the program's arguments are {own:?}, but {first:?} on the first node"))
 }

@@ -215,7 +215,8 @@ mod tests {
     async fn verdicts(first: &Trust, other: &Trust) -> [Option<Verdict>; 2] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).await;
-        let (near, far) = (near.unwrap(), listener.accept().await.unwrap().0);
+        let near = near.unwrap();
+        let far = listener.accept().await.unwrap().0;
         let answer = async { first.answer("7.0", &mut Connection::new(far)).await.ok() };
         let greet = async { other.greet("7.0", &mut Connection::new(near)).await.ok() };
         tokio::join!(answer, greet).into()
@@ -243,7 +244,8 @@ mod tests {
             files.write();
             Trust::Files(files)
         };
-        let (here, elsewhere) = (here.path(), elsewhere.path());
+        let here = here.path();
+        let elsewhere = elsewhere.path();
         let refused = Some(Err(Refusal::MissingKeyFile));
         for (first, other, expected) in [
             (true, (here, true), [Some(Ok(true)); 2]),
@@ -252,7 +254,8 @@ mod tests {
             (true, (elsewhere, false), [refused; 2]),
             (false, (elsewhere, true), [None, refused]),
         ] {
-            let (first, other) = (trust(here, first), trust(other.0, other.1));
+            let first = trust(here, first);
+            let other = trust(other.0, other.1);
             assert_eq!(verdicts(&first, &other).await, expected);
         }
     }

@@ -67,7 +67,8 @@ impl<T: DeserializeOwned + Send + 'static> Listener<T> {
                 if pending.len() >= MAX_HANDSHAKES {
                     pending.pop_front();
                 }
-                let (handshakes, sender) = (Arc::clone(&handshakes), sender.clone());
+                let handshakes = Arc::clone(&handshakes);
+                let sender = sender.clone();
                 pending.push_back(AbortOnDropHandle::new(tokio::spawn(async move {
                     let peer = handshakes.perform(stream, from.ip().to_canonical());
                     if let Ok(Some(peer)) = timeout(CONNECT_TIMEOUT, peer).await {

@@ -147,7 +147,8 @@ async fn own_address(host: &str) -> Option<IpAddr> {
 
 /// Listens if this is the first node, and otherwise joins the first node.
 async fn find_role(options: &NodeOptions, trust: &Trust, hello: &Hello) -> Result<Role, Failure> {
-    let (start, endpoint) = (Instant::now(), options.endpoint());
+    let start = Instant::now();
+    let endpoint = options.endpoint();
     let is_first = options.rank.map(|rank| rank == 0).or(options.is_host);
     let refused = |reason: String| Failure::bad_input(format!("cannot join {endpoint}: {reason}"));
     let mut notice = None;

@@ -98,7 +98,8 @@ impl Rendezvous {
                     Err(failure) => {
                         let error = format!("cannot admit worker {worker:?}: {}", failure.text);
                         eprint_line(&format!("warning: {error}"));
-                        (state.error, state.code) = (Some(error), Some(1));
+                        state.error = Some(error);
+                        state.code = Some(1);
                     }
                 }
             }

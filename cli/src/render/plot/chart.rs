@@ -64,7 +64,8 @@ pub(crate) fn scatter(points: &[(f64, f64)]) -> String {
 
 pub(crate) fn histogram(values: &[f64], label: &str) -> String {
     let [min, max] = range(values.iter().copied());
-    let (mut counts, bin_width) = ([0_u32; NUM_BINS], (max - min) / NUM_BINS as f64);
+    let mut counts = [0_u32; NUM_BINS];
+    let bin_width = (max - min) / NUM_BINS as f64;
     for value in values {
         counts[(((value - min) / bin_width) as usize).min(NUM_BINS - 1)] += 1;
     }
@@ -92,7 +93,8 @@ fn range(values: impl Iterator<Item = f64>) -> [f64; 2] {
 
 impl Chart {
     fn new(ranges: [[f64; 2]; 2], [x_label, y_label]: [&str; 2]) -> Self {
-        let ([left, right], [bottom, top]) = (X_PIXELS, Y_PIXELS);
+        let [left, right] = X_PIXELS;
+        let [bottom, top] = Y_PIXELS;
         let mut chart = Self {
             ranges,
             parts: Vec::new(),

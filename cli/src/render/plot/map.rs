@@ -75,12 +75,14 @@ pub(crate) fn svg(map: &Map, title: &str) -> String {
     const LEFT: f64 = 44.0;
     const TOP: f64 = 64.0;
     const LEGEND_STEPS: u32 = 40;
-    let (num_rows, num_columns) = (map.num_rows(), map.num_columns);
+    let num_rows = map.num_rows();
+    let num_columns = map.num_columns;
     // Cells with counts need room for their digits.
     let max_count = map.counts.iter().max();
     let min_side: f64 = max_count.map_or(4.0, |count| 8.0 * count.to_string().len() as f64 + 8.0);
     let side = (480.0 / num_rows.max(num_columns) as f64).clamp(min_side.min(64.0), 64.0);
-    let (side, position) = (side.floor(), |index: usize| index as f64);
+    let side = side.floor();
+    let position = |index: usize| index as f64;
     let bottom = TOP + side * position(num_rows);
     let width = (LEFT + side * position(num_columns) + 24.0).max(520.0);
     let height = bottom + 100.0;
@@ -110,7 +112,8 @@ pub(crate) fn svg(map: &Map, title: &str) -> String {
     parts.push(r#"<g fill="dimgray">"#.to_owned());
     let label_step = (30.0 / side).ceil() as usize;
     for index in (0..num_rows.max(num_columns)).step_by(label_step) {
-        let (offset, label) = (side * (position(index) + 0.5), index.to_string());
+        let offset = side * (position(index) + 0.5);
+        let label = index.to_string();
         parts
             .extend((index < num_rows).then(|| svg::text(LEFT - 8.0, TOP + offset, "end", &label)));
         let top = || svg::text(LEFT + offset, TOP - 12.0, "middle", &label);
@@ -121,7 +124,8 @@ pub(crate) fn svg(map: &Map, title: &str) -> String {
         let x = LEFT + 4.0 * f64::from(step);
         parts.push(rectangle(x, bottom + 20.0, 4.0, 14.0, fraction));
     }
-    let (right, [min, max]) = (LEFT + 4.0 * f64::from(LEGEND_STEPS), range(map).map(number));
+    let right = LEFT + 4.0 * f64::from(LEGEND_STEPS);
+    let [min, max] = range(map).map(number);
     let meaning = "mean distance to neighbouring cells";
     parts.push(svg::text(right + 12.0, bottom + 27.0, "start", meaning));
     parts.push(svg::text(LEFT, bottom + 46.0, "start", &min));

@@ -16,7 +16,9 @@ pub(crate) fn draw(curves: &[Curve]) -> String {
     let to_pixel = |value: f64, [min, max]: [f64; 2], [from, to]: [f64; 2]| {
         from + (to - from) * (value - min) / (max - min)
     };
-    let ([left, right], [bottom, top], height) = (X_PIXELS, Y_PIXELS, 440 + 20 * curves.len());
+    let [left, right] = X_PIXELS;
+    let [bottom, top] = Y_PIXELS;
+    let height = 440 + 20 * curves.len();
     let mut parts = vec![
         format!(
             r#"<svg xmlns="http://www.w3.org/2000/svg" width="800" height="{height}" viewBox="0 0 800 {height}" font-family="sans-serif" font-size="13">"#
@@ -41,10 +43,8 @@ pub(crate) fn draw(curves: &[Curve]) -> String {
         parts.push(text(left - 8.0, y, "end", &label));
     }
     for (index, (name, points)) in curves.iter().enumerate() {
-        let (color, dashes) = (
-            COLORS[index % COLORS.len()],
-            DASHES[index / COLORS.len() % DASHES.len()],
-        );
+        let color = COLORS[index % COLORS.len()];
+        let dashes = DASHES[index / COLORS.len() % DASHES.len()];
         let style = format!(
             r#"fill="none" stroke="{color}" stroke-dasharray="{dashes}" stroke-linecap="round""#
         );
@@ -55,10 +55,8 @@ pub(crate) fn draw(curves: &[Curve]) -> String {
                 to_pixel(value, values, Y_PIXELS)
             )
         });
-        let (line, width) = (
-            line.collect::<Vec<_>>().join(" "),
-            if points.len() == 1 { 8.0 } else { 1.5 },
-        );
+        let line = line.collect::<Vec<_>>().join(" ");
+        let width = if points.len() == 1 { 8.0 } else { 1.5 };
         parts.push(format!(
             r#"<polyline points="{line}" stroke-width="{width}" {style}/>"#
         ));

@@ -105,7 +105,8 @@ impl LearningCheck {
                 "the model predicts no better than the mean: r2 {r2:.2}; {GENERAL_ADVICE}"
             ));
         }
-        let (chance_loss, loss) = (self.chance_loss?, *metrics.get("loss")?);
+        let chance_loss = self.chance_loss?;
+        let loss = *metrics.get("loss")?;
         if loss < CHANCE_LEVEL_RATIO * chance_loss || self.has_learned(loss, chance_loss) {
             return None;
         }
@@ -133,10 +134,8 @@ impl LearningCheck {
 
     fn likely_cause(&self, chance_loss: f64) -> String {
         let rate = self.learning_rate;
-        let (min_loss, max_loss) = (
-            self.min_loss.unwrap_or_default(),
-            self.max_loss.unwrap_or_default(),
-        );
+        let min_loss = self.min_loss.unwrap_or_default();
+        let max_loss = self.max_loss.unwrap_or_default();
         let too_high = format!("optimizer.learning_rate = {rate} is likely too high");
         if min_loss.0 > 0.0 && min_loss.0 < LEARNED_RATIO * chance_loss {
             let (min_loss, step) = min_loss;

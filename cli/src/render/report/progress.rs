@@ -68,7 +68,8 @@ impl Progress {
 
     /// Formats the message next to the progress bar.
     pub(super) fn text(&self) -> String {
-        let (loss, rate) = (self.loss, self.samples_per_s);
+        let loss = self.loss;
+        let rate = self.samples_per_s;
         let text = format!("loss {loss:.4}  {rate:.0} samples/s");
         match self.remaining_s() {
             Some(remaining_s) => format!("{text}  {} left", format_duration(remaining_s)),
@@ -99,7 +100,8 @@ fn format_duration(seconds: f64) -> String {
     let largest = UNITS.iter().position(|(unit, _)| seconds >= *unit);
     let largest = largest.unwrap_or(UNITS.len() - 1);
     let (unit, name) = UNITS[largest];
-    let (number, rest) = (seconds / unit, seconds % unit);
+    let number = seconds / unit;
+    let rest = seconds % unit;
     match UNITS.get(largest + 1) {
         Some((unit, smaller_name)) if rest >= *unit => {
             format!("{number} {name} {} {smaller_name}", rest / unit)

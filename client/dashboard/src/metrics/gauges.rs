@@ -72,7 +72,8 @@ fn series(labels: BTreeMap<&str, String>, value: f64) -> proto::Metric {
         pair.set_value(value);
         pair
     });
-    let (mut series, mut gauge) = (proto::Metric::default(), proto::Gauge::default());
+    let mut series = proto::Metric::default();
+    let mut gauge = proto::Gauge::default();
     gauge.set_value(value);
     series.set_label(pairs.collect());
     series.set_gauge(gauge);

@@ -79,7 +79,8 @@ fn random_message(random: &mut impl FnMut(u64) -> u64) -> Message {
         });
     }
     if (message.msg_type == MessageType::MsgSnapshot) == (random(20) > 0) {
-        let (index, term) = (random_term_or_index(random), random_term_or_index(random));
+        let index = random_term_or_index(random);
+        let term = random_term_or_index(random);
         let mut ids = |max_len| {
             (0..random(max_len))
                 .map(|_| random(5))
@@ -87,7 +88,8 @@ fn random_message(random: &mut impl FnMut(u64) -> u64) -> Message {
         };
         let conf_state = eraftpb::ConfState::from((ids(4), ids(2)));
         let metadata = message.mut_snapshot().mut_metadata();
-        (metadata.index, metadata.term) = (index, term);
+        metadata.index = index;
+        metadata.term = term;
         metadata.set_conf_state(conf_state);
     }
     if random(10) == 0 {
@@ -118,7 +120,9 @@ fn arbitrary_messages_never_cause_a_panic() {
         state = mix(state);
         state % bound
     };
-    let (mut num_broken, mut num_leading, mut num_refused) = (0, 0, 0);
+    let mut num_broken = 0;
+    let mut num_leading = 0;
+    let mut num_refused = 0;
     for _ in 0..20_000 {
         let mut replica = match random(3) {
             0 => leader_with_a_proposal(),

@@ -17,7 +17,8 @@ impl Replica {
         outputs: &mut Vec<Output>,
     ) {
         let lagging = self.lagging_learners();
-        let (membership, local_id) = (&self.applied.membership, self.options.id);
+        let membership = &self.applied.membership;
+        let local_id = self.options.id;
         let rejection = self.not_leader_reason();
         let rejection =
             rejection.or_else(|| change::rejection_reason(change, membership, local_id, &lagging));

@@ -22,7 +22,8 @@ impl Replica {
             return;
         }
         if data.is_empty() || data.len() > check::MAX_PROPOSAL_BYTES {
-            let (len, max) = (data.len(), check::MAX_PROPOSAL_BYTES);
+            let len = data.len();
+            let max = check::MAX_PROPOSAL_BYTES;
             let reason = format!("a proposal must be 1 to {max} bytes, got {len}");
             outputs.push(Output::Dropped { request, reason });
             return;

@@ -149,7 +149,8 @@ fn leader_missing_a_committed_entry_stops_the_replica() {
     let log = vec![entry(1, 1, b"a"), entry(2, 1, b"b")];
     let mut replica = start(3, recovered(1, 2, log)).0;
     let mut conflicting = append(&[b"c"], 0);
-    (conflicting.term, conflicting.entries[0].term) = (2, 2);
+    conflicting.term = 2;
+    conflicting.entries[0].term = 2;
     let outputs = handle(&mut replica, from_peer(&conflicting));
     assert!(
         matches!(outputs.as_slice(), [Output::Broken { .. }]),

@@ -338,7 +338,8 @@ fn rejected_proposals_are_dropped_with_a_reason() {
 /// Returns the term 1 leader of a three-voter group, with proposal 8 uncommitted at index 2.
 pub(super) fn leader_with_a_proposal() -> Replica {
     let (mut replica, _) = start(3, Recovered::default());
-    let (mut outputs, mut num_ticks) = (Vec::new(), 0);
+    let mut outputs = Vec::new();
+    let mut num_ticks = 0;
     while !outputs
         .iter()
         .any(|output| matches!(output, Output::Send { .. }))

@@ -16,7 +16,8 @@ impl ClusterState {
         submission: &Submission,
         spec: &JobSpec,
     ) -> Result<(), Refusal> {
-        let (name, is_local) = (&spec.name, submission.has_no_processes);
+        let name = &spec.name;
+        let is_local = submission.has_no_processes;
         let refuse = |problem: &str| Err(Refusal::BadJob(format!("job {name} {problem}")));
         if submission.fresh || branch.from_step > branch.step {
             return refuse("cannot start from the requested checkpoint");
@@ -62,7 +63,8 @@ impl ClusterState {
 
     /// Creates a job that starts from a copy of another job's checkpoint.
     pub(super) fn fork(&mut self, branch: Branch, submission: Submission, spec: JobSpec) -> Effect {
-        let (name, from) = (spec.name.clone(), branch.from_step);
+        let name = spec.name.clone();
+        let from = branch.from_step;
         let mut job = new_job(spec, self.stamp_ms);
         job.ids = submission.new_id.map(Into::into);
         if let Some(found) = submission.found {
@@ -86,7 +88,9 @@ impl ClusterState {
         submission: Submission,
         spec: JobSpec,
     ) -> CommandResult {
-        let (name, from, stamp_ms) = (spec.name.clone(), branch.from_step, self.stamp_ms);
+        let name = spec.name.clone();
+        let from = branch.from_step;
+        let stamp_ms = self.stamp_ms;
         let job = self.job_mut(&name)?;
         let Some((ids, new_id)) = job.ids.as_mut().zip(submission.new_id) else {
             return Err(Refusal::BadJob(format!(

@@ -137,7 +137,8 @@ impl Job {
         manifests.sort_by_key(|manifest| manifest.step);
         manifests.dedup_by_key(|manifest| manifest.step);
         for manifest in &mut manifests {
-            (manifest.history, manifest.generation) = (Manifest::IMPORTED, Generation(0));
+            manifest.history = Manifest::IMPORTED;
+            manifest.generation = Generation(0);
         }
         self.manifests = manifests;
         self.drop_excess_checkpoints();

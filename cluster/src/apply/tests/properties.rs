@@ -189,7 +189,8 @@ impl Action {
 /// Returns each job's counters that must never decrease.
 fn counters(state: &ClusterState) -> BTreeMap<JobName, (History, Generation, u64, usize)> {
     let counters = |job: &Job| {
-        let (submissions, worlds) = (job.num_submissions, job.ledger.len());
+        let submissions = job.num_submissions;
+        let worlds = job.ledger.len();
         (job.history, job.generation, submissions, worlds)
     };
     let jobs = state.jobs.iter();

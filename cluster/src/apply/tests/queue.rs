@@ -87,7 +87,8 @@ fn job_limit_counts_the_open_jobs_of_one_user() {
     assert!(!is_accepted(state, "c", "user=ann"));
     assert!(is_accepted(state, "b", "user=ann"));
     assert!(is_accepted(state, "c", "user=anna"));
-    let (job, reason) = (job("a"), StopReason::Cancelled);
+    let job = job("a");
+    let reason = StopReason::Cancelled;
     apply(state, Command::Stop { job, reason }).unwrap();
     assert!(is_accepted(state, "c", "user=ann"));
 }
@@ -106,7 +107,8 @@ fn resubmission_changes_the_priority_only_if_it_names_one() {
 fn job_can_be_resubmitted_after_the_array_that_it_waited_for_is_removed() {
     let state = &mut ClusterState::default();
     let cancel = |state: &mut ClusterState, name| {
-        let (job, reason) = (job(name), StopReason::Cancelled);
+        let job = job(name);
+        let reason = StopReason::Cancelled;
         apply(state, Command::Stop { job, reason }).unwrap();
     };
     let members = ["prep-0", "prep-1"];

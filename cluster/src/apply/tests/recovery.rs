@@ -42,7 +42,8 @@ impl Cluster {
     /// Submits the job, and returns the step at which it starts.
     fn submit(&mut self, settings: &[&str], id: JobId, found: Option<FoundCheckpoints>) -> u64 {
         let command = submit_with("a", settings, |submission| {
-            (submission.new_id, submission.found) = (Some(id), found.map(Box::new));
+            submission.new_id = Some(id);
+            submission.found = found.map(Box::new);
         });
         self.apply(command).unwrap();
         self.job().committed_step().0
@@ -51,13 +52,15 @@ impl Cluster {
     fn start_over(&mut self, settings: &[&str]) {
         self.cancel();
         let command = submit_with("a", settings, |it| {
-            (it.new_id, it.fresh) = (Some(SECOND), true);
+            it.new_id = Some(SECOND);
+            it.fresh = true;
         });
         self.apply(command).unwrap();
     }
 
     fn cancel(&mut self) {
-        let (job, reason) = (job("a"), StopReason::Cancelled);
+        let job = job("a");
+        let reason = StopReason::Cancelled;
         self.apply(Command::Stop { job, reason }).unwrap();
     }
 
@@ -72,7 +75,8 @@ impl Cluster {
     }
 
     fn adopt(&mut self, found: FoundCheckpoints) -> CommandResult {
-        let (job, found) = (job("a"), Box::new(found));
+        let job = job("a");
+        let found = Box::new(found);
         self.apply(Command::Recovery(RecoveryCommand::AdoptCheckpoints {
             job,
             found,
@@ -106,7 +110,8 @@ fn new_job_resumes_from_another_users_checkpoint_only_if_it_names_the_folder() {
         (ALICE, &["user=bob", "checkpoint.folder=/"], 900),
         (&["user="], &["user=bob"], 900),
     ] {
-        let (mut cluster, found) = (Cluster::default(), found(writer, FIRST, 900));
+        let mut cluster = Cluster::default();
+        let found = found(writer, FIRST, 900);
         assert_eq!(
             cluster.submit(settings, SECOND, Some(found)),
             expected,
@@ -213,7 +218,8 @@ fn world_that_starts_from_a_checkpoint_adopted_during_the_previous_one_says_so()
     super::start(&mut cluster.0, "a", false).unwrap();
     let world = cluster.job().ledger[0].clone();
     let mut lost = found(ALICE, FIRST, 900);
-    (lost.manifests[0].history, lost.manifests[0].generation) = (world.history, world.generation);
+    lost.manifests[0].history = world.history;
+    lost.manifests[0].generation = world.generation;
     lost.provenance.stamp_ms = world.stamp_ms;
     assert_eq!(cluster.adopt(lost), Ok(Effect::Registered));
     for is_first_world in [true, false] {

@@ -90,7 +90,8 @@ fn job_resumes_with_new_settings_and_the_ledger_lists_them() {
     apply(&mut state, finish("a", 3, OutcomeKind::Interrupted)).unwrap();
     for incompatible in ["train.seed=9", "model.width=9"] {
         let refusal = submit_as(&mut state, &[LOWER_RATE, incompatible], |_| {}).unwrap_err();
-        let (refusal, key) = (refusal.to_string(), incompatible.split('=').next().unwrap());
+        let refusal = refusal.to_string();
+        let key = incompatible.split('=').next().unwrap();
         assert!(
             refusal.contains(&format!("different settings: {key} changed from")),
             "{refusal}"
@@ -144,7 +145,8 @@ fn running_job_accepts_new_settings_only_if_no_process_is_alive() {
     let fresh_start = |submission: &mut Submission| submission.fresh = true;
     submit_as(&mut state, &[], fresh_start).unwrap_err();
     let response = submit_as(&mut state, &[], |submission| {
-        (submission.fresh, submission.has_no_processes) = (true, true);
+        submission.fresh = true;
+        submission.has_no_processes = true;
     });
     assert_eq!(response, queued(0));
 }
@@ -220,7 +222,8 @@ fn job_without_known_checkpoints_resumes_from_checkpoints_on_disk() {
     let submit_found = |overrides: &[&str], found: Option<Box<FoundCheckpoints>>, fresh| {
         let mut state = ClusterState::default();
         let response = submit_as(&mut state, overrides, |submission| {
-            (submission.found, submission.fresh) = (found, fresh);
+            submission.found = found;
+            submission.fresh = fresh;
         });
         (state, response)
     };
@@ -282,7 +285,8 @@ fn log_written_under_legacy_rules_replays_to_the_same_state() {
     let changed = matches!(refusal, Refusal::IdentityMismatch { .. });
     assert!(changed, "{refusal}");
     let fresh = submit_as(&mut state, &[LOWER_RATE], |submission| {
-        (submission.fresh, submission.rules_version) = (true, 0);
+        submission.fresh = true;
+        submission.rules_version = 0;
     });
     assert_eq!(fresh, queued(0));
     start(&mut state, "a", true).unwrap();
@@ -400,7 +404,8 @@ fn resumed_job_keeps_its_checkpoint_interval_unless_another_is_set() {
     ] {
         let setting = format!("checkpoint.every={interval}");
         submit_as(&mut state, &[&setting], |submission| {
-            (submission.fresh, submission.has_no_processes) = (is_fresh, true);
+            submission.fresh = is_fresh;
+            submission.has_no_processes = true;
         })
         .unwrap();
         let checkpoint = &state.jobs[&job("a")].spec.checkpoint;

@@ -136,7 +136,8 @@ impl DraftReader<'_> {
                 self.value(&setting.path, &item, location);
             } else if let Some(section) = self.schema.section(&setting.path) {
                 let example = section.names().first().map(|name| section.path(name));
-                let (path, example) = (section.name, example.unwrap_or_default());
+                let path = section.name;
+                let example = example.unwrap_or_default();
                 self.error.push(
                     &location,
                     format!("{path} is a section; set one of its keys, e.g. --set {example}=..."),
@@ -236,14 +237,17 @@ fn read_strings(item: &Item) -> Option<Vec<String>> {
 
 /// Returns the message for a value whose type no key at `path` accepts.
 fn wrong_type(path: &str, keys: &[&Key], item: &Item) -> String {
-    let (mut expected, mut lines) = (Vec::new(), Vec::new());
+    let mut expected = Vec::new();
+    let mut lines = Vec::new();
     for key in keys {
         if !expected.contains(&key.kind.type_description()) {
             expected.push(key.kind.type_description());
             lines.push(key.example_line());
         }
     }
-    let (found, expected, line) = (describe(item), expected.join(" or "), lines.join(" or "));
+    let found = describe(item);
+    let expected = expected.join(" or ");
+    let line = lines.join(" or ");
     format!("{path} is {found}; expected {expected}, e.g. {line}")
 }
 

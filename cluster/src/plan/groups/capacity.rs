@@ -19,7 +19,8 @@ pub(in crate::plan) struct Sizes {
 
 impl Sizes {
     pub(in crate::plan) fn new(running: &RunningJob<'_>, world: &World, groups: GroupSpec) -> Self {
-        let (num_ranks, (min, max)) = (world.ranks.len() as u32, running.bounds());
+        let num_ranks = world.ranks.len() as u32;
+        let (min, max) = running.bounds();
         let group = groups.size_in(num_ranks) as usize;
         // A world is below `workers.min` after it has lost a group.
         let min = min.min(group.max(groups.num_members(num_ranks) as usize));

@@ -22,7 +22,8 @@ pub(in crate::plan) fn pack<'a, T>(
 
 /// Splits items by a key, in the order in which the keys first occur.
 fn split_by<T, K: Ord>(items: Vec<T>, key: impl Fn(&T) -> K) -> Vec<Vec<T>> {
-    let (mut indices, mut parts) = (BTreeMap::new(), Vec::new());
+    let mut indices = BTreeMap::new();
+    let mut parts = Vec::new();
     for item in items {
         let index = *indices.entry(key(&item)).or_insert_with(|| {
             parts.push(Vec::new());
@@ -34,7 +35,8 @@ fn split_by<T, K: Ord>(items: Vec<T>, key: impl Fn(&T) -> K) -> Vec<Vec<T>> {
 }
 
 fn whole_groups_first<T>(parts: Vec<Vec<T>>, group_size: usize) -> Vec<T> {
-    let (mut ordered, mut remainders) = (Vec::new(), Vec::new());
+    let mut ordered = Vec::new();
+    let mut remainders = Vec::new();
     for mut part in parts {
         remainders.extend(part.split_off(part.len() - part.len() % group_size));
         ordered.extend(part);

@@ -46,7 +46,8 @@ fn find_change(
     observed: &ObservedWorld,
     sizes: Sizes,
 ) -> Option<Change> {
-    let (num_ranks, ready) = (world.ranks.len(), running.ready_standbys());
+    let num_ranks = world.ranks.len();
+    let ready = running.ready_standbys();
     let leaving: Vec<_> = world
         .ranks
         .iter()

@@ -69,7 +69,8 @@ pub(in crate::plan) fn arrange<'a>(
 /// Orders the members of the groups that start anew.
 fn fill_groups(members: Vec<Candidate<'_>>, shape: Shape) -> Vec<Candidate<'_>> {
     let mut slots = vec![None; members.len()];
-    let (mut new_groups, mut unplaced) = (BTreeMap::new(), Vec::new());
+    let mut new_groups = BTreeMap::new();
+    let mut unplaced = Vec::new();
     let old_position = |member: &Candidate<'_>| member.rank.map(|rank| rank % shape.old_size);
     for member in members {
         let index = member

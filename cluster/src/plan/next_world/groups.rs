@@ -65,7 +65,8 @@ pub(in crate::plan) fn decide<'a>(
 
 impl<'a> NextWorld<'a> {
     fn decide_groups(&self, state: &SurvivingState, sizes: Sizes) -> Verdict {
-        let (job, num_without_progress) = (self.running.job, self.num_without_progress());
+        let job = self.running.job;
+        let num_without_progress = self.num_without_progress();
         if let Some(wait) = self.back_off(num_without_progress, NUM_IMMEDIATE_RETRIES) {
             return wait;
         }

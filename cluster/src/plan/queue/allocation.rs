@@ -303,7 +303,8 @@ impl<'a> Allocation<'a> {
         let group = self.jobs[job].seats[index].group;
         let num_before = self.num_tallied_on_worker(group);
         let job = &mut self.jobs[job];
-        let (account, seat) = (&mut self.accounts[job.account], job.seats[index]);
+        let account = &mut self.accounts[job.account];
+        let seat = job.seats[index];
         job.num_held = job.num_held.saturating_add_signed(change);
         account.num_held = account.num_held.saturating_add_signed(change);
         if let Some(group) = seat.group {

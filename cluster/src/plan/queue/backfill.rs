@@ -69,7 +69,8 @@ impl Reservations {
             start_ms: None,
             num_extra: 0,
         };
-        let (mark, purpose) = (allocation.mark(), Purpose::StartLater(job));
+        let mark = allocation.mark();
+        let purpose = Purpose::StartLater(job);
         // If only the minimum run time is in the way, nothing may start: a new job would get its
         // own minimum run time.
         let is_imminent = victims.make_room(allocation, Claim { purpose, ..claim });
@@ -94,7 +95,8 @@ impl Reservations {
             for (deadline_ms, num_held) in holders {
                 num_available += num_held;
                 if let Some(num_extra) = num_available.checked_sub(claim.num_devices) {
-                    (reservation.start_ms, reservation.num_extra) = (Some(deadline_ms), num_extra);
+                    reservation.start_ms = Some(deadline_ms);
+                    reservation.num_extra = num_extra;
                     break;
                 }
             }
@@ -191,7 +193,8 @@ impl Reservations {
 impl Reservation {
     /// Whether a job returns its new devices in time, or need not respect the reservation.
     fn is_unaffected_by(&self, allocation: &Allocation<'_>, job: JobId, purpose: Purpose) -> bool {
-        let (holder, other) = (&allocation.jobs[self.job], &allocation.jobs[job]);
+        let holder = &allocation.jobs[self.job];
+        let other = &allocation.jobs[job];
         let times = other.deadline_ms.zip(self.start_ms);
         let can_be_shrunk = || {
             let claim = Claim {

@@ -26,12 +26,15 @@ pub(super) fn add_all<'a, 'j: 'a>(
     inventory: &mut Inventory<'a>,
     decisions: &mut [Decision<'j>],
 ) {
-    let (policy, now_ms) = (allocation.policy, allocation.now_ms);
+    let policy = allocation.policy;
+    let now_ms = allocation.now_ms;
     let (accounts, account_ids) = add_accounts(allocation, decisions);
     allocation.jobs.reserve(decisions.len());
-    let (mut known_sets, no_sets) = (BTreeMap::new(), DeviceSets::default());
+    let mut known_sets = BTreeMap::new();
+    let no_sets = DeviceSets::default();
     for (index, decision) in decisions.iter_mut().enumerate() {
-        let (job, is_active) = (decision.job, decision.action == Action::Unrestricted);
+        let job = decision.job;
+        let is_active = decision.action == Action::Unrestricted;
         let account = account_ids[index];
         let remaining_ms = |limit_ms: u64| limit_ms.saturating_sub(job.queue.run_ms(now_ms));
         let deadline_ms = (job.spec.queue.time_limit_ms)
@@ -68,7 +71,8 @@ pub(super) fn add_all<'a, 'j: 'a>(
             expected_end_ms: deadline_ms,
             suspended: None,
         };
-        let (account, rooms) = (&mut allocation.accounts[account], &mut allocation.rooms);
+        let account = &mut allocation.accounts[account];
+        let rooms = &mut allocation.rooms;
         match &job.world {
             None if is_active => {
                 let demand = Demand::new(job, inventory.cluster.2);
@@ -131,7 +135,8 @@ fn add_accounts<'a>(
         let name = account_name(policy, &job.spec.owner, policy.team_of(&job.spec));
         names[turn.precedence as usize] = (name, index);
     }
-    let (mut accounts, mut ids) = (BTreeMap::new(), vec![0; decisions.len()]);
+    let mut accounts = BTreeMap::new();
+    let mut ids = vec![0; decisions.len()];
     for (name, index) in names {
         ids[index] = *accounts.entry(name).or_insert_with(|| {
             allocation.accounts.push(new_account(policy, name));
@@ -210,7 +215,8 @@ fn sets_to_start_in<'a>(
     inventory: &mut Inventory<'a>,
     job: &'a Job,
 ) -> Result<DeviceSets<'a>, Action> {
-    let (cluster, min) = (inventory.cluster, job.spec.workers.min);
+    let cluster = inventory.cluster;
+    let min = job.spec.workers.min;
     let (kind, _) = choose_kind(cluster, job, job.class_of_checkpoint(), inventory.clock);
     let size = job.spec.resources().devices_per_process();
     let all = inventory.sets_for(job, kind);
@@ -237,7 +243,8 @@ fn sets_to_start_in<'a>(
         // The placement explains the shortage in more detail.
         return Err(Action::Unrestricted);
     }
-    let (noun, selector) = (kind.noun(), selector.join(", "));
+    let noun = kind.noun();
+    let selector = selector.join(", ");
     let shortage = match capacity {
         Some(capacity) => format!("{min} needed, but the cluster has only {capacity}"),
         None => "the cluster has none (see `muster nodes`)".to_owned(),
@@ -316,7 +323,8 @@ fn add_processes<'a>(
     running: &RunningJob<'_>,
     world: &World,
 ) -> u32 {
-    let (job, size) = (claimant.job, claimant.footprint.num_devices);
+    let job = claimant.job;
+    let size = claimant.footprint.num_devices;
     // The workers of the standbys that have not taken the place of an exited rank there.
     let mut unmatched: Vec<_> = job.standbys.values().map(|it| &it.worker).collect();
     let add_seats = |seats: &mut Vec<Seat<'a>>, location: &DeviceLocation, occupant: Occupant| {
@@ -328,9 +336,11 @@ fn add_processes<'a>(
             });
         }
     };
-    let (mut vacant, mut num_leaving) = (Vec::new(), 0);
+    let mut vacant = Vec::new();
+    let mut num_leaving = 0;
     for (rank, placement, is_staying) in standby::ranks(running, world) {
-        let (location, process) = (&placement.location, placement.process);
+        let location = &placement.location;
+        let process = placement.process;
         if is_staying {
             add_seats(&mut claimant.seats, location, Occupant::Rank(process));
         } else if !running.has_exited(rank, placement) {

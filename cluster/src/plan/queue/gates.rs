@@ -42,7 +42,8 @@ pub(super) fn decide<'a>(
             status: QueueStatus::default(),
         }
     };
-    let (mut decisions, mut order) = (Vec::with_capacity(jobs.len()), Vec::new());
+    let mut decisions = Vec::with_capacity(jobs.len());
+    let mut order = Vec::new();
     let mut has_array_limits = false;
     for (index, entry @ (_, job)) in (0u32..).zip(jobs) {
         decisions.push(decide(entry));
@@ -78,7 +79,8 @@ fn apply_array_limits(decisions: &mut [Decision<'_>]) {
         {
             *num_active += 1;
             if *num_active > limit {
-                let (name, jobs) = (array.0, format_count(limit.into(), "job"));
+                let name = array.0;
+                let jobs = format_count(limit.into(), "job");
                 decision.action =
                     Action::Wait(format!("array {name} runs at most {jobs} at a time"));
             }
@@ -109,7 +111,8 @@ fn check_queued(name: &JobName, job: &Job) -> Option<Action> {
 
 /// A submission above the cap is refused, but an admin may lower the cap afterwards.
 fn check_cap(state: &ClusterState, job: &Job) -> Option<Action> {
-    let (team, min) = (state.policy.team_of(&job.spec), job.spec.workers.min);
+    let team = state.policy.team_of(&job.spec);
+    let min = job.spec.workers.min;
     let cap = state.policy.teams.get(team)?.cap.filter(|cap| *cap < min)?;
     let devices = format_count(min.into(), "device");
     let reason = format!("it needs {devices}, but team {team} has a cap of {cap}");

@@ -90,7 +90,8 @@ impl<'a> Inventory<'a> {
         clock: (Timeouts, u64),
     ) -> Self {
         let workers = free.workers;
-        let (mut groups, mut ids) = (Vec::new(), BTreeMap::new());
+        let mut groups = Vec::new();
+        let mut ids = BTreeMap::new();
         let mut resource_groups = vec![None; workers.resources().len()];
         for worker in (workers.all().iter()).filter(|worker| worker.counts_as_capacity) {
             let labels = worker.node.labels.iter();
@@ -152,7 +153,8 @@ impl<'a> Inventory<'a> {
         sets.or_insert_with(|| {
             let mut by_pool = BTreeMap::new();
             for (id, group) in self.groups.iter().enumerate() {
-                let (worker, pool) = (group.worker, group.resource.pool);
+                let worker = group.worker;
+                let pool = group.resource.pool;
                 if !kind.allows(group.resource) || !job.can_run_on(worker.name, worker.node) {
                     continue;
                 }

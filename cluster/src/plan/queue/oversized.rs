@@ -19,7 +19,8 @@ pub(super) fn explain(
     if job.runs_on_older_workers() && !wanted.single_machine {
         return None;
     }
-    let (mut offers, mut outdated) = (Vec::new(), None);
+    let mut offers = Vec::new();
+    let mut outdated = None;
     for worker in workers.all() {
         let devices = workers.resources_of(worker).iter();
         let num_usable = devices

@@ -65,7 +65,8 @@ impl<'a> Allocation<'a> {
         if !self.is_per_worker() {
             return self.num_available(groups) >= num_devices;
         }
-        let (size, mut sum) = (self.jobs[job].footprint.num_devices, 0u32);
+        let size = self.jobs[job].footprint.num_devices;
+        let mut sum = 0u32;
         self.by_worker(groups).any(|own| {
             sum = sum.saturating_add(self.num_fitting(job, own) * size);
             sum >= num_devices
@@ -191,7 +192,8 @@ impl<'a> Allocation<'a> {
         groups: &[GroupId],
         victim: JobId,
     ) -> Option<usize> {
-        let (footprint, victim) = (self.jobs[job].footprint, &self.jobs[victim]);
+        let footprint = self.jobs[job].footprint;
+        let victim = &self.jobs[victim];
         let is_in_the_way = |group: GroupId| {
             let own = self.on_same_worker(groups, group);
             if own.is_empty() {

@@ -85,7 +85,8 @@ struct Service<'s, 'a> {
 
 /// Assigns the devices, and returns the queue.
 pub(super) fn serve(allocation: &mut Allocation<'_>) -> Queue {
-    let (accounts, jobs) = (0..allocation.accounts.len(), 0..allocation.jobs.len());
+    let accounts = 0..allocation.accounts.len();
+    let jobs = 0..allocation.jobs.len();
     let mut service = Service {
         victims: Victims::new(allocation, jobs.clone()),
         reservations: Reservations::new(allocation),
@@ -206,7 +207,8 @@ impl<'a> Service<'_, 'a> {
     }
 
     fn next_turn(&self, account: usize) -> Option<(TurnScore, usize, Turn)> {
-        let (requests, jobs) = (&self.requests[account], &self.allocation.jobs);
+        let requests = &self.requests[account];
+        let jobs = &self.allocation.jobs;
         let is_fair = self.allocation.policy.fair_share;
         let start = requests.starts.front().copied();
         let growth = requests.growth.peek().map(|(_, Reverse((_, job)))| *job);
@@ -277,7 +279,8 @@ impl<'a> Service<'_, 'a> {
 
     fn try_start_within_budget(&mut self, job: JobId) -> Result<(), Obstacle> {
         let claimant = &self.allocation.jobs[job];
-        let (account, sets) = (claimant.account, Rc::clone(&claimant.sets));
+        let account = claimant.account;
+        let sets = Rc::clone(&claimant.sets);
         let Some(set) = sets.first().filter(|_| self.allocation.is_per_worker()) else {
             return self.try_start(job);
         };
@@ -288,7 +291,8 @@ impl<'a> Service<'_, 'a> {
             && let Some(entry) = self.requests[account].last_started.get_mut(&set.id)
         {
             // The job starts in a later pass. Until then, a reservation keeps its place.
-            let (last, is_reserved) = (entry.0, std::mem::replace(&mut entry.1, true));
+            let last = entry.0;
+            let is_reserved = std::mem::replace(&mut entry.1, true);
             if !is_reserved {
                 self.reserve(job);
             }
@@ -305,9 +309,14 @@ impl<'a> Service<'_, 'a> {
 
     fn try_start(&mut self, job: JobId) -> Result<(), Obstacle> {
         let claimant = &self.allocation.jobs[job];
-        let (account, min, mut sets) = (claimant.account, claimant.min, claimant.sets.to_vec());
-        let (requests, team) = (&self.requests[account], &self.allocation.accounts[account]);
-        let (quota, cap, num_needed) = (team.quota, team.cap, team.num_held + min);
+        let account = claimant.account;
+        let min = claimant.min;
+        let mut sets = claimant.sets.to_vec();
+        let requests = &self.requests[account];
+        let team = &self.allocation.accounts[account];
+        let quota = team.quota;
+        let cap = team.cap;
+        let num_needed = team.num_held + min;
         let at_quota = sets.iter().find_map(|set| {
             let first = *requests.first_at_quota.get(&set.id)?;
             Some((

@@ -53,7 +53,8 @@ impl Cluster {
     }
 
     fn on_event(&mut self, (kind, index, random): Event) {
-        let (name, worker_name) = (job(&format!("j{index}")), worker(&format!("w{index}")));
+        let name = job(&format!("j{index}"));
+        let worker_name = worker(&format!("w{index}"));
         match kind {
             0..=3 => self.register_worker(worker_name, random),
             4 => {
@@ -106,7 +107,9 @@ impl Cluster {
 
     fn job_event(&mut self, name: JobName, kind: u8, random: u32) {
         if let 9..=12 = kind {
-            let (min, extra_ranks, spares) = (1 + random % 3, random / 3 % 4, random / 12 % 3);
+            let min = 1 + random % 3;
+            let extra_ranks = random / 3 % 4;
+            let spares = random / 12 % 3;
             let redundancy = ["full", "shadow", "none"][random as usize / 36 % 3];
             let device = ["cpu", "cuda", "auto", "cuda:1"][random as usize / 108 % 4];
             let overrides = [
@@ -145,7 +148,8 @@ impl Cluster {
             }
             16 => {
                 if let Some(last) = job_state.latest_manifest() {
-                    let (history, step) = (last.history, last.step);
+                    let history = last.history;
+                    let step = last.step;
                     let reason = "damaged".to_owned();
                     self.apply(Command::RejectManifest {
                         job: name,
@@ -156,7 +160,8 @@ impl Cluster {
                 }
             }
             17 => {
-                let (generation, step) = (job_state.generation, job_state.committed_step().0);
+                let generation = job_state.generation;
+                let step = job_state.committed_step().0;
                 let outcome = outcome(OutcomeKind::Completed, step);
                 self.apply(Command::Finish {
                     job: name,
@@ -225,7 +230,8 @@ impl Cluster {
             _ => {
                 // Kinds 27 and 28 close one rank, and later kinds close all of them.
                 let all_ranks = (0u32..).map(RankId).take(world.ranks.len());
-                let (ranks, now_ms) = (&self.ranks, self.now_ms);
+                let ranks = &self.ranks;
+                let now_ms = self.now_ms;
                 for rank in all_ranks.filter(|other| kind > 28 || *other == rank) {
                     record_close_report(observations, ranks, now_ms, name, job_state, rank, random);
                 }

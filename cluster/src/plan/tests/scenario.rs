@@ -452,7 +452,8 @@ impl Scenario {
                 process,
                 location,
             } => {
-                let (worker, gpu) = (&location.worker, format_gpu(location));
+                let worker = &location.worker;
+                let gpu = format_gpu(location);
                 writeln!(out, "{job} starts {process} on {worker}{gpu}").unwrap();
             }
             Command::EndStandby {
@@ -464,7 +465,9 @@ impl Scenario {
                 writeln!(out, "{job} ends {process}    ({reason})").unwrap();
             }
             Command::Finish { job, outcome, .. } => {
-                let (kind, step, reason) = (outcome.kind.as_str(), outcome.step, &outcome.reason);
+                let kind = outcome.kind.as_str();
+                let step = outcome.step;
+                let reason = &outcome.reason;
                 writeln!(out, "{job} ends {kind} at step {step}    ({reason})").unwrap();
             }
             Command::ExcludeWorker {

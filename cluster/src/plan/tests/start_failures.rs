@@ -30,7 +30,8 @@ impl Cluster {
     fn new(num_workers: usize) -> Self {
         let mut cluster = Self::default();
         for index in 0..num_workers {
-            let (worker, node) = (worker(&format!("w{index}")), node(1, 1, "b1"));
+            let worker = worker(&format!("w{index}"));
+            let node = node(1, 1, "b1");
             (cluster.observed.connected).insert(worker.clone(), Incarnation(1));
             cluster.apply(Command::RegisterWorker { worker, node });
         }
@@ -81,7 +82,8 @@ impl Cluster {
     fn decide(&mut self) {
         let mut observed = self.observed.clone();
         let suspects = self.failures.decide(&self.state, &observed, self.now_ms);
-        (observed.leaving, observed.wall_ms) = (suspects.avoided, self.now_ms);
+        observed.leaving = suspects.avoided;
+        observed.wall_ms = self.now_ms;
         let plan = plan(&self.state, &observed, Timeouts::default(), self.now_ms);
         for command in suspects.command.into_iter().chain(plan.commands) {
             assert!(!matches!(command, Command::StartStandby { .. }));

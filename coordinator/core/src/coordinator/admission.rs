@@ -99,7 +99,8 @@ impl Coordinator {
             });
         }
         if hello.to != id.0 || from.id == id.0 {
-            let (to, id) = (hello.to, id.0);
+            let to = hello.to;
+            let id = id.0;
             return Err(AdmissionError::WrongRecipient {
                 from: from.id,
                 to,

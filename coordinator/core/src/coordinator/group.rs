@@ -368,7 +368,8 @@ impl Coordinator {
         if let Some(request) = request {
             self.in_flight.retain(|_, proposal| *proposal != request);
             if let Some(pending) = self.pending_replies.remove(&request) {
-                let (reply_to, reply) = (pending.reply_to(), Reply::Changed(membership));
+                let reply_to = pending.reply_to();
+                let reply = Reply::Changed(membership);
                 outputs.push(Output::Reply { reply_to, reply });
             }
         }
@@ -400,7 +401,8 @@ impl Coordinator {
         self.in_flight.clear();
         self.observations.clear();
         for pending in std::mem::take(&mut self.pending_replies).into_values() {
-            let (reply_to, reply) = (pending.reply_to(), Reply::NotLeader(leader));
+            let reply_to = pending.reply_to();
+            let reply = Reply::NotLeader(leader);
             outputs.push(Output::Reply { reply_to, reply });
         }
         outputs.push(Output::LeadershipChanged(is_ready_leader));

@@ -223,7 +223,8 @@ impl Coordinator {
     ) -> EventKind {
         let progress = self.job_progress(&job.spec.name).cloned();
         let mut progress = progress.unwrap_or_default();
-        let (now_s, state) = (self.time_s(), outcome.kind.as_str());
+        let now_s = self.time_s();
+        let state = outcome.kind.as_str();
         progress
             .goodput
             .finish(ranks_ended_s, state, outcome.step.0);

@@ -245,7 +245,8 @@ impl Reconciler<'_> {
                 return;
             }
             sent.assigned = Some(generation);
-            let (rank, process) = (key.rank, key.process);
+            let rank = key.rank;
+            let process = key.process;
             messages.push(Message::Assignment(v1::Assignment {
                 rank,
                 process,

@@ -314,7 +314,8 @@ fn observed_event(observed: Observed) -> Option<(v1::RankKey, Event)> {
             (key, lost.time, payload)
         }
         Observed::Arrangement(chosen) => {
-            let (key, arrangement) = (chosen.key?, chosen.arrangement?);
+            let key = chosen.key?;
+            let arrangement = chosen.arrangement?;
             let workloads = arrangement.fields.iter();
             let payload = EventKind::Partition {
                 generation: key.generation,

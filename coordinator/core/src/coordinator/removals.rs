@@ -58,7 +58,8 @@ impl Coordinator {
                     self.progress.remove(&files.job);
                     round = round.max(files.newest_process);
                 }
-                (self.archive.removal_round, self.snapshots.has_removals) = (round, true);
+                self.archive.removal_round = round;
+                self.snapshots.has_removals = true;
             }
             RemovalCommand::Worker(worker) => self.start_failures.reset(worker),
             RemovalCommand::Deleted { .. } => {}

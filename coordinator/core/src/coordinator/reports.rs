@@ -229,7 +229,8 @@ impl Coordinator {
     ) {
         let node = self.state.nodes.get(worker);
         if let Some((host, incarnation)) = node.map(|node| (node.host.clone(), node.incarnation)) {
-            let (process, tracker) = (ProcessId(key.process), self.tracker_mut(job));
+            let process = ProcessId(key.process);
+            let tracker = self.tracker_mut(job);
             let last_failure = tracker.observed.failures.get(worker);
             let last_failure =
                 last_failure.filter(|last_failure| last_failure.incarnation == incarnation);

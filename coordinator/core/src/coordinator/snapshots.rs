@@ -72,14 +72,16 @@ impl Coordinator {
         let num_fitting = max_bytes.saturating_mul(num_entries) / snapshots.log_bytes.max(1);
         snapshots.num_kept = thresholds.num_kept.min(num_fitting);
         snapshots.log_bytes = 0;
-        (snapshots.has_removals, snapshots.taken_ms) = (false, self.now.monotonic_ms);
+        snapshots.has_removals = false;
+        snapshots.taken_ms = self.now.monotonic_ms;
         outputs.push(Output::Snapshot(Box::new(self.snapshot_with_meta())));
     }
 
     /// Returns a snapshot of the state applied so far, with the last entry that it covers.
     #[must_use]
     pub fn snapshot_with_meta(&self) -> SnapshotWithMeta {
-        let (snapshot_meta, snapshot) = (self.replica.snapshot_meta().clone(), self.snapshot());
+        let snapshot_meta = self.replica.snapshot_meta().clone();
+        let snapshot = self.snapshot();
         SnapshotWithMeta {
             snapshot_meta,
             snapshot,
@@ -108,8 +110,8 @@ impl Coordinator {
         self.snapshots.is_writing = false;
         // A snapshot received in the meantime may cover more entries.
         if snapshot_meta.index > self.snapshots.snapshot_meta.index {
-            (self.snapshots.snapshot_meta, self.snapshots.num_bytes) =
-                (snapshot_meta.clone(), num_bytes);
+            self.snapshots.snapshot_meta = snapshot_meta.clone();
+            self.snapshots.num_bytes = num_bytes;
             let input = muster_consensus::Input::Snapshotted {
                 snapshot_meta,
                 num_kept: self.snapshots.num_kept,
@@ -135,11 +137,14 @@ impl Coordinator {
             progress,
             num_bytes,
         } = *snapshot;
-        (self.state, self.archive) = (state, archive);
-        (self.progress, self.members) = (progress, members);
-        (self.snapshots.snapshot_meta, self.snapshots.num_bytes) =
-            (snapshot_meta.clone(), num_bytes);
-        (self.snapshots.log_bytes, self.snapshots.has_removals) = (0, false);
+        self.state = state;
+        self.archive = archive;
+        self.progress = progress;
+        self.members = members;
+        self.snapshots.snapshot_meta = snapshot_meta.clone();
+        self.snapshots.num_bytes = num_bytes;
+        self.snapshots.log_bytes = 0;
+        self.snapshots.has_removals = false;
         outputs.push(Output::Restored {
             snapshot_meta,
             snapshot: Box::new(self.snapshot()),

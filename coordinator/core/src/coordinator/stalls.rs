@@ -50,11 +50,9 @@ impl Coordinator {
     ) {
         let now_ms = self.now.monotonic_ms;
         let is_script = self.state.jobs[name].spec.restarts.is_some();
-        let (step, duration_ms, is_waiting) = (
-            busy.step.saturating_add(1),
-            busy.duration_ms,
-            busy.is_waiting,
-        );
+        let step = busy.step.saturating_add(1);
+        let duration_ms = busy.duration_ms;
+        let is_waiting = busy.is_waiting;
         let tracker = self.tracker_mut(name);
         tracker
             .busy_reports
@@ -72,7 +70,8 @@ impl Coordinator {
         if is_script || !is_due {
             return;
         }
-        let (job, progress) = (&self.state.jobs[name], self.job_progress(name));
+        let job = &self.state.jobs[name];
+        let progress = self.job_progress(name);
         let Some(reason) = progress.and_then(|progress| self.stall_reason(name, job, progress))
         else {
             return;

@@ -45,10 +45,8 @@ const JOB: &str = "digits-mlp";
 /// Starts a job on workers `a` and `b`, and returns the ranks of its first world.
 fn start_running_job() -> (Harness, [(Session, v1::RankKey); 2]) {
     let mut harness = Harness::new();
-    let (a, b) = (
-        harness.hello("a", 1, Vec::new()),
-        harness.hello("b", 1, Vec::new()),
-    );
+    let a = harness.hello("a", 1, Vec::new());
+    let b = harness.hello("b", 1, Vec::new());
     harness.request(1, submit());
     // The job can use four workers, so it waits briefly for more to join.
     harness.advance(3_000, &[a, b]);

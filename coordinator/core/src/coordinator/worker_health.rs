@@ -66,7 +66,8 @@ impl Coordinator {
 
     /// Transfers leadership if more workers reach another member than this one.
     pub(super) fn yield_to_reachable_member(&mut self, outputs: &mut Vec<Output>) {
-        let (connected, now_ms) = (&self.observed.connected, self.now.monotonic_ms);
+        let connected = &self.observed.connected;
+        let now_ms = self.now.monotonic_ms;
         (self.stranded).expire(|worker| connected.contains_key(worker), now_ms);
         let can_lead = |member: ReplicaId| {
             let status = self.replica.status();

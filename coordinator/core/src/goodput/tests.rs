@@ -186,7 +186,8 @@ fn event_order_does_not_affect_the_totals() {
     let mut events = recovered_job();
     let late = events.remove(5);
     events.insert(3, late);
-    let (reordered, original) = (goodput_from(&events), goodput_from(&recovered_job()));
+    let reordered = goodput_from(&events);
+    let original = goodput_from(&recovered_job());
     assert_eq!(
         reordered.rank_time(status_at(4.0)),
         original.rank_time(status_at(4.0))

@@ -51,7 +51,8 @@ pub(super) fn encode(text: &[u8]) -> io::Result<Vec<u8>> {
     for line in text.split_inclusive(|byte| *byte == b'\n') {
         let (template, row) = split(line);
         let index = *indexes.entry(template).or_insert_with_key(|template| {
-            let (template, rows) = (template.clone(), Vec::new());
+            let template = template.clone();
+            let rows = Vec::new();
             tables.push(Table { template, rows });
             tables.len() - 1
         });
@@ -168,7 +169,8 @@ fn split(mut line: &[u8]) -> (Vec<u8>, Vec<u8>) {
 
 /// Packs the leading characters that are in `alphabet`, as far as they fit, and counts them.
 fn pack<const N: usize>(text: &[u8], alphabet: &[u8]) -> ([u8; N], usize) {
-    let (mut codes, mut length) = ([[PADDING; 2]; N], 0);
+    let mut codes = [[PADDING; 2]; N];
+    let mut length = 0;
     for (code, byte) in codes.as_flattened_mut().iter_mut().zip(text) {
         let Some(position) = alphabet.iter().position(|other| other == byte) else {
             break;

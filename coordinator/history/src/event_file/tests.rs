@@ -14,7 +14,8 @@ fn random(seed: u64) -> u64 {
 
 /// Returns a folder, and the path and text of a stream of between two and three blocks.
 fn stream() -> (tempfile::TempDir, PathBuf, Vec<u8>) {
-    let (mut text, name) = (Vec::new(), "é".repeat(200));
+    let mut text = Vec::new();
+    let name = "é".repeat(200);
     for step in 0..6000 {
         let digest = random(step);
         writeln!(

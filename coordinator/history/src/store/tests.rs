@@ -129,11 +129,10 @@ fn only_the_newest_consecutive_checkpoint_is_kept_and_marks_are_bounded() {
 #[test]
 fn machine_samples_are_readable_immediately_and_can_be_backfilled() {
     let folder = tempfile::tempdir().unwrap();
-    let (source, replica) = (folder.path().join("1"), folder.path().join("2"));
-    let (source, replica) = (
-        MetricsStore::open(&source).unwrap(),
-        MetricsStore::open(&replica).unwrap(),
-    );
+    let source = folder.path().join("1");
+    let replica = folder.path().join("2");
+    let source = MetricsStore::open(&source).unwrap();
+    let replica = MetricsStore::open(&replica).unwrap();
     for number in 0..100u32 {
         let sample = MachineUse {
             processors: f64::from(number) / 100.0,
@@ -163,7 +162,8 @@ fn deleting_jobs_keeps_the_curves_of_similar_names() {
     let metrics = MetricsStore::open(&job.folder.path().join("history")).unwrap();
     let path = job.folder.path().join("events");
     fs::write(&path, &job.text).unwrap();
-    let (names, end) = (["a", "a+1", "ab", "b"], job.text.len() as u64);
+    let names = ["a", "a+1", "ab", "b"];
+    let end = job.text.len() as u64;
     let request = CurvesRequest::default();
     for name in names {
         metrics.job(name, &path, end, &request).unwrap();

@@ -54,7 +54,8 @@ fn recover_image(image: &Image) -> Result<Recovered, String> {
 }
 
 fn run_writer(library: &Path, folder: &Path, initial: Recovered, random: &mut Random) -> WriterRun {
-    let (seed, num_ops) = (random.next_u64(), 20 + random.below(500));
+    let seed = random.next_u64();
+    let num_ops = 20 + random.below(500);
     let recording = folder.with_extension("record");
     let mut writer = writer_command(folder, seed, num_ops);
     preload(&mut writer, library, folder, &recording);
@@ -153,7 +154,8 @@ fn simulate_power_loss(plan: Plan, library: &Path) -> Result<PowerStats, String>
             stats.num_events += run.events.len();
             stats.num_acknowledged += acknowledged.1;
         }
-        let (replayed, real) = (disk.current_image(), read_image(&folder));
+        let replayed = disk.current_image();
+        let real = read_image(&folder);
         assert!(
             replayed == real,
             "round {round}: the recording is missing some file operations"

@@ -54,7 +54,8 @@ pub(super) enum Event {
 
 /// Compiles the recorder. Returns an error if there is no compiler, and panics on a compile error.
 pub(super) fn compile(folder: &Path) -> Result<PathBuf, String> {
-    let (source, library) = (folder.join("record.c"), folder.join("record.so"));
+    let source = folder.join("record.c");
+    let library = folder.join("record.so");
     fs::write(&source, include_str!("record.c")).unwrap();
     let mut compiler = Command::new("cc");
     compiler
@@ -87,7 +88,8 @@ pub(super) fn read(path: &Path) -> Vec<Event> {
         let read_u32 = |offset: usize| {
             u32::from_le_bytes(head[offset..offset + 4].try_into().unwrap()) as usize
         };
-        let (inode, number) = (read_u64(1), read_u64(9) as usize);
+        let inode = read_u64(1);
+        let number = read_u64(9) as usize;
         let (name, body) = body.split_at(read_u32(17));
         let (data, body) = body.split_at(read_u32(21));
         let path = |bytes: &[u8]| PathBuf::from(str::from_utf8(bytes).unwrap());
@@ -225,11 +227,13 @@ impl SimulatedDisk {
             } => {
                 let file = self.file(*inode);
                 write_at(&mut file.current, *offset, data);
-                let (offset, data) = (*offset, data.clone());
+                let offset = *offset;
+                let data = data.clone();
                 file.pending.push(Pending::Write { offset, data });
             }
             Event::Truncate { inode, length } => {
-                let (file, length) = (self.file(*inode), *length);
+                let file = self.file(*inode);
+                let length = *length;
                 file.current.resize(length, 0);
                 file.pending.push(Pending::Truncate { length });
             }
@@ -250,7 +254,8 @@ impl SimulatedDisk {
             Event::Rename { from, to } => {
                 let file = self.names.remove(from).unwrap();
                 self.names.insert(to.clone(), file);
-                let (from, to) = (from.clone(), to.clone());
+                let from = from.clone();
+                let to = to.clone();
                 self.pending_names
                     .push(DirectoryOp::Rename { from, to, file });
             }

@@ -117,7 +117,8 @@ impl Workload {
     /// Returns the next operation and applies it to `content`.
     pub(super) fn step(&mut self) -> Op {
         self.num_ops += 1;
-        let (start, last) = (self.content.start.index, self.last());
+        let start = self.content.start.index;
+        let last = self.last();
         if self.burst > 0 {
             self.burst -= 1;
         } else if self.random.one_in(3) {
@@ -151,7 +152,8 @@ impl Workload {
             self.content.entries.clear();
             self.content.start = snapshot_meta.clone();
         }
-        let (start, last) = (self.content.start.index, self.last());
+        let start = self.content.start.index;
+        let last = self.last();
         let mut first = last + 1;
         if self.random.one_in(10) {
             first = first.saturating_sub(self.random.below(30)).max(start + 1);

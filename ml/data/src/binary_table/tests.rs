@@ -47,7 +47,8 @@ fn training_samples(name: &str) -> (Vec<f32>, Vec<u32>) {
     };
     let folder = tempfile::tempdir().expect("a folder");
     let samples = Samples::open_in(&Cache::new(folder.path()), &spec).expect(name);
-    let (mut features, mut labels) = (Vec::new(), Vec::new());
+    let mut features = Vec::new();
+    let mut labels = Vec::new();
     for row in samples.training() {
         samples.read_row(*row, &mut features, &mut labels);
     }

@@ -98,7 +98,8 @@ fn checksum_detects_a_flipped_bit() {
 fn folders_pipes_and_devices_are_rejected_immediately() {
     let folder = tempfile::tempdir().expect("a folder");
     let pipe = folder.path().join("pipe");
-    let (kind, mode) = (rustix::fs::FileType::Fifo, 0o600.into());
+    let kind = rustix::fs::FileType::Fifo;
+    let mode = 0o600.into();
     rustix::fs::mknodat(rustix::fs::CWD, &pipe, kind, mode, 0).expect("a pipe");
     let problem = open(folder.path()).err().expect("refused").to_string();
     assert!(

@@ -190,7 +190,8 @@ fn parse_regression_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyErr
         Some(Value::Integer(number)) => u32::try_from(*number).ok(),
         _ => None,
     };
-    (hints.window, hints.horizon) = (integer("data.window"), integer("data.horizon"));
+    hints.window = integer("data.window");
+    hints.horizon = integer("data.horizon");
     if let Some(Value::TextList(targets)) = draft.value("data.targets") {
         hints.targets.clone_from(targets);
         if !(1..=MAX_TARGETS as usize).contains(&targets.len()) {

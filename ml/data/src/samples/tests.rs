@@ -50,7 +50,8 @@ impl Fixture {
         let mut rows: Vec<u64> = [samples.training(), samples.validation()].concat();
         rows.sort_unstable();
         let row = |row| {
-            let (mut features, mut classes) = (Vec::new(), Vec::new());
+            let mut features = Vec::new();
+            let mut classes = Vec::new();
             samples.read_row(row, &mut features, &mut classes);
             (features, classes[0])
         };
@@ -207,7 +208,8 @@ fn filling_and_scaling_use_only_training_statistics() {
     let mut fixture = fixture("rows.csv", text.as_bytes());
     fixture.spec.parse_settings = r#"{"missing":"mean","standardize":true}"#.to_owned();
     let samples = fixture.open().expect("good rows");
-    let (mut training, mut classes) = (Vec::new(), Vec::new());
+    let mut training = Vec::new();
+    let mut classes = Vec::new();
     for &row in samples.training() {
         samples.read_row(row, &mut training, &mut classes);
     }
@@ -237,7 +239,8 @@ fn filling_and_scaling_use_only_training_statistics() {
     assert!(
         (table_stats.means[0] - present.iter().sum::<f64>() / present.len() as f64).abs() < 1e-9
     );
-    let (mut filled, mut classes) = (Vec::new(), Vec::new());
+    let mut filled = Vec::new();
+    let mut classes = Vec::new();
     samples.read_row(3, &mut filled, &mut classes);
     assert_eq!(
         filled[0], 0.0,
@@ -332,7 +335,8 @@ fn token_windows_are_contiguous_with_next_token_targets() {
         (7, 3)
     );
     for window in 0..10_u32 {
-        let (mut inputs, mut targets) = (Vec::new(), Vec::new());
+        let mut inputs = Vec::new();
+        let mut targets = Vec::new();
         samples.read_window(u64::from(window), &mut inputs, &mut targets);
         assert!(inputs.into_iter().eq(4 * window..4 * window + 4));
         assert!(targets.into_iter().eq(4 * window + 1..4 * window + 5));
@@ -357,7 +361,8 @@ fn byte_order_mark_is_skipped_and_invalid_utf8_is_kept() {
     fixture.spec.num_classes = 256;
     fixture.spec.parse_settings = r#"{"encoding":"utf-8"}"#.to_owned();
     let samples = fixture.open().expect("a text");
-    let (mut inputs, mut targets) = (Vec::new(), Vec::new());
+    let mut inputs = Vec::new();
+    let mut targets = Vec::new();
     samples.read_window(0, &mut inputs, &mut targets);
     assert_eq!(inputs, [97, 98, 0xe4, 99]);
     assert_eq!((samples.num_tokens(), targets[3]), (5, 100));
@@ -373,7 +378,8 @@ fn read_token_ids(parse_settings: &str, vocabulary: u32, bytes: &[u8]) -> Result
     let samples = fixture
         .open()
         .map_err(|error| error.to_string().replace(&folder, ""))?;
-    let (mut inputs, mut targets) = (Vec::new(), Vec::new());
+    let mut inputs = Vec::new();
+    let mut targets = Vec::new();
     for window in 0..(samples.training().len() + samples.validation().len()) as u64 {
         samples.read_window(window, &mut inputs, &mut targets);
     }

@@ -41,7 +41,8 @@ impl Samples {
 
     /// Returns the reference of each regression target of a sample.
     pub fn references(&self, sample: u64) -> impl Iterator<Item = Reference> {
-        let (window, forecast) = (self.locate(sample), self.forecast());
+        let window = self.locate(sample);
+        let forecast = self.forecast();
         (0..self.metadata.stats.targets.len()).map(move |target| {
             let Some(series) = self.metadata.series else {
                 let fields = self.preprocessing().map(|inputs| &inputs.targets);
@@ -78,7 +79,8 @@ impl Samples {
         features: &mut Vec<f32>,
         labels: &mut Vec<u32>,
     ) {
-        let (window, start) = (self.locate(sample), features.len());
+        let window = self.locate(sample);
+        let start = features.len();
         for position in window.last + 1 - series.window as usize..=window.last {
             features.extend_from_slice(self.stored_row(window.row(position)).0);
         }

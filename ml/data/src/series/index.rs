@@ -18,14 +18,16 @@ pub(crate) struct SeriesIndex {
 impl SeriesIndex {
     /// Builds the index from each row's series, which are numbered in order of first appearance.
     pub(crate) fn new(series: Series, ids: impl Iterator<Item = usize>, holdout: f64) -> Self {
-        let (mut rows, mut windows) = (Vec::<Vec<u64>>::new(), Vec::new());
+        let mut rows = Vec::<Vec<u64>>::new();
+        let mut windows = Vec::new();
         for (row, id) in (0..).zip(ids) {
             let id = id.min(rows.len());
             rows.resize_with(rows.len().max(id + 1), Vec::new);
             windows.push((id, rows[id].len()));
             rows[id].push(row);
         }
-        let (window, horizon) = (series.window as usize, series.horizon as usize);
+        let window = series.window as usize;
+        let horizon = series.horizon as usize;
         windows.retain(|&(id, last)| last + 1 >= window && last + horizon < rows[id].len());
         let periods: Vec<Holdout> = (rows.iter())
             .map(|rows| series.validation_rows(rows.len() as u64, holdout))

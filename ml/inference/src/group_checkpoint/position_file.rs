@@ -126,7 +126,8 @@ impl Part {
         };
         let num_bytes =
             |sizes: &[usize]| (sizes.iter().copied()).try_fold(element_bytes, usize::checked_mul);
-        let (sizes, (start, end)) = (stored.shape, stored.data_offsets);
+        let sizes = stored.shape;
+        let (start, end) = stored.data_offsets;
         let fits = |dim: usize| info.shape[dim].checked_sub(offsets[dim]) >= Some(sizes[dim]);
         let is_valid = [offsets.len(), sizes.len()] == [info.shape.len(); 2]
             && (0..sizes.len()).all(fits)
@@ -149,7 +150,9 @@ impl Part {
         }
         let row_len = self.sizes.last().copied().unwrap_or(1);
         for (index, row) in self.data.chunks(row_len * self.element_bytes).enumerate() {
-            let (mut rest, mut stride, mut start) = (index * row_len, self.element_bytes, 0);
+            let mut rest = index * row_len;
+            let mut stride = self.element_bytes;
+            let mut start = 0;
             for (dim, size) in self.sizes.iter().enumerate().rev() {
                 start += (self.offsets[dim] + rest % size) * stride;
                 rest /= size;

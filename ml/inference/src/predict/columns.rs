@@ -62,7 +62,9 @@ impl Columns {
         requested: &[String],
         quoter: &mut CsvQuoter,
     ) -> Result<Self, Error> {
-        let (card, mut fields, mut units) = (model.card(), Vec::new(), Vec::new());
+        let card = model.card();
+        let mut fields = Vec::new();
+        let mut units = Vec::new();
         if model.objective() == Objective::Classification {
             fields.push(("class".to_owned(), Content::Class, Parts::Single));
             fields.push(("probability".into(), Content::Probability, Parts::Single));
@@ -200,8 +202,8 @@ impl Columns {
             Content::Probability => prediction.log_probabilities[prediction.class()].exp(),
             Content::Probabilities => prediction.log_probabilities[index].exp(),
             Content::Target(target) => {
-                let (reference, relative) =
-                    (prediction.references[target], prediction.values()[target]);
+                let reference = prediction.references[target];
+                let relative = prediction.values()[target];
                 if reference.origin != 0.0 {
                     let scale = prediction.model.target_deviations()[target];
                     return write_number(

@@ -56,7 +56,8 @@ impl Subset<'_> {
     /// # Errors
     /// Returns an error if an output is not finite.
     pub fn noise(&self) -> Result<Noise, Error> {
-        let (len, width) = (self.num_samples(), self.model.samples().num_features());
+        let len = self.num_samples();
+        let width = self.model.samples().num_features();
         let deviation = |feature: usize| {
             let values = self.features.iter().skip(feature).step_by(width);
             mean_and_deviation(values.map(|value| f64::from(*value))).1
@@ -75,7 +76,8 @@ impl Subset<'_> {
             }
             totals
         };
-        let (mut metric, mut levels) = ("", Vec::new());
+        let mut metric = "";
+        let mut levels = Vec::new();
         for level in LEVELS {
             let mut chunks = Vec::new();
             for repeat in 0..if level > 0.0 { NUM_REPEATS } else { 1 } {
@@ -115,7 +117,8 @@ impl Subset<'_> {
         donor: usize,
         rng: &ShardRng,
     ) {
-        let (mut normal, mut uniform) = (vec![0.0; sample.len()], vec![0.0; self.inputs.len()]);
+        let mut normal = vec![0.0; sample.len()];
+        let mut uniform = vec![0.0; self.inputs.len()];
         rng.stream("noise").normal(&mut normal);
         rng.stream("categories").uniform(&mut uniform);
         for (input, uniform) in self.inputs.iter().zip(uniform) {

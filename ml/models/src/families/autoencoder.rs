@@ -100,7 +100,8 @@ impl family::Family for Family {
         _num_samples: u64,
         _num_steps: u64,
     ) -> Result<Vec<String>, TableError> {
-        let (code, features) = (code_len(options, samples)?, samples.num_features());
+        let code = code_len(options, samples)?;
+        let features = samples.num_features();
         let can_copy = code >= features && options.text("model.variant")? == "plain";
         let warning = format!(
             "a code of size {code} can copy all {features} features, so anomaly scores may be \
@@ -110,7 +111,8 @@ impl family::Family for Family {
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
-        let (hidden, features) = (widths(options)?, samples.num_features());
+        let hidden = widths(options)?;
+        let features = samples.num_features();
         let mirrored = hidden.iter().rev().copied().collect();
         let widths = [
             hidden,
@@ -127,12 +129,12 @@ impl family::Family for Family {
         samples: &SampleShape,
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let (hidden, features) = (widths(options)?, samples.num_features());
-        let (code, variant) = (code_len(options, samples)?, options.text("model.variant")?);
-        let (noise, kl_weight) = (
-            options.value("model.noise")?,
-            options.value("model.kl_weight")?,
-        );
+        let hidden = widths(options)?;
+        let features = samples.num_features();
+        let code = code_len(options, samples)?;
+        let variant = options.text("model.variant")?;
+        let noise = options.value("model.noise")?;
+        let kl_weight = options.value("model.kl_weight")?;
         let mut network = Network::new();
         network.section("autoencoder", [features, 1, 1], |layout| {
             let is_variational = variant == "variational";

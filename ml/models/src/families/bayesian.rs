@@ -119,13 +119,12 @@ impl family::Family for Family {
         samples: &SampleShape,
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let (features, outputs) = (samples.num_features(), samples.num_classes);
+        let features = samples.num_features();
+        let outputs = samples.num_classes;
         let widths = [vec![features], widths(options)?, vec![outputs]].concat();
         let is_regression = Objective::from_table(options)? == Objective::Regression;
-        let (prior, kl_weight) = (
-            options.value("model.prior")?,
-            options.value("model.kl_weight")?,
-        );
+        let prior = options.value("model.prior")?;
+        let kl_weight = options.value("model.kl_weight")?;
         let num_draws = options.value("model.draws")?;
         let mut network = Network::with_initializer(initialize);
         network.section("bayesian", [features, 1, 1], |layout| {
@@ -189,7 +188,8 @@ impl Gaussian {
 
     /// Draws the matrix, and returns it with its KL divergence from `N(0, prior^2)`.
     fn draw(&self, prior: f64, rng: &ShardRng, pass: &ForwardPass<'_>) -> (Var<2>, Var<2>) {
-        let (mean, log_deviation) = (self.mean.get(pass), self.log_deviation.get(pass));
+        let mean = self.mean.get(pass);
+        let log_deviation = self.log_deviation.get(pass);
         let deviation = log_deviation.clone().exp();
         let normal = ops::normal(rng, &self.name, mean.dims(), &mean.device());
         let values = mean.clone() + deviation.clone() * normal.into();
@@ -206,8 +206,10 @@ impl Gaussian {
     /// The draws share one random matrix, whose rows and columns get other signs in each (Flipout,
     /// Wen et al. 2018). They are uncorrelated, and far cheaper than a new matrix per draw.
     fn fixed_draws(&self, pass: &ForwardPass<'_>) -> impl Fn(usize) -> Var<2> + use<> {
-        let (mean, name) = (self.mean.value(pass), self.name.clone());
-        let (shape @ [rows, columns], device) = (mean.dims(), mean.device());
+        let mean = self.mean.value(pass);
+        let name = self.name.clone();
+        let shape @ [rows, columns] = mean.dims();
+        let device = mean.device();
         let normal = ops::normal(&ShardRng::new(0, 0, 0), &name, shape, &device);
         let perturbation = self.log_deviation.value(pass).exp() * normal;
         move |draw| {

@@ -83,7 +83,9 @@ impl family::Family for Family {
                 9 * inputs * outputs + outputs,
                 outputs.saturating_mul(pixels),
             );
-            (inputs, height, width) = (outputs, height / 2, width / 2);
+            inputs = outputs;
+            height = height / 2;
+            width = width / 2;
         }
         let num_flat_features = inputs.saturating_mul(height * width);
         let hidden = config.hidden as u64;
@@ -140,7 +142,9 @@ fn build_network(config: &CnnConfig) -> Network {
             move |images, pass| conv.forward(images, pass).relu().max_pool()
         });
         network.declare_activations(2 * outputs * height * width);
-        (channels, height, width) = (outputs, height / 2, width / 2);
+        channels = outputs;
+        height = height / 2;
+        width = width / 2;
     }
     network.section("fc1", [channels, height, width], |layout| {
         let num_flat_features = channels * height * width;

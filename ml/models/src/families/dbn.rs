@@ -280,10 +280,8 @@ impl Rbm {
     ) -> Var<2> {
         let reconstruction = (0..gibbs_steps).fold(data.clone(), |visible, step| {
             let probabilities = self.hidden(visible, pass);
-            let (shape, mut states) = (
-                probabilities.dims(),
-                vec![0.0; probabilities.num_elements()],
-            );
+            let shape = probabilities.dims();
+            let mut states = vec![0.0; probabilities.num_elements()];
             rng.stream(&format!("gibbs{step}")).uniform(&mut states);
             for (state, probability) in states.iter_mut().zip(ops::to_host(probabilities)) {
                 *state = f32::from(*state < probability);

@@ -124,7 +124,8 @@ impl family::Family for Family {
             ));
         }
         if samples.shape != [config.context] {
-            let (found, context) = (&samples.shape, config.context);
+            let found = &samples.shape;
+            let context = config.context;
             let message = format!(
                 "the samples have shape {found:?}; a \"gpt\" with model.context = {context} \
                  needs [{context}]"

@@ -91,7 +91,8 @@ impl family::Family for Family {
         samples: &SampleShape,
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let (features, count) = (samples.num_features(), options.value("model.centers")?);
+        let features = samples.num_features();
+        let count = options.value("model.centers")?;
         let gamma: f64 = options.value("model.gamma")?;
         let mut network = Network::with_initializer(initialize);
         network.section("rbf", [features, 1, 1], |layout| {

@@ -106,7 +106,8 @@ impl family::Family for Family {
         samples: &SampleShape,
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let (sample, width) = (samples.image("resnet")?, options.value("model.width")?);
+        let sample = samples.image("resnet")?;
+        let width = options.value("model.width")?;
         let network = build_network(sample, width, samples.num_classes);
         NetworkLearner::boxed(network, options, samples, compute)
     }
@@ -193,7 +194,8 @@ fn build_network(sample: Shape, width: usize, classes: usize) -> Network {
     network.declare_activations(2 * shape.iter().product::<usize>());
     for (stage, factor) in (1..).zip(STAGE_MULTIPLIERS) {
         for (block, stride) in [(1, if factor == 1 { 1 } else { 2 }), (2, 1)] {
-            let (name, outputs) = (format!("stage{stage}.block{block}"), factor * width);
+            let name = format!("stage{stage}.block{block}");
+            let outputs = factor * width;
             network.section(&name, shape, |layout| {
                 let block = Block::new(layout, &name, [shape[0], outputs], stride);
                 move |maps, pass| block.forward(maps, pass)

@@ -135,7 +135,8 @@ impl family::Family for Family {
         samples: &SampleShape,
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let (map, features) = (Map::new(options)?, samples.num_features());
+        let map = Map::new(options)?;
+        let features = samples.num_features();
         let mut network = Network::new();
         network.section("map", [features, 1, 1], |layout| {
             // Weight decay would pull the cells away from the data.
@@ -179,7 +180,8 @@ impl Map {
     }
 
     fn squared_grid_distance(self, cell: usize, other: usize) -> usize {
-        let (cell, other) = (self.position(cell), self.position(other));
+        let cell = self.position(cell);
+        let other = self.position(other);
         cell[0].abs_diff(other[0]).pow(2) + cell[1].abs_diff(other[1]).pow(2)
     }
 
@@ -196,7 +198,8 @@ impl Map {
     fn forward(self, samples: Tensor<2>, weight: Var<2>, pass: &mut ForwardPass<'_>) -> Tensor<2> {
         let [num_samples, _] = samples.dims();
         let distances = ops::squared_distances(samples, weight);
-        let (mut best_cells, mut scores) = (Vec::new(), Vec::new());
+        let mut best_cells = Vec::new();
+        let mut scores = Vec::new();
         for row in ops::to_host(distances.value()).chunks_exact(self.num_cells()) {
             let nearest = |excluded: Option<usize>| {
                 let cells = (0..row.len()).filter(|cell| Some(*cell) != excluded);

@@ -12,12 +12,14 @@ use muster_trainer::{Batch, Inputs, Learner};
 
 pub(crate) fn cnn(channels: &[u32], hidden: u32, dropout: f64) -> Table {
     let channels = format!("channels={channels:?}");
-    let (hidden, dropout) = (format!("hidden={hidden}"), format!("dropout={dropout}"));
+    let hidden = format!("hidden={hidden}");
+    let dropout = format!("dropout={dropout}");
     options("cnn", &[&channels, &hidden, &dropout]).expect("valid options")
 }
 
 pub(crate) fn mlp(hidden: &[u32], dropout: f64) -> Table {
-    let (hidden, dropout) = (format!("hidden={hidden:?}"), format!("dropout={dropout}"));
+    let hidden = format!("hidden={hidden:?}");
+    let dropout = format!("dropout={dropout}");
     options("mlp", &[&hidden, &dropout]).expect("valid options")
 }
 

@@ -27,7 +27,8 @@ fn parameters(
     let indices = sections.iter().flat_map(|section| &section.entries);
     let values = indices.map(|&index| {
         let range = model.layout().entries()[index].range();
-        let (len, values) = (range.len(), flat_params[range].to_vec());
+        let len = range.len();
+        let values = flat_params[range].to_vec();
         (index, Tensor::new(values, [len], model.device()))
     });
     Parameters::new(model.layout(), values)
@@ -35,7 +36,8 @@ fn parameters(
 
 /// Copies a tensor into new memory, as if it had been sent over the network.
 fn simulate_transfer(rows: Tensor<2>) -> Tensor<2> {
-    let (shape, device) = (rows.dims(), rows.device());
+    let shape = rows.dims();
+    let device = rows.device();
     Tensor::new(rows.into_vec().expect("readable"), shape, &device)
 }
 
@@ -123,7 +125,8 @@ fn run_split(
     let shard = Shard { batch, rng };
     let (last, earlier_stages) = stages.split_last().expect("at least one stage");
 
-    let (mut saved_states, mut rows) = (Vec::new(), None);
+    let mut saved_states = Vec::new();
+    let mut rows = None;
     for stage in earlier_stages {
         let forward = model.forward(stage.clone(), &parameters(stage), shard, rows);
         let (next, saved) = forward.expect("a valid batch");

@@ -39,7 +39,8 @@ fn operations() -> Vec<(&'static str, [usize; 4], Vec<usize>, Operation)> {
         x.linear(p[0].clone().reshape(shape), Some(p[1].clone()))
     }
     fn conv(x: Var<4>, p: &[Var<1>]) -> Var<2> {
-        let (inputs, outputs) = (x.dims()[1], p[1].dims()[0]);
+        let inputs = x.dims()[1];
+        let outputs = p[1].dims()[0];
         let kernels = p[0].clone().reshape([outputs, inputs, 3, 3]);
         let geometry = Convolution {
             stride: 1,

@@ -27,7 +27,8 @@ fn full_job_reaches_the_documented_loss() {
     for step_number in 1..=trainer.total_steps() {
         let report = step(&mut trainer, spec.train.logical_shards);
         if step_number == 1 || step_number % 100 == 0 {
-            let (loss, validation) = (report.means["loss"], evaluate(&mut trainer));
+            let loss = report.means["loss"];
+            let validation = evaluate(&mut trainer);
             println!("step {step_number}: loss {loss:.3}, validation {validation:?}");
         }
     }

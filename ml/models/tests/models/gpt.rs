@@ -70,7 +70,8 @@ fn layout_matches_gpt2_names_and_parameter_count() {
 fn initialization_matches_gpt2() {
     let model = gpt([8, 2, 64, 12], 0.0);
     let learner = learner(&model, &[12], 256);
-    let (layout, values) = (learner.layout(), learner.init(3));
+    let layout = learner.layout();
+    let values = learner.init(3);
     assert_eq!(hash(&values), hash(&learner.init(3)));
     assert_ne!(hash(&values), hash(&learner.init(4)));
     for entry in layout.entries() {
@@ -187,7 +188,8 @@ fn attention_is_causal() {
 #[test]
 fn dropout_is_deterministic_and_off_in_evaluation() {
     let batch = windows("dropout", 3, 12, VOCABULARY);
-    let (mut with_dropout, mut without_dropout) = (small_gpt(0.3), small_gpt(0.0));
+    let mut with_dropout = small_gpt(0.3);
+    let mut without_dropout = small_gpt(0.0);
     let flat_params = FlatParams::Host(with_dropout.init(7));
     let (gradient, _) = gradient_and_metrics(&mut *with_dropout, &flat_params, &batch);
     assert_eq!(
@@ -257,10 +259,8 @@ fn bf16_is_close_to_f32_but_not_identical() {
     let (exact, exact_metrics) = gradient_and_metrics(&mut *f32_learner, &flat_params, &batch);
     let (approx, approx_metrics) = gradient_and_metrics(&mut *bf16_learner, &flat_params, &batch);
     assert_ne!(hash(&exact), hash(&approx));
-    let (exact_loss, approx_loss) = (
-        exact_metrics.means()["loss"],
-        approx_metrics.means()["loss"],
-    );
+    let exact_loss = exact_metrics.means()["loss"];
+    let approx_loss = approx_metrics.means()["loss"];
     // Logits are about 0.1, each with a relative rounding error of 2^-9.
     assert!(
         (exact_loss - approx_loss).abs() < 2e-3,

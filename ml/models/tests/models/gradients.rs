@@ -64,7 +64,8 @@ fn check_gradients_with(
         "gpt" => Gpt::new(model).loss(reference, batch),
         family => Classifier::new(family).loss(reference, batch),
     };
-    let (mean, expected) = (metrics.means()["loss"], loss(&reference));
+    let mean = metrics.means()["loss"];
+    let expected = loss(&reference);
     assert!(
         (mean - expected).abs() < 1e-6 * expected,
         "got {mean}, expected {expected}"

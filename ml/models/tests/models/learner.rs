@@ -68,7 +68,8 @@ fn initial_values_depend_only_on_the_seed() {
 #[test]
 fn initial_values_span_the_range_of_their_layer() {
     let learner = digits_cnn(0.0);
-    let (layout, values) = (learner.layout(), learner.init(7));
+    let layout = learner.layout();
+    let values = learner.init(7);
     for (layer, fan_in) in [
         ("conv1", 9.0_f32),
         ("conv2", 36.0),
@@ -97,7 +98,8 @@ fn initial_values_span_the_range_of_their_layer() {
 #[test]
 fn dropout_depends_on_seed_step_and_shard_and_is_off_in_evaluation() {
     let batch = batch("dropout", 8, &[1, 8, 8], 10);
-    let (mut with_dropout, mut without_dropout) = (digits_cnn(0.5), digits_cnn(0.0));
+    let mut with_dropout = digits_cnn(0.5);
+    let mut without_dropout = digits_cnn(0.0);
     let flat_params = FlatParams::Host(with_dropout.init(7));
     let rng = ShardRng::new(1, 2, 3);
     let gradient_hash = hash(&gradient(&mut *with_dropout, &flat_params, &batch, &rng));

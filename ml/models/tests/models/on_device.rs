@@ -151,9 +151,7 @@ fn state_round_trips_between_device_and_host() {
     restored_trainer
         .insert_segment(17, segment)
         .expect("the segment has the right length");
-    let (restored, original) = (
-        restored_trainer.segment_digest(17),
-        sender.segment_digest(17),
-    );
+    let restored = restored_trainer.segment_digest(17);
+    let original = sender.segment_digest(17);
     assert_eq!(restored.expect("readable"), original.expect("readable"));
 }

@@ -105,7 +105,8 @@ fn resnet_is_evaluated_with_its_running_statistics() {
     let metrics = learner
         .evaluate(&FlatParams::Host(values), &resnet_batch())
         .expect("a valid batch");
-    let (mean, expected) = (metrics.means()["loss"], recorded("resnet.evaluated")[0]);
+    let mean = metrics.means()["loss"];
+    let expected = recorded("resnet.evaluated")[0];
     // Same tolerance as for the training loss.
     assert!(
         (mean - f64::from(expected)).abs() < 2e-6,

@@ -131,7 +131,8 @@ impl Column {
         rows: &mut [String],
         budget: &Budget,
     ) -> Result<(), ParquetError> {
-        let (meaning, batch) = (self.meaning, Batch { rows, budget });
+        let meaning = self.meaning;
+        let batch = Batch { rows, budget };
         match &mut self.reader {
             ColumnReader::BoolColumnReader(reader) => {
                 batch.append(reader, |value| Ok(text::boolean(value)))
@@ -174,7 +175,8 @@ impl Batch<'_> {
         format: impl Fn(T::T) -> Result<String, Error>,
     ) -> Result<(), ParquetError> {
         let external = |error: Error| ParquetError::External(Box::new(error));
-        let (mut levels, mut values) = (Vec::<i16>::new(), Vec::<T::T>::new());
+        let mut levels = Vec::<i16>::new();
+        let mut values = Vec::<T::T>::new();
         reader.read_records(self.rows.len(), Some(&mut levels), None, &mut values)?;
         let mut values = values.into_iter();
         for (index, row) in self.rows.iter_mut().enumerate() {

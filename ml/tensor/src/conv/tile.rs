@@ -64,7 +64,8 @@ impl ConvSizes {
     /// Splits `num_images` images into tiles and calls `work` with each tile and the index of its
     /// first image.
     pub(super) fn for_each_tile(&self, num_images: usize, mut work: impl FnMut(&Tile<'_>, usize)) {
-        let ([height, width], batch_len) = (self.result, self.images_per_tile());
+        let [height, width] = self.result;
+        let batch_len = self.images_per_tile();
         let num_rows = height.div_ceil((height * width).div_ceil(POSITIONS_PER_TILE));
         let mut tiles: Vec<Tile<'_>> = Vec::new();
         for first in (0..num_images).step_by(batch_len) {
@@ -113,17 +114,14 @@ struct Tap {
 
 impl<'a> Tile<'a> {
     fn new(sizes: &'a ConvSizes, num_images: usize, rows: Range<usize>) -> Self {
-        let (Convolution { stride, padding }, width) = (sizes.conv, sizes.result[1]);
+        let Convolution { stride, padding } = sizes.conv;
+        let width = sizes.result[1];
         let tap = |tap_index: usize| {
-            let (kernel_y, kernel_x, mut tap) = (
-                tap_index / sizes.kernel[1],
-                tap_index % sizes.kernel[1],
-                Tap::default(),
-            );
-            let (valid_rows, columns) = (
-                sizes.valid_positions(0, kernel_y),
-                sizes.valid_positions(1, kernel_x),
-            );
+            let kernel_y = tap_index / sizes.kernel[1];
+            let kernel_x = tap_index % sizes.kernel[1];
+            let mut tap = Tap::default();
+            let valid_rows = sizes.valid_positions(0, kernel_y);
+            let columns = sizes.valid_positions(1, kernel_x);
             let tile_rows =
                 (0..num_images).flat_map(|image| rows.clone().map(move |row| (image, row)));
             for ((image, row), start) in tile_rows.zip((0..).step_by(width)) {
@@ -162,20 +160,19 @@ impl<'a> Tile<'a> {
 
     /// Copies the pixels covered by the kernel into `patches` (im2col).
     pub(super) fn im2col(&self, images: &[f32], patches: &mut [f32]) {
-        let (
-            ConvSizes {
-                image,
-                conv,
-                outputs,
-                ..
-            },
-            len,
-        ) = (self.sizes, self.taps.len() * self.len);
+        let ConvSizes {
+            image,
+            conv,
+            outputs,
+            ..
+        } = self.sizes;
+        let len = self.taps.len() * self.len;
         threads::for_each_chunk(patches, len, len * outputs, |channel, patches| {
             let pixels = &images[channel * image[0] * image[1]..];
             for (tap, in_tile) in self.taps.iter().zip(patches.chunks_exact_mut(self.len)) {
                 for (range, first) in &tap.ranges {
-                    let (in_tile, pixels) = (&mut in_tile[range.clone()], &pixels[*first..]);
+                    let in_tile = &mut in_tile[range.clone()];
+                    let pixels = &pixels[*first..];
                     match conv.stride {
                         1 => in_tile.copy_from_slice(&pixels[..range.len()]),
                         stride => in_tile
@@ -207,8 +204,8 @@ impl<'a> Tile<'a> {
                             .iter()
                             .for_each(|index| in_tile[*index] = 0.0);
                         for (range, first) in &tap.ranges {
-                            let (in_tile, pixels) =
-                                (&in_tile[range.clone()], &mut pixels[*first..]);
+                            let in_tile = &in_tile[range.clone()];
+                            let pixels = &mut pixels[*first..];
                             match conv.stride {
                                 1 => pixels
                                     .iter_mut()
@@ -229,7 +226,8 @@ impl<'a> Tile<'a> {
     /// Calls `work` with each contiguous range of the tile's `[outputs, positions]` product and the
     /// matching range of the output array.
     pub(super) fn for_each_output(&self, mut work: impl FnMut(Range<usize>, Range<usize>)) {
-        let ([height, width], len) = (self.sizes.result, self.len / self.num_images);
+        let [height, width] = self.sizes.result;
+        let len = self.len / self.num_images;
         for image in 0..self.num_images {
             for output in 0..self.sizes.outputs {
                 let in_tile = output * self.len + image * len;

@@ -95,7 +95,9 @@ impl Kernels {
     /// # Safety
     /// The CPU must support these kernels. The product must be valid, and no size may be 0.
     pub(super) unsafe fn multiply(&self, product: &Product) {
-        let (block_inner, rows, columns) = (block_inner(product), product.rows, product.columns);
+        let block_inner = block_inner(product);
+        let rows = product.rows;
+        let columns = product.columns;
         if !threads::should_parallelize(rows * product.inner * columns) {
             // SAFETY: the caller's guarantees are passed on.
             return unsafe { self.multiply_part(product, block_inner) };
@@ -104,10 +106,8 @@ impl Kernels {
         let parts_per_row = columns.div_ceil(width);
         let parts = (0..rows.div_ceil(height) * parts_per_row).into_par_iter();
         parts.for_each(|index| {
-            let (row, column) = (
-                index / parts_per_row * height,
-                index % parts_per_row * width,
-            );
+            let row = index / parts_per_row * height;
+            let column = index % parts_per_row * width;
             let part = Product {
                 rows: height.min(rows - row),
                 columns: width.min(columns - column),
@@ -128,10 +128,8 @@ impl Kernels {
         /// The cost of reading one value of an operand, in multiply-adds.
         const READ_COST: usize = 32;
         let shapes = (1..=num_threads).map(|num_rows| {
-            let (height, width) = (
-                rows.div_ceil(num_rows),
-                columns.div_ceil(num_threads / num_rows),
-            );
+            let height = rows.div_ceil(num_rows);
+            let width = columns.div_ceil(num_threads / num_rows);
             [
                 height.next_multiple_of(self.rows),
                 width.next_multiple_of(CACHE_LINE),
@@ -228,8 +226,8 @@ impl Kernels {
                     bias: block.bias.map(|bias| bias.wrapping_add(column)),
                     upcoming,
                 };
-                let (mut remaining, last_vector) =
-                    (height, (width - 1) >> self.lanes.trailing_zeros());
+                let mut remaining = height;
+                let last_vector = (width - 1) >> self.lanes.trailing_zeros();
                 for &(rows, kernels) in self.tiles {
                     if rows <= remaining {
                         // SAFETY: the tile lies within the block, and the kernel has its shape.

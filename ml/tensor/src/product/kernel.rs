@@ -41,7 +41,8 @@ pub(super) unsafe fn multiply_tile<V: Vector, const ROWS: usize, const VECTORS: 
     tile: &Tile,
     is_full: bool,
 ) {
-    let (left, width) = (tile.left, VECTORS * V::LANES);
+    let left = tile.left;
+    let width = VECTORS * V::LANES;
     // If the compiler knew that the offsets are multiples of one stride, it would add the stride
     // before every load instead of keeping them in registers.
     let cursor = Cursor {
@@ -73,7 +74,8 @@ pub(super) unsafe fn multiply_tile<V: Vector, const ROWS: usize, const VECTORS: 
             }
             .sum_with_prefetches(tile)
         } else {
-            let (mut cursor, mut sums) = (cursor, [[V::splat(0.0); VECTORS]; ROWS]);
+            let mut cursor = cursor;
+            let mut sums = [[V::splat(0.0); VECTORS]; ROWS];
             for _ in 0..tile.inner {
                 cursor.advance(1, &mut sums);
             }

@@ -33,10 +33,12 @@ pub(super) unsafe fn pack<const WIDTH: usize>(
                 for column in (0..columns).step_by(CACHE_LINE) {
                     prefetch_l2(source.at(row + PREFETCH_ROWS, column).start);
                 }
-                let (mut from, mut to) = (source.at(row, 0).start, target(row, 0));
+                let mut from = source.at(row, 0).start;
+                let mut to = target(row, 0);
                 for _ in 0..columns / WIDTH {
                     to.copy_from_nonoverlapping(from, WIDTH);
-                    (from, to) = (from.add(WIDTH), to.wrapping_add(inner * WIDTH));
+                    from = from.add(WIDTH);
+                    to = to.wrapping_add(inner * WIDTH);
                 }
                 if whole_columns < columns {
                     to.copy_from_nonoverlapping(from, columns - whole_columns);

@@ -98,7 +98,8 @@ fn factors(
     [_, inner, columns]: [usize; 3],
     index: usize,
 ) -> impl Iterator<Item = (f32, f32)> {
-    let (row, column) = (index / columns, index % columns);
+    let row = index / columns;
+    let column = index % columns;
     (0..inner).map(move |step| {
         (
             left.values[row * left.strides[0] + step * left.strides[1]],
@@ -115,7 +116,8 @@ fn every_instruction_set_matches_a_product_in_f64() {
             factors.map(|(a, b)| f64::from(a) * f64::from(b)).sum()
         };
         let expected: Vec<f64> = (0..rows * columns).map(element).collect();
-        let (previous, bias) = (numbers(rows * columns, 3), numbers(columns, 4));
+        let previous = numbers(rows * columns, 3);
+        let bias = numbers(columns, 4);
         // Partial sums are at most `inner + 1`, and rounding errors add up like a random walk.
         let tolerance = (inner as f64 + 1.0).powf(1.5) * f64::from(f32::EPSILON);
         for set in InstructionSet::supported(CpuFeatures::Native) {

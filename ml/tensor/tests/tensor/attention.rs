@@ -25,7 +25,8 @@ fn reference(
 ) -> Vec<f64> {
     let mut outputs = Vec::new();
     for row in 0..samples * context {
-        let (sample, query) = (row / context, row % context);
+        let sample = row / context;
+        let query = row % context;
         for head in 0..heads {
             let vector = |token: usize, part: usize| {
                 &qkv[(((sample * context + token) * 3 + part) * heads + head) * size..][..size]
@@ -62,8 +63,10 @@ fn outputs_and_gradients_match_the_formula() {
         .flat_map(|sizes| [(sizes, false), (sizes, true)])
     {
         let [samples, heads, context, size] = sizes;
-        let (rows, width) = (samples * context, heads * size);
-        let (qkv, gradient) = (numbers(rows * 3 * width, 0.5), numbers(rows * width, 1.5));
+        let rows = samples * context;
+        let width = heads * size;
+        let qkv = numbers(rows * 3 * width, 0.5);
+        let gradient = numbers(rows * width, 1.5);
         let mask = numbers(rows * heads * context, 2.5).into_iter();
         let mask: Vec<f64> = mask.map(|x| if x > 0.0 { 2.0 } else { 0.0 }).collect();
         let mask = has_mask.then_some(&mask[..]);
@@ -73,7 +76,8 @@ fn outputs_and_gradients_match_the_formula() {
             CausalAttention::forward(tensor(&qkv, [rows, 3 * width]), heads, context, mask_tensor);
         let grad_qkv = saved.backward(tensor(&gradient, [rows, width]), output.clone());
 
-        let (output, expected) = (output.into_vec().unwrap(), reference(&qkv, mask, sizes));
+        let output = output.into_vec().unwrap();
+        let expected = reference(&qkv, mask, sizes);
         assert_eq!(output.len(), expected.len());
         for (actual, expected) in output.into_iter().zip(expected) {
             assert!(

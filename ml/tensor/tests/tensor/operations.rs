@@ -209,7 +209,8 @@ fn max_pool_picks_the_first_tie_and_propagates_nan() {
     let gradient = Tensor::new(vec![2.0, 3.0], [1, 2], &Device::Host);
     let mut gradients = pooled.reshape([1, 2]).backward(gradient);
     let mut expected = vec![0.0; 15];
-    (expected[0], expected[2]) = (2.0, 3.0);
+    expected[0] = 2.0;
+    expected[2] = 3.0;
     assert_eq!(values(&gradients.take(&x).unwrap()), expected);
 }
 
@@ -223,7 +224,8 @@ fn gradients_accumulate_when_a_value_is_used_twice() {
     let mut gradients = sum
         .clone()
         .backward(Tensor::new(vec![1.0; 6], [2, 3], &Device::Host));
-    let (xs, others) = (values(&x.value()), values(&other.value()));
+    let xs = values(&x.value());
+    let others = values(&other.value());
     let expected = xs.iter().zip(&others);
     let expected: Vec<f32> = expected
         .map(|(x, other)| other + f32::from(u8::from(*x > 0.0)))

@@ -61,7 +61,8 @@ impl ModelCard {
     /// Creates the card of a job before its first step. Returns `None` if the job has no
     /// `model.family`.
     pub(crate) fn new(recipe: &Recipe, dataset: &Dataset, layout: &Layout) -> Option<Self> {
-        let (table, data) = (&recipe.table, &recipe.data);
+        let table = &recipe.table;
+        let data = &recipe.data;
         let vocabulary = data.format.is_tokens().then_some(data.num_classes);
         // Rows at inference time may have missing values even if the training data had none.
         let fill = table.get("data.missing").and_then(|text| match text {

@@ -202,7 +202,8 @@ impl Description {
 /// # Errors
 /// Returns an error if the store fails.
 pub fn describe(folder: &Path, description: &Description) -> Result<(), CheckpointError> {
-    let (step, json) = (description.manifest.step, description.to_json());
+    let step = description.manifest.step;
+    let json = description.to_json();
     let file = json[..].into();
     publish_as(
         folder,

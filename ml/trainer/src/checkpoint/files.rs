@@ -314,7 +314,9 @@ pub(super) fn parse(name: &str) -> Option<(u64, FileKind)> {
 pub(super) fn split_name<'a>(name: &'a str, suffix: &str) -> Option<(u64, &'a str)> {
     let rest = name.strip_prefix("step-")?.strip_suffix(suffix)?;
     let mut parts = rest.split('-');
-    let (step, logical, hash) = (parts.next()?, parts.next()?, parts.next()?);
+    let step = parts.next()?;
+    let logical = parts.next()?;
+    let hash = parts.next()?;
     let is_valid = parts.next().is_none()
         && step.len() >= 8
         && step.bytes().all(|byte| byte.is_ascii_digit())

@@ -170,7 +170,8 @@ fn entries_with_state(layout: &Layout) -> impl Iterator<Item = &Entry> {
 
 /// Returns the tensors of one segment of the optimizer state.
 fn state_tensors(snapshot: &Snapshot, segment: u32) -> impl Iterator<Item = NamedTensor<'_>> {
-    let (layout, state) = (&snapshot.layout, &snapshot.optimizer);
+    let layout = &snapshot.layout;
+    let state = &snapshot.optimizer;
     let range = SegmentLayout::new(layout.len()).range(segment);
     let parts = state
         .vector_names
@@ -239,7 +240,8 @@ impl TensorSlice<'_> {
             return name;
         }
         let offset = self.entry.offset;
-        let (start, end) = (self.overlap.start - offset, self.overlap.end - offset);
+        let start = self.overlap.start - offset;
+        let end = self.overlap.end - offset;
         format!("{name}[{start}..{end}]")
     }
 

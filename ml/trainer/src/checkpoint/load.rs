@@ -53,12 +53,14 @@ pub(crate) fn load(files: &Files, vectors: &[Located]) -> Result<Vec<Vec<f32>>, 
     let mut loaded: Vec<Vec<f32>> = vectors.iter().map(|vector| vec![0.0; vector.len]).collect();
     let mut targets: Vec<(&Extent, &mut [u8])> = Vec::new();
     for (vector, values) in vectors.iter().zip(&mut loaded) {
-        let (mut rest, mut start) = (&mut values[..], 0);
+        let mut rest = &mut values[..];
+        let mut start = 0;
         for extent in &vector.extents {
             let (target, after) =
                 rest[extent.values.start - start..].split_at_mut(extent.values.len());
             targets.push((extent, bytemuck::cast_slice_mut(target)));
-            (rest, start) = (after, extent.values.end);
+            rest = after;
+            start = extent.values.end;
         }
     }
     let mut copies = Vec::new();

@@ -69,7 +69,8 @@ impl<'a> Reader<'a> {
 
     /// Locates a state that is a single vector, which may be stored in slices.
     pub(super) fn flat_state(&self) -> Result<Located, CheckpointError> {
-        let (head, len) = (&self.primary, self.layout.len());
+        let head = &self.primary;
+        let len = self.layout.len();
         let (Some(shapes), Some((last, entries))) =
             (head.sliced_shapes(), self.layout.entries().split_last())
         else {
@@ -108,7 +109,8 @@ impl<'a> Reader<'a> {
 
     /// Locates the `requested` range of the parameter buffer.
     pub(crate) fn parameters(&self, requested: Range<usize>) -> Result<Located, CheckpointError> {
-        let (layout, mut extents) = (self.layout, Vec::new());
+        let layout = self.layout;
+        let mut extents = Vec::new();
         if self.primary.file == FileKind::Params {
             let tensors = tensor_slices(layout, None, 0..layout.len());
             extents = self.primary.locate(tensors, &requested, 0)?;
@@ -181,7 +183,8 @@ impl<'a> Reader<'a> {
                     requested.clone(),
                 ),
             };
-            let (mut extents, mut len) = (Vec::new(), 0);
+            let mut extents = Vec::new();
+            let mut len = 0;
             for vector in vectors {
                 let tensors = tensor_slices(layout, Some(vector), range.clone());
                 extents.extend(file.locate(tensors, &requested, len)?);

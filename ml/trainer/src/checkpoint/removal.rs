@@ -51,7 +51,8 @@ pub fn remove_retired(folder: &Path, commit: &Commit<'_>) -> Result<Vec<String>,
         unknown: unknown.map(|step| Step(step)..=Step(step)).collect(),
     };
 
-    let (mut retired, mut unknown) = (Vec::new(), Vec::new());
+    let mut retired = Vec::new();
+    let mut unknown = Vec::new();
     for name in names().filter(|name| description::parse_step(name).is_none()) {
         match files::parse_step(name).map(|step| retirement.verdict(name, Step(step))) {
             Some(Verdict::Retired) => retired.push(name),

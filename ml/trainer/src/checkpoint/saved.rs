@@ -157,8 +157,8 @@ impl SavedModel {
             .and_then(|file| files::map_file(file, file_info.len()))
             .map_err(unreadable)?;
         let (metadata, tensors) = parse(&bytes)?;
-        let (is_checkpoint, recorded_hash) =
-            (metadata.contains_key(METADATA_KEY), metadata.get(HASH_KEY));
+        let is_checkpoint = metadata.contains_key(METADATA_KEY);
+        let recorded_hash = metadata.get(HASH_KEY);
         let text = metadata
             .get(ModelCard::KEY)
             .filter(|_| is_checkpoint || recorded_hash.is_some());
@@ -253,8 +253,9 @@ impl SavedModel {
                 .best
                 .filter(|best| choice == ParameterChoice::Best && best.step != card.step)
             {
-                (card.step, card.metrics, prefix) =
-                    (best.step, Some(best), format!("{BEST_VECTOR}."));
+                card.step = best.step;
+                card.metrics = Some(best);
+                prefix = format!("{BEST_VECTOR}.");
                 tensors.clear();
             }
             if tensors.is_empty() {

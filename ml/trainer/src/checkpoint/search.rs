@@ -60,7 +60,8 @@ pub fn newest(
         Err(error) if !files::is_bucket(folder) && is_absent(folder, &error) => return Ok(None),
         children => children?.folders,
     };
-    let (mut candidates, mut damaged) = (Vec::new(), None);
+    let mut candidates = Vec::new();
+    let mut damaged = None;
     for name in names.iter().filter(|name| name.starts_with(&prefix)) {
         let contents = match Contents::read(&folder.join(name)) {
             Err(error) if is_absent(folder, &error) => continue,
@@ -136,7 +137,8 @@ fn newest_run(candidates: &[Description]) -> Option<FoundCheckpoints> {
 /// Returns `newest`, after those of the `candidates` that precede it in its run.
 fn with_predecessors(newest: &Description, candidates: &[Description]) -> FoundCheckpoints {
     let is_before = |description: &&Description| {
-        let (candidate, last) = (&description.manifest, &newest.manifest);
+        let candidate = &description.manifest;
+        let last = &newest.manifest;
         candidate.folder == last.folder
             && candidate.history <= last.history
             && candidate.step < last.step
@@ -227,7 +229,8 @@ mod tests {
     fn newest_complete_checkpoint_is_found_after_its_folder_is_moved() {
         let root = tempfile::tempdir().expect("a temporary folder");
         let before = root.path().join("before");
-        let (old, new) = (before.join("digits-01"), before.join("digits-02"));
+        let old = before.join("digits-01");
+        let new = before.join("digits-02");
         write(&old, 1, 900, 1_000);
         let first = write(&new, 1, 25, 2_000);
         let second = write(&new, 1, 50, 2_000);

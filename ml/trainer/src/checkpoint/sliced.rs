@@ -50,7 +50,8 @@ pub(super) fn tensors(snapshot: &Snapshot, kind: FileKind) -> Vec<NamedTensor<'_
             continue;
         }
         for (entry, overlap) in snapshot.layout.entries_in(range.clone()) {
-            let (start, end) = (overlap.start - entry.offset, overlap.end - entry.offset);
+            let start = overlap.start - entry.offset;
+            let end = overlap.end - entry.offset;
             let (name, shape) = match kind {
                 FileKind::Head => (entry.name.clone(), entry.shape.clone()),
                 _ => (format!("{}[{start}..{end}]", entry.name), vec![end - start]),

@@ -77,7 +77,8 @@ impl StreamedFile {
         receive: impl FnMut(usize, &[u8]) + Send,
     ) -> Result<(), CheckpointError> {
         let len = self.header.len() + self.metadata.data_len();
-        let (receive, buffers) = (Mutex::new(receive), Mutex::new(Vec::new()));
+        let receive = Mutex::new(receive);
+        let buffers = Mutex::new(Vec::new());
         let buffers = || buffers.lock().unwrap_or_else(PoisonError::into_inner);
         let has_failed = AtomicBool::new(false);
         let read_part = |offset: usize| {

@@ -48,13 +48,12 @@ pub(super) fn file<'a>(
     mut tensors: Vec<NamedTensor<'a>>,
 ) -> File<'a> {
     tensors.sort_by(|a, b| a.name.cmp(&b.name));
-    let (mut members, mut start) = (vec![format!(r#""__metadata__":{}"#, json!(metadata))], 0);
+    let mut members = vec![format!(r#""__metadata__":{}"#, json!(metadata))];
+    let mut start = 0;
     for tensor in &tensors {
-        let (name, shape, end) = (
-            json!(tensor.name),
-            json!(tensor.shape),
-            start + tensor.num_bytes(),
-        );
+        let name = json!(tensor.name);
+        let shape = json!(tensor.shape);
+        let end = start + tensor.num_bytes();
         members.push(format!(
             r#"{name}:{{"dtype":"F32","shape":{shape},"data_offsets":[{start},{end}]}}"#
         ));

@@ -234,10 +234,8 @@ fn encode_files(snapshot: &Snapshot, has_sharded_optimizer: bool) -> Files {
 #[test]
 fn per_segment_files_hold_the_same_state_as_a_single_file() {
     let snapshot = large_snapshot();
-    let (per_segment, single_file) = (
-        encode_files(&snapshot, true),
-        encode_files(&snapshot, false),
-    );
+    let per_segment = encode_files(&snapshot, true);
+    let single_file = encode_files(&snapshot, false);
     for requested in [segments::all().collect(), vec![3, 17, 31]] {
         let mut state = snapshot.optimizer.clone();
         state
@@ -254,13 +252,11 @@ fn per_segment_files_hold_the_same_state_as_a_single_file() {
 #[test]
 fn partitioned_checkpoint_round_trips_and_each_segment_is_readable_alone() {
     let mut snapshot = large_snapshot();
-    let (flat_params, segment_layout) = (
-        snapshot
-            .flat_params
-            .take()
-            .expect("the snapshot has parameters"),
-        segments::SegmentLayout::new(snapshot.layout.len()),
-    );
+    let flat_params = snapshot
+        .flat_params
+        .take()
+        .expect("the snapshot has parameters");
+    let segment_layout = segments::SegmentLayout::new(snapshot.layout.len());
     snapshot.partitioned = segments::all()
         .map(|segment| (segment, flat_params[segment_layout.range(segment)].to_vec()))
         .collect();

@@ -127,7 +127,8 @@ impl Memory {
 
 impl fmt::Debug for Memory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (len, address) = (self.num_elements(), self.address);
+        let len = self.num_elements();
+        let address = self.address;
         write!(f, "Memory({len} elements at {address:#x})")
     }
 }
@@ -204,7 +205,8 @@ pub fn sum(
         .iter()
         .all(|(into, from)| into < from && *from < parts.len());
     if !is_count_valid || !are_in_range {
-        let (additions, parts) = (additions.len(), parts.len());
+        let additions = additions.len();
+        let parts = parts.len();
         let message = format!("{additions} additions do not reduce {parts} parts to one sum");
         return Err(DeviceError(message));
     }

@@ -40,7 +40,8 @@ fn segment_boundaries_do_not_affect_results() {
     fn value(i: usize) -> f32 {
         (i * 37 % 1009) as f32 * 0.001 - 0.5
     }
-    let (small_prefix, large_prefix) = (parameters_with_prefix(1), parameters_with_prefix(777));
+    let small_prefix = parameters_with_prefix(1);
+    let large_prefix = parameters_with_prefix(777);
     assert!(
         small_prefix
             .iter()

@@ -201,7 +201,8 @@ pub(super) mod tests {
         let Element { gradient, t, .. } = *element;
         *m = beta1 * *m + (1.0 - beta1) * gradient;
         *v = beta2 * *v + (1.0 - beta2) * gradient * gradient;
-        let (m_hat, v_hat) = (*m / (1.0 - beta1.powf(t)), *v / (1.0 - beta2.powf(t)));
+        let m_hat = *m / (1.0 - beta1.powf(t));
+        let v_hat = *v / (1.0 - beta2.powf(t));
         element.parameter - element.learning_rate * m_hat / (v_hat.sqrt() + epsilon)
     }
 

@@ -60,8 +60,8 @@ impl Rule for Lion {
             decay,
             ..
         } = update;
-        let (step_size, decay_factor) =
-            (learning_rate as f32, (1.0 - learning_rate * decay) as f32);
+        let step_size = learning_rate as f32;
+        let decay_factor = (1.0 - learning_rate * decay) as f32;
         let [beta1, beta2] = [self.beta1, self.beta2];
         let [one_minus_beta1, one_minus_beta2] =
             [1.0 - beta1, 1.0 - beta2].map(|value| value as f32);
@@ -103,7 +103,8 @@ mod tests {
 
     #[test]
     fn lion_follows_its_formula() {
-        let (beta1, beta2) = (0.9, 0.99);
+        let beta1 = 0.9;
+        let beta2 = 0.99;
         assert_matches_formula(Lion { beta1, beta2 }, |[exp_avg, _], element| {
             let decay_factor = 1.0 - element.learning_rate * element.decay;
             let direction = beta1 * *exp_avg + (1.0 - beta1) * element.gradient;

@@ -64,7 +64,8 @@ pub(super) fn assert_matches_formula(
                 continue;
             }
             let is_weight = entry.group == Group::Weight;
-            let (mut state, start) = ([0.0; 2], f64::from(start[i]));
+            let mut state = [0.0; 2];
+            let start = f64::from(start[i]);
             let mut max_change = 0.0_f64;
             let expected = (1..=STEPS).fold(start, |parameter, t| {
                 let element = Element {

@@ -101,7 +101,8 @@ mod tests {
     fn truncated_or_out_of_range_rows_are_rejected() {
         let host = &Device::Host;
         let rows = Tensor::new(vec![1.0, 2.0, 3.0, 4.0], [2, 2], host);
-        let (mut bytes, mut reencoded) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut reencoded = Vec::new();
         encode(
             Contribution::Rows(Indices::new(vec![0, 4], host), rows),
             &mut bytes,

@@ -122,7 +122,8 @@ impl SpikeHistory {
         match &spike {
             None => self.add(shards),
             Some(spike) if spike.is_lasting => {
-                (self.baselines, self.is_complete) = (Default::default(), false);
+                self.baselines = Default::default();
+                self.is_complete = false;
                 self.add(shards);
             }
             Some(_) => self.debt += SPIKE_COST,
@@ -215,11 +216,13 @@ impl Baseline {
         };
         let median = values[(values.len() - 1) / 2];
         if self.num_steps == 0 {
-            (self.level, self.deviation) = (median as f32, median.abs() as f32);
+            self.level = median as f32;
+            self.deviation = median.abs() as f32;
         }
         self.num_steps = self.num_steps.saturating_add(1);
         self.num_values = self.num_values.saturating_add(values.len() as u32);
-        let (level, num_steps) = (f64::from(self.level), f64::from(self.num_steps));
+        let level = f64::from(self.level);
+        let num_steps = f64::from(self.num_steps);
         let mut deviation = (highest - level).abs();
         if self.deviation > 0.0 {
             deviation = deviation.min(MAX_INFLUENCE * f64::from(self.deviation));

@@ -117,7 +117,8 @@ fn hard_sample_is_no_spike_near_convergence_or_in_a_short_batch() {
     assert_eq!(hinge, []);
     let short = spikes(4, |step, _, values| {
         if step == 100 {
-            (values.weight, values.loss) = (1.0, Some(12.0));
+            values.weight = 1.0;
+            values.loss = Some(12.0);
         }
     });
     assert_eq!((converged, short), (vec![], vec![]));
@@ -137,7 +138,8 @@ fn norm_leaves_out_buffers_and_survives_overflow() {
     let mut layout = Layout::default();
     layout.push("weight", [40_001], Group::Weight);
     layout.push("buffer", [2], Group::Buffer);
-    let (entries, mut squares) = (layout.entries(), Squares::default());
+    let entries = layout.entries();
+    let mut squares = Squares::default();
     assert_eq!(squares.scan(&entries[0], &vec![-2.0; 40_001]), None);
     let not_finite = squares.scan(&entries[1], &[9.0, f32::NAN]);
     assert_eq!(not_finite.map(|found| found.index), Some(40_002));

@@ -42,7 +42,8 @@ impl Trainer {
         }
         let flat_params = self.flat_params.full_mut()?;
         let metrics = if let (None, Vector::Host(out)) = (self.learner.device(), &mut *out) {
-            let (batch, rng) = (&batch, &rng);
+            let batch = &batch;
+            let rng = &rng;
             match self.learner.as_sequential() {
                 Some(model) => flat_params.as_tensor(|flat_params| {
                     sequential::contribute(

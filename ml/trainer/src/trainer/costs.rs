@@ -110,11 +110,13 @@ impl Trainer {
         &mut self,
         now: &dyn Fn() -> Duration,
     ) -> Result<SectionProfile, Error> {
-        let (step, shard) = (self.step, ShardId(0));
+        let step = self.step;
+        let shard = ShardId(0);
         let samples = self.samples(shard)?;
         let model = self.as_sequential()?;
-        let (mut times_by_shape, mut sections, mut hasher) =
-            (BTreeMap::new(), Vec::new(), blake3::Hasher::new());
+        let mut times_by_shape = BTreeMap::new();
+        let mut sections = Vec::new();
+        let mut hasher = blake3::Hasher::new();
         for (index, section) in model.sections().iter().enumerate() {
             let shapes: Vec<_> = section
                 .entries
@@ -154,7 +156,8 @@ impl Trainer {
         let mut layout = Layout::default();
         layout.push("values", [len], Group::Weight);
         let mut optimizer = Optimizer::new(&self.optimizer_spec, &layout);
-        let (mut parameters, gradient) = (synthetic(len), synthetic(len));
+        let mut parameters = synthetic(len);
+        let gradient = synthetic(len);
         let mut fastest = [f64::MAX; 2];
         for _ in 0..NUM_RUNS {
             time_fastest(now, &mut fastest[0], || {
@@ -173,7 +176,8 @@ fn time_section(
     now: Clock<'_>,
     hasher: &mut blake3::Hasher,
 ) -> Result<SectionTime, LearnerError> {
-    let (range, is_last) = (section..section + 1, section + 1 == model.sections().len());
+    let range = section..section + 1;
+    let is_last = section + 1 == model.sections().len();
     let entries = shard_pass::entries(model, range.clone());
     let values = || {
         entries

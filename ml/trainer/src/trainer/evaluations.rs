@@ -106,7 +106,8 @@ impl Trainer {
                 self.evaluations.parameters.insert(segment, values);
             }
         }
-        (self.evaluations.best, self.evaluations.current) = (best, None);
+        self.evaluations.best = best;
+        self.evaluations.current = None;
         Ok(())
     }
 

@@ -72,7 +72,8 @@ impl Trainer {
     /// Returns [`Error::WrongLength`] if the segment has the wrong length. The state is then
     /// unchanged.
     pub fn insert_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error> {
-        let (expected, found) = (self.num_segment_values(segment), values.len());
+        let expected = self.num_segment_values(segment);
+        let found = values.len();
         if found == expected {
             let state = self.split_segment(segment, values);
             if self.optimizer.insert_segments(vec![state]) {

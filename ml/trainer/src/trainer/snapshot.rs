@@ -36,7 +36,8 @@ impl Trainer {
     ) -> Result<Snapshot, DeviceError> {
         let mut local_segments = self.optimizer.segment_indices();
         local_segments.retain(|segment| requested.contains(segment));
-        let (mut segments, mut partitioned) = (BTreeMap::new(), BTreeMap::new());
+        let mut segments = BTreeMap::new();
+        let mut partitioned = BTreeMap::new();
         for segment in local_segments {
             if let Storage::Partitioned(_) = self.flat_params {
                 partitioned.insert(segment, self.parameters(segment)?.into_owned());
@@ -88,10 +89,8 @@ impl Trainer {
     /// Returns an error if a file is missing or invalid, belongs to a different job, model or
     /// optimizer, or is from a different step than the others. The state is then unchanged.
     pub fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
-        let (vectors, local_segments) = (
-            self.optimizer.vector_names(),
-            self.optimizer.segment_indices(),
-        );
+        let vectors = self.optimizer.vector_names();
+        let local_segments = self.optimizer.segment_indices();
         let reader = Reader::new(files, &self.layout, identity)?;
         let best = match self.tracks_best() && reader.progress().best.is_some() {
             true => reader.best(vectors, &local_segments)?,

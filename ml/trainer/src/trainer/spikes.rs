@@ -18,7 +18,8 @@ impl Trainer {
             loss: entry.metrics.mean("loss"),
             grad_norm: Some(Squares::decode(&entry.payload).norm()),
         });
-        let (step, values) = (self.step.next().0, Vec::from_iter(values));
+        let step = self.step.next().0;
+        let values = Vec::from_iter(values);
         let mut verdict = self
             .skip_policy
             .check(step, &mut self.skips.history, &values);

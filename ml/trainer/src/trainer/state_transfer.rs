@@ -27,7 +27,8 @@ impl Trainer {
     /// # Errors
     /// Returns an error if the device cannot be read.
     pub fn values(&self, range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError> {
-        let (mut slices, mut start) = (Vec::new(), 0);
+        let mut slices = Vec::new();
+        let mut start = 0;
         // Advances to the state's next vector, and returns its overlap with `range`, if any.
         let mut next_overlap = |len: usize| {
             let local = |index: usize| index.saturating_sub(start).min(len);
@@ -64,7 +65,8 @@ impl Trainer {
     /// # Errors
     /// Returns [`Error::WrongLength`] if the total length is wrong. The state is then unchanged.
     pub fn load_state(&mut self, progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error> {
-        let (expected, found) = (self.num_state_values(), parts.iter().map(Vec::len).sum());
+        let expected = self.num_state_values();
+        let found = parts.iter().map(Vec::len).sum();
         if found != expected {
             return Err(Error::WrongLength {
                 step: progress.step,

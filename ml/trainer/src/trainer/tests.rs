@@ -52,7 +52,8 @@ impl Learner for Regression {
         let FlatParams::Host(flat_params) = flat_params else {
             return Err(LearnerError("expected parameters on the host".to_owned()));
         };
-        let (n, count) = (self.num_features, batch.labels.len() as f32);
+        let n = self.num_features;
+        let count = batch.labels.len() as f32;
         out.fill(0.0);
         let mut loss = 0.0_f64;
         for (features, &label) in batch.inputs.features().chunks_exact(n).zip(&batch.labels) {
@@ -287,10 +288,9 @@ fn restored_run_is_bitwise_identical_to_an_uninterrupted_one() {
 
         let mut stopped = trainer(&spec);
         run(&mut stopped, 8);
-        let (state_at_step_8, files) = (
-            state(&stopped),
-            [false, true].map(|has_sharded_optimizer| files(&stopped, has_sharded_optimizer)),
-        );
+        let state_at_step_8 = state(&stopped);
+        let files =
+            [false, true].map(|has_sharded_optimizer| files(&stopped, has_sharded_optimizer));
         run(&mut stopped, 3);
         for files in files {
             let mut resumed = trainer(&spec);
@@ -310,7 +310,8 @@ fn snapshot_is_unaffected_by_later_steps() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
     run(&mut trainer, 2);
-    let (snapshot, expected) = (trainer.snapshot().expect("readable"), state(&trainer));
+    let snapshot = trainer.snapshot().expect("readable");
+    let expected = state(&trainer);
     run(&mut trainer, 1);
     let actual = (
         snapshot.step(),
@@ -330,7 +331,8 @@ fn snapshot_is_unaffected_by_later_steps() {
 fn only_the_segment_owner_updates_parameters_and_others_copy_them() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = job(folder.path(), ADAMW);
-    let (mut owner, mut other) = (trainer(&spec), trainer(&spec));
+    let mut owner = trainer(&spec);
+    let mut other = trainer(&spec);
     // The flat parameter buffer is so small that it lies entirely in the last of the 32 segments.
     // `other` keeps only the empty first segment.
     other.retain_segments(&BTreeSet::from([0]));
@@ -440,7 +442,9 @@ fn seed_determines_the_sample_order_and_the_parameters() {
         run(&mut trainer, 3);
         (state(&trainer).1, trainer.sample_hash())
     };
-    let (first, repeated, other) = (run_with_seed(3), run_with_seed(3), run_with_seed(4));
+    let first = run_with_seed(3);
+    let repeated = run_with_seed(3);
+    let other = run_with_seed(4);
     assert_eq!(first, repeated);
     assert!(first.0 != other.0 && first.1 != other.1);
 }

@@ -26,7 +26,9 @@ impl Trainer {
             return Ok((self.vector_stats(sum, divisor)?, checksum.read()?));
         }
         let method = Method::for_device(&self.learner.device().unwrap_or_default());
-        let (mut squares, mut not_finite, mut checksum) = (0.0_f64, None, 0_u64);
+        let mut squares = 0.0_f64;
+        let mut not_finite = None;
+        let mut checksum = 0_u64;
         // Each block is read from memory once, and then from the cache.
         for (index, block) in sum.host()?.chunks(clip::BLOCK).enumerate() {
             let start = index * clip::BLOCK;
@@ -65,7 +67,8 @@ impl Trainer {
             let stats = self.vector_stats(vector.into(), 1.0)?;
             return Ok((Squares::new(stats.norm * stats.norm), stats.not_finite));
         };
-        let (mut squares, mut not_finite) = (Squares::default(), None);
+        let mut squares = Squares::default();
+        let mut not_finite = None;
         for entry in self.layout.entries() {
             not_finite = not_finite.or(squares.scan(entry, &values[entry.range()]));
         }

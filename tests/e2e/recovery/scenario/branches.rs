@@ -10,10 +10,8 @@ impl Scenario {
         let job = self.job("a")?;
         let (last, folder) = newest(&job)?;
         let earlier = job["checkpoints"].as_array()?.iter().nth_back(1)?;
-        let (run, stored) = (
-            &self.runs[&folder],
-            self.site.stored_files().remove(&folder)?,
-        );
+        let run = &self.runs[&folder];
+        let stored = self.site.stored_files().remove(&folder)?;
         let mut files = earlier["files"].as_array()?.iter();
         // A restored log may list checkpoints that have been retired since.
         let is_usable = run.replaced_by.is_none()

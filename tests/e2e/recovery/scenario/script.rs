@@ -14,7 +14,8 @@ impl Scenario {
         {
             return;
         }
-        let (folder, seen) = (self.site.laptop().join(SCRIPT), self.site.path("seen"));
+        let folder = self.site.laptop().join(SCRIPT);
+        let seen = self.site.path("seen");
         let script = format!(
             "echo result > output.txt\necho \"read $(cat input.txt)\" >> {}\nexec sleep 9999\n",
             seen.display()

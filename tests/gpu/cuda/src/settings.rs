@@ -28,7 +28,8 @@ impl Settings {
                 .unwrap_or_else(|_| panic!("{name} is not a number: {text}")),
             Err(_) => default,
         };
-        let (num_gpus, machine) = (number("STANDIN_GPUS", 1), number("STANDIN_MACHINE", 0));
+        let num_gpus = number("STANDIN_GPUS", 1);
+        let machine = number("STANDIN_MACHINE", 0);
         Self {
             visible_gpus: match std::env::var("CUDA_VISIBLE_DEVICES") {
                 Ok(list) => select_gpus(&list, machine, num_gpus),

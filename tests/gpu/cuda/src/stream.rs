@@ -65,7 +65,8 @@ impl Stream {
         let mut queue = lock(&self.queue);
         queue.work.push_back(Box::new(work));
         queue.num_queued += 1;
-        let (position, num_done) = (queue.num_queued, queue.num_done);
+        let position = queue.num_queued;
+        let num_done = queue.num_done;
         drop(queue);
         if position - num_done > MAX_QUEUED {
             // The next call reports an error.

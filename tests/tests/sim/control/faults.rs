@@ -311,7 +311,8 @@ impl Sim {
 
     /// Splits the members and workers into two network partitions.
     fn split_network(&mut self, duration: Time) {
-        let (mut left, mut right) = (Vec::new(), Vec::new());
+        let mut left = Vec::new();
+        let mut right = Vec::new();
         for slot in self.control.slots() {
             if self.control.rng.chance(50) {
                 left.push(slot);

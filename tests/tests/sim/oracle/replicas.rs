@@ -207,7 +207,8 @@ impl Replicas {
             return;
         };
         self.num_reads += 1;
-        let (id, applied) = (state_machine.options().id.0, state_machine.status().applied);
+        let id = state_machine.options().id.0;
+        let applied = state_machine.status().applied;
         if applied < index {
             self.violations.push(format!(
                 "{id} answered a read at entry {applied}, but entry {index} was applied \

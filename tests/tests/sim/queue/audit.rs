@@ -160,7 +160,8 @@ impl Audit {
 
     /// Applies and checks a committed command.
     pub(super) fn apply(&mut self, stamped: StampedCommand) -> Check {
-        let (command, stamp_ms) = (stamped.command.clone(), stamped.stamp_ms);
+        let command = stamped.command.clone();
+        let stamp_ms = stamped.stamp_ms;
         self.advance_clock(stamp_ms);
         let is_request = stamped.request.is_some();
         if (stamped.request).is_some_and(|id| self.state.response_to(id).is_some()) {
@@ -231,7 +232,8 @@ impl Audit {
     fn check_eviction(&mut self, name: &JobName, requeues: bool) -> Check {
         let audit = self.jobs.get_mut(name).unwrap();
         if requeues {
-            let (run_ms, min_ms) = (self.clock_ms - audit.started_ms.unwrap(), audit.min_run_ms);
+            let run_ms = self.clock_ms - audit.started_ms.unwrap();
+            let min_ms = audit.min_run_ms;
             if run_ms < min_ms {
                 return Err(format!(
                     "{name} is suspended after {run_ms} ms, before its minimum run time of \
@@ -260,14 +262,16 @@ impl Audit {
         guaranteed: &BTreeSet<JobName>,
         stamp_ms: u64,
     ) -> Check {
-        let (name, min_run_ms) = (&new.spec.name, self.policy().min_run_ms);
+        let name = &new.spec.name;
+        let min_run_ms = self.policy().min_run_ms;
         let starts = new.has_world() && !old.has_world();
         if starts && self.is_dependency_met(name) != Some(true) {
             return Err(format!("{name} started before its dependency was met"));
         }
         let audit = self.jobs.get_mut(name).unwrap();
         if starts {
-            (audit.started_ms, audit.min_run_ms) = (Some(self.clock_ms), min_run_ms);
+            audit.started_ms = Some(self.clock_ms);
+            audit.min_run_ms = min_run_ms;
             if std::mem::take(&mut audit.is_reclaiming) {
                 self.coverage.record(Notable::Reclaim);
             }
@@ -279,7 +283,8 @@ impl Audit {
         if is_suspended {
             audit.earlier_run_ms = audit.run_ms(self.clock_ms);
             audit.started_ms = None;
-            let (step, (last_step, count)) = (new.committed_step().0, audit.suspensions);
+            let step = new.committed_step().0;
+            let (last_step, count) = audit.suspensions;
             audit.suspensions = (step, if step == last_step { count + 1 } else { 0 });
             if audit.suspensions.1 >= MAX_FRUITLESS_SUSPENSIONS {
                 return Err(format!(
@@ -325,7 +330,8 @@ impl Audit {
             let ranks = job.world.iter().flat_map(|world| &world.ranks);
             ranks.filter(move |rank| self.jobs[name].has_failed(rank.process, stamp_ms))
         });
-        let (num_held, num_failed) = (self.num_held_by(team), failed.count() as u64);
+        let num_held = self.num_held_by(team);
+        let num_failed = failed.count() as u64;
         let cap = self.allowances[team];
         if num_held - num_failed > cap {
             return Err(format!(
@@ -361,7 +367,8 @@ impl Audit {
     /// Checks the policy and the usage of a replica that has applied the same entries as the audit.
     pub(super) fn check_replica(&self, state: &ClusterState) -> Check {
         if state.policy != self.state.policy {
-            let (actual, expected) = (&state.policy, &self.state.policy);
+            let actual = &state.policy;
+            let expected = &self.state.policy;
             return Err(format!("the policy is {actual:?}, expected {expected:?}"));
         }
         let accounts = &state.usage.accounts;

@@ -146,7 +146,8 @@ impl Scenario {
             self.script.push((later(rng, time), command));
         }
         if rng.chance(5) {
-            let (job, reason) = (job.name.clone(), StopReason::Cancelled);
+            let job = job.name.clone();
+            let reason = StopReason::Cancelled;
             let command = Command::Stop { job, reason };
             self.script.push((later(rng, time), command));
         }
@@ -203,7 +204,8 @@ impl DrawnPolicy {
         for (index, team) in self.teams.iter().enumerate() {
             let users = (0..NUM_USERS).filter(|user| self.user_teams[*user] == index);
             let members: Vec<String> = users.map(user_name).collect();
-            let (name, weight) = (team_name(index), team.weight);
+            let name = team_name(index);
+            let weight = team.weight;
             let quota = unless(PlantedBug::IgnoreQuotas, team.quota);
             writeln!(text, "[teams.{name}]\nmembers = {members:?}").unwrap();
             writeln!(text, "quota = {quota}\nweight = {weight}").unwrap();
@@ -224,7 +226,8 @@ impl DrawnPolicy {
 
 impl DrawnJob {
     fn draw(rng: &mut Rng, scenario: &Scenario, num_devices: u64, is_long: bool) -> Self {
-        let (earlier, policy) = (&scenario.jobs, &scenario.policies[0]);
+        let earlier = &scenario.jobs;
+        let policy = &scenario.policies[0];
         let user = index_below(rng, NUM_USERS);
         let mut min = match is_long && rng.chance(40) {
             true => rng.between(2, num_devices),

@@ -71,7 +71,8 @@ impl Rank {
                     .iter()
                     .map(|slice| size_of_val(&slice[..]) as u64)
                     .sum();
-                let (attempt, progress) = (part.attempt, part.progress);
+                let attempt = part.attempt;
+                let progress = part.progress;
                 let start_event = Event::Part {
                     from,
                     attempt,
@@ -188,7 +189,8 @@ impl Rank {
     }
 
     pub(super) fn connect_feed(&mut self, process: ProcessId, env: &mut Env) {
-        let (node, host) = (self.node(), self.host);
+        let node = self.node();
+        let host = self.host;
         let Some(((pid, peer_host), connection @ None)) = self.feeds.followed.get_mut(&process)
         else {
             return;

@@ -206,7 +206,8 @@ impl Rank {
     }
 
     pub(super) fn dial(&mut self, generation: u64, rank: RankId, env: &mut Env) {
-        let (node, host) = (self.node(), self.host);
+        let node = self.node();
+        let host = self.host;
         let mut shared = self.shared();
         let mesh = shared.as_mut().and_then(|shared| shared.mesh.as_mut());
         let Some(mesh) = mesh.filter(|mesh| mesh.membership.generation.0 == generation) else {
@@ -246,7 +247,8 @@ impl Rank {
             return false;
         };
         mesh.dials.insert(rank, None);
-        let (generation, rank) = (mesh.membership.generation.0, rank.0);
+        let generation = mesh.membership.generation.0;
+        let rank = rank.0;
         env.net
             .set_timer(self.node(), REDIAL_DELAY, Timer::Dial { generation, rank });
         true

@@ -131,7 +131,8 @@ impl GroupProgram for ProgramHandle {
     }
 
     fn new_buffer(&mut self) -> Result<Box<dyn Buffer>, Error> {
-        let (path, channel) = (self.unique_name(), Rc::clone(&self.channel));
+        let path = self.unique_name();
+        let channel = Rc::clone(&self.channel);
         channel
             .borrow_mut()
             .buffers

@@ -239,7 +239,8 @@ impl Member {
         self.state.has_stopped =
             self.state.step == self.script.last_step && self.position + 1 == self.size;
         self.shards.clear();
-        (self.hashes, self.has_updated) = (None, true);
+        self.hashes = None;
+        self.has_updated = true;
         let expected = self.own_part(self.script.parameters(self.state.step));
         require(
             self.state.values == expected,

@@ -156,7 +156,8 @@ impl Programs {
             return Ok(());
         };
         require(program.phase == Phase::Idle, "gets a second command")?;
-        (program.phase, program.in_first_group) = (Phase::Blocked, in_first_group);
+        program.phase = Phase::Blocked;
+        program.in_first_group = in_first_group;
         let command: &Command = program.command.insert(command);
         let Member { position, size, .. } = program.member;
         let step = program.member.step().unwrap_or_default();

@@ -97,7 +97,8 @@ fn unknown_peers_are_rejected_and_counted_without_affecting_ranks() {
         let mut idle = [&b""[..], b"MSTRHA"].map(|bytes| connect_and_send(addrs[1], bytes));
         // This hello is valid, but only on the connection whose challenge it answers.
         let (_, replayed) = answer_challenge(&mut idle[0], &hello(7, 0, 1));
-        let (mut bad_length, mut bad_version) = (replayed, replayed);
+        let mut bad_length = replayed;
+        let mut bad_version = replayed;
         bad_length[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
         bad_version[8] = 9;
         let http = b"GET / HTTP/1.1\r\n\r\n";
@@ -144,8 +145,10 @@ fn ranks_that_disagree_on_encryption_do_not_connect() {
     let listeners = [listen().with_encryption(true), listen()];
     let addrs = [listeners[0].addr(), listeners[1].addr()];
     let fails = |rank: u32| {
-        let (listener, revoker) = (&listeners[rank as usize], Revoker::default());
-        let (world, timeout) = (world(rank, 2, Generation(1)), Duration::from_millis(200));
+        let listener = &listeners[rank as usize];
+        let revoker = Revoker::default();
+        let world = world(rank, 2, Generation(1));
+        let timeout = Duration::from_millis(200);
         crate::tcp::connect(listener, world, &addrs, TOKEN, TIMEOUT, &revoker, timeout).is_err()
     };
     thread::scope(|scope| {
@@ -166,7 +169,8 @@ fn encrypted_ranks_on_one_host_still_share_memory() {
 
 /// Copies a stream until it ends, and returns its bytes. Flips a bit at the offset `flipped`.
 fn relay(mut from: &TcpStream, mut to: &TcpStream, flipped: Option<usize>) -> Vec<u8> {
-    let (mut bytes, mut byte) = (Vec::new(), [0]);
+    let mut bytes = Vec::new();
+    let mut byte = [0];
     while from.read_exact(&mut byte).is_ok() {
         byte[0] ^= u8::from(flipped == Some(bytes.len()));
         bytes.extend(byte);
@@ -220,10 +224,8 @@ fn tampering_fails_the_link() {
     // The offsets are in the first record's length, its tag, the frame header and the payload.
     for offset in [1, 10, 30, 90] {
         let (received, _) = send_through_relay(true, Some(HANDSHAKE_BYTES + offset));
-        let (rank, reason) = (
-            RankId(0),
-            LossReason::Malformed(RejectReason::Authentication),
-        );
+        let rank = RankId(0);
+        let reason = LossReason::Malformed(RejectReason::Authentication);
         assert_eq!(received, Err(Error::PeerLost { rank, reason }));
     }
 }

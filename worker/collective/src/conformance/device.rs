@@ -284,7 +284,8 @@ pub(super) fn fast_mode_is_accurate_and_preserves_contributions(driver: Driver) 
         }
         for (index, sum) in sums[0].iter().enumerate() {
             let terms = || values.iter().map(|values| f64::from(values[index]));
-            let (exact, magnitude): (f64, f64) = (terms().sum(), terms().map(f64::abs).sum());
+            let exact: f64 = terms().sum();
+            let magnitude: f64 = terms().map(f64::abs).sum();
             // Eight terms take seven additions in any order. Each addition is off by at most
             // half an ULP of its result, and no result exceeds the sum of the magnitudes.
             let tolerance = 8.0 * f64::from(f32::EPSILON) * magnitude;

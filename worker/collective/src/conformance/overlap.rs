@@ -35,10 +35,8 @@ pub(super) fn sending_early_does_not_change_the_result(driver: Driver) {
     let expected = tree_sum(IndexRange::new(0, NUM_SHARDS), LEN);
     on_ranks(driver(3, Generation(1)), |mut group| {
         for (step, parts) in (0..).zip([[9, 9, 9], [0, 5, 9], [4, 0, 0], [8, 8, 1]]) {
-            let (num_parts, frames_before) = (
-                parts[group.membership().rank.0 as usize],
-                group.counters().frames_sent,
-            );
+            let num_parts = parts[group.membership().rank.0 as usize];
+            let frames_before = group.counters().frames_sent;
             let operation = start_overlapped(&mut group, step, num_parts);
             assert!(
                 num_parts < 4 || group.counters().frames_sent > frames_before,

@@ -160,9 +160,11 @@ fn slowly_arriving_frame_counts_as_activity() {
 #[test]
 fn connecting_rank_sends_heartbeats_to_connected_peers() {
     // The kernel accepts connections for the third listener, but its rank never joins.
-    let (listener, third) = (listen(), listen());
+    let listener = listen();
+    let third = listen();
     let addrs = [listen().addr(), listener.addr(), third.addr()];
-    let (membership, revoker) = (world(1, 3, Generation(1)), Revoker::default());
+    let membership = world(1, 3, Generation(1));
+    let revoker = Revoker::default();
     let detect_timeout = Duration::from_millis(40);
     thread::scope(|scope| {
         let connecting = scope.spawn(|| {
@@ -202,7 +204,8 @@ fn unreachable_peer_is_reported_well_before_the_deadline() {
     let detect_timeout = Duration::from_millis(200);
     let membership = world(0, 2, Generation(1));
     let connect_to = |addr| {
-        let (start, revoker) = (Instant::now(), Revoker::default());
+        let start = Instant::now();
+        let revoker = Revoker::default();
         let addrs = [addr, addr];
         let error = connect(
             &listen(),
@@ -241,14 +244,16 @@ fn unreachable_peer_is_reported_well_before_the_deadline() {
 /// Uses three ranks. Rank 1 is connected to rank 0 but cannot reach rank 2.
 #[test]
 fn failed_connect_sends_goodbye_to_connected_peers() {
-    let (listener, third) = (listen(), listen());
+    let listener = listen();
+    let third = listen();
     let addrs = [listen().addr(), listener.addr(), third.addr()];
     let raw = thread::spawn(move || {
         let raw = dial(addrs[1], &first_hello(3), Kind::Welcome);
         drop(third);
         raw
     });
-    let (membership, revoker) = (world(1, 3, Generation(1)), Revoker::default());
+    let membership = world(1, 3, Generation(1));
+    let revoker = Revoker::default();
     let detect_timeout = Duration::from_millis(100);
     let error = connect(
         &listener,

@@ -150,7 +150,8 @@ pub(super) fn simultaneous_sends_do_not_deadlock(driver: Driver) {
     // More than the queues at both ends and the kernel buffers can hold.
     const NUM_MESSAGES: usize = 2000;
     on_ranks(driver(2, Generation(1)), |mut group| {
-        let (peer, message) = (RankId(1 - group.membership().rank.0), vec![7; 32 << 10]);
+        let peer = RankId(1 - group.membership().rank.0);
+        let message = vec![7; 32 << 10];
         for _ in 0..NUM_MESSAGES {
             group.send(peer, message.clone(), TIMEOUT).expect("sent");
         }

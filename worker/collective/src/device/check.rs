@@ -266,8 +266,9 @@ fn connect(
     peers: &[SocketAddr],
     options: &CheckOptions,
 ) -> Result<(DeviceGroup, Duration), CheckError> {
-    let (revoker, timeout, detect_timeout) =
-        (Revoker::default(), options.timeout, options.detect_timeout);
+    let revoker = Revoker::default();
+    let timeout = options.timeout;
+    let detect_timeout = options.detect_timeout;
     let group = tcp::connect(
         listener,
         world,
@@ -371,7 +372,8 @@ impl ReductionCase<'_> {
         group: &mut DeviceGroup,
         options: &CheckOptions,
     ) -> Result<Timing, CheckError> {
-        let (mode, num_elements) = (self.mode, self.num_elements);
+        let mode = self.mode;
+        let num_elements = self.num_elements;
         let action = || format!("reduce {num_elements} elements ({mode:?})");
         let mut times = Vec::new();
         // NCCL opens some connections lazily, so the first reduction is verified instead of timed.

@@ -293,7 +293,8 @@ impl Drop for CommunicatorThread {
 impl fmt::Debug for CommunicatorThread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = self.shared.lock();
-        let (started, completed) = (self.num_started, state.num_completed);
+        let started = self.num_started;
+        let completed = state.num_completed;
         write!(
             f,
             "CommunicatorThread({:?}, {completed} of {started} complete)",
@@ -378,7 +379,8 @@ fn serve<E: TransferEngine>(
         backoff.wait();
     }
     shared.update(|state| state.phase = Phase::Ready);
-    let (mut num_started, mut num_completed) = (0, 0);
+    let mut num_started = 0;
+    let mut num_completed = 0;
     let mut backoff = PollBackoff::default();
     loop {
         if shared.stop.is_set() {

@@ -89,14 +89,12 @@ pub unsafe fn connect(
         })?);
     }
     let revoker = Revoker::default();
-    let (
-        thread_revoker,
-        Options {
-            token,
-            detect_timeout,
-            ..
-        },
-    ) = (revoker.clone(), *options);
+    let thread_revoker = revoker.clone();
+    let Options {
+        token,
+        detect_timeout,
+        ..
+    } = *options;
     let spawned = CommunicatorThread::start(move |_| {
         let group = tcp::connect(
             &listener,
@@ -282,7 +280,8 @@ impl SocketEngine {
                 let message = self.group.recv(*from, Duration::MAX)?;
                 let (bytes, _) = message.as_chunks();
                 if message.len() != size_of_val(into) {
-                    let (len, expected) = (message.len(), size_of_val(into));
+                    let len = message.len();
+                    let expected = size_of_val(into);
                     let detail =
                         format!("received {len} bytes of vector data: expected {expected}");
                     return Err(Error::Protocol {

@@ -69,7 +69,8 @@ impl Device {
     /// Returns an error if the region does not belong to this device or has a different length.
     pub fn write(&self, region: Region, values: &[f32]) -> Result<(), DeviceTransportError> {
         if region.num_elements != values.len() {
-            let (len, capacity) = (values.len(), region.num_elements);
+            let len = values.len();
+            let capacity = region.num_elements;
             return Err(DeviceTransportError::new(format!(
                 "cannot write {len} values to a region of {capacity} elements"
             )));

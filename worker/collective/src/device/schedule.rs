@@ -145,7 +145,8 @@ impl Schedule {
     /// bucket.
     #[must_use]
     pub fn chunk(&self, bucket: usize, owner: RankId) -> Range<usize> {
-        let (index, count) = (owner.0 as usize, self.size as usize);
+        let index = owner.0 as usize;
+        let count = self.size as usize;
         aligned_chunk(&self.bucket(bucket), index, count, BLOCK_ELEMENTS)
     }
 
@@ -246,7 +247,8 @@ impl Schedule {
 
     /// Returns all other ranks, starting after `rank` so that they do not all send to rank 0 first.
     fn peers(&self, rank: RankId) -> impl Iterator<Item = RankId> + use<> {
-        let (start, size) = (rank.0, self.size);
+        let start = rank.0;
+        let size = self.size;
         (start + 1..size).chain(0..start.min(size)).map(RankId)
     }
 }

@@ -38,7 +38,8 @@ impl Group {
         self.check_usable()?;
         self.check_peer(to)?;
         if bytes.len() > crate::reduction::MAX_METADATA_BYTES {
-            let (len, limit) = (bytes.len(), crate::reduction::MAX_METADATA_BYTES);
+            let len = bytes.len();
+            let limit = crate::reduction::MAX_METADATA_BYTES;
             return Err(Error::Invalid {
                 detail: format!("a message of {len} bytes exceeds the limit of {limit}"),
             });

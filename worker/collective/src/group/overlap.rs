@@ -17,7 +17,8 @@ impl Group {
         if self.membership.size == 1 || self.overlap.is_some() {
             return;
         }
-        let (topology, pool) = (&self.topology, &self.pool);
+        let topology = &self.topology;
+        let pool = &self.pool;
         let overlap =
             OverlappedReduction::new(topology, self.sequence, operation, last_shard, pool);
         self.overlap = overlap.ok().map(Box::new);

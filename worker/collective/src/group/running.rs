@@ -55,7 +55,8 @@ impl Group {
     }
 
     fn drive(&mut self, mut machine: Reduction, timeout: Duration) -> Result<Reduced, Error> {
-        let (mut deadline, mut num_grace_periods) = (Instant::now().checked_add(timeout), 0);
+        let mut deadline = Instant::now().checked_add(timeout);
+        let mut num_grace_periods = 0;
         let mut outputs = Vec::new();
         self.stragglers.begin();
         let mut inputs: VecDeque<Input> = VecDeque::from([Input::Start]);

@@ -32,7 +32,8 @@ impl StragglerTracker {
 
     /// Resets the tracker for a new operation.
     pub(super) fn begin(&mut self) {
-        (self.all_started_at, self.last_frame) = (None, None);
+        self.all_started_at = None;
+        self.last_frame = None;
     }
 
     /// Records a frame of the operation that arrived from a peer.

@@ -66,7 +66,8 @@ impl Group {
         for part in values.chunks_mut(MESSAGE_ELEMENTS) {
             let message = self.recv_until(from, deadline);
             let message = message.map_err(|error| self.fail(error))?;
-            let (len, expected) = (message.len(), size_of_val(part));
+            let len = message.len();
+            let expected = size_of_val(part);
             if len != expected {
                 let detail = format!("received {len} bytes of vector data: expected {expected}");
                 return Err(self.fail(Error::Protocol { rank: from, detail }));

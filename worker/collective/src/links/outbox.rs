@@ -132,7 +132,9 @@ mod tests {
     use crate::values::Values;
 
     fn frame(sequence: u64, kind: char) -> Frame {
-        let (piece, subtree, values) = (0, IndexRange::new(0, 1), Values::new(Vec::new()));
+        let piece = 0;
+        let subtree = IndexRange::new(0, 1);
+        let values = Values::new(Vec::new());
         let body = match kind {
             's' => Body::PartialSum {
                 piece,

@@ -74,7 +74,8 @@ pub(super) fn serve(links: &[Arc<Link>], waker: &Waker, num_rank_links: usize) {
         // Set the flag before reading the rank's activity: either this thread sees that the rank is
         // asleep, or the rank sees the flag.
         waker.set_needed(true);
-        let (activity, now) = (links[0].context.activity(), Instant::now());
+        let activity = links[0].context.activity();
+        let now = Instant::now();
         for pump in pumps
             .iter_mut()
             .filter(|pump| matches!(pump.next, NextStep::Now))
@@ -102,8 +103,10 @@ pub(super) fn serve(links: &[Arc<Link>], waker: &Waker, num_rank_links: usize) {
 /// Blocks until at least one link is due, and marks the due links. A wakeup or a deadline marks all
 /// of them, which keeps their timers aligned.
 fn wait(pumps: &mut [LinkPump<'_>], waker: &Waker) {
-    let (mut fds, mut owners) = (vec![PollFd::new(waker, PollFlags::IN)], Vec::new());
-    let (mut first_deadline, mut is_any_due) = (None::<Instant>, false);
+    let mut fds = vec![PollFd::new(waker, PollFlags::IN)];
+    let mut owners = Vec::new();
+    let mut first_deadline = None::<Instant>;
+    let mut is_any_due = false;
     for (index, pump) in pumps.iter().enumerate() {
         let NextStep::Wait {
             interests,

@@ -51,7 +51,8 @@ mod tests {
 
     #[test]
     fn local_stall_does_not_count_against_the_peer() {
-        let (ms, mut now) = (Duration::from_millis, Instant::now());
+        let ms = Duration::from_millis;
+        let mut now = Instant::now();
         let mut silence = SilenceTimer::new(ms(100), now);
         let checks = [
             (20, false, 80),

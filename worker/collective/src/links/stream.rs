@@ -199,9 +199,10 @@ impl Source {
 
 impl Read for Source {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        (&*self.socket)
-            .read(into)
-            .inspect(|_| (self.has_received, self.num_unread) = (true, 0))
+        (&*self.socket).read(into).inspect(|_| {
+            self.has_received = true;
+            self.num_unread = 0;
+        })
     }
 }
 

@@ -92,7 +92,8 @@ impl TestDevice for CudaDevice {
     }
 
     fn name(&self) -> String {
-        let (version, location) = (self.library.version(), self.library.location());
+        let version = self.library.version();
+        let location = self.library.location();
         format!(
             "NCCL {version} ({location}), device {}",
             self.device.ordinal

@@ -43,7 +43,8 @@ impl Communicator {
             c_int::try_from(number)
                 .map_err(|_| DeviceTransportError::new("the world size exceeds NCCL's limit"))
         };
-        let (size, nccl_rank) = (to_c_int(size)?, to_c_int(rank.0)?);
+        let size = to_c_int(size)?;
+        let nccl_rank = to_c_int(rank.0)?;
         let mut communicator = Self {
             library: library.clone(),
             raw: std::ptr::null_mut(),
@@ -103,7 +104,8 @@ impl Communicator {
             }
             Transfer::AllReduce { input, output } => {
                 check_lengths(*input, *output, 1, "an all-reduce")?;
-                let (from, into) = (source(*input), target(*output));
+                let from = source(*input);
+                let into = target(*output);
                 let count = input.num_elements;
                 // SAFETY: both regions are the caller's device memory of this length, and
                 // `DeviceTransport` requires them to stay valid until the transfer ends. The
@@ -115,7 +117,8 @@ impl Communicator {
             }
             Transfer::ReduceScatter { input, output } => {
                 check_lengths(*output, *input, size, "a reduce-scatter")?;
-                let (from, into) = (source(*input), target(*output));
+                let from = source(*input);
+                let into = target(*output);
                 let count = output.num_elements;
                 // SAFETY: as above; the input has one part of the output's length per rank.
                 let code = unsafe {
@@ -125,7 +128,8 @@ impl Communicator {
             }
             Transfer::AllGather { input, output } => {
                 check_lengths(*input, *output, size, "an all-gather")?;
-                let (from, into) = (source(*input), target(*output));
+                let from = source(*input);
+                let into = target(*output);
                 let count = input.num_elements;
                 // SAFETY: as above; the output has one part of the input's length per rank.
                 let code =
@@ -142,7 +146,8 @@ impl Communicator {
         };
         match op {
             P2pOp::Send { to, values } => {
-                let (peer, count) = (peer(to)?, values.num_elements);
+                let peer = peer(to)?;
+                let count = values.num_elements;
                 let from = source(*values);
                 // SAFETY: the region is the caller's device memory of this length, and stays valid
                 // until the transfer ends. The communicator and the stream are live.
@@ -152,7 +157,8 @@ impl Communicator {
                 self.check("ncclSend", code)
             }
             P2pOp::Receive { from, into } => {
-                let (peer, count) = (peer(from)?, into.num_elements);
+                let peer = peer(from)?;
+                let count = into.num_elements;
                 let into = target(*into);
                 // SAFETY: as above.
                 let code = unsafe {
@@ -228,7 +234,8 @@ fn check_lengths(
     size: usize,
     detail: &str,
 ) -> Result<(), DeviceTransportError> {
-    let (part, total) = (part.num_elements, total.num_elements);
+    let part = part.num_elements;
+    let total = total.num_elements;
     if part.checked_mul(size) == Some(total) {
         return Ok(());
     }

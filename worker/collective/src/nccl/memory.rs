@@ -65,7 +65,8 @@ impl Memory {
     /// Returns an error if the lengths differ or the copy fails.
     pub fn write(&self, region: Region, values: &[f32]) -> Result<(), DeviceTransportError> {
         if values.len() != region.num_elements {
-            let (len, capacity) = (values.len(), region.num_elements);
+            let len = values.len();
+            let capacity = region.num_elements;
             return Err(DeviceTransportError::new(format!(
                 "cannot write {len} values to a region of {capacity} elements"
             )));
@@ -219,7 +220,8 @@ impl Adder {
         let mut values: Vec<(Region, Option<Region>)> =
             parts.iter().map(|part| (*part, None)).collect();
         for (number, Add { into, from }) in (1..).zip(adds) {
-            let ((left, left_buffer), (right, right_buffer)) = (values[*into], values[*from]);
+            let (left, left_buffer) = values[*into];
+            let (right, right_buffer) = values[*from];
             let (sum, buffer) = match left_buffer {
                 // The last sum is written directly to the output.
                 _ if number == adds.len() => (output, None),
@@ -235,10 +237,8 @@ impl Adder {
             let unused = left_buffer.filter(|_| buffer.is_none());
             self.spare.extend(unused.into_iter().chain(right_buffer));
         }
-        let (stream, num_bytes) = (
-            self.stream.raw_stream(),
-            output.num_elements * size_of::<f32>(),
-        );
+        let stream = self.stream.raw_stream();
+        let num_bytes = output.num_elements * size_of::<f32>();
         match values.first() {
             _ if num_bytes == 0 => Ok(()),
             Some((sum, _)) if *sum == output => Ok(()),

@@ -97,8 +97,10 @@ fn library_reports_its_version_and_creates_ids() {
         return;
     };
     assert!(library.version() >= 21800, "{library:?}");
-    let (first_id, other) = (library.unique_id(), library.unique_id());
-    let (first_id, other) = (first_id.expect("an id"), other.expect("another"));
+    let first_id = library.unique_id();
+    let other = library.unique_id();
+    let first_id = first_id.expect("an id");
+    let other = other.expect("another");
     assert_ne!(first_id.0, other.0);
     let reloaded = Library::find(None).expect("the library was found before");
     assert_eq!(reloaded.location(), library.location());

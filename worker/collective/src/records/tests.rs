@@ -26,9 +26,11 @@ impl Read for Fragments<'_> {
 
 /// Returns the data of `messages` with these lengths, and the records of each.
 fn seal(lengths: &[usize]) -> (Vec<u8>, Vec<Vec<u8>>) {
-    let (mut sealer, mut data) = (Sealer::new(SECRET), Vec::new());
+    let mut sealer = Sealer::new(SECRET);
+    let mut data = Vec::new();
     let seal_one = |len: &usize| {
-        let (start, mut records) = (data.len(), Vec::new());
+        let start = data.len();
+        let mut records = Vec::new();
         data.extend((start..start + len).map(|index| (index % 251) as u8));
         let (first, second) = data[start..].split_at(len / 3);
         sealer.seal([first, &[], second], &mut records);
@@ -45,7 +47,9 @@ fn open(bytes: &[u8], chunk_len: usize) -> (Vec<u8>, bool) {
         chunk_len,
         is_ready: false,
     };
-    let (mut opener, mut data, mut buffer) = (Opener::new(SECRET), Vec::new(), [0; 1000]);
+    let mut opener = Opener::new(SECRET);
+    let mut data = Vec::new();
+    let mut buffer = [0; 1000];
     loop {
         match opener.read(&mut source, &mut buffer) {
             Ok(0) => return (data, true),

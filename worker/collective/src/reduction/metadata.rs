@@ -74,7 +74,8 @@ impl Payload {
             return Err("received metadata twice".to_owned());
         };
         let complete = reassembler.add_shared(part).map_err(|()| {
-            let (index, count) = (part.part, part.num_parts);
+            let index = part.part;
+            let count = part.num_parts;
             format!("received metadata part {index} of {count} out of order")
         })?;
         Ok(complete
@@ -85,7 +86,8 @@ impl Payload {
 
 impl MetadataExchange {
     pub(super) fn new(topology: &Arc<Topology>) -> Self {
-        let (size, is_flat) = (topology.membership().len(), topology.is_flat());
+        let size = topology.membership().len();
+        let is_flat = topology.is_flat();
         let num_children = topology.route(RankId(0)).children.len();
         Self {
             topology: Arc::clone(topology),

@@ -76,7 +76,8 @@ impl OverlappedReduction {
         operation: Operation,
         borrowed: Option<(IndexRange, Values)>,
     ) -> Result<Reduction, Error> {
-        let (machine, invalid) = (self.machine, |detail| Error::Invalid { detail });
+        let machine = self.machine;
+        let invalid = |detail| Error::Invalid { detail };
         let leaves = leaves(&machine.topology.membership(), &operation).map_err(invalid)?;
         if (operation.step, operation.num_elements, &leaves)
             != (
@@ -131,7 +132,8 @@ impl OverlappedReduction {
             } else {
                 self.send(other_sums, stripe, stripe_values, outputs)?;
             }
-            (offset, values) = (offset + part.len(), rest);
+            offset = offset + part.len();
+            values = rest;
         }
         Ok(())
     }
@@ -143,10 +145,8 @@ impl OverlappedReduction {
         stripe_values: Vec<f32>,
         outputs: &mut Vec<Output>,
     ) -> Result<(), Error> {
-        let (range, mut stripe_values) = (
-            self.machine.sums.chunks().stripe(stripe),
-            Some(Values::new(stripe_values)),
-        );
+        let range = self.machine.sums.chunks().stripe(stripe);
+        let mut stripe_values = Some(Values::new(stripe_values));
         let mut leaf = |node: IndexRange| match other_sums.iter().find(|sum| sum.range == node) {
             Some(sum) => Some(Values::slice(&sum.values, range.clone())),
             None => stripe_values.take_if(|_| node == self.last_shard),

@@ -55,7 +55,8 @@ struct Piece {
 
 impl SlotPlan {
     fn new(topology: &Topology, operation: &Operation, owner: RankId) -> Self {
-        let (this_rank, route) = (topology.membership().rank, topology.route(owner));
+        let this_rank = topology.membership().rank;
+        let route = topology.route(owner);
         let ranges_of = |rank: &RankId| &operation.holdings[Membership::index(*rank)];
         // Adjacent shard ranges merge into larger subtrees.
         let cover = |branch: &Range<usize>| {
@@ -157,7 +158,8 @@ impl Sums {
             return;
         }
         let membership = self.topology.membership();
-        let (first, start) = (stripe * membership.len(), self.chunks.stripe(stripe).start);
+        let first = stripe * membership.len();
+        let start = self.chunks.stripe(stripe).start;
         let num_slots = membership.len().min(self.pieces.len() - first);
         // If all ranks are linked directly, start after this rank, so that not all ranks send to
         // the same peer first. Otherwise all ranks use the same order, so that the first pieces can

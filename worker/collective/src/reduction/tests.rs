@@ -183,7 +183,8 @@ proptest! {
 
 #[test]
 fn many_pieces_give_identical_results_in_any_order() {
-    let (num_shards, num_elements) = (5, 500_000);
+    let num_shards = 5;
+    let num_elements = 500_000;
     for seed in 1..6 {
         let machines = machines(&contiguous(num_shards, 2), num_shards, num_elements);
         assert_reduced(&run(machines, chooser(seed)), num_shards, num_elements);

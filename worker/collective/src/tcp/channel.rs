@@ -41,7 +41,8 @@ impl Channel {
         hello: [u8; BODY_BYTES],
         timeout: Duration,
     ) -> io::Result<Self> {
-        let (start, mut session) = (Instant::now(), Session::new(protocol, credentials)?);
+        let start = Instant::now();
+        let mut session = Session::new(protocol, credentials)?;
         stream.set_nodelay(true)?;
         read_message(&stream, &mut session, start, timeout)?;
         (&stream).write_all(&session.sign(hello))?;
@@ -100,7 +101,8 @@ impl Acceptor {
         stream: TcpStream,
         admit: impl FnOnce(&[u8; BODY_BYTES]) -> Option<T>,
     ) -> io::Result<(Channel, T)> {
-        let (stream, start) = (Arc::new(stream), Instant::now());
+        let stream = Arc::new(stream);
+        let start = Instant::now();
         let mut session = Session::new(self.protocol, self.credentials)?;
         stream.set_nodelay(true)?;
         self.add_pending(&stream);
@@ -180,7 +182,8 @@ fn read_message(
     start: Instant,
     timeout: Duration,
 ) -> io::Result<[u8; BODY_BYTES]> {
-    let (mut bytes, mut num_read) = ([0; HANDSHAKE_BYTES], 0);
+    let mut bytes = [0; HANDSHAKE_BYTES];
+    let mut num_read = 0;
     loop {
         if let Some(body) = session.verify(&bytes[..num_read]).map_err(rejected)? {
             return Ok(body);
@@ -244,7 +247,8 @@ mod tests {
                     idle.push(stream);
                 }
                 let channel = Channel::dial(connect(), PROTOCOL, credentials, [1; 32], TIMEOUT);
-                let (mut reader, mut received) = (channel.expect("a reply").reader, Vec::new());
+                let mut reader = channel.expect("a reply").reader;
+                let mut received = Vec::new();
                 reader.read_to_end(&mut received).expect("authentic data");
                 assert!(received == data);
                 assert_eq!(acceptor.pending().len(), MAX_PENDING - 1);

@@ -74,7 +74,8 @@ impl Handshake {
             Kind::Welcome => 2,
             Kind::Refused => 3,
         };
-        (body[1], body[2]) = (self.stream, self.last_stream);
+        body[1] = self.stream;
+        body[2] = self.last_stream;
         body[4..12].copy_from_slice(&self.history.0.to_le_bytes());
         body[12..20].copy_from_slice(&self.generation.0.to_le_bytes());
         for (offset, number) in [(20, self.from.0), (24, self.to.0), (28, self.size)] {
@@ -140,7 +141,8 @@ mod tests {
     use super::*;
 
     fn world(history: u64, generation: u64, rank: u32, size: u32) -> Membership {
-        let (history, generation) = (History(history), Generation(generation));
+        let history = History(history);
+        let generation = Generation(generation);
         Membership {
             history,
             generation,

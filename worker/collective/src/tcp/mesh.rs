@@ -160,8 +160,8 @@ impl Connector<'_> {
                         stream,
                     );
                     dial.hello.stream += 1;
-                    (dial.local_attempts_left, dial.state) =
-                        (0, DialState::Waiting { deadline: now });
+                    dial.local_attempts_left = 0;
+                    dial.state = DialState::Waiting { deadline: now };
                     !is_complete
                 }
                 None => true,
@@ -428,7 +428,8 @@ impl Connector<'_> {
         let mut fds = [PollFd::new(stream, PollFlags::OUT)];
         if poll(&mut fds, Some(&Timespec::default())) == Ok(1) {
             let heartbeat = Frame::new(&self.membership, 0, Step::default(), Body::Heartbeat);
-            let (header, mut bytes) = (heartbeat.header(&[]), Vec::new());
+            let header = heartbeat.header(&[]);
+            let mut bytes = Vec::new();
             match connection.ciphers.first_mut() {
                 Some(cipher) => cipher.sealer.seal([&header[..]], &mut bytes),
                 None => bytes.extend(header),

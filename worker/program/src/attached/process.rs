@@ -169,12 +169,14 @@ impl Process {
             .variables
             .push(("MUSTER_IS_FIRST".to_owned(), is_first));
         loop {
-            (self.log_start, self.last_signal) = (log_length(), None);
+            self.log_start = log_length();
+            self.last_signal = None;
             self.program.run(launch.clone()).map_err(unavailable)?;
             match self.events.recv() {
                 Ok(Event::Connected(mut stream)) => {
                     let hello = Hello::read(&mut stream);
-                    (self.stream, self.startup_time) = (stream, self.program.age());
+                    self.stream = stream;
+                    self.startup_time = self.program.age();
                     match hello {
                         Ok(hello) => return Ok(hello),
                         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -226,7 +228,8 @@ impl Process {
 
     /// Resets the kill count after the program has responded.
     pub(super) fn reset_kill_count(&mut self) {
-        (self.num_kills, self.num_crashes) = (0, 0);
+        self.num_kills = 0;
+        self.num_crashes = 0;
     }
 
     fn to_error(&self, exit_reason: io::Result<ExitReason>) -> Error {

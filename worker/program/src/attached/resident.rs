@@ -77,7 +77,8 @@ impl Resident {
 
     /// Records a new start of the program, and returns its settings.
     pub(super) fn on_start(&mut self) -> ResidentSettings {
-        (self.is_connected, self.has_partial_sums) = (false, false);
+        self.is_connected = false;
+        self.has_partial_sums = false;
         ResidentSettings {
             host: self.host.to_string(),
             is_fast: self.is_fast,
@@ -89,7 +90,8 @@ impl Resident {
 
     /// Records the program's exit. A program copies its state before it reports leaving its loop.
     pub(super) fn on_exit(&mut self, has_reported: bool) {
-        (self.is_connected, self.has_partial_sums) = (false, false);
+        self.is_connected = false;
+        self.has_partial_sums = false;
         self.is_on_host |= has_reported;
     }
 
@@ -196,7 +198,8 @@ pub(super) fn lost_state() -> Error {
 impl ResidentState for ProgramTrainer {
     fn begin_generation(&mut self, generation: u64) -> Box<dyn Fn() + Send> {
         let resident = self.resident_mut();
-        (resident.generation, resident.is_connected) = (generation, false);
+        resident.generation = generation;
+        resident.is_connected = false;
         let pipe = resident.abort.clone();
         Box::new(move || pipe.abort(generation))
     }

@@ -39,7 +39,8 @@ impl Segments {
             sharded.extend(ranges.into_iter().map(|range| (range, Some(segment))));
         }
         sharded.sort_unstable();
-        let (mut ranges, mut position) = (Vec::new(), 0);
+        let mut ranges = Vec::new();
+        let mut position = 0;
         for ((start, end), segment) in sharded.into_iter().chain([((len, len), None)]) {
             if start < position || end < start {
                 return None;

@@ -60,7 +60,8 @@ impl ProgramTrainer {
 fn share(ranges: &[Range<usize>], segment: u32) -> Vec<Range<usize>> {
     let total: usize = ranges.iter().map(Range::len).sum();
     let bounds = [segment, segment + 1].map(|index| total * index as usize / NUM_SEGMENTS as usize);
-    let (mut parts, mut position) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut position = 0;
     for range in ranges {
         let [start, end] =
             bounds.map(|bound| range.start + bound.saturating_sub(position).min(range.len()));

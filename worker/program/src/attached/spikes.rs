@@ -24,7 +24,8 @@ impl ProgramTrainer {
 
     /// Reads the program's next request, and answers any query that precedes it.
     pub(super) fn read_request(&mut self) -> io::Result<Request> {
-        let (stream, version) = (self.process.stream(), self.hello.version);
+        let stream = self.process.stream();
+        let version = self.hello.version;
         loop {
             let request = Request::read(stream, version)?;
             let Some(query) = &request.status.query else {

@@ -67,7 +67,8 @@ impl ProgramTrainer {
         segment: Option<u32>,
         vectors: Vec<Vec<f32>>,
     ) -> Result<(), Error> {
-        let (expected, found) = (self.part_len(segment), vectors.iter().map(Vec::len).sum());
+        let expected = self.part_len(segment);
+        let found = vectors.iter().map(Vec::len).sum();
         if found != expected {
             return Err(Error::WrongLength {
                 step: self.progress.step,
@@ -76,16 +77,19 @@ impl ProgramTrainer {
             });
         }
         let mut vectors = vectors.into_iter();
-        let (mut vector, mut offset) = (Vec::new(), 0);
+        let mut vector = Vec::new();
+        let mut offset = 0;
         for mut range in self.part_ranges(segment) {
             while !range.is_empty() {
                 if offset == vector.len() {
-                    (vector, offset) = (vectors.next().expect("the lengths match"), 0);
+                    vector = vectors.next().expect("the lengths match");
+                    offset = 0;
                 }
                 let len = range.len().min(vector.len() - offset);
                 let start = self.state_start() + range.start;
                 self.memory.write(start, &vector[offset..offset + len]);
-                (range.start, offset) = (range.start + len, offset + len);
+                range.start = range.start + len;
+                offset = offset + len;
             }
         }
         Ok(())
@@ -143,7 +147,8 @@ impl ProgramTrainer {
         if let Some((_, shape)) = stored.tensors.last_mut() {
             *shape = vec![stored_len];
         }
-        let (stored, start) = (stored.layout(), self.state_start());
+        let stored = stored.layout();
+        let start = self.state_start();
         let objects_start = stored.len().saturating_sub(stored_len);
         let mut objects = vec![0.0; stored.len() - objects_start];
         let progress = restore_flat_params_in_parts(files, &stored, identity, |offset, values| {
@@ -167,9 +172,13 @@ impl ProgramTrainer {
 
     /// Asks the program to load the new state that has been written to shared memory.
     pub(super) fn adopt_state(&mut self, progress: Progress) -> Result<(), Error> {
-        (self.progress, self.is_undo_current) = (progress, false);
-        (self.is_interrupted, self.revertible) = (false, None);
-        (self.requested_end, self.has_requested_stop, self.vote) = (None, false, None);
+        self.progress = progress;
+        self.is_undo_current = false;
+        self.is_interrupted = false;
+        self.revertible = None;
+        self.requested_end = None;
+        self.has_requested_stop = false;
+        self.vote = None;
         if let Some(resident) = &mut self.resident {
             resident.is_on_host = true;
         }
@@ -194,7 +203,8 @@ impl ProgramTrainer {
         self.revertible = None;
         let keeps_undo = (self.copy_policy).keeps_undo(self.world_size, self.is_rank_zero);
         if !keeps_undo || self.resident.is_some() {
-            (self.undo, self.is_undo_current) = (Vec::new(), false);
+            self.undo = Vec::new();
+            self.is_undo_current = false;
         } else if !std::mem::replace(&mut self.is_undo_current, true) {
             let state = self.state_range(0..self.layout.len());
             self.undo.clear();

@@ -31,7 +31,9 @@ impl ProgramTrainer {
     /// Writes the mean of the contributions to shared memory. Returns its norm and its digest.
     fn write_mean(&mut self, sums: &[f32]) -> (f64, String) {
         // The block is small enough to still be in the CPU cache when it is read again.
-        let (mut block, mut sum_of_squares, mut offset) = ([0.0; 1 << 12], 0.0, 0);
+        let mut block = [0.0; 1 << 12];
+        let mut sum_of_squares = 0.0;
+        let mut offset = 0;
         let num_gradients = self.hello.num_gradients();
         let mut checksum = 0_u64;
         for sums in sums.chunks(block.len()) {
@@ -92,7 +94,8 @@ impl ProgramTrainer {
             true => String::new(),
             false => format!(" (samples {})", listed.join(", ")),
         };
-        let (shard, step) = (shard.0, self.progress.step.next());
+        let shard = shard.0;
+        let step = self.progress.step.next();
         *message = format!("{message}, while computing shard {shard} of step {step}{samples}");
         error
     }
@@ -351,7 +354,8 @@ impl Program for ProgramTrainer {
             (_, false) => self.prepare_for(Reply::Finish)?,
         }
         // The code after the loop works on copies of the tensors.
-        (self.position, self.is_state_intact) = (Position::Exited, self.segments().is_none());
+        self.is_state_intact = self.segments().is_none();
+        self.position = Position::Exited;
         if let Some(resident) = &mut self.resident {
             resident.on_exit(true);
         }
@@ -414,7 +418,8 @@ impl Program for ProgramTrainer {
     }
 
     fn end_early(&mut self, end: EarlyEnd) {
-        (self.requested_end, self.agreed_end) = (Some(end), Some(end));
+        self.requested_end = Some(end);
+        self.agreed_end = Some(end);
     }
 
     fn stop_vote(&self) -> Option<StopVote> {
@@ -424,7 +429,8 @@ impl Program for ProgramTrainer {
     fn record_stop(&mut self) {
         // Running out of data is not recorded as a stop, because the next run may have more data.
         if !self.is_exhausted {
-            let (step, total_steps) = (self.progress.step.0, self.hello.total_steps);
+            let step = self.progress.step.0;
+            let total_steps = self.hello.total_steps;
             let record = extra::end_record(step, total_steps, EarlyEnd::Requested);
             self.memory.write(self.end_record_start(), &record);
             self.is_undo_current = false;
@@ -457,7 +463,8 @@ impl Program for ProgramTrainer {
         };
         self.reclaim_state();
         self.memory.write(self.state_start(), &self.undo);
-        (self.progress, self.is_state_intact) = (progress, true);
+        self.progress = progress;
+        self.is_state_intact = true;
         true
     }
 }

@@ -104,7 +104,9 @@ impl<'a> World<'a> {
 
     /// Returns the members of a group, and those of all groups in which such members wait.
     fn dependencies(&self, group: Group<'a>) -> BTreeSet<usize> {
-        let (mut ranks, mut visited, mut groups) = (BTreeSet::new(), BTreeSet::new(), vec![group]);
+        let mut ranks = BTreeSet::new();
+        let mut visited = BTreeSet::new();
+        let mut groups = vec![group];
         while let Some(group) = groups.pop() {
             if !visited.insert(group) {
                 continue;
@@ -129,7 +131,8 @@ impl<'a> World<'a> {
         let is_blocked = waiting.iter().any(|rank| {
             !matches!(&self.statuses[*rank].activity, Activity::Waiting(wait) if wait.may_be_async)
         });
-        let (waiting, blocking) = (self.clauses(&waiting), self.clauses(&blocking));
+        let waiting = self.clauses(&waiting);
+        let blocking = self.clauses(&blocking);
         let reason = match (blocking.len(), waiting.len()) {
             (0, 1) => format!("{}, and no rank is missing", join(&waiting)),
             (0, _) => format!("the ranks wait for each other: {}", join(&waiting)),
@@ -194,7 +197,8 @@ impl<'a> World<'a> {
     }
 
     fn describe(&self, rank: usize) -> String {
-        let (status, group) = (&self.statuses[rank], self.waits.get(&rank));
+        let status = &self.statuses[rank];
+        let group = self.waits.get(&rank);
         let mut text = match &status.activity {
             Activity::Waiting(wait) => format!("waiting in {}", wait.operation),
             Activity::InDdp if group.is_some() => "waiting in a collective".to_owned(),

@@ -91,7 +91,8 @@ pub(super) fn resolve(resolved: &mut Resolved<'_>) {
         }
     }
     let number = |key: &str| resolved.table.optional::<u32>(key).ok().flatten();
-    let (min, max) = (number("workers.min").unwrap_or(1), number("workers.max"));
+    let min = number("workers.min").unwrap_or(1);
+    let max = number("workers.max");
     let size = groups.size;
     if let Some(max) = max.filter(|max| groups.num_members(*max) != *max) {
         let message = format!(

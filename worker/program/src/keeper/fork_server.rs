@@ -98,7 +98,8 @@ impl Interpreter {
         // The interpreter keeps the stop signals blocked, and each program that it forks unblocks
         // them.
         let mut child = with_stop_signals_blocked(|| command.spawn())?;
-        let (requests, events) = (child.stdin.take(), child.stdout.take());
+        let requests = child.stdin.take();
+        let events = child.stdout.take();
         let (mut requests, events) = requests.zip(events).ok_or(io::ErrorKind::BrokenPipe)?;
         let preamble = [
             serde_json::to_string(SERVER_SCRIPT)?,

@@ -56,7 +56,8 @@ impl Program {
             .stdout(Stdio::piped())
             .process_group(0);
         let mut keeper = with_stop_signals_blocked(|| command.spawn())?;
-        let (requests, events) = (keeper.stdin.take(), keeper.stdout.take());
+        let requests = keeper.stdin.take();
+        let events = keeper.stdout.take();
         let (requests, events) = requests.zip(events).ok_or(io::ErrorKind::BrokenPipe)?;
         let group = Arc::new(AtomicI32::new(0));
         let thread_group = Arc::clone(&group);

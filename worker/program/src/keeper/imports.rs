@@ -48,7 +48,8 @@ fn uses_environment_first(source: &str, root: &Path, depth: u32) -> bool {
 
 /// Returns the sources that importing `module` runs: its packages' `__init__.py`, then its own.
 pub(super) fn module_sources(root: &Path, module: &str) -> Vec<String> {
-    let (mut path, mut files) = (root.to_owned(), Vec::new());
+    let mut path = root.to_owned();
+    let mut files = Vec::new();
     for part in module.split('.').filter(|part| !part.is_empty()) {
         path.push(part);
         files.extend([path.join("__init__.py"), path.with_extension("py")]);

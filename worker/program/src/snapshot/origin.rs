@@ -119,7 +119,8 @@ mod tests {
         let folder = temporary.path();
         fs::write(folder.join("a.py"), "").unwrap();
         let origin = || Origin::of(folder, [Path::new("a.py")]).unwrap();
-        let (mut edited, mut remounted) = (origin(), origin());
+        let mut edited = origin();
+        let mut remounted = origin();
         edited.files[0].changed.0 -= 1;
         assert!(edited.is(folder, false));
         remounted.inode += 1;

@@ -17,8 +17,10 @@ const FILES: [(&str, &str); 9] = [
 /// Returns the command that runs after a file was edited, with `COPY` and `CONFIGS` for the copies.
 fn command_after_editing(edited: &str, command: &str) -> Result<String, String> {
     let temporary = tempfile::tempdir().unwrap();
-    let (root, folder) = (temporary.path().join("a"), temporary.path().join("b"));
-    let (copy, configs) = (root.join(FILES_DIR), root.join(CONFIGS_DIR));
+    let root = temporary.path().join("a");
+    let folder = temporary.path().join("b");
+    let copy = root.join(FILES_DIR);
+    let configs = root.join(CONFIGS_DIR);
     for parent in [&copy, &folder] {
         fs::create_dir_all(parent.join("lib")).unwrap();
         for (name, text) in FILES {

@@ -71,7 +71,8 @@ fn store() -> Store {
 #[test]
 fn wait_returns_once_all_keys_exist() {
     let store = store();
-    let (mut first, mut second) = (Client::new(&store), Client::new(&store));
+    let mut first = Client::new(&store);
+    let mut second = Client::new(&store);
     assert_eq!((second.add("ranks", 1), second.add("ranks", 2)), (1, 3));
     first.send_list(5, &["a", "b"]);
     assert_eq!(first.receive_byte(), 1, "the keys do not exist yet");
@@ -174,7 +175,10 @@ fn barrier_returns_once_all_clients_have_arrived() {
 fn client_before_pytorch_2_2_uses_its_own_opcodes() {
     let store = store();
     let mut old = Client(TcpStream::connect(store.address()).unwrap());
-    let (set, get, add, delete) = (0, 2, 3, 8);
+    let set = 0;
+    let get = 2;
+    let add = 3;
+    let delete = 8;
     old.send(add, &["init/"]);
     old.0.write_all(&1i64.to_le_bytes()).unwrap();
     assert_eq!(old.receive_number(), 1);

@@ -189,7 +189,8 @@ impl CheckpointWrite {
     }
 
     pub(crate) async fn run<P: Process>(self, process: &P) {
-        let (step, purpose) = (self.step(), self.purpose);
+        let step = self.step();
+        let purpose = self.purpose;
         if purpose == Purpose::Final {
             if let FinalWriteOutcome::Abandoned(reason) = self.write_final(process).await {
                 let message = format!(
@@ -215,7 +216,9 @@ impl CheckpointWrite {
     /// Writes the final checkpoint, retrying as needed: the state is intact and has no other copy.
     async fn write_final<P: Process>(&self, process: &P) -> FinalWriteOutcome {
         let step = self.step();
-        let (mut reported_reason, mut backoff, mut first_failure) = (None, INITIAL_BACKOFF, None);
+        let mut reported_reason = None;
+        let mut backoff = INITIAL_BACKOFF;
+        let mut first_failure = None;
         loop {
             let Err(error) = self.write(process).await else {
                 return FinalWriteOutcome::Written;
@@ -317,7 +320,8 @@ impl SnapshotFiles {
 
     /// Returns the fields that the reports of all files share.
     fn part(&self) -> v1::CheckpointPart {
-        let (snapshot, destination) = (&self.snapshot, &self.destination);
+        let snapshot = &self.snapshot;
+        let destination = &self.destination;
         let optimizer = snapshot.optimizer();
         let digest = |segment: &u32| Some((*segment, optimizer.digest(*segment)?.to_vec()));
         let segment_digests: BTreeMap<u32, Vec<u8>> =

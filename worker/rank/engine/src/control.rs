@@ -415,7 +415,8 @@ impl<L> Control<L> {
 
     /// Releases the checkpoint write lock once the checkpoint has been written or abandoned.
     pub(crate) fn finish_writing(&mut self) {
-        (self.is_writing, self.is_staged) = (false, false);
+        self.is_writing = false;
+        self.is_staged = false;
     }
 
     pub(crate) fn is_writing(&self) -> bool {

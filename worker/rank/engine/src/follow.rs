@@ -83,7 +83,8 @@ impl<P: Process> FollowerTask<'_, P> {
             });
             feeds.collect()
         };
-        let (ranks, others) = (register(follow.ranks), register(follow.others));
+        let ranks = register(follow.ranks);
+        let others = register(follow.others);
         self.handle(Input::Peers { ranks, others }, None).await
     }
 

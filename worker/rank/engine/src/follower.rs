@@ -225,8 +225,10 @@ impl Follower {
         let union = |ranks: &BTreeSet<ProcessId>, others: &BTreeSet<ProcessId>| -> BTreeSet<_> {
             ranks.union(others).copied().collect()
         };
-        let (old, new) = (union(&self.ranks, &self.others), union(&ranks, &others));
-        (self.ranks, self.others) = (ranks, others);
+        let old = union(&self.ranks, &self.others);
+        let new = union(&ranks, &others);
+        self.ranks = ranks;
+        self.others = others;
         for process in old.difference(&new) {
             outputs.push(Output::Disconnect(*process));
             self.reached.remove(process);

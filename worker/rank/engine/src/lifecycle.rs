@@ -137,7 +137,8 @@ async fn prepare<P: Process>(
         num_files: settings.num_files,
     });
     let pool = Pool::default();
-    let (num_elements, on_device) = (trainer.num_elements(), trainer.tensor_device().is_some());
+    let num_elements = trainer.num_elements();
+    let on_device = trainer.tensor_device().is_some();
     Ok(TrainingLoop {
         partial_sums: PartialSums::new(spec.num_shards, num_elements, pool.clone(), on_device),
         pool,

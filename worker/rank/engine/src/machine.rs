@@ -432,7 +432,8 @@ impl RankMachine {
 
     /// Records whether any rank may be uploading a checkpoint. All ranks must pass the same value.
     pub(crate) fn set_uploading(&mut self, is_uploading: bool) {
-        let (step, settings) = (self.step(), &self.settings);
+        let step = self.step();
+        let settings = &self.settings;
         self.snapshots.set_uploading(is_uploading, step, settings);
     }
 

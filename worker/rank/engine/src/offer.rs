@@ -114,10 +114,8 @@ impl Resources {
 /// ranks.
 pub(crate) fn ranks(offers: &[Offer], shards: &[IndexRange]) -> Vec<Rank> {
     let resources = || offers.iter().map(|offer| offer.resources);
-    let (hosts, devices) = (
-        per_rank_bytes(resources().map(|item| item.host)),
-        per_rank_bytes(resources().filter_map(|item| item.device)),
-    );
+    let hosts = per_rank_bytes(resources().map(|item| item.host));
+    let devices = per_rank_bytes(resources().filter_map(|item| item.device));
     let mut contention: BTreeMap<u64, f64> = BTreeMap::new();
     for item in resources() {
         *contention.entry(item.compute_id).or_default() += 1.0 / item.num_slots.max(1) as f64;

@@ -47,7 +47,8 @@ pub(crate) async fn restore<P: Process>(
         trainer.begin().map_err(|error| fatal(&error))?;
     }
     if has_state && trainer.step().0 != assignment.first_step {
-        let (step, first_step) = (trainer.step(), assignment.first_step);
+        let step = trainer.step();
+        let first_step = assignment.first_step;
         return Err(RankError::Failed(format!(
             "the assignment starts at step {first_step}, but its checkpoint is at step {step}"
         )));
@@ -62,7 +63,8 @@ async fn load_checkpoint<P: Process>(
     is_partitioned: bool,
     trainer: &mut dyn Training,
 ) -> Result<(), RankError> {
-    let (mut files, mut streamed) = (Files::new(), Vec::new());
+    let mut files = Files::new();
+    let mut streamed = Vec::new();
     for file in source.files.iter().cloned().map(FileRef::from) {
         let state = trainer.as_sharded();
         let is_held = |segment| state.is_none_or(|state| state.held_segments().contains(&segment));

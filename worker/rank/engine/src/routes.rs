@@ -72,7 +72,8 @@ impl Routes {
         holders: &[Holders],
         held_segments: &[&BTreeSet<u32>],
     ) -> Self {
-        let (layout, ranks) = (model.layout(), || (0u32..).map(RankId));
+        let layout = model.layout();
+        let ranks = || (0u32..).map(RankId);
         let mut leaves = vec![Vec::new(); layout.entries().len()];
         for (rank, workload) in ranks().zip(&arrangement.workloads) {
             let subtrees = tree::subtrees(num_shards, workload.shards);
@@ -80,27 +81,21 @@ impl Routes {
                 leaves[entry].extend(subtrees.iter().map(|range| (*range, rank)));
             }
         }
-        let (mut rounds, mut loads) = (
-            BTreeMap::<usize, Vec<Piece>>::new(),
-            vec![0; held_segments.len()],
-        );
+        let mut rounds = BTreeMap::<usize, Vec<Piece>>::new();
+        let mut loads = vec![0; held_segments.len()];
         let mut reducer = RankId(0);
         for (index, entry) in layout.entries().iter().enumerate() {
             for (segment, mut remaining) in SegmentLayout::new(layout.len()).parts(entry.range()) {
                 while !remaining.is_empty() {
-                    let (start, end) = (
-                        remaining.start,
-                        remaining
-                            .end
-                            .min((remaining.start + 1).next_multiple_of(BLOCK)),
-                    );
+                    let start = remaining.start;
+                    let end = remaining
+                        .end
+                        .min((remaining.start + 1).next_multiple_of(BLOCK));
                     if start.is_multiple_of(BLOCK) {
                         reducer = holders[segment as usize].owner;
                     }
-                    let (load, range_in_entry) = (
-                        &mut loads[reducer.0 as usize],
-                        start - entry.offset..end - entry.offset,
-                    );
+                    let load = &mut loads[reducer.0 as usize];
+                    let range_in_entry = start - entry.offset..end - entry.offset;
                     rounds
                         .entry(*load / ROUND_ELEMENTS)
                         .or_default()

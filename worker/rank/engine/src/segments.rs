@@ -218,7 +218,9 @@ impl SegmentPlan {
         let mut actions = release_except(&retained, local);
         let mut local: BTreeSet<u32> = local.intersection(&retained).copied().collect();
         for item in &self.moves {
-            let (segment, from, to) = (item.segment, item.from, item.to);
+            let segment = item.segment;
+            let from = item.from;
+            let to = item.to;
             if from == self.rank {
                 actions.push(Action::Send { segment, to });
             } else if to == self.rank {
@@ -290,11 +292,13 @@ pub fn rounds(
 ) -> Vec<Vec<Vec<u32>>> {
     let mut rounds = vec![vec![Vec::new(); senders.len()]];
     for (rank, segments) in senders.iter().enumerate() {
-        let (mut round, mut num_sent) = (0, 0);
+        let mut round = 0;
+        let mut num_sent = 0;
         for segment in segments {
             let len = num_elements(*segment);
             if num_sent > 0 && num_sent + len > max_elements {
-                (round, num_sent) = (round + 1, 0);
+                round = round + 1;
+                num_sent = 0;
             }
             num_sent += len;
             if round == rounds.len() {

@@ -21,7 +21,8 @@ impl<P: Process> TrainingLoop<P> {
             (records, machine.last_acked())
         });
         for (connection, ticket) in agreed {
-            let (index, count) = (usize::from(ticket.part), usize::from(ticket.parts));
+            let index = usize::from(ticket.part);
+            let count = usize::from(ticket.parts);
             let range = part_range(self.trainer.num_state_values(), index, count);
             let part = OutgoingPart {
                 attempt: ticket.attempt,

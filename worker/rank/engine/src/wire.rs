@@ -187,7 +187,8 @@ fn encode_progress(progress: Progress, bytes: &mut Vec<u8>) {
 
 /// Reads a [`Progress`] and advances `rest` past it.
 fn decode_progress(rest: &mut &[u8]) -> Option<Progress> {
-    let (step, trace) = (Step(read_u64(rest)?), read_array(rest)?);
+    let step = Step(read_u64(rest)?);
+    let trace = read_array(rest)?;
     let mut skips = None;
     if rest.first() == Some(&SKIPS_TAG) {
         read_array::<1>(rest)?;
@@ -196,7 +197,8 @@ fn decode_progress(rest: &mut &[u8]) -> Option<Progress> {
     let best = match read_array(rest)? {
         [0] => None,
         [kind] => {
-            let (names, step) = (BEST_METRICS.get(usize::from(kind) - 1)?, read_u64(rest)?);
+            let names = BEST_METRICS.get(usize::from(kind) - 1)?;
+            let step = read_u64(rest)?;
             let read = |name: &&str| Some(((*name).to_owned(), f64::from_bits(read_u64(rest)?)));
             let metrics = names.iter().map(read).collect::<Option<_>>()?;
             Some(Score::from_metrics(step, &metrics)?)

@@ -227,7 +227,8 @@ impl<P: Process> TrainingLoop<P> {
     }
 
     fn begin(&self, kind: ActivityKind) {
-        let (step, now) = (self.trainer.step().0, self.process.now());
+        let step = self.trainer.step().0;
+        let now = self.process.now();
         self.process
             .update(|control| control.begin(kind, step, now));
     }

@@ -42,7 +42,8 @@ impl Bucket {
         timeout: Duration,
         check: impl FnOnce(Folder) -> Result<T, CheckpointError> + Send + 'static,
     ) -> Result<T, CheckpointError> {
-        let ((sender, result), folder) = (channel(), self.folder.clone());
+        let (sender, result) = channel();
+        let folder = self.folder.clone();
         // Without a thread, the channel closes and the check is skipped.
         let _ = thread::Builder::new()
             .name("bucket".to_owned())

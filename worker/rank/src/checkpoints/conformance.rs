@@ -67,7 +67,8 @@ fn start_daemon(root: &Path) -> Arc<Shared> {
         .split(' ')
         .nth(19)
         .unwrap();
-    let (file, address) = (root.join("daemon"), listener.local_addr().unwrap());
+    let file = root.join("daemon");
+    let address = listener.local_addr().unwrap();
     fs::write(&file, format!("{address} {} {started}", std::process::id())).unwrap();
     let reports = TcpStream::connect(address).unwrap();
     let unread = listener.accept().unwrap();

@@ -105,7 +105,8 @@ impl FileStores {
 impl CheckpointStore for FileStores {
     fn prepare(&self, assignment: &v1::Assignment) -> Result<(), String> {
         self.folder.prepare(assignment)?;
-        let (path, folder) = (&self.folder.path, &assignment.checkpoint_folder);
+        let path = &self.folder.path;
+        let folder = &assignment.checkpoint_folder;
         let id = marker::read_or_create(path, assignment.history);
         let id = id.inspect_err(|error| tracing::warn!("cannot write to {folder}: {error}"));
         self.probe.get_or_init(|| v1::FolderProbe {

@@ -144,7 +144,8 @@ pub fn folder_of(manifest: &v1::Manifest) -> &Path {
 /// Classifies an error in reading a checkpoint. A corrupt file invalidates the checkpoint. Any
 /// other error is attributed to this machine and leaves the checkpoint valid.
 pub(super) fn read_error(source: &v1::Manifest, error: &CheckpointError, hint: &str) -> RankError {
-    let (reason, step) = (error_chain(error), source.step);
+    let reason = error_chain(error);
+    let step = source.step;
     if error.is_corruption() {
         let history = source.history;
         return RankError::Damaged {

@@ -87,7 +87,8 @@ impl Launcher {
         writer.write_all(&[operation])?;
         writer.write_all(&frame::encode(manifest))?;
         send(&mut writer)?;
-        let (mut header, mut bytes) = ([0; 9], Vec::new());
+        let mut header = [0; 9];
+        let mut bytes = Vec::new();
         reader.read_exact(&mut header)?;
         let [status, length @ ..] = header;
         reader

@@ -144,11 +144,13 @@ fn perform(operation: u8, stream: &mut Reader, root: &Path) -> Result<Bytes, Req
         })
     });
     let folder = folder.ok_or_else(|| refuse("the directory does not belong to this run"))?;
-    let (folder, step) = (Folder::new(&folder), Step(manifest.step));
+    let folder = Folder::new(&folder);
+    let step = Step(manifest.step);
     match operation {
         WRITE => {
             let file: v1::FileRef = frame::read(stream)?.ok_or_else(incomplete)?;
-            let (file, mut bytes) = (FileRef::from(file), Vec::new());
+            let file = FileRef::from(file);
+            let mut bytes = Vec::new();
             stream.take(file.bytes).read_to_end(&mut bytes)?;
             let received = File::from(&bytes[..]);
             let content = FileKind::from_file_name(&file.name);
@@ -199,7 +201,8 @@ mod tests {
     #[test]
     fn files_are_written_read_and_verified() {
         let root = tempfile::tempdir().unwrap();
-        let (server, folder) = (start(root.path()), root.path().join("job 1"));
+        let server = start(root.path());
+        let folder = root.path().join("job 1");
         let client = Launcher::parse(server.access(), &folder).unwrap();
         let file = write(&client).unwrap();
         assert_eq!(

@@ -165,7 +165,8 @@ fn pack(
         let hash = name.to_str().and_then(|name| submitted.get(name));
         hash.is_some_and(|hash| hash_file(&root.join(name)).is_ok_and(|found| found == *hash))
     };
-    let (mut outputs, mut skipped) = (Vec::new(), Vec::new());
+    let mut outputs = Vec::new();
+    let mut skipped = Vec::new();
     let unread = RefCell::new(Vec::new());
     let is_skipped = |folder: &Path| {
         archive::is_generated(folder)
@@ -201,7 +202,8 @@ fn pack(
     summary.digest = Some(packed.digest);
     unread.extend(packed.failures);
     if let Some((name, error)) = unread.get(MAX_UNREAD_FILES) {
-        let (count, name) = (unread.len(), name.display());
+        let count = unread.len();
+        let name = name.display();
         let message = format!("cannot read {count} files, such as {name}: {error}");
         return Err(io::Error::other(message));
     }

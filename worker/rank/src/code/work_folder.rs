@@ -160,7 +160,8 @@ impl WorkFolder {
     /// keeps another rank or a restart from doing so again.
     fn set_aside(&self, fresh_id: &str) -> io::Result<()> {
         let id = blake3::hash(fresh_id.as_bytes()).to_hex();
-        let (files, earlier) = (self.files(), self.0.join(format!("earlier-{}", &id[..12])));
+        let files = self.files();
+        let earlier = self.0.join(format!("earlier-{}", &id[..12]));
         if earlier.try_exists()? {
             return Ok(());
         }

@@ -31,7 +31,8 @@ pub(super) fn run(
     requirements: &Requirements,
     environment: &Path,
 ) -> Result<(), RankError> {
-    let (file, start) = (requirements.file.display(), Instant::now());
+    let file = requirements.file.display();
+    let start = Instant::now();
     let _ = writeln!(io::stderr(), "installing {file} with uv");
     let folder = environment.display().to_string();
     let mut variables = program.variables.clone();

@@ -43,7 +43,8 @@ pub(super) fn mismatch(lists: &[Vec<u8>], rank: usize) -> Option<String> {
         let text = String::from_utf8_lossy(lists.get(rank)?.get(1..)?);
         Some(text.lines().map(str::to_owned).collect())
     };
-    let (own, reference) = (decode(rank)?, decode(first)?);
+    let own = decode(rank)?;
+    let reference = decode(first)?;
     let only_in = |list: &BTreeSet<String>, other: &BTreeSet<String>| {
         let names = list.difference(other).take(MAX_NAMES);
         let names: Vec<&str> = names.map(String::as_str).collect();

@@ -58,10 +58,8 @@ impl Link {
         name: &str,
         task: impl FnOnce() -> io::Result<Event> + Send + 'static,
     ) -> io::Result<()> {
-        let (builder, sender) = (
-            thread::Builder::new().name(name.to_owned()),
-            self.sender.clone(),
-        );
+        let builder = thread::Builder::new().name(name.to_owned());
+        let sender = self.sender.clone();
         builder.spawn(move || sender.send(task().unwrap_or_else(Event::Failed)))?;
         Ok(())
     }

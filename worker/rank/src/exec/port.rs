@@ -87,7 +87,8 @@ fn listeners(table: &str, target: IpAddr, port: u16) -> BTreeSet<PathBuf> {
         if *fields.get(3)? != LISTEN_STATE || u16::from_str_radix(bound_port, 16) != Ok(port) {
             return None;
         }
-        let (address, inode) = (parse_address(address)?, fields.get(9)?);
+        let address = parse_address(address)?;
+        let inode = fields.get(9)?;
         // The IPv6 wildcard usually covers IPv4 too.
         let is_wildcard = address.is_unspecified() && (address.is_ipv6() || target.is_ipv4());
         (is_wildcard || address == target).then(|| PathBuf::from(format!("socket:[{inode}]")))

@@ -48,7 +48,8 @@ fn dial(address: SocketAddr, identity: FeedIdentity, to: u64) -> io::Result<Chan
         from: 9,
         to,
     };
-    let (stream, timeout) = (TcpStream::connect(address)?, Duration::from_secs(60));
+    let stream = TcpStream::connect(address)?;
+    let timeout = Duration::from_secs(60);
     Channel::dial(
         stream,
         PROTOCOL,

@@ -196,7 +196,8 @@ pub(crate) fn read_slices(
     num_values: usize,
     mut on_progress: impl FnMut(usize),
 ) -> io::Result<Vec<Vec<f32>>> {
-    let (mut slices, mut start) = (Vec::new(), 0);
+    let mut slices = Vec::new();
+    let mut start = 0;
     while start < num_values {
         let len = match Frame::read(stream, follower)? {
             Frame::Slice { num_values } => usize::try_from(num_values).ok(),

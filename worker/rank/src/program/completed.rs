@@ -65,7 +65,9 @@ mod tests {
     #[test]
     fn only_recorded_submissions_count_as_completed() {
         let folder = tempfile::tempdir().unwrap();
-        let (first, second, mut same_slot) = ([1; 16], [2; 16], [1; 16]);
+        let first = [1; 16];
+        let second = [2; 16];
+        let mut same_slot = [1; 16];
         same_slot[15] = 0;
         assert!(!contains(folder.path(), &first));
         insert(folder.path(), &second).unwrap();

@@ -130,7 +130,9 @@ mod tests {
 
     #[test]
     fn script_gets_the_signal_that_it_handles_with_the_full_grace_period() {
-        let (int, term, usr1) = (Signal::INT, Signal::TERM, Signal::USR1);
+        let int = Signal::INT;
+        let term = Signal::TERM;
+        let usr1 = Signal::USR1;
         let stop = Shutdown::Stop;
         for (shutdown, handled, expected) in [
             (stop(StopReason::Sigterm), term, &[(term, 30)][..]),

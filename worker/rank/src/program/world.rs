@@ -176,7 +176,8 @@ impl ProgramRunner<'_> {
         rendezvous_started: &AtomicBool,
         log_start: u64,
     ) -> Result<(), RankError> {
-        let (generation, start) = (assignment.generation, Instant::now());
+        let generation = assignment.generation;
+        let start = Instant::now();
         let mut is_running = true;
         loop {
             let exit_slot = Arc::clone(&self.exit_slot);

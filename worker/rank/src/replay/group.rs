@@ -35,7 +35,8 @@ impl Group {
         size: u32,
     ) -> Result<Self, RankError> {
         let (sender, wakeups) = channel();
-        let (mut members, mut contacts) = (Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut contacts = Vec::new();
         for _ in 0..size {
             let sender = sender.clone();
             let wake = move || sender.send(()).unwrap_or_default();
@@ -88,7 +89,8 @@ impl Group {
 
     /// Offers each member the files of a checkpoint, starting with that of its own position.
     fn load(&mut self, files: &[Bytes]) -> Result<(), RankError> {
-        let (size, num_files) = (self.members.len(), files.len());
+        let size = self.members.len();
+        let num_files = files.len();
         for position in 0..size {
             for index in 0..num_files {
                 let file = &files[(position * num_files / size + index) % num_files];
@@ -115,7 +117,8 @@ impl Group {
         self.run(|_| Command::Compute {
             shards: (0..num_shards).collect(),
         })?;
-        let (results, contacts) = (self.results(), self.contacts.clone());
+        let results = self.results();
+        let contacts = self.contacts.clone();
         self.run(|position| Command::Reduce {
             generation: 1,
             column: format!("muster/replay/{position}"),

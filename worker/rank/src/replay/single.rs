@@ -41,7 +41,8 @@ pub(super) fn replay(
     spec: &JobSpec,
     report: &mut dyn FnMut(Report),
 ) -> Result<(), RankError> {
-    let (num_shards, is_on_device) = (spec.num_shards, trainer.tensor_device().is_some());
+    let num_shards = spec.num_shards;
+    let is_on_device = trainer.tensor_device().is_some();
     let pool = Pool::default();
     let mut sums = PartialSums::new(num_shards, trainer.num_elements(), pool, is_on_device);
     let recorder = Recorder::from_env();

@@ -72,7 +72,8 @@ mod tests {
     #[test]
     fn delays_have_the_requested_mean() {
         const NUM_SAMPLES: u32 = 20_000;
-        let (mut rng, mean) = (Rng::new(1), Duration::from_secs(2));
+        let mut rng = Rng::new(1);
+        let mean = Duration::from_secs(2);
         let delays: Vec<Duration> = (0..NUM_SAMPLES)
             .map(|_| rng.exponential_delay(mean))
             .collect();

@@ -47,7 +47,8 @@ pub(super) async fn gather(
             Err(error) => (None, Some(Err(error.to_string()))),
         },
     };
-    let (folder, peers) = (folder.to_owned(), peers.to_vec());
+    let folder = folder.to_owned();
+    let peers = peers.to_vec();
     // Loading libraries and waiting for disks and connections would block a runtime thread.
     let task = tokio::task::spawn_blocking(move || MachineInfo {
         system: system(),

@@ -32,7 +32,8 @@ impl NcclRank {
             ordinal: self.device,
             ..Options::default()
         };
-        let (rank, size) = (RankId(self.rank), self.size);
+        let rank = RankId(self.rank);
+        let size = self.size;
         let report = check_rank(rank, size, self.address, &options, &CheckOptions::default());
         let report = report.map_err(|error| {
             Failure::failed(format!("check rank {rank}: {}", error_chain(&error)))

@@ -49,7 +49,8 @@ impl Report {
     }
 
     pub(super) fn lines(&self) -> Vec<String> {
-        let ([a, b], [first, last]) = (&self.jobs, self.compared_steps);
+        let [a, b] = &self.jobs;
+        let [first, last] = self.compared_steps;
         let mut lines = vec![match &self.divergence {
             Some(divergence) => format!("{a} and {b} {}", describe(divergence)),
             None if self.is_incomplete => {
@@ -113,7 +114,8 @@ fn describe(divergence: &Divergence) -> String {
         Kind::Update => format!("first differ in the update of step {step}"),
         Kind::State => format!("differ in their state after step {step}"),
     };
-    let (names, total) = (name_some(&divergence.tensors), divergence.num_tensors);
+    let names = name_some(&divergence.tensors);
+    let total = divergence.num_tensors;
     match (divergence.tensors.len(), divergence.kind) {
         (0, _) => text,
         (_, Kind::SampleIndices | Kind::SampleContents) => format!("{text}\n  {names}"),

@@ -56,7 +56,8 @@ pub(super) async fn refine(
             "the runs shard their tensors differently".to_owned(),
         ));
     }
-    let (oldest, mut num_earlier) = (report.compared_steps[0], 1);
+    let oldest = report.compared_steps[0];
+    let mut num_earlier = 1;
     loop {
         let first_step = last_step.saturating_sub(num_earlier).max(oldest);
         let Some([a, b]) = record_both(jobs, [first_step, last_step], writable, report).await?
@@ -94,7 +95,8 @@ pub(super) fn merge(found: Option<Divergence>, report: &mut Report) {
             if (recorded.step, recorded.kind) == (found.step, Kind::SampleIndices) =>
         {
             if found.kind == Kind::SampleContents {
-                (recorded.tensors, recorded.num_tensors) = (found.tensors, found.num_tensors);
+                recorded.tensors = found.tensors;
+                recorded.num_tensors = found.num_tensors;
             }
         }
         // Only one run skipped the update, and a program sees no gradient in a skipped step.

@@ -73,7 +73,8 @@ impl Array {
             ));
         }
         let name = arguments.name(&fixed, Path::new(""))?;
-        let (text, mut printed) = (arguments.text()?, BTreeSet::new());
+        let text = arguments.text()?;
+        let mut printed = BTreeSet::new();
         let mut prepare = |index: u32| -> Result<JobRequest, Failure> {
             let mut arguments = arguments.clone();
             for setting in &mut arguments.set {
@@ -149,7 +150,8 @@ fn parse_range(text: &str) -> Option<(u32, u32, u32)> {
     let Some((last, step)) = rest.map(|rest| split(rest, ':')) else {
         return Some((first, first, 1));
     };
-    let (last, step) = (parse_number(last)?, step.map_or(Some(1), parse_number)?);
+    let last = parse_number(last)?;
+    let step = step.map_or(Some(1), parse_number)?;
     (first <= last && step > 0).then_some((first, last, step))
 }
 

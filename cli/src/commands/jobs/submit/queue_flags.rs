@@ -101,7 +101,8 @@ pub(crate) async fn expand_dependencies(
     names: &mut Names<'_>,
 ) -> Result<(), Failure> {
     for (flag, key, condition) in DEPENDENCIES {
-        let (mut expanded, mut is_changed) = (Vec::new(), false);
+        let mut expanded = Vec::new();
+        let mut is_changed = false;
         let dependencies = job.spec.queue.after.iter();
         for (name, _) in dependencies.filter(|(_, other)| **other == condition) {
             let stored = names.in_project(name.as_str()).await?;

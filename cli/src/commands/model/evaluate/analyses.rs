@@ -85,7 +85,9 @@ impl Analyses {
 
     /// Adds the analyses to the report, and writes its HTML page.
     pub(super) fn run(&self, report: &mut Report<'_>, prepared: Prepared) -> Result<(), Failure> {
-        let (model, has_page, mut figures) = (report.model, self.html.is_some(), prepared.figures);
+        let model = report.model;
+        let has_page = self.html.is_some();
+        let mut figures = prepared.figures;
         report.groups = prepared.groups;
         if (self.importance || self.noise || has_page) && !report.is_language_model() {
             let num_samples = report.evaluation.num_samples;

@@ -59,7 +59,8 @@ pub(super) fn render(report: &Report<'_>, figures: &Figures) -> String {
 }
 
 fn summary(report: &Report<'_>, figures: &Figures) -> String {
-    let (card, path) = (report.model.card(), report.samples.path());
+    let card = report.model.card();
+    let path = report.samples.path();
     // A report is meant to be shared, so it omits the folders on this machine.
     let file = path.file_name().unwrap_or(path.as_os_str());
     let mut description = format!(
@@ -72,7 +73,8 @@ fn summary(report: &Report<'_>, figures: &Figures) -> String {
     );
     description.extend(report.describe_skipped().map(|text| format!("; {text}")));
     let metrics = report.summary().into_iter().map(|(name, value)| {
-        let (name, value) = (element("dt", name), element("dd", &value));
+        let name = element("dt", name);
+        let value = element("dd", &value);
         format!("<div>{name}{value}</div>")
     });
     let mut html = element("h1", &format!("Evaluation of {}", figures.name));
@@ -184,7 +186,8 @@ fn importance(report: &Report<'_>) -> Option<String> {
 }
 
 fn noise(report: &Report<'_>) -> Option<String> {
-    let (noise, levels) = (report.noise.as_ref()?, tables::noise(report)?);
+    let noise = report.noise.as_ref()?;
+    let levels = tables::noise(report)?;
     let curve = |name: &str, value: fn(&NoiseLevel) -> Option<f64>| -> Curve {
         let points = noise.levels.iter();
         let points = points.filter_map(|level| Some((level.level, value(level)?)));

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use super::report::{Baseline, Report};
 
 pub(super) fn render(report: &Report<'_>) -> Value {
-    let (card, evaluation) = (report.model.card(), &report.evaluation);
+    let card = report.model.card();
+    let evaluation = &report.evaluation;
     let mut json =
         json!({ "step": card.step, "samples": evaluation.num_samples, "loss": evaluation.loss() });
     for name in report.metric_names() {
@@ -53,7 +54,8 @@ fn with_file(report: &Report<'_>, row: u64, mut object: Value) -> Value {
 }
 
 fn add_classes(report: &Report<'_>, json: &mut Value) {
-    let (names, evaluation) = (&report.model.card().classes, &report.evaluation);
+    let names = &report.model.card().classes;
+    let evaluation = &report.evaluation;
     let class = |(name, metrics): (&String, ClassMetrics)| {
         json!({
             "class": name, "rows": metrics.num_rows,

@@ -77,7 +77,8 @@ impl<'a> Report<'a> {
 
     /// Describes the rows that were not evaluated, if there are any.
     pub(super) fn describe_skipped(&self) -> Option<String> {
-        let (evaluation, inputs) = (&self.evaluation, self.model.card().inputs.as_ref());
+        let evaluation = &self.evaluation;
+        let inputs = self.model.card().inputs.as_ref();
         let is_series = inputs.is_some_and(|inputs| inputs.series.is_some());
         match (evaluation.num_incomplete, evaluation.num_dropped_by_job) {
             (0, 0) => None,

@@ -47,7 +47,8 @@ pub(super) fn classes(report: &Report<'_>) -> Table {
 }
 
 pub(super) fn confusion(report: &Report<'_>) -> Table {
-    let (names, evaluation) = (&report.model.card().classes, &report.evaluation);
+    let names = &report.model.card().classes;
+    let evaluation = &report.evaluation;
     if names.len() > MAX_MATRIX_SIZE {
         let mut cells: Vec<_> = evaluation
             .cells()
@@ -102,7 +103,8 @@ pub(super) fn targets(report: &Report<'_>) -> Table {
 
 /// Returns the table of the worst rows, unless there are none.
 pub(super) fn worst(report: &Report<'_>) -> Option<Table> {
-    let (card, evaluation) = (report.model.card(), &report.evaluation);
+    let card = report.model.card();
+    let evaluation = &report.evaluation;
     let start = |row: u64| {
         let file = (!report.files.is_empty()).then(|| report.files.get(&row).cloned());
         let file = file.map(Option::unwrap_or_default);
@@ -156,7 +158,8 @@ pub(super) fn worst(report: &Report<'_>) -> Option<Table> {
 }
 
 pub(super) fn groups(report: &Report<'_>) -> Option<Table> {
-    let (groups, names) = (report.groups.as_ref()?, report.metric_names());
+    let groups = report.groups.as_ref()?;
+    let names = report.metric_names();
     let rows = groups.groups.iter().map(|group| {
         let metrics = (names.iter()).map(|name| format_metric(name, group.metrics.get(*name)));
         let cells = [group.name.clone(), group.rows.to_string()];

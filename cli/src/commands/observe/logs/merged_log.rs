@@ -103,8 +103,10 @@ impl<'a> MergedLog<'a> {
         &mut self,
         print: &mut impl FnMut(Line) -> bool,
     ) -> Result<bool, Error> {
-        let (mut events, mut output) = (self.events(false), self.output(false));
-        let (mut event, mut line): (Option<v1::EventRecord>, Option<v1::LogRecord>) = (None, None);
+        let mut events = self.events(false);
+        let mut output = self.output(false);
+        let mut event: Option<v1::EventRecord> = None;
+        let mut line: Option<v1::LogRecord> = None;
         loop {
             if event.is_none()
                 && let Some(stream) = &mut events

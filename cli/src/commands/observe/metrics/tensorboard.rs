@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn zero_is_written_as_a_scalar() {
-        let (folder, mut steps) = (tempfile::tempdir().unwrap(), Steps::new("a"));
+        let folder = tempfile::tempdir().unwrap();
+        let mut steps = Steps::new("a");
         steps.insert(1, 1.0, "z", 0.0);
         write(folder.path(), &steps).unwrap();
         let file = fs::read(folder.path().join("events.out.tfevents.0.muster")).unwrap();

@@ -88,7 +88,9 @@ impl Profile {
         pauses_ms: &BTreeMap<u64, f64>,
         measured: &RangeInclusive<u64>,
     ) -> Result<Self, String> {
-        let (mut program, mut error, mut warnings) = (None, trial.error, BTreeSet::new());
+        let mut program = None;
+        let mut error = trial.error;
+        let mut warnings = BTreeSet::new();
         let num_ranks = trial.records.len();
         let mut steps: BTreeMap<u64, Vec<Step>> = BTreeMap::new();
         for record in trial.records.into_iter().flatten() {

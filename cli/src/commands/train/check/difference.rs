@@ -29,7 +29,8 @@ impl Reference {
         let value = self
             .differences(run)
             .find(|value| value.kind != Stage::Variables);
-        let (last, expected) = (run.last_step(), self.recording.last_step());
+        let last = run.last_step();
+        let expected = self.recording.last_step();
         let (step, message) = match (&value, &run.error) {
             (Some(value), _) => (value.step, value.describe()),
             (None, Some(error)) => (last, format!("after this step, {error}")),

@@ -31,7 +31,8 @@ pub(super) async fn run_all(
     let recording = runner.run(&plan).await?;
     let program = require_training(&recording)?;
     let interruptions = Interruptions::choose(&recording, program);
-    (report.steps, report.shards) = (recording.last_step(), program.num_shards);
+    report.steps = recording.last_step();
+    report.shards = program.num_shards;
     report.warnings.clone_from(&recording.warnings);
     let shards = format_count(u64::from(program.num_shards), "shard");
     let description = format!(

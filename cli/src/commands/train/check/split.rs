@@ -63,7 +63,8 @@ fn compare_step(whole: &Gradient, split: &Gradient) -> Option<Problem> {
         .clone()
         .flat_map(|(_, expected, actual)| expected.iter().zip(actual));
     let (all_expected, all_actual): (Vec<f64>, Vec<f64>) = pairs.unzip();
-    let (whole_norm, split_norm) = (norm(&all_expected), norm(&all_actual));
+    let whole_norm = norm(&all_expected);
+    let split_norm = norm(&all_actual);
     let min_norm = (MIN_NORM_FRACTION * whole_norm.max(split_norm)).max(f64::MIN_POSITIVE);
     let errors = tensors.map(|tensor @ (_, expected, actual)| {
         (

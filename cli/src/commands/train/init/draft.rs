@@ -52,10 +52,8 @@ impl DraftOptions<'_> {
             )));
         }
         let report = inspection::find(self.data, &DataHints::for_format(format))?;
-        let (family, context) = (
-            self.family.unwrap_or("gpt"),
-            (report.count / 64).clamp(1, 64),
-        );
+        let family = self.family.unwrap_or("gpt");
+        let context = (report.count / 64).clamp(1, 64);
         let model = with_comment(
             "A language model small enough for a CPU. It attends to the last `context` tokens.",
             &format!("family = {family:?}\nlayers = 2\nheads = 4\nwidth = 96\ncontext = {context}"),

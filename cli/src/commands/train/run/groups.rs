@@ -54,7 +54,8 @@ pub(super) fn choose_shards(
     requested: Option<u32>,
     saved: Option<u32>,
 ) -> Result<u32, Failure> {
-    let (size, max) = (groups.size, ranks.max);
+    let size = groups.size;
+    let max = ranks.max;
     let num_groups = max.div_ceil(size);
     if groups.num_members(max) != max {
         return Err(Failure::bad_input(format!(

@@ -186,7 +186,8 @@ impl<'a> Launch<'a> {
     /// Runs the job.
     pub(super) async fn run(mut self, rendezvous: Option<&Rendezvous>) -> Outcome {
         if let Some(spec) = self.options.groups {
-            let (name, options) = (self.name(true)?, self.options);
+            let name = self.name(true)?;
+            let options = self.options;
             let saved = saved_shards(&options.local.runs_dir(true)?, &name);
             let saved = saved.filter(|_| !options.is_fresh);
             let shards = groups::choose_shards(spec, self.ranks, options.program.shards, saved)?;
@@ -302,7 +303,8 @@ impl<'a> Launch<'a> {
         shards: Option<u32>,
         rendezvous: Option<&'r Rendezvous>,
     ) -> Result<LocalJob<'r>, Failure> {
-        let (options, threads) = (self.options, self.node.threads.unwrap_or(1));
+        let options = self.options;
+        let threads = self.node.threads.unwrap_or(1);
         let mut keys = vec![
             ("workers.min", ranks.min.to_string()),
             ("workers.max", ranks.max.to_string()),

@@ -211,7 +211,8 @@ fn configure(
         let invalid = |reason: String| flags.invalid("rdzv-conf", reason);
         let entry = entry.split_once('=');
         let (key, value) = entry.ok_or_else(|| invalid("expected KEY=VALUE,...".to_owned()))?;
-        let (key, value) = (key.trim(), value.trim().to_lowercase());
+        let key = key.trim();
+        let value = value.trim().to_lowercase();
         let seconds = || {
             let seconds = value.parse::<u32>().map(u64::from).map(Duration::from_secs);
             seconds.map_err(|_| invalid(format!("expected whole seconds for {key}")))

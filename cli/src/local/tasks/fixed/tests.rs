@@ -65,7 +65,8 @@ async fn rendezvous_succeeds_if_the_first_port_is_taken() {
     let others = [1, 2].map(|number| tokio::spawn(final_state(task(number, &ports))));
     let rendezvous = open(&task(0, &ports), trust()).await.unwrap();
     assert!(rendezvous.host().await.unwrap().is_loopback());
-    let (join, plaintext) = (settings.join.clone(), Connector::default());
+    let join = settings.join.clone();
+    let plaintext = Connector::default();
     let client = Client::with_connector(join, Options::default(), plaintext).unwrap();
     rendezvous.send_worker_settings(settings.clone(), &client);
     rendezvous.finish(&Ok(ExitCode::from(130))).await;

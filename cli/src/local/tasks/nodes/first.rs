@@ -214,8 +214,11 @@ impl FirstNode {
 
     /// Handles one node until it disconnects.
     async fn serve(self: Arc<Self>, peer: Peer<Hello>) {
-        let (mut connection, hello, host) = (peer.connection, peer.hello, peer.host);
-        let (rendezvous, machine) = (&self.rendezvous, hello.machine.clone());
+        let mut connection = peer.connection;
+        let hello = peer.hello;
+        let host = peer.host;
+        let rendezvous = &self.rendezvous;
+        let machine = hello.machine.clone();
         let mut reply = Reply::Occupied(String::new());
         self.members
             .send_modify(|members| reply = self.add_member(members, hello, host));

@@ -234,7 +234,8 @@ fn joining_replica_restores_a_snapshot_first() {
     assert_eq!(outputs, []);
     let mut snapshot = message(MessageType::MsgSnapshot, 3);
     let metadata = snapshot.mut_snapshot().mut_metadata();
-    (metadata.index, metadata.term) = (40, 2);
+    metadata.index = 40;
+    metadata.term = 2;
     metadata.set_conf_state(eraftpb::ConfState::from((vec![PEER.0], vec![ME.0])));
     let outputs = handle(&mut replica, from_peer(&snapshot));
     let mut membership = Membership::from_voters([PEER]);

@@ -21,7 +21,8 @@ fn many_seeds() {
 
 #[test]
 fn group_stays_consistent_under_network_and_disk_faults() {
-    let (mut num_terms, mut num_acknowledged) = (0, 0);
+    let mut num_terms = 0;
+    let mut num_acknowledged = 0;
     let mut totals = Counts::default();
     for seed in 0..100 {
         let simulation = run(Simulation::new(seed));

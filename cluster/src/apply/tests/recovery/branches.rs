@@ -16,7 +16,8 @@ impl Cluster {
 
     fn branch(&mut self, name: &str, settings: &[&str], branch: Branch) -> CommandResult {
         self.apply(submit_with(name, settings, |it| {
-            (it.new_id, it.branch) = (Some(THIRD), Some(Box::new(branch)));
+            it.new_id = Some(THIRD);
+            it.branch = Some(Box::new(branch));
         }))
     }
 

@@ -8,7 +8,8 @@ use crate::state::JobFiles;
 
 impl Cluster {
     fn files(&self) -> JobFiles {
-        let (job, ids) = (self.job(), self.job().ids.unwrap());
+        let job = self.job();
+        let ids = self.job().ids.unwrap();
         JobFiles {
             job: job.spec.name.clone(),
             id: ids.job,
@@ -83,7 +84,8 @@ fn new_job_does_not_resume_from_checkpoints_that_await_deletion() {
         cluster.submit(ALICE, SECOND, Some(found(ALICE, FIRST, 100))),
         0
     );
-    let (machine, keys) = ("w".to_owned(), vec![files.key()]);
+    let machine = "w".to_owned();
+    let keys = vec![files.key()];
     let deleted = QueueCommand::Remove(RemovalCommand::Deleted { machine, keys });
     cluster.apply(Command::Queue(deleted)).unwrap();
     assert!(cluster.0.deletions.is_empty());

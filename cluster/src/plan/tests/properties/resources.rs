@@ -34,7 +34,8 @@ impl Cluster {
         let name = worker(&format!("w{index}"));
         self.register_worker(name.clone(), 1);
         let node = self.state.nodes.get_mut(&name).unwrap();
-        (node.num_devices, node.gpus) = (4, gpus(4, "a", "b1"));
+        node.num_devices = 4;
+        node.gpus = gpus(4, "a", "b1");
         node.host = format!("10.0.0.{}", index.max(1));
         node.capacity = Some(Capacity {
             millicpus: 4_000,
@@ -159,9 +160,11 @@ impl Cluster {
 
     fn check_requests(&self) -> Result<(), TestCaseError> {
         for (worker, node) in &self.state.nodes {
-            let (mut millicpus, mut memory_bytes) = (0, 0);
+            let mut millicpus = 0;
+            let mut memory_bytes = 0;
             for (name, job) in self.state.open_jobs() {
-                let (observed, wanted) = (self.observed.worlds.get(name), job.spec.resources());
+                let observed = self.observed.worlds.get(name);
+                let wanted = job.spec.resources();
                 let devices = super::devices::live_devices(job, observed, worker, node.incarnation);
                 let count = devices.len() as u64 / u64::from(wanted.devices_per_process());
                 millicpus += count * wanted.millicpus.unwrap_or(0);
@@ -172,7 +175,8 @@ impl Cluster {
             prop_assert!(memory_bytes <= capacity.memory_bytes, "memory of {worker}");
         }
         for (name, job) in self.state.open_jobs() {
-            let (wanted, mut hosts) = (job.spec.resources(), BTreeSet::new());
+            let wanted = job.spec.resources();
+            let mut hosts = BTreeSet::new();
             for location in job.locations() {
                 prop_assert_eq!(
                     location.devices().count() as u32,

@@ -72,7 +72,9 @@ impl Scenario {
             panic!("{name} was not asked to pause");
         };
         let mut report = line.close_report();
-        (report.paused, report.evaluated, report.reason) = (true, true, reason.clone());
+        report.paused = true;
+        report.evaluated = true;
+        report.reason = reason.clone();
         let ranks = &self.state.jobs[&job(name)].world.as_ref().unwrap().ranks;
         let reports = (0..)
             .zip(ranks)
@@ -101,7 +103,8 @@ impl Scenario {
         }
         for ((user, team), account) in &self.state.usage.accounts {
             let account = account.at(self.now_ms, self.state.policy.half_life_ms);
-            let (num_devices, device_ms) = (account.num_devices, account.device_ms);
+            let num_devices = account.num_devices;
+            let device_ms = account.device_ms;
             writeln!(
                 out,
                 "  {user}/{team}: holds {num_devices}, used {device_ms} ms"

@@ -27,10 +27,8 @@ fn excluded_workers(harness: &Harness) -> Vec<(String, String)> {
 fn faulty_worker_is_reported_once_and_stays_excluded_after_a_restart() {
     let (mut harness, [(a, rank_a), (b, rank_b)]) = start_running_job();
     harness.step(&rank_a, 1);
-    let (first, second) = (
-        v1::Shards { start: 0, end: 4 },
-        v1::Shards { start: 4, end: 8 },
-    );
+    let first = v1::Shards { start: 0, end: 4 };
+    let second = v1::Shards { start: 4, end: 8 };
     harness.report(a, &rank_a, mismatch_report(1, &[first]));
     // The faulty rank saw the same hashes, so it also reports itself.
     harness.report(b, &rank_b, mismatch_report(1, &[second]));

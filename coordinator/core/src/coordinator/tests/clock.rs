@@ -99,7 +99,8 @@ fn grace_period_does_not_end_at_a_jump() {
         is_held: Some(true),
         ..JobUpdate::default()
     };
-    let (job, alive) = (name(), [ranks[0].0, ranks[1].0]);
+    let job = name();
+    let alive = [ranks[0].0, ranks[1].0];
     harness.request(50, Command::Queue(QueueCommand::Update { job, update }));
     harness.advance(100, &alive);
     jump(&mut harness, 8 * HOUR_MS);

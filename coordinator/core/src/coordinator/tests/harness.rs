@@ -77,7 +77,9 @@ impl Harness {
             ..genesis
         };
         let coordinator = Coordinator::new(options(), recovered, None, &mut outputs).unwrap();
-        let (acks, replies, sent) = (Vec::new(), Vec::new(), Vec::new());
+        let acks = Vec::new();
+        let replies = Vec::new();
+        let sent = Vec::new();
         let mut harness = Self {
             coordinator,
             now,

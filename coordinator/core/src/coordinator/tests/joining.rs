@@ -52,7 +52,8 @@ impl Pair {
     }
 
     fn start(&mut self, options: Options, recovered: Recovered) {
-        let (id, mut outputs) = (options.id, Vec::new());
+        let id = options.id;
+        let mut outputs = Vec::new();
         let coordinator = Coordinator::new(options, recovered, None, &mut outputs).unwrap();
         self.coordinators.insert(id, coordinator);
         self.execute(id, outputs);

@@ -55,12 +55,14 @@ fn job_restarts_from_a_newer_checkpoint_that_a_rank_finds_but_only_once() {
 fn events_of_an_ended_job_that_adopts_a_checkpoint_end_with_finished() {
     let mut harness = Harness::new();
     harness.request(1, submit());
-    let (job, reason) = (JobName::new(JOB).unwrap(), StopReason::Cancelled);
+    let job = JobName::new(JOB).unwrap();
+    let reason = StopReason::Cancelled;
     harness.request(2, Command::Stop { job, reason });
     let Report::NewerCheckpoints(found) = lost_checkpoint(&harness, 9) else {
         unreachable!()
     };
-    let (job, found) = (JobName::new(JOB).unwrap(), Box::new(found.into()));
+    let job = JobName::new(JOB).unwrap();
+    let found = Box::new(found.into());
     let adopt = RecoveryCommand::AdoptCheckpoints { job, found };
     harness.request(3, Command::Recovery(adopt));
     assert_eq!(

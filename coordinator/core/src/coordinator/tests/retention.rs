@@ -23,10 +23,8 @@ fn decide(harness: &mut Harness, alive: &[Session]) -> Command {
     harness.request(100, set_policy(POLICY));
     harness.advance(MIN_AGE_MS, alive);
     let coordinator = &harness.coordinator;
-    let (limits, jobs) = (
-        coordinator.state.policy.retention,
-        coordinator.finished_jobs(),
-    );
+    let limits = coordinator.state.policy.retention;
+    let jobs = coordinator.finished_jobs();
     let removals = retention::plan(limits, jobs, harness.now.wall_ms, u64::MAX);
     assert_eq!(removals.len(), 1);
     retention::command(&removals)
@@ -158,7 +156,8 @@ fn submit_and_cancel(harness: &mut Harness, id: u8, name: &str, queue: &QueueSpe
     let job = JobName::new(name).unwrap();
     let submission = submission();
     let mut spec = Box::new(harness::resolve_job(&submission, None).unwrap());
-    (spec.name, spec.queue) = (job.clone(), queue.clone());
+    spec.name = job.clone();
+    spec.queue = queue.clone();
     let spec = Some(spec);
     let reply = harness.request(id, Command::Submit { submission, spec });
     assert!(

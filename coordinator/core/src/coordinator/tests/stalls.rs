@@ -39,7 +39,8 @@ fn hang_is_published_at_growing_intervals_and_kills_nothing() {
         let mut messages = messages.iter();
         messages.any(|message| matches!(message, ToWorker::Stacks(_)))
     };
-    let (to_waiting, to_blocking) = (harness.take_sent(a), harness.take_sent(b));
+    let to_waiting = harness.take_sent(a);
+    let to_blocking = harness.take_sent(b);
     assert!(asks_for_stacks(&to_blocking) && !asks_for_stacks(&to_waiting));
     assert!(!has_terminate_directive(&to_blocking));
 }

@@ -74,7 +74,8 @@ fn job_file_text_is_not_stored_in_the_log() {
 
 #[test]
 fn worker_on_an_older_build_gets_no_ranks_until_restarted() {
-    let (mut harness, old) = (Harness::new(), Session(50));
+    let mut harness = Harness::new();
+    let old = Session(50);
     let a = harness.hello("a", 1, Vec::new());
     let worker = v1::RegisterWorker {
         worker: "b".to_owned(),

@@ -29,7 +29,8 @@ fn hello(harness: &mut Harness, session: Session, worker: v1::RegisterWorker) {
 
 #[test]
 fn name_is_released_after_the_reconnect_window() {
-    let (mut harness, first) = (Harness::new(), Session(1));
+    let mut harness = Harness::new();
+    let first = Session(1);
     hello(&mut harness, first, worker_a_on(1, "10.0.0.1"));
     let has_conflict = |harness: &Harness, host: &str| {
         let other = worker_a_on(2, host);

@@ -44,7 +44,8 @@ impl Preprocessing {
             .map(|saved| fold_case(&saved.name))
             .collect();
         for ((position, column), saved) in features.into_iter().zip(&self.columns) {
-            let (name, quoted_name) = (fold_case(&column.name), quoted(&column.name));
+            let name = fold_case(&column.name);
+            let quoted_name = quoted(&column.name);
             let is_named = column.name != (position + 1).to_string();
             if is_named && !saved.name.is_empty() && name != fold_case(&saved.name) {
                 let mismatch = format!(

@@ -153,7 +153,8 @@ impl<'a> InferenceRows<'a> {
         // In a single-column table, an empty line is a missing value.
         let is_single_column = self.positions.width == 1;
         let is_series = self.preprocessing.series.is_some();
-        let (mut num_blank, first_line) = (0, self.records.next_line());
+        let mut num_blank = 0;
+        let first_line = self.records.next_line();
         loop {
             if !self.records.read_next(&mut self.record)? {
                 return Ok(None);
@@ -279,8 +280,9 @@ impl<'a> InferenceRows<'a> {
     }
 
     fn convert(&mut self, features: &mut Vec<f32>) -> Result<Row, String> {
-        let (record, preprocessing, width) =
-            (&self.record, self.preprocessing, self.positions.width);
+        let record = &self.record;
+        let preprocessing = self.preprocessing;
+        let width = self.positions.width;
         if record.len() != width {
             let num_fields = format_count(record.len() as u64, "field");
             return Err(format!(

@@ -184,7 +184,8 @@ impl Records {
                  quote inside a quoted field",
             )
         };
-        let (mut num_bytes, mut num_fields) = (0, 0);
+        let mut num_bytes = 0;
+        let mut num_fields = 0;
         let mut in_quotes = false;
         self.parser.reset();
         loop {
@@ -288,7 +289,8 @@ fn split_line(line: &[u8], separator: Separator, fields: &mut Vec<(usize, usize)
 
 /// Splits a line at white space outside quotes, as in tables written by R.
 fn split_quoted_whitespace(line: &[u8], record: &mut Record) {
-    let (mut in_quotes, mut start) = (false, None);
+    let mut in_quotes = false;
+    let mut start = None;
     for byte in line.iter().chain(b" ") {
         let offset = record.text.len();
         match byte {

@@ -91,7 +91,8 @@ impl<'a> RowReader<'a> {
         mut visit: impl FnMut(&[f32]) -> Result<(), DataError>,
     ) -> Result<(), DataError> {
         let path = self.conversion.source;
-        let (mut records, mut record) = (open_records(path, self.settings)?, Record::default());
+        let mut records = open_records(path, self.settings)?;
+        let mut record = Record::default();
         while records.read(&mut record)? {
             let is_retained = self
                 .convert(&record)

@@ -20,7 +20,8 @@ use crate::testing::inspect_bytes;
 /// Returns a table with two features and three classes numbered from 0.
 fn clean_table() -> String {
     let rows = (0..30).map(|row| {
-        let (class, part) = (row % 3, f64::from(row) / 8.0);
+        let class = row % 3;
+        let part = f64::from(row) / 8.0;
         format!("{:?},{:?},{class}\n", part + f64::from(class), 3.5 - part)
     });
     rows.collect()

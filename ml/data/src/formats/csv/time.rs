@@ -55,7 +55,9 @@ fn parse_time(text: &str) -> Option<Vec<f64>> {
     }
     let class = |byte: &u8| (byte.is_ascii_digit(), byte.is_ascii_alphabetic());
     let text = text.to_ascii_lowercase();
-    let (mut parts, mut hour_index, mut is_pm) = (Vec::<f64>::new(), None, None);
+    let mut parts = Vec::<f64>::new();
+    let mut hour_index = None;
+    let mut is_pm = None;
     for run in text.as_bytes().chunk_by(|a, b| class(a) == class(b)) {
         let word = std::str::from_utf8(run).ok()?;
         match class(&run[0]) {

@@ -54,7 +54,8 @@ pub(super) fn write(
         return Err(DataError::unsuitable(path, problem));
     }
     let has_several_series = forecast.is_some_and(|forecast| !forecast.series_columns.is_empty());
-    let (mut num_rows, mut series_ids) = (0, Vec::new());
+    let mut num_rows = 0;
+    let mut series_ids = Vec::new();
     reader.for_each_sample(|row| {
         series_ids.extend(has_several_series.then(|| row_tail::series(row)));
         num_rows += 1;
@@ -148,7 +149,8 @@ fn fill_and_scale(
             let statistics = means.iter_mut().zip(&mut deviations);
             for ((mean, deviation), column) in statistics.zip(preprocessing.feature_columns()) {
                 if settings.unscaled_categories && !column.categories.is_empty() {
-                    (*mean, *deviation) = (0.0, 1.0);
+                    *mean = 0.0;
+                    *deviation = 1.0;
                 }
             }
             (means, deviations)
@@ -227,7 +229,8 @@ pub fn count_dropped_rows(
     if settings.missing != Some(MissingValues::Drop) || settings.series.is_some() {
         return Ok(0);
     }
-    let (mut records, mut record) = (open_records(path, &settings)?, Record::default());
+    let mut records = open_records(path, &settings)?;
+    let mut record = Record::default();
     let mut num_rows = 0_u64;
     while records.read(&mut record)? {
         num_rows += 1;

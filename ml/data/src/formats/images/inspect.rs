@@ -45,9 +45,12 @@ pub(super) fn inspect(
         );
         return Err(DataError::unsuitable(root, problem));
     }
-    let (mut sizes, mut is_gray) = (SizeCounts::new(), true);
-    let (mut with_alpha, mut with_16_bits) = (Vec::new(), Vec::new());
-    let (mut by_digest, mut copies) = (HashMap::new(), Vec::new());
+    let mut sizes = SizeCounts::new();
+    let mut is_gray = true;
+    let mut with_alpha = Vec::new();
+    let mut with_16_bits = Vec::new();
+    let mut by_digest = HashMap::new();
+    let mut copies = Vec::new();
     parallel::for_each(
         root,
         &listing.images,

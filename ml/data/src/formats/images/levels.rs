@@ -47,7 +47,8 @@ pub(super) fn choose_background(
 /// Returns the backgrounds that hide the contents of an image.
 fn hiding_backgrounds(path: &Path) -> Result<Vec<u8>, DataError> {
     let image = decode_with_alpha(path, None)?;
-    let (mut opacity, mut contrasts) = (0, [0_u64; BACKGROUNDS.len()]);
+    let mut opacity = 0;
+    let mut contrasts = [0_u64; BACKGROUNDS.len()];
     for pixel in image.pixels.chunks_exact(image.channels) {
         let (level, alpha) = match *pixel {
             [level, alpha] => (level, u64::from(alpha)),
@@ -72,9 +73,12 @@ pub(super) fn choose_range(
     names: &[PathBuf],
     preprocessing: &mut ImagePreprocessing,
 ) -> Result<Option<String>, DataError> {
-    let (mut black, mut white, mut spreads) = (u16::MAX, 0, Vec::new());
+    let mut black = u16::MAX;
+    let mut white = 0;
+    let mut spreads = Vec::new();
     parallel::for_each(root, names, 0, measure, |_, ([min, max], spread)| {
-        (black, white) = (black.min(min), max.max(white));
+        black = black.min(min);
+        white = max.max(white);
         spreads.push(spread);
         Ok(())
     })?;
@@ -99,7 +103,8 @@ pub(super) fn choose_range(
 /// brightest 1 %.
 fn measure(path: &Path) -> Result<([u16; 2], u16), DataError> {
     let mut values = decode_16_bit(path)?;
-    let (last, margin) = (values.len() - 1, values.len() / 100);
+    let last = values.len() - 1;
+    let margin = values.len() / 100;
     let [min, low, high, max] =
         [0, margin, last - margin, last].map(|rank| *values.select_nth_unstable(rank).1);
     Ok(([min, max], high - low))

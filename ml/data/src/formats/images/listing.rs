@@ -215,7 +215,8 @@ impl Listing {
         ];
         let kinds = kinds.into_iter().filter(|(names, ..)| !names.is_empty());
         kinds.map(|(names, noun, alternative)| {
-            let (count, names) = (format_count(names.len() as u64, noun), quoted_names(names));
+            let count = format_count(names.len() as u64, noun);
+            let names = quoted_names(names);
             format!("skipped {count}: {names}; convert such files to PNG{alternative}")
         })
     }

@@ -57,7 +57,8 @@ pub(super) fn for_each<T: Send + Sync>(
     work: impl Fn(&Path) -> Result<T, DataError> + Sync,
     mut consume: impl FnMut(&Path, T) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
-    let (mut first_error, mut others) = (None, Vec::new());
+    let mut first_error = None;
+    let mut others = Vec::new();
     for names in names.chunks(batch_len(result_bytes)) {
         for (name, result) in names.iter().zip(map(names, |name| work(&root.join(name)))) {
             match (result, &first_error) {

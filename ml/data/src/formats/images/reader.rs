@@ -75,7 +75,8 @@ impl SampleReader for ImageReader<'_> {
     fn read(&mut self, features: &mut Vec<f32>) -> Result<Option<Row>, DataError> {
         let remaining = &self.listing.images[self.num_read..];
         if self.decoded.as_slice().is_empty() {
-            let (root, preprocessing) = (&self.listing.root, &self.preprocessing);
+            let root = &self.listing.root;
+            let preprocessing = &self.preprocessing;
             let len = parallel::batch_len(preprocessing.num_features()).min(remaining.len());
             let load = |name: &Path| preprocessing.load(&root.join(name));
             self.decoded = parallel::map(&remaining[..len], load).into_iter();
@@ -156,7 +157,8 @@ impl SampleReader for ImageReader<'_> {
                             .extend(columns.clone().map(|x| (channel * height + y) * width + x));
                     }
                 }
-                let (right, bottom) = (columns.end - 1, rows.end - 1);
+                let right = columns.end - 1;
+                let bottom = rows.end - 1;
                 inputs.push(Input {
                     name: format!("x {}-{right}, y {}-{bottom}", columns.start, rows.start),
                     features,

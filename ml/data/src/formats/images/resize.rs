@@ -17,7 +17,8 @@ struct Taps {
 impl Taps {
     /// Returns the weighted sum of `values[position * stride]` over the input positions.
     fn apply(&self, values: &[u8], stride: usize) -> u8 {
-        let (mut sum, mut index) = (1 << (WEIGHT_BITS - 1), self.start * stride);
+        let mut sum = 1 << (WEIGHT_BITS - 1);
+        let mut index = self.start * stride;
         for weight in &self.weights {
             sum += weight * u32::from(values[index]);
             index += stride;

@@ -80,7 +80,8 @@ fn spec(root: &Path, objective: Objective) -> Result<DataSpec, DataError> {
 fn samples(root: &Path, objective: Objective) -> Result<(Vec<f32>, Vec<u32>), DataError> {
     let cache = tempfile::tempdir().expect("a folder");
     let samples = Samples::open_in(&Cache::new(cache.path()), &spec(root, objective)?)?;
-    let (mut features, mut labels) = (Vec::new(), Vec::new());
+    let mut features = Vec::new();
+    let mut labels = Vec::new();
     for row in samples.training() {
         samples.read_row(*row, &mut features, &mut labels);
     }
@@ -149,7 +150,8 @@ fn digest_depends_only_on_the_names_and_contents_of_images() {
 
 #[test]
 fn links_are_followed_without_looping() {
-    let (folder, elsewhere) = (folder_of(&["a/1.png"]), folder_of(&["22.png"]));
+    let folder = folder_of(&["a/1.png"]);
+    let elsewhere = folder_of(&["22.png"]);
     let link = |target: &Path, name: &str| symlink(target, folder.path().join(name)).expect("new");
     link(elsewhere.path(), "b");
     link(Path::new("1.png"), "a/copy.png");
@@ -212,14 +214,14 @@ fn default_shape_follows_the_images() {
 #[test]
 fn reader_returns_the_samples_of_the_job_with_their_names() {
     let folder = folder_of(&["a/1.png", "an.png", "b/c/22.png"]);
-    let (settings, classes) = (
-        ImagePreprocessing::new([1, 4, 4]),
-        ["b", "a"].map(String::from),
-    );
+    let settings = ImagePreprocessing::new([1, 4, 4]);
+    let classes = ["b", "a"].map(String::from);
     let mut reader = ImageReader::open(folder.path(), settings, &classes).expect("valid");
     reader.expect_labels().expect("known classes");
     let column = reader.find_column("folder").expect("a column");
-    let (mut features, mut labels, mut rows) = (Vec::new(), Vec::new(), Vec::new());
+    let mut features = Vec::new();
+    let mut labels = Vec::new();
+    let mut rows = Vec::new();
     while reader.read(&mut features).expect("valid").is_some() {
         let has_label = reader.read_label(&mut labels).expect("known");
         let name = reader.sample_name().expect("a name");
@@ -234,7 +236,8 @@ fn reader_returns_the_samples_of_the_job_with_their_names() {
 
 #[test]
 fn reader_opens_one_image_and_divides_it_into_regions() {
-    let (path, settings) = (test_file("alpha.png"), ImagePreprocessing::new([3, 3, 9]));
+    let path = test_file("alpha.png");
+    let settings = ImagePreprocessing::new([3, 3, 9]);
     let mut reader = ImageReader::open(&path, settings, &[]).expect("valid");
     assert!(reader.read(&mut Vec::new()).expect("valid").is_some());
     assert_eq!(reader.sample_name(), Some("alpha.png"));

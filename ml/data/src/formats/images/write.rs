@@ -50,7 +50,8 @@ pub(super) fn write(
     let images = &selection.listing.images;
     let mut out = BufWriter::with_capacity(1 << 20, file);
     // Identical samples share a group, and the split assigns whole groups.
-    let (mut by_digest, mut groups) = (HashMap::new(), Vec::new());
+    let mut by_digest = HashMap::new();
+    let mut groups = Vec::new();
     let load = |path: &Path| preprocessing.load(path);
     parallel::for_each(
         root,

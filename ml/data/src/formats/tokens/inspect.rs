@@ -177,7 +177,8 @@ fn upper_halves_are_zero(path: &Path, token_type: TokenType) -> Result<Option<bo
     let mut chunk = vec![0; 1 << 16];
     let length = read_up_to(&mut *bytes, &mut chunk).map_err(io_error)?;
     let ids = chunk[..length].chunks_exact(token_type.width());
-    let (mut num_ids, mut num_nonzero) = (0, 0);
+    let mut num_ids = 0;
+    let mut num_nonzero = 0;
     for id in ids {
         let (low, high) = id.split_at(token_type.width() / 2);
         if high.iter().any(|byte| *byte != 0) {

@@ -54,7 +54,8 @@ fn write_ids(
     };
     let width = token_type.width();
     let fits_u16 = conversion.num_classes <= 1 << 16;
-    let (mut count, mut position) = (0_u64, start as u64);
+    let mut count = 0_u64;
+    let mut position = start as u64;
     while length > 0 {
         let ids = chunk[start.min(length)..length].chunks_exact(width);
         let leftover_bytes = ids.remainder().len();

@@ -73,8 +73,10 @@ impl Attention {
         dropout: Dropout<'_>,
     ) -> (Tensor<2>, SavedAttention) {
         let [num_rows, columns] = qkv.dims();
-        let (heads, context) = (self.heads, self.context);
-        let (num_samples, width) = (num_rows / context, columns / 3);
+        let heads = self.heads;
+        let context = self.context;
+        let num_samples = num_rows / context;
+        let width = columns / 3;
         let dropout_mask =
             dropout.mask(site, [num_samples, heads, context, context], &qkv.device());
         let Some(causal_mask) = &self.causal_mask else {
@@ -92,10 +94,8 @@ impl Attention {
                 .slice_dim(1, index * heads..(index + 1) * heads)
         };
         let queries = self.precision.downcast(heads_at(0).mul_scalar(scale));
-        let (keys, values) = (
-            self.precision.downcast(heads_at(1)),
-            self.precision.downcast(heads_at(2)),
-        );
+        let keys = self.precision.downcast(heads_at(1));
+        let values = self.precision.downcast(heads_at(2));
         let scores = queries.clone().matmul(keys.clone().swap_dims(2, 3));
         let scores = self.precision.upcast(scores) + causal_mask.clone();
         let probabilities = self.precision.downcast(scores.softmax());
@@ -133,7 +133,8 @@ impl Attention {
             SavedAttention::Unfused(saved) => saved,
         };
         let [num_rows, width] = gradient.dims();
-        let (heads, context) = (self.heads, self.context);
+        let heads = self.heads;
+        let context = self.context;
         let num_samples = num_rows / context;
         let scale = 1.0 / ((width / heads) as f64).sqrt();
         let split = |rows: Tensor<2>| {

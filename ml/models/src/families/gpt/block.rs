@@ -73,7 +73,8 @@ impl Block {
         dropout: Dropout<'_>,
     ) -> (Tensor<2>, Tensor<2>, SavedBlock) {
         let precision = attention.precision();
-        let (shape, device) = (rows.dims(), rows.device());
+        let shape = rows.dims();
+        let device = rows.device();
         let mask = |part: &str| dropout.mask(&format!("{site}.{part}"), shape, &device);
 
         let (attention_input, ln_1) = self.ln_1.forward(rows.clone());

@@ -40,7 +40,8 @@ impl GptDecoder {
 
 impl Decoder for GptDecoder {
     fn read(&mut self, tokens: &[u32]) -> Result<Vec<f32>, LearnerError> {
-        let (len, token_ids) = (tokens.len(), Indices::new(tokens.to_vec(), &Device::Host));
+        let len = tokens.len();
+        let token_ids = Indices::new(tokens.to_vec(), &Device::Host);
         let positions = self
             .embeddings
             .wpe

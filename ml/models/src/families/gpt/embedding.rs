@@ -72,7 +72,8 @@ fn sum_by_token(rows: Tensor<2>, tokens: &[u32]) -> (Vec<u32>, Tensor<2>) {
         .values()
         .any(|token_rows| token_rows.len() > 1)
     {
-        let (mut left, mut right) = (vec![0], vec![0]);
+        let mut left = vec![0];
+        let mut right = vec![0];
         for token_rows in rows_by_token.values_mut() {
             let first = left.len();
             for pair in token_rows.chunks(2) {

@@ -239,7 +239,8 @@ impl SequentialModel for GptLearner {
         // Counts the values saved for the backward pass, and the temporary values.
         let count_values = |num_samples: usize| {
             let num_tokens = num_samples * context;
-            let (rows, scores) = (num_tokens * width, num_tokens * heads * context);
+            let rows = num_tokens * width;
+            let scores = num_tokens * heads * context;
             let masks = usize::from(self.dropout > 0.0);
             match section {
                 0 => [masks * rows, 3 * rows],

@@ -84,7 +84,8 @@ pub(super) struct Linear {
 impl Linear {
     /// Takes inputs in matmul precision and returns outputs in f32.
     pub(super) fn forward(&self, inputs: Tensor<2>) -> Tensor<2> {
-        let (weight, bias) = (self.weight.clone(), self.bias.clone());
+        let weight = self.weight.clone();
+        let bias = self.bias.clone();
         if self.precision.is_bf16 {
             inputs.matmul(weight).into_f32() + bias
         } else {

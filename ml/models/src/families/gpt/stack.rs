@@ -150,16 +150,14 @@ mod tests {
 
     #[test]
     fn activation_checkpointing_saves_only_block_inputs() {
-        let (config, device) = (
-            GptConfig {
-                layers: 3,
-                heads: 2,
-                width: 8,
-                context: 4,
-                vocabulary: 5,
-            },
-            Device::Host,
-        );
+        let config = GptConfig {
+            layers: 3,
+            heads: 2,
+            width: 8,
+            context: 4,
+            vocabulary: 5,
+        };
+        let device = Device::Host;
         let precision = MixedPrecision::new(Precision::F32);
         let layout = layout(&config);
         let values = (0..).zip(layout.entries()).map(|(index, entry)| {

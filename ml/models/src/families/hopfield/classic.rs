@@ -68,7 +68,8 @@ fn hebbian_update(weight: Tensor<2>, patterns: Tensor<2>, num_steps: u64) -> Ten
 fn recall(cues: Tensor<2>, weight: Tensor<2>) -> Tensor<2> {
     let shape @ [_, units] = cues.dims();
     let mut all_fields = ops::to_host(cues.clone().matmul(weight.clone()));
-    let (mut all_states, weight) = (ops::to_host(cues), ops::to_host(weight));
+    let mut all_states = ops::to_host(cues);
+    let weight = ops::to_host(weight);
     for (states, fields) in all_states
         .chunks_exact_mut(units)
         .zip(all_fields.chunks_exact_mut(units))

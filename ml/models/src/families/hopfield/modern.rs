@@ -26,7 +26,8 @@ pub(super) fn network(options: &Table, features: usize) -> Result<Network, Table
         let gamma = Parameter::statistic(layout, statistics::GAMMA, [1]);
         move |samples, pass| {
             let samples = flatten(samples).value();
-            let (shape, device) = (samples.dims(), samples.device());
+            let shape = samples.dims();
+            let device = samples.device();
             let mut cues = samples.clone();
             if let Some(rng) = pass.training_rng() {
                 cues = cues + ops::normal(rng, "noise", shape, &device).mul_scalar(noise);

@@ -26,7 +26,8 @@ fn loss(flat_params: &[f64], samples: &[(Vec<Vec<f64>>, usize)]) -> f64 {
         rows.map(|(x, row)| x * row[column]).sum::<f64>()
     };
     let losses = samples.iter().map(|(steps, label)| {
-        let (mut state, mut cell) = (vec![0.0; HIDDEN], vec![0.0; HIDDEN]);
+        let mut state = vec![0.0; HIDDEN];
+        let mut cell = vec![0.0; HIDDEN];
         for step in steps {
             let gates = |column: usize| {
                 bias[column]

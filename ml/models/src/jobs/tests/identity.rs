@@ -115,10 +115,8 @@ fn only_keys_that_affect_results_change_the_identity() {
 #[test]
 fn only_compatible_changes_keep_the_training_state() {
     let describe_changes = |old: &str, new: &str| {
-        let (old, new) = (
-            training_settings(old, "/", "d1"),
-            training_settings(new, "/", "d1"),
-        );
+        let old = training_settings(old, "/", "d1");
+        let new = training_settings(new, "/", "d1");
         let changes = old.table.changed(&new.table);
         let descriptions = changes
             .iter()

@@ -121,10 +121,8 @@ fn newer_keys_affect_the_identity_only_with_non_default_values() {
 #[test]
 fn activation_checkpointing_does_not_affect_the_identity() {
     let resolve_setting = |settings: &str| resolve_with(GPT_JOB, &[settings]).unwrap();
-    let (baseline, checkpointed) = (
-        resolve_setting("train.recompute=none"),
-        resolve_setting("train.recompute=blocks"),
-    );
+    let baseline = resolve_setting("train.recompute=none");
+    let checkpointed = resolve_setting("train.recompute=blocks");
     assert_eq!(baseline, resolve_setting("train.seed=0"));
     let recipe = Recipe::from_spec(&checkpointed).unwrap();
     assert_eq!(recipe.train.recompute, Recompute::Blocks);

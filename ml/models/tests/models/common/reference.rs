@@ -101,7 +101,8 @@ impl FeatureMaps {
         let [channels, height, width] = shape;
         let sample = |sample: usize| {
             let values = (0..channels * height * width).map(|index| {
-                let (channel, rest) = (index / (height * width), index % (height * width));
+                let channel = index / (height * width);
+                let rest = index % (height * width);
                 value(sample, channel, rest / width, rest % width)
             });
             values.collect()
@@ -129,7 +130,8 @@ impl FeatureMaps {
         self.map_indexed(shape, |sample, output, y, x| {
             let mut sum = bias.map_or(0.0, |bias| bias[output]);
             let image = self.samples[sample].as_slice();
-            let (y, x) = (y * stride, x * stride);
+            let y = y * stride;
+            let x = x * stride;
             // Taps that fall on the padding contribute nothing.
             for down in padding.saturating_sub(y)..size.min(height + padding - y) {
                 for right in padding.saturating_sub(x)..size.min(width + padding - x) {
@@ -310,10 +312,8 @@ impl Gpt {
         let Inputs::Tokens(tokens) = &batch.inputs else {
             panic!("a gpt expects tokens")
         };
-        let (wte, wpe) = (
-            reference.parameter("wte.weight"),
-            reference.parameter("wpe.weight"),
-        );
+        let wte = reference.parameter("wte.weight");
+        let wpe = reference.parameter("wpe.weight");
         let width = wpe.len() / self.context;
         let embedded = tokens.iter().enumerate().map(|(index, token)| {
             let token = &wte[*token as usize * width..][..width];
@@ -360,7 +360,8 @@ impl Gpt {
         let size = width / self.heads;
         let mask = reference.mask(site, qkv.len() * self.heads * self.context);
         let attended = qkv.iter().enumerate().map(|(index, query_row)| {
-            let (sample, query) = (index / self.context, index % self.context);
+            let sample = index / self.context;
+            let query = index % self.context;
             let visible_rows = &qkv[sample * self.context..=index];
             let mut row = Vec::with_capacity(width);
             for head in 0..self.heads {

@@ -22,7 +22,8 @@ const NOISE: f64 = 1e-5;
 
 /// Returns the model's update, and its loss including the penalty.
 fn run(built: &mut BuiltCase, values: &[f32], step: u64) -> (Vec<f32>, f64) {
-    let (params, rng) = (FlatParams::Host(values.to_vec()), ShardRng::new(1, step, 3));
+    let params = FlatParams::Host(values.to_vec());
+    let rng = ShardRng::new(1, step, 3);
     let mut update = vec![0.0; values.len()];
     let metrics = built
         .learner
@@ -58,7 +59,8 @@ fn unsupervised(
 #[test]
 fn every_family_agrees_with_finite_differences() {
     for mut built in all_cases().filter(|built| !built.case.has_own_gradient_test) {
-        let (layout, mut values) = (built.learner.layout(), built.learner.init(1));
+        let layout = built.learner.layout();
+        let mut values = built.learner.init(1);
         // Use statistics other than the neutral ones, which would hide a missing factor.
         for entry in layout
             .entries()
@@ -83,7 +85,8 @@ fn every_family_agrees_with_finite_differences() {
             // Small models are checked completely.
             let stride = if values.len() < 1000 { 1 } else { entry.len() };
             for index in entry.range().step_by(stride).chain([largest]) {
-                let (original, actual) = (values[index], f64::from(gradient[index]));
+                let original = values[index];
+                let actual = f64::from(gradient[index]);
                 let mut differences = Vec::new();
                 let agrees = STEP_SIZES.into_iter().any(|size| {
                     let points = [original + size, original - size];
@@ -112,7 +115,8 @@ fn every_family_agrees_with_finite_differences() {
 #[test]
 fn every_family_has_the_outputs_that_it_declares() {
     for mut built in all_cases().filter(|built| built.family.name() != "gpt") {
-        let (name, values) = (built.case.name, built.learner.init(1));
+        let name = built.case.name;
+        let values = built.learner.init(1);
         let outputs = built
             .family
             .outputs(&built.options, &built.samples)
@@ -175,7 +179,8 @@ fn som_update_is_the_gradient_of_the_neighbourhood_energy() {
         &[4],
     );
     let values = built.learner.init(1);
-    let (point, samples) = (to_f64(&values), to_f64(built.batch.inputs.features()));
+    let point = to_f64(&values);
+    let samples = to_f64(built.batch.inputs.features());
     let distance = |weight: &[f64], sample: &[f64], cell: usize| -> f64 {
         (0..4)
             .map(|feature| (sample[feature] - weight[feature * 6 + cell]).powi(2))
@@ -277,7 +282,8 @@ fn classic_hopfield_network_stores_hebbian_weights_and_corrects_flipped_units() 
         values[..UNITS * UNITS].copy_from_slice(&update[..UNITS * UNITS]);
     }
     for (index, weight) in values[..UNITS * UNITS].iter().enumerate() {
-        let (i, j) = (index / UNITS, index % UNITS);
+        let i = index / UNITS;
+        let j = index % UNITS;
         let products = bits
             .chunks(UNITS)
             .map(|bits| if bits[i] == bits[j] { 1.0 } else { -1.0 });

@@ -12,7 +12,8 @@ fn snapshot_of_several_parts() -> (Snapshot, Vec<f32>) {
     layout.push("fc2.weight", [part_len + 9], Group::Weight);
     let len = layout.len();
     let numbers = |scale: f32| (0..len).map(|i| i as f32 * scale).collect::<Vec<_>>();
-    let (values, segment_layout) = (numbers(1.0), SegmentLayout::new(len));
+    let values = numbers(1.0);
+    let segment_layout = SegmentLayout::new(len);
     let segment = |segment| (segment, values[segment_layout.range(segment)].to_vec());
     let snapshot = Snapshot {
         flat_params: Some(SharedValues::new(values.clone())),
@@ -39,7 +40,8 @@ fn stream(snapshot: &Snapshot, folder: &Path) -> (Files, Vec<PathBuf>) {
 #[test]
 fn state_of_several_parts_is_read_from_any_offset() {
     let (snapshot, values) = snapshot_of_several_parts();
-    let (layout, len) = (&snapshot.layout, values.len());
+    let layout = &snapshot.layout;
+    let len = values.len();
     let folder = tempfile::tempdir().expect("a folder");
     let in_memory = |kinds: Vec<FileKind>| -> Files {
         let file = |kind: FileKind| (kind.to_string(), encode(&snapshot, kind, &meta()).into());

@@ -11,13 +11,11 @@ use crate::best::Score;
 #[test]
 fn version_1_golden_segment_files_are_read_and_reproduced() {
     let mut snapshot = large_snapshot();
-    let (flat_params, segment_layout) = (
-        snapshot
-            .flat_params
-            .take()
-            .expect("the snapshot has parameters"),
-        SegmentLayout::new(snapshot.layout.len()),
-    );
+    let flat_params = snapshot
+        .flat_params
+        .take()
+        .expect("the snapshot has parameters");
+    let segment_layout = SegmentLayout::new(snapshot.layout.len());
     // This segment covers the end of a weight and the start of a buffer.
     let segment = segments::all()
         .find(|segment| segment_layout.range(*segment).contains(&50_000))

@@ -36,7 +36,8 @@ fn history_is_saved_only_if_spikes_are_skipped() {
         let folder = tempfile::tempdir().unwrap();
         let mut recipe = job(folder.path(), ADAMW);
         recipe.table.set("train.on_spike", policy, Affects::Steps);
-        let (mut original, mut restored) = (trainer(&recipe), trainer(&recipe));
+        let mut original = trainer(&recipe);
+        let mut restored = trainer(&recipe);
         run(&mut original, 9);
         restored
             .restore(&files(&original, false), original.identity())

@@ -135,10 +135,13 @@ pub unsafe extern "C" fn cuLaunchKernel(
     extra: usize,
 ) -> Status {
     call(|| {
-        let (context, function) = (Context::current()?, FUNCTIONS.get(function)?);
+        let context = Context::current()?;
+        let function = FUNCTIONS.get(function)?;
         context.check_owns("kernel", function.gpu)?;
-        let (stream, kernel) = (context.stream(stream)?, &function.kernel);
-        let (grid_size, block_size) = ([grid_x, grid_y, grid_z], [block_x, block_y, block_z]);
+        let stream = context.stream(stream)?;
+        let kernel = &function.kernel;
+        let grid_size = [grid_x, grid_y, grid_z];
+        let block_size = [block_x, block_y, block_z];
         let fits = |size: [u32; 3], max: [u32; 3]| (0..3).all(|i| (1..=max[i]).contains(&size[i]));
         let is_valid = fits(grid_size, MAX_GRID_SIZE)
             && fits(block_size, MAX_BLOCK_SIZE)

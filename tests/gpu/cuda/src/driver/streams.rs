@@ -90,7 +90,8 @@ pub extern "C" fn cuStreamSynchronize(stream: Handle) -> Status {
 #[unsafe(no_mangle)]
 pub extern "C" fn cuStreamWaitEvent(stream: Handle, event: Handle, _flags: u32) -> Status {
     call(|| {
-        let (stream, recording) = (Context::current()?.stream(stream)?, recording(event)?);
+        let stream = Context::current()?.stream(stream)?;
+        let recording = recording(event)?;
         if !SETTINGS.skips_waits {
             stream.push(move |_| {
                 // An error has already been recorded in the context where it occurred.

@@ -114,7 +114,8 @@ unsafe fn write(pointer: *mut u8, ty: Type, value: u64) {
 
 pub(super) fn load(d: &mut Decoder<'_, '_>) -> Result<Operation, String> {
     let (ty, access) = take_access(d, false)?;
-    let (outputs, operand) = (take_elements(d, ty, access)?, d.address()?);
+    let outputs = take_elements(d, ty, access)?;
+    let operand = d.address()?;
     let is_uniform = operand.is_variable && access.space == Some(Space::Param);
     Ok(Box::new(move |warp| {
         let lanes = if is_uniform { 1 } else { warp.active };
@@ -136,7 +137,8 @@ pub(super) fn load(d: &mut Decoder<'_, '_>) -> Result<Operation, String> {
 
 pub(super) fn store(d: &mut Decoder<'_, '_>) -> Result<Operation, String> {
     let (ty, access) = take_access(d, true)?;
-    let (operand, inputs) = (d.address()?, take_elements(d, ty, access)?);
+    let operand = d.address()?;
+    let inputs = take_elements(d, ty, access)?;
     Ok(Box::new(move |warp| {
         let pointers = locate(warp, warp.active, operand, access)?;
         for (index, input) in inputs.iter().enumerate() {
@@ -168,7 +170,9 @@ pub(super) fn atomic(d: &mut Decoder<'_, '_>) -> Result<Operation, String> {
         ("exch", _) => |_, _, b, _| b,
         _ => |ty, old, b, c| if old == ty.extend(b) { c } else { old },
     };
-    let (output, operand, b) = (d.slot()?, d.address()?, d.slot()?);
+    let output = d.slot()?;
+    let operand = d.address()?;
+    let b = d.slot()?;
     let c = if name == "cas" { d.slot()? } else { b };
     Ok(Box::new(move |warp| {
         let pointers = locate(warp, warp.active, operand, access)?;

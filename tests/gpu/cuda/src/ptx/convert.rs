@@ -8,7 +8,8 @@ use super::warp::{Operation, lanes_of, vectorized};
 /// Decodes `mov`, which can also pack a vector into a register or unpack it.
 pub(super) fn mov(d: &mut Decoder<'_, '_>) -> Result<Operation, String> {
     let ty = d.take_type()?;
-    let (outputs, inputs) = (d.vector()?, d.vector()?);
+    let outputs = d.vector()?;
+    let inputs = d.vector()?;
     if let (&[output], &[input]) = (&outputs[..], &inputs[..]) {
         return Ok(vectorized([output, input, 0, 0], |a, _, _| a));
     }
@@ -44,10 +45,12 @@ pub(super) fn convert_address(d: &mut Decoder<'_, '_>) -> Result<Operation, Stri
 
 /// Decodes `cvt`.
 pub(super) fn convert(d: &mut Decoder<'_, '_>) -> Result<Operation, String> {
-    let (to, from) = (d.take_type()?, d.take_type()?);
+    let to = d.take_type()?;
+    let from = d.take_type()?;
     match (to.kind, from.kind) {
         (Kind::Float, Kind::Float) => {
-            let (mode, to_integer) = (Mode::take(d), d.take_rounding("i"));
+            let mode = Mode::take(d);
+            let to_integer = d.take_rounding("i");
             d.scalar(1, move |a, _, _| {
                 let value = mode.read(from, a);
                 mode.write(to, to_integer.map_or(value, |r| r.to_integer(value)))

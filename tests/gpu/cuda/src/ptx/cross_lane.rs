@@ -22,10 +22,8 @@ pub(super) fn shuffle(d: &mut Decoder<'_, '_>) -> Result<Operation, String> {
     Ok(Box::new(move |warp| {
         let mut values = [0; WARP_SIZE];
         for lane in lanes_of(warp.active) {
-            let (b, c) = (
-                warp.registers[b][lane] as i32,
-                warp.registers[c][lane] as i32,
-            );
+            let b = warp.registers[b][lane] as i32;
+            let c = warp.registers[c][lane] as i32;
             let segment_mask = c >> 8 & 31;
             let bound = lane as i32 & segment_mask | c & 31 & !segment_mask;
             let source = source(lane as i32, b & 31, segment_mask);

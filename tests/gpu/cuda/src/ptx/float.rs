@@ -63,7 +63,8 @@ fn bits(value: f32) -> u64 {
 }
 
 pub(super) fn decode(d: &mut Decoder<'_, '_>) -> Result<Operation, String> {
-    let (ty, mode) = (d.take_type()?, Mode::take(d));
+    let ty = d.take_type()?;
+    let mode = Mode::take(d);
     d.take_any(&["approx", "full"]);
     let sign = 1 << (ty.bits - 1);
     let is_native = ty == Type::F32 && mode.is_default();

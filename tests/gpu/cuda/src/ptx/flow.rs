@@ -47,7 +47,8 @@ fn postorder_from_end(successors: &[[usize; 2]]) -> Vec<usize> {
         targets.iter().for_each(|to| predecessors[*to].push(node));
     }
     let mut is_visited = vec![false; end + 1];
-    let (mut stack, mut order) = (vec![end], Vec::new());
+    let mut stack = vec![end];
+    let mut order = Vec::new();
     while let Some(&node) = stack.last() {
         is_visited[node] = true;
         match predecessors[node].pop() {

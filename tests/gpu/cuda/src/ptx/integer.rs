@@ -39,7 +39,8 @@ pub(super) fn decode(d: &mut Decoder<'_, '_>) -> Result<Operation, String> {
         }),
         "brev" => d.scalar(1, move |a, _, _| a.reverse_bits() >> (64 - width)),
         "bfe" => d.scalar(3, move |a, start, len| {
-            let (start, bits) = (start as u8, u32::from(len as u8).min(64));
+            let start = start as u8;
+            let bits = u32::from(len as u8).min(64);
             let field = ty.to_i128(a).unbounded_shr(start.into()) as u64;
             if bits == 0 {
                 0
@@ -88,7 +89,8 @@ fn compare(d: &mut Decoder<'_, '_>, ty: Type) -> Result<Operation, String> {
     let if_equal = matches!(relation, "eq" | "le" | "ge");
     let if_greater = matches!(relation, "ne" | "gt" | "ge");
     d.vectorized(2, move |a, b, _| {
-        let (a, b) = (ty.sort_key(a), ty.sort_key(b));
+        let a = ty.sort_key(a);
+        let b = ty.sort_key(b);
         u64::from((a < b) & if_less | (a == b) & if_equal | (a > b) & if_greater)
     })
 }
@@ -113,7 +115,8 @@ fn insert_bits(d: &mut Decoder<'_, '_>) -> Result<Operation, String> {
     Ok(Box::new(move |warp| {
         for lane in lanes_of(warp.active) {
             let [field, base, start, len] = inputs.map(|slot| warp.registers[slot][lane]);
-            let (start, len) = (start as u32 & 0xff, len as u32 & 0xff);
+            let start = start as u32 & 0xff;
+            let len = len as u32 & 0xff;
             let mask = (!u64::MAX.unbounded_shl(len)).unbounded_shl(start);
             warp.registers[output][lane] = base & !mask | field.unbounded_shl(start) & mask;
         }

@@ -85,7 +85,8 @@ impl Launch {
         let mut warps =
             vec![vec![[0; WARP_SIZE]; SPECIAL_REGISTERS.len()]; num_threads.div_ceil(WARP_SIZE)];
         for thread in 0..num_threads {
-            let (warp, lane) = (thread / WARP_SIZE, thread % WARP_SIZE);
+            let warp = thread / WARP_SIZE;
+            let lane = thread % WARP_SIZE;
             let vectors = [
                 coordinates(thread as u64, self.block_size),
                 self.block_size.map(u64::from),

@@ -59,7 +59,9 @@ impl Warp<'_> {
         [output, a, b, c]: [Slot; 4],
         function: impl Fn(u64, u64, u64) -> u64,
     ) {
-        let (a, b, c) = (&self.registers[a], &self.registers[b], &self.registers[c]);
+        let a = &self.registers[a];
+        let b = &self.registers[b];
+        let c = &self.registers[c];
         let mut values = [0; WARP_SIZE];
         for lane in 0..WARP_SIZE {
             values[lane] = function(a[lane], b[lane], c[lane]);

@@ -29,7 +29,9 @@ fn visible_devices_are_selected_by_index_and_uuid() {
 #[test]
 fn stream_sees_another_streams_work_only_after_waiting_for_it() {
     let gpu = Gpu::new();
-    let (producer, event, data) = (new_stream(), new_event(), gpu.upload(&[0_u32]));
+    let producer = new_stream();
+    let event = new_event();
+    let data = gpu.upload(&[0_u32]);
     ok(increment(producer, data));
     ok(cuEventRecord(event, producer));
     ok(increment(producer, data));
@@ -64,10 +66,8 @@ fn pageable_memory_is_staged_and_pinned_memory_is_read_late() {
 #[test]
 fn pitched_copy_skips_the_padding() {
     let gpu = Gpu::new();
-    let (from, to) = (
-        gpu.upload(&[1_u8, 2, 3, 4, 5, 6]),
-        get(|out| cuMemAlloc_v2(out, 5)).unwrap(),
-    );
+    let from = gpu.upload(&[1_u8, 2, 3, 4, 5, 6]);
+    let to = get(|out| cuMemAlloc_v2(out, 5)).unwrap();
     let side = |device, pitch| CopySide {
         memory_type: 2,
         device,
@@ -88,7 +88,8 @@ fn pitched_copy_skips_the_padding() {
 #[test]
 fn memory_that_is_freed_on_another_stream_cannot_be_used() {
     let gpu = Gpu::new();
-    let (other, data) = (new_stream(), gpu.upload(&[0_u32]));
+    let other = new_stream();
+    let data = gpu.upload(&[0_u32]);
     ok(increment(gpu.stream, data));
     ok(cuMemFreeAsync(data, other));
     ok(cuStreamSynchronize(other));
@@ -99,7 +100,8 @@ fn memory_that_is_freed_on_another_stream_cannot_be_used() {
 #[test]
 fn objects_of_another_gpu_are_refused() {
     let first = Gpu::new();
-    let (kernel, data) = (load("").unwrap(), first.upload(&[0_u32]));
+    let kernel = load("").unwrap();
+    let data = first.upload(&[0_u32]);
     let second = Gpu::new();
     assert_eq!(
         launch(kernel, one_block(1), second.stream, 0),
@@ -138,7 +140,9 @@ fn invalid_launch_sizes_are_refused() {
 #[test]
 fn event_times_are_repeatable() {
     let gpu = Gpu::new();
-    let (start, end, data) = (new_event(), new_event(), gpu.upload(&[0_u32]));
+    let start = new_event();
+    let end = new_event();
+    let data = gpu.upload(&[0_u32]);
     let [first, second] = [(); 2].map(|()| {
         ok(cuEventRecord(start, gpu.stream));
         ok(increment(gpu.stream, data));

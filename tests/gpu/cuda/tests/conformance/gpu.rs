@@ -106,7 +106,8 @@ impl Gpu {
         count: usize,
     ) -> Result<Vec<T>, Status> {
         let mut values = vec![T::default(); count];
-        let (host, len) = (values.as_mut_ptr() as usize, size_of_val(&values[..]));
+        let host = values.as_mut_ptr() as usize;
+        let len = size_of_val(&values[..]);
         // SAFETY: `values` has `len` bytes, and a copy to pageable memory blocks.
         match unsafe { cuMemcpyDtoHAsync_v2(host, address, len, self.stream) } {
             Status::Success => Ok(values),
@@ -150,7 +151,8 @@ pub(crate) fn launch(
     data: u64,
 ) -> Status {
     let arguments = [std::ptr::from_ref(&data).cast()];
-    let ([gx, gy, gz], [bx, by, bz]) = (grid, block);
+    let [gx, gy, gz] = grid;
+    let [bx, by, bz] = block;
     // SAFETY: the kernel has one 64-bit parameter.
     unsafe {
         cuLaunchKernel(

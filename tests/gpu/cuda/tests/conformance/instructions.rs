@@ -13,7 +13,8 @@ fn check(cases: &[(&str, u64)]) {
             _ if code.contains("%r0") => "st.global.b32 [%data], %r0;",
             _ => "selp.b32 %r0, 1, 0, %p0; st.global.b32 [%data], %r0;",
         };
-        let (kernel, data) = (load(&format!("{code}; {store}")), gpu.upload(&[0_u64]));
+        let kernel = load(&format!("{code}; {store}"));
+        let data = gpu.upload(&[0_u64]);
         ok(launch(kernel.expect(code), one_block(1), gpu.stream, data));
         let actual = gpu.download::<u64>(data, 1).expect(code)[0];
         assert_eq!(actual, *expected, "{code} gives {actual:#x}");

@@ -75,7 +75,8 @@ impl fmt::Display for Report {
                 Mode::Canonical => "canonical",
                 Mode::Fast => "fast",
             };
-            let (num_elements, median) = (timing.num_elements, ms(median));
+            let num_elements = timing.num_elements;
+            let median = ms(median);
             writeln!(
                 f,
                 "  {mode:<9} {num_elements:>10} elements {median:>10.3} ms {rate:>8.3} GB/s"

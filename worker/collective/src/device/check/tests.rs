@@ -118,7 +118,8 @@ pub(in crate::device) fn check_all<R: TestDevice>(
         .collect();
     let peers: Vec<SocketAddr> = listeners.iter().map(Listener::addr).collect();
     thread::scope(|scope| {
-        let (peers, device) = (&peers, &device);
+        let peers = &peers;
+        let device = &device;
         let threads: Vec<_> = (0..size)
             .map(RankId)
             .zip(listeners)

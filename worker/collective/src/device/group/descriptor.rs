@@ -80,7 +80,8 @@ impl Descriptor {
             |field: &str, theirs: &dyn std::fmt::Display, ours: &dyn std::fmt::Display| {
                 format!("it is at {field} {theirs}, but this rank is at {field} {ours}")
             };
-        let (step, num_elements) = (theirs.step, theirs.num_elements);
+        let step = theirs.step;
+        let num_elements = theirs.num_elements;
         if step != self.step {
             Some(mismatch("step", &step, &self.step))
         } else if num_elements != self.num_elements {

@@ -138,7 +138,8 @@ fn regions_by_leaf(
         if local_sums[leaf].replace(*values).is_some() {
             return Err(format!("this rank supplied the sum of {range} twice"));
         }
-        let (len, expected) = (values.num_elements, operation.num_elements);
+        let len = values.num_elements;
+        let expected = operation.num_elements;
         if len != expected {
             return Err(format!(
                 "the sum of {range} has {len} elements: expected {expected}"
@@ -165,9 +166,11 @@ fn check_regions(
     operation: &DeviceOperation,
     schedule: &Schedule,
 ) -> Result<(), String> {
-    let (output, scratch) = (operation.output, operation.scratch);
+    let output = operation.output;
+    let scratch = operation.scratch;
     if output.num_elements != operation.num_elements {
-        let (len, expected) = (output.num_elements, operation.num_elements);
+        let len = output.num_elements;
+        let expected = operation.num_elements;
         return Err(format!(
             "the output has {len} elements: expected {expected}"
         ));
@@ -304,7 +307,8 @@ impl<'a> RunningReduction<'a> {
             self.advance_oldest(kernels)?;
         }
         let bucket = self.next_bucket;
-        let (rank, schedule) = (self.plan.membership.rank, &self.plan.schedule);
+        let rank = self.plan.membership.rank;
+        let schedule = &self.plan.schedule;
         let range = schedule.bucket(bucket);
         let output = self.plan.operation.output.slice(range.clone());
         let transfer = match self.plan.operation.mode {
@@ -345,7 +349,8 @@ impl<'a> RunningReduction<'a> {
         if self.plan.operation.mode == Mode::Fast {
             return Ok(());
         }
-        let (rank, schedule) = (self.plan.membership.rank, &self.plan.schedule);
+        let rank = self.plan.membership.rank;
+        let schedule = &self.plan.schedule;
         let chunk = schedule.chunk(bucket, rank);
         if !chunk.is_empty() {
             let output = self.plan.operation.output.slice(chunk);

@@ -157,7 +157,8 @@ fn reduce_scatter_then_all_gather_yields_the_full_sum() {
         let mut input: Vec<f32> = (0_u8..6)
             .map(|index| f32::from(index) + 10.0 * rank_value)
             .collect();
-        let (mut part, mut gathered) = (vec![0.0; 2], vec![0.0; 6]);
+        let mut part = vec![0.0; 2];
+        let mut gathered = vec![0.0; 6];
         let scatter = Transfer::ReduceScatter {
             input: region(&mut input),
             output: region(&mut part),

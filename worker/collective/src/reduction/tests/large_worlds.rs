@@ -33,7 +33,8 @@ fn several_stripes_match_the_tree_sum_bitwise() {
 /// Calls `on_frame` with the sender, the receiver and each frame.
 fn trace(size: u32, num_elements: usize, mut on_frame: impl FnMut(usize, usize, &Frame)) {
     let hosts: Vec<usize> = (0..size as usize).map(|rank| rank / 8).collect();
-    let (holdings, ones) = (contiguous(size, size), Arc::new(vec![1.0; num_elements]));
+    let holdings = contiguous(size, size);
+    let ones = Arc::new(vec![1.0; num_elements]);
     let machine = |(topology, held_ranges): (&Arc<Topology>, &Vec<IndexRange>)| {
         let operation = Operation {
             num_shards: size,
@@ -93,7 +94,8 @@ fn thousand_ranks_send_at_most_four_times_the_frames_of_eight() {
 
 #[test]
 fn cross_host_traffic_is_bandwidth_optimal() {
-    let (num_hosts, num_elements) = (2, 16 * 16 * 1024);
+    let num_hosts = 2;
+    let num_elements = 16 * 16 * 1024;
     let mut sent = vec![0; num_hosts];
     trace(16, num_elements, |from, to, frame| {
         if let Body::PartialSum { values, .. } | Body::TotalSum { values, .. } = &frame.body
@@ -134,7 +136,8 @@ fn bundle_from_rank_0(lengths: &[u32]) -> Input {
 
 #[test]
 fn earlier_loss_fails_the_operation_once_a_bundle_announces_frames_from_that_rank() {
-    let (rank, reason) = (RankId(3), LossReason::Aborted);
+    let rank = RankId(3);
+    let reason = LossReason::Aborted;
     for (length, expected) in [
         (0, Output::Done),
         (u32::MAX, Output::Failed(Error::PeerLost { rank, reason })),
@@ -150,7 +153,8 @@ fn earlier_loss_fails_the_operation_once_a_bundle_announces_frames_from_that_ran
 
 #[test]
 fn silent_peer_fails_the_operation_until_all_ranks_have_started() {
-    let (rank, reason) = (RankId(3), LossReason::Silent);
+    let rank = RankId(3);
+    let reason = LossReason::Silent;
     let outputs = outcome(&mut started_leaf(), Input::Lost { rank, reason });
     assert_eq!(outputs, [Output::Failed(Error::PeerLost { rank, reason })]);
 }

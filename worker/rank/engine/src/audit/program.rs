@@ -45,7 +45,8 @@ pub(crate) fn decide(checksums: &[Vec<(u32, u64)>]) -> Decision {
     let mut work = vec![Vec::new(); size];
     let mut disputed = Vec::new();
     for (&shard, votes) in &by_shard {
-        let (first, others) = (votes[0], &votes[1..]);
+        let first = votes[0];
+        let others = &votes[1..];
         if others.iter().any(|vote| vote.hash != first.hash) {
             disputed.push((shard, votes.as_slice()));
         } else if !others

@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn only_long_activities_are_reported() {
-        let (start, later) = (Duration::from_secs(100), Duration::from_secs(120));
+        let start = Duration::from_secs(100);
+        let later = Duration::from_secs(120);
         let mut control = Control::<()>::new(v1::Assignment::default());
         assert_eq!(control.busy(later), None);
         control.begin(ActivityKind::Computing(3), 7, start);

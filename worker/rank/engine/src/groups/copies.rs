@@ -94,7 +94,8 @@ impl Copies {
         program: &mut dyn GroupProgram,
         on_error: impl Fn(muster_collective::Error) -> RankError,
     ) -> Result<(), RankError> {
-        let (mut outgoing, mut incoming) = (Vec::new(), Vec::new());
+        let mut outgoing = Vec::new();
+        let mut incoming = Vec::new();
         for Transfer { from, to, copy } in transfers {
             if *from == rank {
                 outgoing.push((

@@ -172,7 +172,9 @@ impl Round<'_> {
 
     /// Returns the next action that is due before a step begins.
     fn between_steps(&self, first: &Group<'_>) -> Option<Action> {
-        let (survey, active, state) = (self.survey, &self.active[..], first.state());
+        let survey = self.survey;
+        let active = &self.active[..];
+        let state = first.state();
         if programs(active).any(|program| program.has_mean || !program.shards.is_empty()) {
             return None;
         }

@@ -251,10 +251,12 @@ impl<P: Process> GroupRank<P> {
         world: &mut World<P::Links>,
         transfers: &[Transfer],
     ) -> Result<(), RankError> {
-        let (process, generation) = (&self.process, world.generation);
+        let process = &self.process;
+        let generation = world.generation;
         let on_error =
             |error| process.update(|control| control.on_collective_error(generation, &error));
-        let (copies, program) = (&mut self.member.copies, &mut *self.member.program);
+        let copies = &mut self.member.copies;
+        let program = &mut *self.member.program;
         copies
             .exchange(transfers, world.rank, &mut world.links, program, on_error)
             .await

@@ -72,7 +72,8 @@ impl Member {
         members: &[Contact],
         in_first_group: bool,
     ) -> Result<(), RankError> {
-        (self.membership, self.state) = (Some(membership), ProgramState::Starting);
+        self.membership = Some(membership);
+        self.state = ProgramState::Starting;
         let launched = self
             .program
             .launch(membership.position, members, in_first_group);
@@ -115,7 +116,8 @@ impl Member {
     }
 
     pub(super) fn kill(&mut self) -> Result<(), RankError> {
-        (self.step, self.reduce_deadline) = (None, None);
+        self.step = None;
+        self.reduce_deadline = None;
         match self.state {
             ProgramState::Absent | ProgramState::Stopping => {}
             ProgramState::Exited(_) | ProgramState::Finished { .. } => self.reset()?,
@@ -129,7 +131,8 @@ impl Member {
 
     /// Prepares the next launch, with an unused store.
     pub(super) fn reset(&mut self) -> Result<(), RankError> {
-        (self.membership, self.state) = (None, ProgramState::Absent);
+        self.membership = None;
+        self.state = ProgramState::Absent;
         self.contact = self
             .program
             .new_contact()
@@ -145,7 +148,9 @@ impl Member {
                 }
             }
             Event::Exited(exit) => {
-                (self.saving, self.loading, self.reduce_deadline) = (None, None, None);
+                self.saving = None;
+                self.loading = None;
+                self.reduce_deadline = None;
                 match self.state {
                     ProgramState::Stopping => self.reset()?,
                     ProgramState::Finishing { in_first_group }
@@ -174,7 +179,9 @@ impl Member {
         if status.has_mean && status.update.is_some() {
             self.num_deaths = 0;
         }
-        (self.step, self.loading, self.reduce_deadline) = (status.step, None, None);
+        self.step = status.step;
+        self.loading = None;
+        self.reduce_deadline = None;
         self.reduce_error = status.error.take();
         self.state = ProgramState::Idle(status);
     }
@@ -200,8 +207,11 @@ impl Member {
                      training early"
                 }
             };
-            (exit.kind, exit.code, exit.message) = (ExitKind::Failed, 1, message.to_owned());
+            exit.kind = ExitKind::Failed;
+            exit.code = 1;
+            exit.message = message.to_owned();
         }
-        (self.step, self.state) = (None, ProgramState::Exited(exit));
+        self.step = None;
+        self.state = ProgramState::Exited(exit);
     }
 }

@@ -157,7 +157,8 @@ impl<P: Process> GroupRank<P> {
     }
 
     pub(super) fn status(&self, world: &World<P::Links>) -> Status {
-        let (member, now) = (&self.member, self.process.now());
+        let member = &self.member;
+        let now = self.process.now();
         let lacks_state = matches!(member.state, ProgramState::Idle(_)) && member.step.is_none();
         let memory = lacks_state.then(|| self.process.resources().host);
         self.process.update(|control| {

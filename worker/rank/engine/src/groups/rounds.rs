@@ -129,7 +129,8 @@ impl<P: Process> GroupRank<P> {
             .iter()
             .position(|round| *round == newest)
             .unwrap_or_default();
-        let (mut action, mut records) = (None, Vec::new());
+        let mut action = None;
+        let mut records = Vec::new();
         if world.rank == sender {
             action = Some(self.last_action.clone());
             records = self.machine(|machine| machine.unacked().cloned().collect());
@@ -150,7 +151,8 @@ impl<P: Process> GroupRank<P> {
         if is_behind {
             self.run_user_code(&action);
         }
-        (self.round, self.last_action) = (newest, action);
+        self.round = newest;
+        self.last_action = action;
         self.process.reach(LifecyclePoint::Recovered).await;
         Ok(())
     }

@@ -83,7 +83,9 @@ mod tests {
 
     #[test]
     fn second_copy_is_as_far_away_as_possible() {
-        let (first, other_worker, other_host) = (("a", "1"), ("a", "2"), ("b", "1"));
+        let first = ("a", "1");
+        let other_worker = ("a", "2");
+        let other_host = ("b", "1");
         assert_eq!(neighbors_at(&[first]), [0]);
         assert_eq!(neighbors_at(&[first; 3]), [1, 2, 0]);
         assert_eq!(

@@ -55,7 +55,8 @@ impl RankMachine {
 
     /// Sets the holdings of a rank in a replica group. `step` is the number of committed steps.
     pub(crate) fn set_group_holdings(&mut self, step: Option<u64>, group: v1::GroupHoldings) {
-        (self.holdings.step, self.holdings.group) = (step, Some(group));
+        self.holdings.step = step;
+        self.holdings.group = Some(group);
     }
 
     /// Stops training without running another step. All ranks of the world must do the same.

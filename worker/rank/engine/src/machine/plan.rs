@@ -50,7 +50,8 @@ impl JobSettings {
 impl RankPlan {
     /// Returns the checkpoint files that this rank writes.
     pub fn files(&self, num_files: u32) -> impl Iterator<Item = u32> + use<> {
-        let (rank, size) = (self.rank, self.size.max(1));
+        let rank = self.rank;
+        let size = self.size.max(1);
         (0..num_files).filter(move |file| file % size == rank)
     }
 

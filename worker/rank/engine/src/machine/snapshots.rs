@@ -120,7 +120,8 @@ impl Snapshots {
 
     pub(super) fn mark_handled(&mut self, step: Option<u64>) {
         self.last = step;
-        (self.due_at, self.interrupted) = (None, None);
+        self.due_at = None;
+        self.interrupted = None;
         self.max_period = self.max_period.and_then(|max| max.checked_mul(2));
         self.is_overdue = false;
     }

@@ -240,7 +240,8 @@ mod tests {
 
     #[test]
     fn stop_is_unanimous_only_if_every_voting_rank_requests_it() {
-        let (stops, continues) = (vote(true, false, 7), vote(false, false, 7));
+        let stops = vote(true, false, 7);
+        let continues = vote(false, false, 7);
         let loaded = decode_vote(encode_vote(None));
         assert_eq!(Verdict::of(&[stops, loaded, stops]), Verdict::Unanimous);
         assert_eq!(Verdict::of(&[stops, continues]), Verdict::NotUnanimous);

@@ -104,7 +104,8 @@ impl<P: Process> TrainingLoop<P> {
                         .segments
                         .retain(|segment| final_resources.holders[*segment as usize].has(rank));
                 }
-                (choice, resources) = (final_choice, final_resources);
+                choice = final_choice;
+                resources = final_resources;
             }
         }
         if !choice.best.fits() && offers.iter().any(|offer| offer.is_stopped) {
@@ -130,7 +131,8 @@ impl<P: Process> TrainingLoop<P> {
         offers: &[Offer],
         timings: &Timings,
     ) -> Result<ParallelPlan, RankError> {
-        let (best, local_rank) = (choice.best, segments.rank());
+        let best = choice.best;
+        let local_rank = segments.rank();
         let sequential = self.model()?.as_sequential();
         let sequential = sequential.map_err(|error| rank_error(&error))?;
         let held_segments: Vec<_> = offers.iter().map(|offer| &offer.segments).collect();

@@ -79,7 +79,8 @@ impl<P: Process> TrainingLoop<P> {
         if contributed == audited {
             return Ok(());
         }
-        let (step, shard) = (self.trainer.step(), audit.shard);
+        let step = self.trainer.step();
+        let shard = audit.shard;
         tracing::warn!(%step, shard, "two ranks computed different contributions");
         let local_hash = self.recompute_hash(shard)?;
         let recomputed = links.all_gather(local_hash.to_vec()).await;

@@ -55,7 +55,8 @@ impl<P: Process> TrainingLoop<P> {
             self.copy_state_to_host()?;
             match (world.mode, &world.segments) {
                 (StepMode::Replicated | StepMode::Partitioned, Some(plan)) => {
-                    let (model, has_params) = (self.model()?, files.contains(&FileKind::Params));
+                    let model = self.model()?;
+                    let has_params = files.contains(&FileKind::Params);
                     let snapshot = || {
                         let snapshot = model.partial_snapshot(has_params, &plan.owned())?;
                         Ok(snapshot.with_parameter_hash(parameter_hash))
@@ -97,7 +98,9 @@ impl<P: Process> TrainingLoop<P> {
 
     /// Copies this rank's part of a program's state, and starts writing it.
     async fn checkpoint_in_slices(&mut self, world: &WorldPlan) -> Result<(), RankError> {
-        let (start, rank, size) = (self.process.now(), world.plan.rank, world.plan.size);
+        let start = self.process.now();
+        let rank = world.plan.rank;
+        let size = world.plan.size;
         self.begin(ActivityKind::Checkpointing);
         let segments: Vec<u32> = match &world.segments {
             Some(plan) => plan.owned().into_iter().collect(),

@@ -28,7 +28,8 @@ impl<P: Process> TrainingLoop<P> {
     /// Starts work on a shard, unless the world is closed. If a rendezvous is in progress, first
     /// serves its request for the state.
     pub(super) async fn begin_shard(&mut self, shard: u32) -> Result<(), RankError> {
-        let (step, now) = (self.trainer.step().0, self.process.now());
+        let step = self.trainer.step().0;
+        let now = self.process.now();
         let (may_begin, requested_range) = self.process.update(|control| {
             control.begin(ActivityKind::Computing(shard), step, now);
             (

@@ -228,7 +228,8 @@ impl<'a, P: Process> WorkloadRunner<'a, P> {
         shard: ShardId,
         compute: impl FnOnce() -> Result<T, LearnerError>,
     ) -> Result<T, RankError> {
-        let (process, step) = (&self.training.process, self.training.trainer.step());
+        let process = &self.training.process;
+        let step = self.training.trainer.step();
         self.training.begin(ActivityKind::Computing(shard.0));
         process.update(|control| control.check())?;
         let start = process.now();

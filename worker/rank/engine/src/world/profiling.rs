@@ -82,8 +82,10 @@ impl<P: Process> TrainingLoop<P> {
         world: &WorldPlan,
         len: usize,
     ) -> Result<f64, RankError> {
-        let (rank, size) = (world.plan.rank, world.plan.size);
-        let (sent, mut received) = (vec![0.0; len], vec![0.0; len]);
+        let rank = world.plan.rank;
+        let size = world.plan.size;
+        let sent = vec![0.0; len];
+        let mut received = vec![0.0; len];
         let mut best_ns = u64::MAX;
         for _ in 0..2 {
             let mut transfers = Transfers::default();

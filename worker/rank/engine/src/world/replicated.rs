@@ -73,7 +73,8 @@ impl<P: Process> TrainingLoop<P> {
             .filter(|last_shard| self.audited_shard() != Some(*last_shard));
         for shard in missing {
             self.begin_shard(shard).await?;
-            let (is_last, shard) = (last_shard == Some(shard), ShardId(shard));
+            let is_last = last_shard == Some(shard);
+            let shard = ShardId(shard);
             if self.contribute_in_place(shard, is_last)? {
                 continue;
             }
@@ -96,10 +97,8 @@ impl<P: Process> TrainingLoop<P> {
         if self.trainer.as_program().is_none() || self.audited_shard() == Some(shard.0) {
             return Ok(false);
         }
-        let (leaf, all) = (
-            IndexRange::new(shard.0, shard.0 + 1),
-            IndexRange::new(0, self.spec.num_shards),
-        );
+        let leaf = IndexRange::new(shard.0, shard.0 + 1);
+        let all = IndexRange::new(0, self.spec.num_shards);
         let with_leaf = |sum: &Subtree| {
             IndexRange::new(sum.range.start.min(leaf.start), sum.range.end.max(leaf.end))
         };

@@ -125,7 +125,8 @@ impl<P: Process> TrainingLoop<P> {
         let Some(program) = self.as_resident() else {
             return revoker;
         };
-        let (Revoker(revoke), abort) = (revoker, program.begin_generation(generation));
+        let Revoker(revoke) = revoker;
+        let abort = program.begin_generation(generation);
         Revoker(Box::new(move || {
             revoke();
             abort();
@@ -147,11 +148,10 @@ impl<P: Process> TrainingLoop<P> {
         if self.agree_on_failures(links).await? {
             self.isolate_bad_link(links, world).await?;
         }
-        let (rank, size) = (world.plan.rank, world.plan.size);
-        let (count, reason) = (
-            self.group_failures.count,
-            self.group_failures.reason.clone(),
-        );
+        let rank = world.plan.rank;
+        let size = world.plan.size;
+        let count = self.group_failures.count;
+        let reason = self.group_failures.reason.clone();
         let (kind, text) = match self.as_resident() {
             None => (REFUSE, format!("rank {rank} does not use it")),
             Some(_) if count >= MAX_FAILURES => (REFUSE, format!("on rank {rank}: {reason}")),
@@ -227,7 +227,8 @@ impl<P: Process> TrainingLoop<P> {
         links: &mut P::Links,
         world: &WorldPlan,
     ) -> Result<(), RankError> {
-        let (rank, size) = (world.plan.rank, world.plan.size);
+        let rank = world.plan.rank;
+        let size = world.plan.size;
         let address = (rank == 0).then(|| self.resident().open_store());
         let address = address.transpose().map_err(|error| rank_error(&error))?;
         let gathered = links.all_gather(address.unwrap_or_default().into()).await;
@@ -272,7 +273,8 @@ impl<P: Process> TrainingLoop<P> {
         let switched = program.use_host_copy();
         switched.map_err(|error| rank_error(&error))?;
         self.drop_contributions();
-        let (num_shards, num_elements) = (self.spec.num_shards, self.trainer.num_elements());
+        let num_shards = self.spec.num_shards;
+        let num_elements = self.trainer.num_elements();
         self.partial_sums = PartialSums::new(num_shards, num_elements, self.pool.clone(), false);
         Ok(())
     }

@@ -81,7 +81,8 @@ impl<P: Process> TrainingLoop<P> {
     pub(super) fn announce_step(&mut self, computed: &Computed) -> Vec<u8> {
         let timings = self.rank_timings();
         let tickets = self.process.feed(|feed| feed.tickets());
-        let (now, period) = (self.process.now(), self.checkpoint_period());
+        let now = self.process.now();
+        let period = self.checkpoint_period();
         let mut metadata = self.process.update(|control| StepMetadata {
             stop: control.is_stopped(),
             pause: control.pause_reason(),

@@ -45,7 +45,8 @@ impl<'a> Transfers<'a> {
 
 /// Builds the next message from the queued values.
 fn pack(parts: &mut VecDeque<&[u8]>) -> Vec<u8> {
-    let (mut chunks, mut remaining) = (Vec::new(), MESSAGE_BYTES);
+    let mut chunks = Vec::new();
+    let mut remaining = MESSAGE_BYTES;
     while remaining > 0
         && let Some(part) = parts.pop_front()
     {
@@ -135,7 +136,8 @@ impl<P: Process> TrainingLoop<P> {
     ) -> Result<Parameters, RankError> {
         self.process.reach(LifecyclePoint::Gather).await;
         self.begin(ActivityKind::Transferring);
-        let (local_rank, entries) = (plan.rank(), model.layout().entries());
+        let local_rank = plan.rank();
+        let entries = model.layout().entries();
         let segment_layout = SegmentLayout::new(model.layout().len());
         let mut local_parameters = BTreeMap::new();
         for segment in plan.assigned_segments() {
@@ -185,7 +187,8 @@ impl<P: Process> TrainingLoop<P> {
         links: &mut P::Links,
         plan: &SegmentPlan,
     ) -> Result<String, RankError> {
-        let (num_elements, mut local) = (self.trainer.num_elements(), Vec::new());
+        let num_elements = self.trainer.num_elements();
+        let mut local = Vec::new();
         for segment in plan.owned() {
             let parameters = self.parameters(segment)?;
             local.extend(parameter_hash::hash_segment(

@@ -83,7 +83,8 @@ impl<P: Process> TrainingLoop<P> {
         pause: Option<String>,
         times: &StepTimes,
     ) -> Result<(), RankError> {
-        let (step, now) = (self.trainer.step().0, self.process.now());
+        let step = self.trainer.step().0;
+        let now = self.process.now();
         // If another rank sent the step, record the generation in which it was computed.
         let generation = last_step.context.generation;
         let (mut may_apply, key) = self.process.update(|control| {

@@ -21,8 +21,10 @@ pub(super) fn decimal_marks(
     if (model.columns.iter().chain(&model.targets)).all(|field| field.thousands.is_none()) {
         return Ok(Vec::new());
     }
-    let (mut table, mut record) = (open_table(path, model, classes)?, Record::default());
-    let (mut seen, mut groups_by_point) = (DecimalSeparators::default(), false);
+    let mut table = open_table(path, model, classes)?;
+    let mut record = Record::default();
+    let mut seen = DecimalSeparators::default();
+    let mut groups_by_point = false;
     let positions = &table.positions;
     // An unreadable row is reported when its turn comes.
     while table.records.read(&mut record).unwrap_or(false) {

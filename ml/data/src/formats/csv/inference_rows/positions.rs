@@ -78,7 +78,8 @@ pub(super) fn open_table(
             keys.extend(detected.names.take().unwrap_or_default());
             keys.sort_unstable();
             keys.dedup();
-            (detected.width, detected.names) = (keys.len(), Some(keys.clone()));
+            detected.width = keys.len();
+            detected.names = Some(keys.clone());
         } else if model.has_names() {
             detected.accept_likely_header();
         }
@@ -160,7 +161,9 @@ struct DataStart {
 impl DataStart {
     /// Moves the start from `detected_line` back over the adjacent rows that satisfy `is_row`.
     fn find(mut records: Records, detected_line: u64, is_row: impl Fn(&Record) -> bool) -> Self {
-        let (mut record, mut first, mut non_empty) = (Record::default(), None, Vec::new());
+        let mut record = Record::default();
+        let mut first = None;
+        let mut non_empty = Vec::new();
         while records.next_line() < detected_line
             && records.read_next(&mut record).is_ok_and(|has_row| has_row)
         {
@@ -270,7 +273,8 @@ fn match_by_name(names: &[String], model: &Preprocessing) -> Result<Positions, S
         }
         positions
     };
-    let (mut columns, mut missing) = (Vec::new(), Vec::new());
+    let mut columns = Vec::new();
+    let mut missing = Vec::new();
     for column in &model.columns {
         match candidates(column)[..] {
             [] => missing.push(column.name.clone()),

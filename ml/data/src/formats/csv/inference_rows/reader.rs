@@ -37,7 +37,8 @@ impl SampleReader for InferenceRows<'_> {
     }
 
     fn find_column(&self, name: &str) -> Result<usize, DataError> {
-        let (names, width) = (self.positions.names.as_deref(), self.positions.width);
+        let names = self.positions.names.as_deref();
+        let width = self.positions.width;
         find_column(names, width, "the command", name)
             .map_err(|problem| DataError::unsuitable(self.path, problem))
     }

@@ -47,7 +47,8 @@ fn build_samples(
 }
 
 fn all_rows(samples: &Samples) -> (Vec<f32>, Vec<u32>) {
-    let (mut features, mut labels) = (Vec::new(), Vec::new());
+    let mut features = Vec::new();
+    let mut labels = Vec::new();
     for row in 0..samples.training().len() + samples.validation().len() {
         samples.read_row(row as u64, &mut features, &mut labels);
     }
@@ -62,7 +63,8 @@ fn read_for_inference(trained: &Samples, text: &str) -> Result<(Vec<f32>, Vec<u3
         trained.preprocessing().unwrap(),
         &trained.table_stats().classes,
     )?;
-    let (mut features, mut labels) = (Vec::new(), Vec::new());
+    let mut features = Vec::new();
+    let mut labels = Vec::new();
     while let Some(row) = rows.read(&mut features)? {
         labels.extend(rows.label()?.filter(|_| row == Row::Read));
     }
@@ -151,10 +153,8 @@ fn fine_tuning_uses_the_preprocessing_of_the_saved_model() {
 
 #[test]
 fn other_columns_do_not_get_the_statistics_of_a_saved_model() {
-    let (trained, other) = (
-        build_samples(TREES, MissingValues::Mean, None).unwrap(),
-        TREES.replace("height", "age").replace("1.5", "90"),
-    );
+    let trained = build_samples(TREES, MissingValues::Mean, None).unwrap();
+    let other = TREES.replace("height", "age").replace("1.5", "90");
     let [fine_tuned, from_scratch] = [Some(&trained), None].map(|pretrained| {
         all_rows(&build_samples(&other, MissingValues::Mean, pretrained).unwrap())
     });
@@ -194,10 +194,8 @@ fn row_count_is_exact_for_one_column_or_numeric_names() {
 fn row_outcomes(trained: &Samples, text: &str) -> (String, Vec<String>) {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, text).unwrap();
-    let (model, classes) = (
-        trained.preprocessing().unwrap(),
-        &trained.table_stats().classes,
-    );
+    let model = trained.preprocessing().unwrap();
+    let classes = &trained.table_stats().classes;
     let mut rows = InferenceRows::open(file.path(), model, classes).expect(text);
     let mut outcomes = String::new();
     while let Some(row) = rows.read(&mut Vec::new()).expect(text) {

@@ -94,7 +94,8 @@ impl<'a> Windows<'a> {
             let mut names = TIME_NAMES.iter().chain(&WEAK_TIME_NAMES);
             names.any(|name| time.name.eq_ignore_ascii_case(name))
         });
-        let (mut ids, mut tracks) = (SeriesIds::new(positions.series.clone()), Vec::new());
+        let mut ids = SeriesIds::new(positions.series.clone());
+        let mut tracks = Vec::new();
         if !positions.series.is_empty() {
             let mut all = InferenceRows::open(rows.path, rows.preprocessing, &[])?;
             // An unreadable row is reported when its turn comes.
@@ -158,8 +159,10 @@ impl<'a> Windows<'a> {
 
     /// Moves to the next row of a series, and appends its window if that is complete.
     fn advance(&mut self, id: usize, features: &mut Vec<f32>) -> Row {
-        let (window, preprocessing) = (self.window(), self.rows.preprocessing);
-        let (track, forecast) = (&mut self.tracks[id], preprocessing.forecast.as_ref());
+        let window = self.window();
+        let preprocessing = self.rows.preprocessing;
+        let track = &mut self.tracks[id];
+        let forecast = preprocessing.forecast.as_ref();
         let step = track
             .ahead
             .pop_front()
@@ -217,7 +220,8 @@ impl<'a> Windows<'a> {
 
     /// Records the time of the last row read, and rejects a row without one, as training does.
     fn record_time(&mut self, id: usize) -> Result<(), DataError> {
-        let (rows, record) = (&self.rows, &self.rows.record);
+        let rows = &self.rows;
+        let record = &self.rows.record;
         let Some((index, field)) = rows.positions.time.zip(rows.preprocessing.time.as_ref()) else {
             return Ok(());
         };

@@ -97,7 +97,8 @@ pub(super) fn profile(
         ..ColumnProfile::default()
     };
     let mut columns = vec![empty_profile; dialect.width];
-    let (mut num_rows, mut num_empty_rows) = (0, 0);
+    let mut num_rows = 0;
+    let mut num_empty_rows = 0;
     while records.read_next(&mut record)? {
         if record.is_empty() {
             num_empty_rows += u64::from(!record.is_blank_line());
@@ -360,7 +361,8 @@ impl ColumnProfile {
 
     /// Whether nine in ten of the strings pass a test, which allows for totals and typos.
     fn most_strings_are(&self, test: impl Fn(&str) -> bool) -> bool {
-        let (mut num_passed, mut num_failed) = (0, 0);
+        let mut num_passed = 0;
+        let mut num_failed = 0;
         for (text, value) in &self.values {
             match parse_any_number(text) {
                 Some(_) => {}
@@ -403,7 +405,8 @@ impl ColumnProfile {
     /// Whether the numbers lose noticeable precision as f32, because they are large but close
     /// together. Such a column has at most 4,096 distinct f32 values.
     pub(super) fn loses_precision(&self) -> bool {
-        let (magnitude, range) = (self.max.abs().max(self.min.abs()), self.max - self.min);
+        let magnitude = self.max.abs().max(self.min.abs());
+        let range = self.max - self.min;
         let is_exact = self.is_integer && magnitude <= f64::from(1 << f32::MANTISSA_DIGITS);
         self.num_strings == 0 && !is_exact && range > 0.0 && range * 4096.0 < magnitude
     }

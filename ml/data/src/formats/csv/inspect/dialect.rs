@@ -54,7 +54,8 @@ impl Dialect {
     /// Treats the first row as the header, if it is likely to be one.
     pub(in crate::formats::csv) fn accept_likely_header(&mut self) {
         if let Some((names, first_line)) = self.likely_header.take() {
-            (self.names, self.first_line) = (Some(names), first_line);
+            self.names = Some(names);
+            self.first_line = first_line;
         }
     }
 
@@ -421,7 +422,10 @@ fn split_by(
         .iter()
         .filter(|(_, fields)| fields.len() == width)
         .flat_map(|(_, fields)| fields);
-    let (mut num_fields, mut num_clean, mut num_numbers, mut num_commas) = (0, 0, 0, 0);
+    let mut num_fields = 0;
+    let mut num_clean = 0;
+    let mut num_numbers = 0;
+    let mut num_commas = 0;
     for field in fields {
         num_fields += 1;
         let is_number = is_number(field);

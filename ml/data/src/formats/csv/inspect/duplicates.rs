@@ -19,7 +19,8 @@ pub(super) fn warning(
     settings: &ParseSettings,
     columns: &[usize],
 ) -> Result<Option<String>, DataError> {
-    let (mut records, mut record) = (open_records(evidence.path, settings)?, Record::default());
+    let mut records = open_records(evidence.path, settings)?;
+    let mut record = Record::default();
     let num_rows = evidence.table.num_rows;
     let stride = num_rows.div_ceil(MAX_HASHES).max(1);
     let mut seen = HashSet::new();

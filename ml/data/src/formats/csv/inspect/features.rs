@@ -53,7 +53,9 @@ pub(super) fn select(
         ..
     } = evidence;
     let is_series = timeline.is_some();
-    let (mut columns, mut notes, mut warnings) = (listed, Vec::new(), Vec::new());
+    let mut columns = listed;
+    let mut notes = Vec::new();
+    let mut warnings = Vec::new();
     if let Some(label) = task.labels.iter().find(|label| columns.contains(label))
         && !is_series
     {

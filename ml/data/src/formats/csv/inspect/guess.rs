@@ -38,7 +38,8 @@ pub(super) enum ColumnKind {
 
 impl ColumnKind {
     pub(super) fn from_profile(column: &ColumnProfile, num_rows: u64) -> Self {
-        let (num_values, range) = (column.values.len(), column.max - column.min);
+        let num_values = column.values.len();
+        let range = column.max - column.min;
         if column.holds_dates {
             return Self::Other;
         }

@@ -126,7 +126,8 @@ impl<'a> Interpretation<'a> {
             options,
             ..
         } = self.evidence;
-        let (series, features) = (self.settings.series, &self.features.columns);
+        let series = self.settings.series;
+        let features = &self.features.columns;
         let in_predicted = |&index: &usize| match self.task.objective {
             Objective::Regression => {
                 targets::problem(dialect, table, index, series.is_some(), options)
@@ -146,7 +147,8 @@ impl<'a> Interpretation<'a> {
 
     /// Compares the number of features with `data.shape`.
     fn shape_problem(&self) -> Option<Problem> {
-        let (expected, actual) = (self.evidence.options.num_features?, self.num_features());
+        let expected = self.evidence.options.num_features?;
+        let actual = self.num_features();
         if expected == actual {
             return None;
         }
@@ -223,7 +225,9 @@ impl<'a> Interpretation<'a> {
             options,
             ..
         } = self.evidence;
-        let (task, features, settings) = (&self.task, &self.features.columns, &self.settings);
+        let task = &self.task;
+        let features = &self.features.columns;
+        let settings = &self.settings;
         let class_column = (task.objective == Objective::Classification).then(|| task.labels[0]);
         let label_warning = match class_column {
             Some(label) => warnings::label(dialect, table, label, &task.classes, options),
@@ -262,8 +266,11 @@ impl<'a> Interpretation<'a> {
         problem: Option<Problem>,
     ) -> Inspection {
         let evidence = self.evidence;
-        let (dialect, table) = (evidence.dialect, evidence.table);
-        let (task, features, settings) = (&self.task, &self.features.columns, &self.settings);
+        let dialect = evidence.dialect;
+        let table = evidence.table;
+        let task = &self.task;
+        let features = &self.features.columns;
+        let settings = &self.settings;
         let num_dropped = table.num_rows - num_rows;
         let mut notes = summary::dialect_notes(dialect, compression, settings);
         let timeline = self.timeline.as_ref().filter(|_| settings.series.is_some());
@@ -332,7 +339,8 @@ fn record_columns(
         settings.target_offsets = offsets(&task.labels);
     }
     settings.unscaled_categories = is_v3 && options.standardize && !settings.categories.is_empty();
-    let (width, label) = (table.columns.len(), task.labels.first().copied());
+    let width = table.columns.len();
+    let label = task.labels.first().copied();
     let has_classes = task.objective == Objective::Classification;
     if !has_classes || features.len() + 1 < width || !settings.categories.is_empty() {
         settings.width = Some(width);

@@ -67,7 +67,8 @@ impl Scanner<'_> {
     /// Reads the table as one series. If its times are then out of order, looks for columns that
     /// divide it into sorted series.
     pub(super) fn detect_series(&self) -> Result<Scan, DataError> {
-        let (whole, num_rows) = (self.scan(Vec::new())?, self.evidence.table.num_rows);
+        let whole = self.scan(Vec::new())?;
+        let num_rows = self.evidence.table.num_rows;
         if whole.steps.is_monotonic() {
             return Ok(whole);
         }
@@ -139,13 +140,17 @@ impl Scanner<'_> {
             ..
         } = self.evidence;
         let knows_calendar = options.version >= ParserVersion::V3;
-        let (mut records, mut record) = (open_records(path, self.settings)?, Record::default());
-        let (mut ids, mut orders) = (SeriesIds::new(series_columns.clone()), Vec::new());
+        let mut records = open_records(path, self.settings)?;
+        let mut record = Record::default();
+        let mut ids = SeriesIds::new(series_columns.clone());
+        let mut orders = Vec::new();
         let mut scan = Scan {
             series_columns,
             ..Scan::default()
         };
-        let (mut blank, mut previous_id, mut times) = (None, 0, Vec::<Vec<String>>::new());
+        let mut blank = None;
+        let mut previous_id = 0;
+        let mut times = Vec::<Vec<String>>::new();
         while records.read_next(&mut record)? {
             if record.is_empty() {
                 blank = blank.or(Some(record.line)).filter(|_| dialect.width == 1);

@@ -116,7 +116,9 @@ pub(super) fn describe_guess(
     task: &Task,
     features: &[usize],
 ) -> Option<String> {
-    let (dialect, options, label) = (evidence.dialect, evidence.options, *task.labels.first()?);
+    let dialect = evidence.dialect;
+    let options = evidence.options;
+    let label = *task.labels.first()?;
     let is_named = |name| dialect.find_name(name) == Some(label);
     let is_certain = options.label.is_some()
         || !options.targets.is_empty()

@@ -144,7 +144,8 @@ pub(super) fn problem(
     is_series: bool,
     options: &Options<'_>,
 ) -> Option<(u64, String)> {
-    let (column, name) = (&table.columns[index], dialect.column_name(index));
+    let column = &table.columns[index];
+    let name = dialect.column_name(index);
     let choose_another = match options.targets {
         [] => "select another column with data.label",
         _ => "remove it from data.targets",

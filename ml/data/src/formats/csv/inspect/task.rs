@@ -79,7 +79,8 @@ impl Evidence<'_> {
         settings: &ParseSettings,
         class_column: Option<usize>,
     ) -> Result<Option<usize>, DataError> {
-        let (dialect, table) = (self.dialect, self.table);
+        let dialect = self.dialect;
+        let table = self.table;
         let target = match (self.options.label, self.candidates.preferred.first()) {
             (Some(_), named) => named.copied(),
             (None, Some(_)) => None,
@@ -152,7 +153,8 @@ impl Evidence<'_> {
     }
 
     fn classification_or_regression(&self) -> Result<Task, DataError> {
-        let (dialect, table) = (self.dialect, self.table);
+        let dialect = self.dialect;
+        let table = self.table;
         let is_continuous = |index: usize| targets::is_continuous(table, index);
         let continuous_target = || {
             let task = self.regression().ok();
@@ -232,7 +234,8 @@ impl Evidence<'_> {
     /// Returns a column that is a label beyond reasonable doubt: by its name, as the only text among
     /// numbers, or as the one column that is not a pixel.
     fn evident_label(&self) -> Option<usize> {
-        let (width, num_features) = (self.dialect.width, self.options.num_features);
+        let width = self.dialect.width;
+        let num_features = self.options.num_features;
         if width == 1 || num_features == Some(width) {
             return None;
         }

@@ -53,7 +53,8 @@ pub(super) fn label(
     classes: &Classes,
     options: &Options<'_>,
 ) -> Option<String> {
-    let (column, first_line) = (&table.columns[label], dialect.first_line);
+    let column = &table.columns[label];
+    let first_line = dialect.first_line;
     let name = dialect.column_name(label);
     if dialect.likely_header.is_some() {
         return Some(format!(
@@ -124,7 +125,8 @@ pub(super) fn names(
 ) -> Vec<String> {
     const MAX_WARNINGS: usize = 4;
     let warning = |index: usize| {
-        let (column, name) = (&table.columns[index], dialect.column_name(index));
+        let column = &table.columns[index];
+        let name = dialect.column_name(index);
         if let Some((line, text)) = &column.first_normalized {
             return Some(format!(
                 "{} in {name} on line {line} is read as a number, which renames it and may merge \
@@ -225,10 +227,8 @@ pub(super) fn scales(
     };
     let magnitudes: Vec<(f64, usize)> = features.iter().filter_map(magnitude).collect();
     let by_magnitude = |a: &&(f64, usize), b: &&(f64, usize)| a.0.total_cmp(&b.0);
-    let (smallest, largest) = (
-        magnitudes.iter().min_by(by_magnitude),
-        magnitudes.iter().max_by(by_magnitude),
-    );
+    let smallest = magnitudes.iter().min_by(by_magnitude);
+    let largest = magnitudes.iter().max_by(by_magnitude);
     match (smallest, largest) {
         (Some((min, min_column)), Some((max, max_column)))
             if max / min > MAX_SCALE_RATIO && !options.standardize =>

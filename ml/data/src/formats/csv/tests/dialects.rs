@@ -61,10 +61,8 @@ fn header_is_detected_for_any_column_names() {
         )
     });
     let texts = rows(|row| {
-        let (colour, size) = (
-            ["red", "blue"][row % 2],
-            ["large", "small"][row * 7 % 5 % 2],
-        );
+        let colour = ["red", "blue"][row % 2];
+        let size = ["large", "small"][row * 7 % 5 % 2];
         format!("{},{colour},{size},{}", row + 1, TREES[row % 3])
     });
     for (description, text, names) in [

@@ -72,7 +72,8 @@ fn several_series_are_split_by_time_and_read_alike_in_inference() {
         let mut reader = open_samples(file.path(), samples.preprocessing().unwrap(), &[]).unwrap();
         let mut index = 0;
         for row in 0..60 {
-            let (mut features, mut label) = (Vec::new(), Vec::new());
+            let mut features = Vec::new();
+            let mut label = Vec::new();
             if reader.read(&mut features).unwrap() != Some(Row::Read)
                 || !reader.read_label(&mut label).unwrap()
             {

@@ -56,7 +56,8 @@ pub(super) fn convert_with_shape(
 pub(super) type Sample = (Vec<f32>, Option<Vec<f32>>);
 
 pub(super) fn sample(samples: &Samples, row: u64) -> Sample {
-    let (mut features, mut label) = (Vec::new(), Vec::new());
+    let mut features = Vec::new();
+    let mut label = Vec::new();
     samples.read_row(row, &mut features, &mut label);
     (
         features,
@@ -71,9 +72,11 @@ pub(super) fn read_new(trained: &Samples, text: &str) -> Result<Vec<Option<Sampl
     let preprocessing = trained.preprocessing().unwrap();
     assert!(preprocessing.is_valid());
     let read = || -> Result<_, crate::DataError> {
-        let (mut reader, mut rows) = (open_samples(file.path(), preprocessing, &[])?, Vec::new());
+        let mut reader = open_samples(file.path(), preprocessing, &[])?;
+        let mut rows = Vec::new();
         loop {
-            let (mut features, mut label) = (Vec::new(), Vec::new());
+            let mut features = Vec::new();
+            let mut label = Vec::new();
             rows.push(match reader.read(&mut features)? {
                 None => return Ok(rows),
                 Some(Row::Dropped) => None,

@@ -275,11 +275,9 @@ fn dates_are_preferred_to_a_feature_with_the_name_of_a_time() {
 fn twelve_hour_clock_is_ordered() {
     for minutes in [":30:00 ", ""] {
         let text = table("date,level", |row| {
-            let (day, hour, marker) = (
-                1 + row / 24,
-                (row + 11) % 12 + 1,
-                ["AM", "PM"][row / 12 % 2],
-            );
+            let day = 1 + row / 24;
+            let hour = (row + 11) % 12 + 1;
+            let marker = ["AM", "PM"][row / 12 % 2];
             format!("1/{day}/2024 {hour}{minutes}{marker},{}.5", row % 9)
         });
         let inspection = inspect_with(&text, &detecting());

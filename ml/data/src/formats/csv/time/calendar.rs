@@ -31,7 +31,8 @@ pub(in crate::formats::csv) fn simplify(text: &str) -> Cow<'_, str> {
     if words(text).all(|word| word.len() == 1) {
         return text.into();
     }
-    let (lowercase, mut kept) = (text.to_ascii_lowercase(), String::new());
+    let lowercase = text.to_ascii_lowercase();
+    let mut kept = String::new();
     let bytes = lowercase.as_bytes();
     for run in bytes.chunk_by(|a, b| a.is_ascii_alphabetic() == b.is_ascii_alphabetic()) {
         let run = std::str::from_utf8(run).unwrap_or_default();

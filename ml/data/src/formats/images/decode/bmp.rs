@@ -39,7 +39,8 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Image, String> {
         pixel_bits,
         ..
     } = bitmap;
-    let (stride, mut pixels) = ((width * pixel_bits).div_ceil(32) * 4, Vec::new());
+    let stride = (width * pixel_bits).div_ceil(32) * 4;
+    let mut pixels = Vec::new();
     for y in 0..height {
         let row = if bitmap.is_top_down {
             y
@@ -79,7 +80,8 @@ impl<'a> Bitmap<'a> {
         if info_bytes < 40 {
             return Err(unsupported());
         }
-        let (width, height) = (info(4, 4)? as usize, info(8, 4)?.cast_signed());
+        let width = info(4, 4)? as usize;
+        let height = info(8, 4)?.cast_signed();
         check_size(width, height.unsigned_abs() as usize)?;
         let pixel_bits = info(14, 2)? as usize;
         let masks = match (info(16, 4)?, pixel_bits) {

@@ -37,10 +37,8 @@ pub(super) fn decode(bytes: &[u8], range: Option<[u16; 2]>) -> Result<Image, Str
     if frame.bit_depth == png::BitDepth::Sixteen {
         let narrow = |(value, is_alpha): (u16, bool)| match range {
             Some([black, white]) if !is_alpha => {
-                let (value, span) = (
-                    u32::from(value.clamp(black, white) - black),
-                    u32::from(white - black),
-                );
+                let value = u32::from(value.clamp(black, white) - black);
+                let span = u32::from(white - black);
                 ((value * 255 + span / 2) / span) as u8
             }
             _ => (value >> 8) as u8,

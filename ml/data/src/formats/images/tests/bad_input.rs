@@ -106,7 +106,8 @@ fn truncated_images_of_other_decoders_are_rejected() {
 
 #[test]
 fn corrupt_bytes_give_an_image_or_an_error_without_a_panic() {
-    let (folder, settings) = (folder_of(&[]), ImagePreprocessing::new([3, 4, 4]));
+    let folder = folder_of(&[]);
+    let settings = ImagePreprocessing::new([3, 4, 4]);
     for name in ["palette.png", "rotated.jpg", "progressive.jpg", "cmyk.jpg"] {
         let original = fs::read(test_file(name)).expect("readable");
         for index in (0..original.len()).step_by(4) {
@@ -144,7 +145,8 @@ fn huge_images_are_rejected_from_their_header() {
 fn evaluation_needs_subfolders_that_are_classes_of_the_model() {
     let classes = ["a", "b"].map(String::from);
     let error = |names: &[&str]| {
-        let (folder, settings) = (folder_of(names), ImagePreprocessing::new([1, 4, 4]));
+        let folder = folder_of(names);
+        let settings = ImagePreprocessing::new([1, 4, 4]);
         let reader = ImageReader::open(folder.path(), settings, &classes).expect("images");
         message(&folder, &reader.expect_labels().expect_err("refused"))
     };

@@ -76,10 +76,8 @@ fn unusual_jpeg_layouts_are_close_to_pillow() {
 
 #[test]
 fn padding_between_jpeg_segments_changes_no_pixel() {
-    let (original, padded) = (
-        test_file("rotated.jpg"),
-        tempfile::NamedTempFile::new().expect("a file"),
-    );
+    let original = test_file("rotated.jpg");
+    let padded = tempfile::NamedTempFile::new().expect("a file");
     let bytes = fs::read(&original).expect("readable");
     let (before, after) =
         bytes.split_at(memchr::memmem::find(&bytes, b"\xff\xdb").expect("a table"));

@@ -31,7 +31,9 @@ fn levels(
     pixels: &[u8],
     version: ParserVersion,
 ) -> (Vec<u8>, String) {
-    let (folder, mut bytes, mut features) = (folder_of(&[]), Vec::new(), Vec::new());
+    let folder = folder_of(&[]);
+    let mut bytes = Vec::new();
+    let mut features = Vec::new();
     let mut encoder = png::Encoder::new(&mut bytes, 3, 1);
     encoder.set_color(color);
     encoder.set_depth(depth);

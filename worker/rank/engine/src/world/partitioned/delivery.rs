@@ -37,11 +37,10 @@ impl<P: Process> WorkloadRunner<'_, P> {
                 .into_iter()
                 .map(|sum| ((*entry, sum.range), sum.values))
         });
-        let (local, mut sums) = (LocalSums(subtrees.collect()), self.empty_sums()?);
-        let (routes, all_shards) = (
-            &self.parallel_plan.routes,
-            IndexRange::new(0, self.training.spec.num_shards),
-        );
+        let local = LocalSums(subtrees.collect());
+        let mut sums = self.empty_sums()?;
+        let routes = &self.parallel_plan.routes;
+        let all_shards = IndexRange::new(0, self.training.spec.num_shards);
         self.training.begin(ActivityKind::Reducing);
         for round in &routes.rounds {
             let totals = self.reduce_round(round, &local).await?;
@@ -90,7 +89,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
         round: &'a [Piece],
         local: &'a LocalSums,
     ) -> Result<Totals<'a>, RankError> {
-        let (mut transfers, mut leaves) = (Transfers::default(), Vec::new());
+        let mut transfers = Transfers::default();
+        let mut leaves = Vec::new();
         for piece in round {
             for &(range, rank) in self.parallel_plan.routes.leaves(piece) {
                 match (rank == self.local_rank, piece.reducer == self.local_rank) {

@@ -25,7 +25,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
         &mut self,
         mut shard_passes: Vec<ShardPass<'_>>,
     ) -> Result<IncomingSums, RankError> {
-        let (model, last) = (self.model, self.workload.sections.end - 1);
+        let model = self.model;
+        let last = self.workload.sections.end - 1;
         for shard_pass in &shard_passes {
             self.training
                 .process
@@ -40,7 +41,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
                 })?;
             }
         }
-        let (mut sums, tied) = (self.empty_sums()?, shard_pass::tied_entries(model));
+        let mut sums = self.empty_sums()?;
+        let tied = shard_pass::tied_entries(model);
         for section in (0..=last).rev() {
             let parameters = self.gather_section(section).await?;
             let mut entries = shard_pass::entries(model, section..section + 1);
@@ -91,7 +93,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
         entries: &BTreeSet<usize>,
         sums: &mut IncomingSums,
     ) -> Result<(), RankError> {
-        let (training, num_shards) = (self.training, self.training.spec.num_shards);
+        let training = self.training;
+        let num_shards = self.training.spec.num_shards;
         training.begin(ActivityKind::Reducing);
         training.process.reach(LifecyclePoint::Sum).await;
         let workloads = self.parallel_plan.arrangement.workloads.iter();
@@ -134,7 +137,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
     ) -> Result<Vec<Metrics>, RankError> {
         let max_chunks = (self.training.trainer.num_eval_chunks() as usize)
             .div_ceil(self.parallel_plan.arrangement.workloads.len());
-        let (mut batches, mut all_metrics) = (chunks.chunks(EVAL_CHUNKS_PER_FETCH), Vec::new());
+        let mut batches = chunks.chunks(EVAL_CHUNKS_PER_FETCH);
+        let mut all_metrics = Vec::new();
         for _ in 0..max_chunks.div_ceil(EVAL_CHUNKS_PER_FETCH) {
             let mut batch = Vec::new();
             for &chunk in batches.next().unwrap_or_default() {

@@ -30,9 +30,11 @@ impl<P: Process> WorkloadRunner<'_, P> {
         shard_passes: Vec<ShardPass<'_>>,
         lookahead: u32,
     ) -> Result<StageSums, RankError> {
-        let (process, model) = (&self.training.process, self.model);
+        let process = &self.training.process;
+        let model = self.model;
         let (ranks, stage) = self.parallel_plan.arrangement.stage_of(self.local_rank);
-        let (first, last) = (ranks[0], ranks[ranks.len() - 1]);
+        let first = ranks[0];
+        let last = ranks[ranks.len() - 1];
         let mut tied = shard_pass::tied_entries(model);
         tied.retain(|_| first != last && [first, last].contains(&self.local_rank));
         let mut shard_passes: BTreeMap<ShardId, _> = shard_passes
@@ -98,7 +100,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
         shard_pass: &mut ShardPass<'_>,
         parameters: &Parameters,
     ) -> Result<(), RankError> {
-        let ([previous, next], sections) = (self.neighbours(), self.workload.sections.clone());
+        let [previous, next] = self.neighbours();
+        let sections = self.workload.sections.clone();
         self.receive_rows(previous, &mut shard_pass.boundary)
             .await?;
         self.training
@@ -132,7 +135,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
 
     fn empty_stage_sums(&self) -> StageSums {
         // The model allocates the gradient vectors, so none are taken from the pool.
-        let (num_shards, pool) = (self.training.spec.num_shards, Pool::without_spares());
+        let num_shards = self.training.spec.num_shards;
+        let pool = Pool::without_spares();
         let sums = |entry: usize| {
             Accumulator::new(
                 num_shards,
@@ -169,7 +173,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
         &mut self,
         chunks: &[u32],
     ) -> Result<Vec<Metrics>, RankError> {
-        let ([previous, next], mut all_metrics) = (self.neighbours(), Vec::new());
+        let [previous, next] = self.neighbours();
+        let mut all_metrics = Vec::new();
         let parameters = self.gather_stage().await?;
         for &chunk in chunks {
             if let Some((previous, _)) = previous {
